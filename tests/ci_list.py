@@ -37,7 +37,7 @@ IN_CI: Final = {
     "G2: reads are fresh, and transactions and scripts are atomic, also at a limit": """
         cluster/test_replica_reads.py
         kvstore/scripts
-        kvstore/scripts/test_scheduler.py::test_script_that_deletes_many_keys_is_not_restarted_by_concurrent_writes
+        kvstore/scripts/test_scheduler.py::test_concurrent_writes_wait_for_a_script_that_deletes_many_keys
         kvstore/scripts/test_scheduler.py::test_script_reruns_after_a_conflicting_concurrent_write
         cluster/limits
     """,
@@ -145,7 +145,7 @@ BEFORE_A_RELEASE: Final = {
         project/guides/test_guides.py
         compatibility/releases/test_examples.py
         compatibility/releases/test_todays_examples.py::test_shell_commands_of_each_manual_page_succeed_in_order
-        compatibility/releases/test_todays_examples.py::test_shell_commands_of_released_manual_pages_still_succeed
+        compatibility/releases/test_todays_examples.py::test_shell_commands_from_earlier_manuals_still_succeed
     """,
     "Other platforms and packages, and third-party programs": """
         kvstore/cli/test_kubernetes_hooks.py
@@ -164,9 +164,9 @@ BEFORE_A_RELEASE: Final = {
         project/test_raft_alone.py
     """,
     "Whether the tests notice a store that is broken on purpose": """
-        cluster/chaos/test_chaos.py::test_chaos_run_fails_a_store_that_loses_writes
-        cluster/limits/test_matrix.py::test_recorded_redis_behavior_under_limits_matches_a_live_redis
-        cluster/limits/test_matrix.py::test_each_limits_matrix_request_succeeds_when_no_limit_applies
+        cluster/chaos/test_chaos.py::test_chaos_run_detects_that_a_store_loses_writes
+        cluster/limits/test_matrix.py::test_live_redis_at_its_resource_limits_gives_the_recorded_results
+        cluster/limits/test_matrix.py::test_requests_used_in_the_limit_tests_succeed_when_no_limit_is_reached
         project/mutants/test_mutants.py
         simulated/consensus/test_simulation.py::test_simulation_reaches_every_branch_of_the_default_replication_policy
         simulated/whole_system/test_mutants.py
@@ -177,14 +177,14 @@ BEFORE_A_RELEASE: Final = {
         cluster/chaos/test_top.py
         cluster/chaos/test_upgrades.py
         cluster/crash_points/test_disk_faults.py
-        cluster/crash_points/test_full_disk.py::test_secondary_with_a_full_disk_catches_up_on_a_deletion_followed_by_new_writes
+        cluster/crash_points/test_full_disk.py::test_secondary_with_a_full_disk_catches_up_after_old_keys_are_replaced_by_new_keys
         cluster/test_large_values.py
         cluster/test_local_learner.py
         cluster/test_request_groups.py
         cluster/test_snapshots.py
         cluster/test_tracking.py::test_client_side_caches_keep_no_stale_value_across_a_failover
-        kvstore/proxy/test_assumptions.py::test_proxy_closes_a_client_that_needs_an_evicted_script_after_a_reconnect
-        kvstore/proxy/test_assumptions.py::test_proxy_keeps_a_clients_script_while_another_client_floods_the_script_cache
+        kvstore/proxy/test_assumptions.py::test_proxy_disconnects_a_client_whose_script_it_cannot_reload
+        kvstore/proxy/test_assumptions.py::test_one_client_cannot_evict_the_scripts_of_another_from_the_proxy
         kvstore/execution/test_resume_model.py
     """,
     "Further operations on real nodes": """
@@ -193,11 +193,11 @@ BEFORE_A_RELEASE: Final = {
         cluster/test_witness.py
         kvstore/system/test_host_checks.py
         kvstore/persistence/test_small_disks.py
-        kvstore/proxy/test_access.py::test_proxy_writes_exactly_once_to_a_node_of_version_0_8_0
+        kvstore/proxy/test_access.py::test_proxy_keeps_writes_exactly_once_with_a_server_of_version_0_8_0
         kvstore/redis_client/test_discovery.py
         kvstore/redis_client/test_servers.py
         kvstore/connections/test_server.py::test_cluster_reforms_through_join_addresses_after_all_ports_change
-        kvstore/connections/test_server.py::test_every_command_syntax_shown_by_help_is_accepted_in_both_protocols
+        kvstore/connections/test_server.py::test_every_syntax_in_the_help_output_is_accepted_over_resp_and_plain_text
         kvstore/testing/test_cluster.py
         kvstore/manager/test_backup.py
         kvstore/manager/test_export_import.py

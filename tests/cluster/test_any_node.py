@@ -13,7 +13,7 @@ from tests.support.processes.cluster import Cluster, eventually
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-def test_client_at_any_node_reads_and_writes(trio: Cluster) -> None:
+def test_client_can_read_and_write_at_any_node(trio: Cluster) -> None:
     """What one has written, the next one reads at once, wherever it is."""
     with ExitStack() as stack:
         clients = [stack.enter_context(trio.resp(node_id)) for node_id in trio.node_ids]
@@ -62,7 +62,7 @@ def test_client_pause_at_one_node_blocks_writes_at_other_nodes(trio: Cluster) ->
         assert done + 1 in itertools.islice(writer.replies(), done + 1)
 
 
-def test_wait_at_a_secondary_counts_all_voters_that_hold_its_write(trio: Cluster) -> None:
+def test_wait_command_at_a_secondary_counts_all_replicas_that_have_the_write(trio: Cluster) -> None:
     with trio.resp(trio.secondaries()[0]) as client:
         client.ask("SET", "k", "v")
         assert client.ask("WAIT", "1", "0") == 1

@@ -33,7 +33,7 @@ def _are_counted(asking: RespConnection) -> bool:
     return _counts(asking) == [3, 3]
 
 
-def test_cluster_wide_query_waits_for_a_hung_node_only_once() -> None:
+def test_cluster_wide_queries_skip_a_hung_node_after_the_first_timeout() -> None:
     with Cluster(*NO_ELECTIONS) as cluster, ExitStack() as stack:
         _listen_at_each(cluster, stack)
         hung = cluster.secondaries()[0]

@@ -16,7 +16,7 @@ LATE_S = 0.3
 
 
 @simulated
-def test_partitioned_node_invalidates_caches_and_drops_waiting_clients_in_time() -> None:
+def test_partitioned_node_disconnects_waiting_clients_within_a_few_election_timeouts() -> None:
     cluster = Cluster.found()
     node = next(each for each in cluster.nodes if each is not cluster.primary())
     cache, subscriber, worker = (node.connect(60) for _ in range(3))

@@ -107,7 +107,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 # ---- Bootstrap -----------------------------------------------------------------------------------
 
 
-def test_new_node_does_not_join_the_cluster_of_an_unauthenticated_peer(
+def test_new_node_does_not_join_a_cluster_through_an_unauthenticated_peer(
     nodes: Nodes,
 ) -> None:
     """The peer has no secret, and answers on the client port, as versions before 0.4.0 did."""
@@ -134,7 +134,9 @@ def test_new_node_does_not_join_the_cluster_of_an_unauthenticated_peer(
         foreign.shutdown()
 
 
-def test_bootstrap_expect_forms_one_cluster_once_all_nodes_have_started(nodes: Nodes) -> None:
+def test_nodes_with_the_bootstrap_expect_flag_form_one_cluster_once_all_have_started(
+    nodes: Nodes,
+) -> None:
     """The nodes start at any time, and one restarts meanwhile. Later a new node joins with the same flags."""
     flags = ("--bootstrap-expect", "3")
     nodes.start(3, *flags)
@@ -155,7 +157,7 @@ def test_bootstrap_expect_forms_one_cluster_once_all_nodes_have_started(nodes: N
     assert nodes.await_one_cluster() == cluster_id
 
 
-def test_bootstrap_expect_works_when_all_nodes_list_only_one_seed_node(
+def test_nodes_with_the_bootstrap_expect_flag_form_a_cluster_through_one_seed_node(
     nodes: Nodes,
 ) -> None:
     """It finds them even after it has lost its disk: no node is named to it, but the members name it."""
@@ -192,7 +194,7 @@ def test_primary_with_an_unmounted_disk_bootstraps_no_second_cluster(
     assert nodes.await_one_cluster() == cluster_id
 
 
-def test_empty_cluster_refuses_writes_if_its_join_list_leads_to_another_cluster(
+def test_empty_cluster_refuses_writes_after_discovering_a_second_cluster(
     nodes: Nodes,
 ) -> None:
     """Two clusters were bootstrapped by mistake. A node whose --join names the other says what to do."""
@@ -329,7 +331,7 @@ def test_member_restarted_with_a_wrong_address_raises_an_alarm_until_fixed(
     nodes.eventually(lambda: not nodes.alarm(2), "nothing is wrong any more")
 
 
-def test_admitted_node_that_the_cluster_has_forgotten_asks_to_join_again(
+def test_node_that_was_dropped_before_it_finished_joining_asks_to_join_again(
     nodes: Nodes,
 ) -> None:
     """Version 0.1.0 lets a node in at an address where nobody reaches it, and drops it after a minute."""

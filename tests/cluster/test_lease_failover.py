@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_new_primary_answers_sentinel_and_slot_queries_after_the_old_lease_ends() -> None:
+def test_new_primary_answers_sentinel_queries_sent_before_the_old_lease_ends() -> None:
     cluster = Cluster.found("--read-mode=lease")
     old, new = cluster.primary(), cluster.secondaries()[0]
     sentinel_client, cluster_client = new.connect(60), new.connect(60)
@@ -29,7 +29,7 @@ def test_new_primary_answers_sentinel_and_slot_queries_after_the_old_lease_ends(
 
 
 @simulated
-def test_publish_that_came_during_the_election_succeeds_at_the_new_primary() -> None:
+def test_publish_command_sent_during_an_election_succeeds() -> None:
     cluster = Cluster.found("--read-mode=lease")
     old = cluster.primary()
     clients = [node.connect() for node in cluster.nodes if node is not old]

@@ -54,7 +54,7 @@ def await_progress(cluster: Cluster, applications: Sequence[Application]) -> Non
     cluster.eventually(is_there, "all programs count on")
 
 
-def test_clients_of_learners_see_no_error_when_primaries_are_killed() -> None:
+def test_clients_connected_to_a_learner_see_no_error_when_the_primary_is_killed() -> None:
     """Each call is done once, and what one learner has answered, the other one shows."""
     with Cluster(*STEADY_TIMERS) as cluster:
         voters = cluster.node_ids
@@ -83,7 +83,7 @@ def test_clients_of_learners_see_no_error_when_primaries_are_killed() -> None:
 
 
 @pytest.mark.parametrize("role", ["PRIMARY", "SECONDARY", "WITNESS"])
-def test_clients_of_a_witness_cluster_see_no_error_when_another_node_dies(
+def test_clients_of_surviving_nodes_see_no_error_in_a_cluster_with_a_witness(
     role: str,
 ) -> None:
     """There are twelve at each. Those whose own node dies lose no call that was answered."""

@@ -24,7 +24,7 @@ def single() -> Iterator[Cluster]:
 # ---- Both protocols ----------------------------------------------------------------------------
 
 
-def test_retried_session_write_in_the_text_protocol_gets_the_original_reply(
+def test_write_retried_over_the_text_protocol_gets_the_original_reply(
     single: Cluster,
 ) -> None:
     """A person with ``nc`` sees the fields of the command itself, as they were the first time."""
@@ -98,7 +98,7 @@ def test_session_write_retried_at_a_new_primary_gets_the_original_reply(
     trio.await_in_sync()
 
 
-def test_client_writes_with_a_ttl_run_exactly_once_across_a_failover(
+def test_increments_with_a_ttl_run_exactly_once_across_a_failover(
     trio: Cluster,
 ) -> None:
     """The client sends these as transactions in its session, first to a node that does not lead."""

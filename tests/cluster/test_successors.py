@@ -47,7 +47,7 @@ class Writer:
 
 @pytest.mark.parametrize("hung_at", [0, 1])
 @simulated
-def test_failover_in_an_idle_cluster_passes_over_a_secondary_that_hangs(hung_at) -> None:
+def test_failover_command_does_not_choose_a_hung_secondary(hung_at) -> None:
     primary, secondaries = start_cluster()
     time.sleep(7)
 
@@ -60,7 +60,7 @@ def test_failover_in_an_idle_cluster_passes_over_a_secondary_that_hangs(hung_at)
 
 
 @simulated
-def test_failover_to_a_node_that_hangs_is_refused_and_holds_up_no_write() -> None:
+def test_failover_to_a_hung_node_is_refused() -> None:
     primary, (hung, other) = start_cluster()
     writer = Writer(other)
 

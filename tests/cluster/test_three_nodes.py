@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 # ---- Replies that carry clients across a failover ----------------------------------------------
 
 
-def test_moved_reply_of_a_secondary_names_the_slot_and_the_primary(
+def test_moved_error_from_a_secondary_names_the_slot_and_the_primary(
     refusing_trio: Cluster,
 ) -> None:
     """Redis' cluster clients need the slot. That of ``foo`` is 12182, by Redis' own documentation."""
@@ -53,7 +53,7 @@ def test_primary_closes_its_client_connections_when_it_steps_down(
     assert isinstance(reply, OutcomeUnknownError)
 
 
-def test_node_without_a_primary_delays_a_pipeline_only_once_before_refusing_it(
+def test_node_without_a_primary_waits_once_per_pipeline_rather_than_per_command(
     refusing_trio: Cluster,
 ) -> None:
     """For 1 to 2 s. Then it gets CLUSTERDOWN, after which clients try again by themselves.

@@ -192,7 +192,7 @@ def test_client_side_caches_keep_no_stale_value_across_a_failover() -> None:
         assert all(reader.invalidations > ROUNDS for reader in readers.all)
 
 
-def test_client_tracking_noloop_skips_own_writes_at_a_secondary(trio: Cluster) -> None:
+def test_noloop_option_hides_a_clients_own_writes_at_a_secondary(trio: Cluster) -> None:
     """A NOLOOP client keeps what it has written, and is notified of others' writes."""
     primary = trio.primary()
     with trio.resp(primary) as writer, trio.resp(trio.others(primary)[0]) as connection:

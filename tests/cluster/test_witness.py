@@ -69,19 +69,19 @@ def fetch(cluster: Cluster, path: str, args: list[str] | None = None) -> tuple[i
 
 
 @pytest.mark.parametrize("flag", ["--learner", "--primary", "--bootstrap-expect=3"])
-def test_witness_with_a_flag_of_another_role_is_refused(flag: str) -> None:
+def test_witness_flag_cannot_be_combined_with_learner_or_bootstrap_flags(flag: str) -> None:
     with pytest.raises(ConfigError, match=flag.partition("=")[0]):
         parse_settings(["--witness", flag], {})
 
 
-def test_witness_defaults_to_a_1_gib_log_and_makes_no_backups() -> None:
+def test_log_of_a_witness_is_limited_to_1_gib_by_default() -> None:
     settings = parse_settings(["--witness", "--backup-every=1h"], {})
 
     assert (settings.log_bytes_max, settings.backup_every_s) == (1 << 30, 0)
     assert parse_settings(["--witness", "--max-log=8MiB"], {}).log_bytes_max == 8 << 20
 
 
-def test_secondary_makes_the_backups_even_if_the_witness_has_the_lowest_id() -> None:
+def test_secondary_is_chosen_to_make_backups_rather_than_the_witness() -> None:
     members = tuple(
         MemberStatus(
             Member(name, name, "h", 1, 2, voter=True, witness=name == "a"),
@@ -197,7 +197,7 @@ def test_client_libraries_find_the_data_nodes_from_the_witness_address_alone(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("node_id", FULL)
-def test_wait_does_not_count_the_witness(shared: Cluster, node_id: str) -> None:
+def test_wait_command_does_not_count_the_witness(shared: Cluster, node_id: str) -> None:
     with shared.resp(node_id) as connection:
         connection.ask("SET", "k", "v")
         shared.await_in_sync()
@@ -209,7 +209,7 @@ def test_wait_does_not_count_the_witness(shared: Cluster, node_id: str) -> None:
 
 
 @pytest.mark.cluster
-def test_hello_and_role_both_report_the_witness_as_a_sentinel(shared: Cluster) -> None:
+def test_hello_and_role_commands_report_the_witness_as_a_sentinel(shared: Cluster) -> None:
     hello = ask(shared, WITNESS, "HELLO", "2")
 
     assert hello[hello.index(b"role") + 1] == ask(shared, WITNESS, "ROLE")[0] == b"sentinel"
@@ -229,7 +229,7 @@ def test_witness_serves_status_and_metrics_over_http_but_no_data(shared: Cluster
 
 
 @pytest.mark.cluster
-def test_manager_refuses_to_promote_back_up_or_duplicate_the_witness(
+def test_manager_refuses_to_treat_the_witness_as_a_data_node(
     shared: Cluster, tmp_path: Path
 ) -> None:
     manager = shared.manager
@@ -264,7 +264,7 @@ def test_acl_user_unknown_to_the_witness_can_still_use_the_cluster(
 
 
 @pytest.mark.cluster
-def test_manager_reports_refused_access_after_a_password_unknown_to_the_witness_is_set(
+def test_manager_reports_refused_access_after_the_default_user_gets_a_password(
     cluster: Cluster,
 ) -> None:
     ask(cluster, "node1", "ACL", "SETUSER", "default", ">secret")
@@ -275,7 +275,7 @@ def test_manager_reports_refused_access_after_a_password_unknown_to_the_witness_
 
 
 @pytest.mark.cluster
-def test_node_at_the_witness_address_without_the_witness_flag_refuses_to_start(
+def test_data_node_refuses_to_start_at_the_address_of_the_witness(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     cluster.kill(WITNESS)
@@ -288,7 +288,7 @@ def test_node_at_the_witness_address_without_the_witness_flag_refuses_to_start(
 
 
 @pytest.mark.cluster
-def test_witness_started_empty_without_a_majority_can_return_with_its_old_directory(
+def test_witness_can_rejoin_with_its_old_directory_after_starting_with_an_empty_one(
     tmp_path: Path,
 ) -> None:
     """Its disk was not mounted. With the default timers, the primary leads on for some seconds."""
@@ -314,7 +314,7 @@ def test_witness_started_empty_without_a_majority_can_return_with_its_old_direct
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("node_id", ["node2", WITNESS])
-def test_node_restarted_with_the_wrong_witness_flag_exits_and_keeps_its_identity(
+def test_node_exits_if_a_restart_adds_or_drops_the_witness_flag(
     cluster: Cluster, node_id: str, tmp_path: Path
 ) -> None:
     cluster.kill(node_id)
@@ -356,7 +356,9 @@ def strand_node2(cluster: Cluster) -> None:
 
 @provokes(Code.STRANDED)
 @pytest.mark.cluster
-def test_health_check_reports_a_witness_and_a_stale_secondary_as_stranded(cluster: Cluster) -> None:
+def test_health_check_reports_a_secondary_that_cannot_catch_up_from_the_witness(
+    cluster: Cluster,
+) -> None:
     strand_node2(cluster)
     assert cluster.manager.health().problems[0].code == Code.STRANDED
 

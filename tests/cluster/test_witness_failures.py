@@ -107,7 +107,7 @@ def test_writes_that_only_the_witness_replicated_survive_the_primarys_death(
 
 
 @simulated
-def test_secondary_behind_the_witness_log_asks_for_the_dead_primary_to_be_started(
+def test_nodes_ask_for_the_dead_primary_if_the_witness_lacks_the_needed_entries(
     cluster: Cluster,
 ) -> None:
     primary, secondary, witness = roles(cluster)
@@ -132,7 +132,7 @@ def test_witness_that_fell_behind_the_compacted_log_still_enables_a_failover(
 
 
 @simulated
-def test_witness_that_lost_its_directory_still_enables_a_failover(cluster: Cluster) -> None:
+def test_failover_still_works_after_the_witness_has_lost_its_directory(cluster: Cluster) -> None:
     *_, witness = roles(cluster)
     kill_and_write(witness)
     shutil.rmtree(witness.data_dir)

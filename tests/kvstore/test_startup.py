@@ -88,7 +88,7 @@ def test_programs_find_their_packages_in_python_isolated_mode(script: str, tmp_p
         ("kv-store-server", "raft.py", ""),
     ],
 )
-def test_programs_name_a_foreign_package_that_shadows_raft(
+def test_startup_error_names_the_package_that_shadows_the_raft_package(
     program: str, file: str, text: str, tmp_path: Path
 ) -> None:
     """PyPI has a package called ``raft``, and users have modules of their own."""
@@ -132,7 +132,7 @@ def test_developer_tool_names_a_missing_executable() -> None:
     assert "Traceback" in run("-c", "import benchmarks; open('no-such-file')").stderr
 
 
-def test_client_import_error_names_an_application_module_that_shadows_raft(
+def test_importing_the_client_fails_clearly_if_another_module_is_named_raft(
     tmp_path: Path,
 ) -> None:
     """The application sees an ImportError, as for any package."""

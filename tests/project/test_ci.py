@@ -81,7 +81,7 @@ def test_ci_runs_all_steps_and_lists_the_failed_ones(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["", "true"])
-def test_ci_fails_if_the_readmes_test_command_runs_no_tests(tmp_path: Path, command: str) -> None:
+def test_ci_fails_if_the_command_in_the_readme_runs_no_tests(tmp_path: Path, command: str) -> None:
     status, _, failures = run_ci(tmp_path, "^$", command)
 
     assert status == 1
@@ -89,7 +89,7 @@ def test_ci_fails_if_the_readmes_test_command_runs_no_tests(tmp_path: Path, comm
 
 
 @pytest.mark.slow
-def test_release_ci_run_adds_the_exhaustive_tests(tmp_path: Path) -> None:
+def test_ci_also_runs_the_exhaustive_tests_for_a_release(tmp_path: Path) -> None:
     status, output, failures = run_ci(tmp_path, "and exhaustive", "python3 -m pytest", "exhaustive")
 
     assert status == 1

@@ -102,7 +102,7 @@ print(kvstore.redis.from_url({cluster.url!r}, discover=True).incr("n"))
     assert output.split() == [*sorted(["kv-store-redis", *REDIS_PY]), VERSION, "1"]
 
 
-def test_proxy_serves_without_redis_py(
+def test_proxy_works_when_redis_py_is_not_installed(
     wheel: Path, environment: Environment, cluster: Cluster, tmp_path: Path
 ) -> None:
     """As the command and as a module. -S leaves out the installed packages."""
@@ -139,7 +139,7 @@ def test_proxy_imports_only_the_standard_library_and_packaged_modules(wheel: Pat
     assert not others - shipped.keys()
 
 
-def test_proxy_reports_being_shadowed_by_an_older_server_package(
+def test_proxy_explains_that_an_older_server_package_hides_its_code(
     environment: Environment, tmp_path: Path
 ) -> None:
     (tmp_path / "kvstore").mkdir()
@@ -202,7 +202,7 @@ def test_client_and_server_packages_each_survive_uninstalling_the_other(
     assert "kv_store_redis" not in environment.run(f"import kvstore.testing; {IMPORT}")
 
 
-def test_client_package_has_the_same_requirements_as_the_servers_redis_extra() -> None:
+def test_client_and_server_packages_require_the_same_redis_py_version() -> None:
     server, client = (
         tomllib.loads((ROOT / folder / "pyproject.toml").read_text())["project"]
         for folder in ("", "packaging/client")

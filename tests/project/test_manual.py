@@ -67,7 +67,7 @@ def test_every_log_message_in_the_troubleshooting_guide_exists_in_the_code():
     assert [text for text in messages if not any(text in output for output in texts)] == []
 
 
-def test_manual_lookup_of_an_alert_name_shows_its_annotations(capsys):
+def test_documentation_explains_each_alert_when_given_its_name(capsys):
     """An alert is the first that people on call see. They search for its name."""
     shown = {}
     for name in re.findall(r"- alert: (\w+)", (ROOT / "deploy/alerts.yml").read_text()):
@@ -236,7 +236,7 @@ ANSWERS: Final = {
 
 
 @pytest.mark.slow
-def test_manual_search_ranks_the_answer_to_common_questions_first():
+def test_documentation_search_ranks_the_right_answer_first_for_common_questions():
     missed = [
         question
         for question, answer in ANSWERS.items()
@@ -246,7 +246,7 @@ def test_manual_search_ranks_the_answer_to_common_questions_first():
     assert missed == []
 
 
-def test_changelog_lookup_of_a_repeated_heading_shows_only_the_newest_release(capsys):
+def test_changelog_search_shows_only_the_newest_section_with_a_given_heading(capsys):
     show_manual(["changelog", "upgrading"])
 
     shown = capsys.readouterr().out
@@ -262,7 +262,7 @@ def test_manual_viewer_hides_html_anchors_and_comments(capsys, markup: str):
     assert markup not in capsys.readouterr().out
 
 
-def test_manual_search_for_sessions_finds_client_sessions_and_web_sessions(capsys):
+def test_documentation_search_finds_both_meanings_of_the_word_sessions(capsys):
     show_manual(["sessions"])
 
     shown = capsys.readouterr().out

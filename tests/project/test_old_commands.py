@@ -15,7 +15,7 @@ from tests.support.old_commands import PATHS, PROGRAMS, TESTS, translate_argumen
 from tests.support.program import ROOT, run_program
 
 
-def test_aliases_of_moved_test_files_point_to_existing_files() -> None:
+def test_old_paths_of_test_files_map_to_files_that_exist() -> None:
     assert not [new for new in (*PROGRAMS.values(), *PATHS.values()) if not (TESTS / new).exists()]
 
 

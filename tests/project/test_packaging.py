@@ -82,7 +82,7 @@ def test_package_holds_every_module_and_the_version(installed: Installation) -> 
     assert not [name for name in DATA_FILES if not (installed.site / name).exists()]
 
 
-def test_installed_manual_is_complete_and_opens_a_section_named_in_a_message(
+def test_installed_package_contains_the_complete_manual(
     installed: Installation,
 ) -> None:
     assert manual_files(installed.site / "kvstore/manual") == MANUAL
@@ -95,7 +95,7 @@ def test_installed_manual_is_complete_and_opens_a_section_named_in_a_message(
     assert "## Rebuild a node\n" in installed.run(installed.program(program), *arguments)
 
 
-def test_installed_programs_start_use_and_stop_a_cluster(installed: Installation) -> None:
+def test_installed_programs_can_run_a_cluster_in_an_empty_folder(installed: Installation) -> None:
     """All that the README shows in a clone works in an empty folder."""
     (port, *_) = find_free_ports(3)
     manager = installed.program("kv-cluster")
@@ -155,7 +155,7 @@ def test_server_and_proxy_need_the_standard_library_only(
             server.terminate()
 
 
-def test_client_library_alone_needs_the_standard_library_only(installed: Installation) -> None:
+def test_client_library_needs_only_the_standard_library(installed: Installation) -> None:
     """``pip install --no-deps`` is enough for an application too. The tools say what they lack."""
     installed.run(sys.executable, "-S", "-c", "import kvstore; kvstore.KVStoreClient().close()")
 

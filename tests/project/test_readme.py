@@ -161,7 +161,7 @@ def quickstart(port: int) -> str:
     return text
 
 
-def test_every_test_runs_with_the_readmes_command_or_one_make_target() -> None:
+def test_every_test_belongs_to_exactly_one_test_suite() -> None:
     """Whatever its markers are. ``.ci/run`` runs all but ``make exhaustive``."""
     assert block("test").endswith("&& .venv/bin/python -m pytest")
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]

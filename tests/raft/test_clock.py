@@ -27,7 +27,7 @@ def test_real_clock_is_time_monotonic_without_a_wrapper() -> None:
 @pytest.mark.parametrize(
     ("outcomes", "timeouts_s"), [([True], [3]), ([False, False, True], [3, 3, 1]), ([], [3, 3, 1])]
 )
-def test_wait_lasts_until_it_succeeds_or_the_clock_reaches_its_deadline(
+def test_clock_waits_until_a_condition_holds_or_the_deadline_passes(
     outcomes: list[bool], timeouts_s: list[float]
 ) -> None:
     times_s, asked_s = [0.0, 0.0, 2.0, 3.0], list[float]()
@@ -44,7 +44,7 @@ def test_expired_deadline_has_zero_time_left() -> None:
     assert RealDeadline(-1.0).left_s == 0.0
 
 
-def test_blocked_event_loop_thread_is_replaced_only_after_the_time_limit() -> None:
+def test_new_thread_takes_over_the_event_loop_only_after_a_long_block() -> None:
     clock, failures = SteppedClock(), list[BaseException]()
     with closing(EventLoop(failures.append, clock)) as loop:
         since_s = loop.enter_blocking()
@@ -59,7 +59,7 @@ def test_blocked_event_loop_thread_is_replaced_only_after_the_time_limit() -> No
     assert not failures
 
 
-def test_replacement_event_loop_thread_runs_even_if_thread_start_returns_late() -> None:
+def test_event_loop_survives_a_race_while_its_thread_is_replaced() -> None:
     clock, failures, iterations = SteppedClock(), list[BaseException](), threading.Semaphore(0)
     start = threading.Thread.start
 

@@ -30,7 +30,7 @@ def compare(check: HashCheck, own_hash: int, leaders_hash: int) -> None:
     check.answer(7, own_hash)
 
 
-def test_diverged_node_stays_halted_after_a_restart_until_its_hash_matches_the_leaders(
+def test_diverged_node_stays_halted_across_restarts_until_it_agrees_with_the_leader(
     tmp_path: Path,
 ) -> None:
     check, file = started(tmp_path)
@@ -50,7 +50,7 @@ def test_diverged_node_stays_halted_after_a_restart_until_its_hash_matches_the_l
     assert not started(tmp_path)[0].halt_reason
 
 
-def test_diverged_node_stays_halted_without_a_restart_even_if_its_hash_matches() -> None:
+def test_halted_node_never_resumes_without_a_restart() -> None:
     """Whatever has damaged the state is still in this process."""
     check = HashCheck("a")
     check.halt_reason = "it differs"
@@ -61,7 +61,9 @@ def test_diverged_node_stays_halted_without_a_restart_even_if_its_hash_matches()
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\0\r\n" * 10_000], ids=["empty", "damaged"])
-def test_empty_or_damaged_halt_file_still_halts_the_node(tmp_path: Path, content: bytes) -> None:
+def test_node_stays_halted_even_if_the_file_with_the_reason_is_damaged(
+    tmp_path: Path, content: bytes
+) -> None:
     (tmp_path / "halted").write_bytes(content)
 
     reason = started(tmp_path)[0].halt_reason
@@ -70,7 +72,7 @@ def test_empty_or_damaged_halt_file_still_halts_the_node(tmp_path: Path, content
     assert "\n" not in reason
 
 
-def test_halt_file_write_is_retried_after_a_disk_full_error(
+def test_recording_a_halt_is_retried_if_the_disk_was_full(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     check, file = started(tmp_path)
@@ -93,7 +95,7 @@ def restart(*servers: Server) -> None:
 
 
 @pytest.mark.slow
-def test_node_that_saved_a_diverged_state_serves_nothing_after_a_restart(
+def test_node_with_wrong_data_refuses_to_serve_even_after_a_restart(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio()
@@ -114,7 +116,7 @@ def test_node_that_saved_a_diverged_state_serves_nothing_after_a_restart(
 
 
 @pytest.mark.proof
-def test_two_diverged_nodes_stay_halted_until_the_operator_deletes_one_halt_file(
+def test_two_nodes_that_disagree_stay_halted_until_the_operator_picks_one(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio(count=2)
@@ -152,7 +154,7 @@ def test_leadership_is_not_transferred_to_a_halted_node(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 1])
-def test_leadership_transfer_prefers_the_node_that_answers_state_hash_checks(
+def test_leadership_transfer_prefers_a_follower_that_has_applied_its_log(
     make_trio: Callable[..., Trio], index: int
 ) -> None:
     """The other has the same log, but has not applied it as far as the leader knows."""

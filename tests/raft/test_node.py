@@ -89,7 +89,7 @@ def test_follower_without_cluster_time_refuses_to_issue_a_timestamp(
         follower.node.stamp_ms()
 
 
-def test_only_the_leader_proposes_the_state_machines_cron_commands(
+def test_only_the_leader_proposes_periodic_commands(
     shared_trio: Trio,
 ) -> None:
     """Only the leader proposes what its state machine wants, such as deleting what has expired."""
@@ -109,7 +109,7 @@ def test_only_the_leader_proposes_the_state_machines_cron_commands(
 
 
 @pytest.mark.parametrize("error", [BusyError, NoLeaderError])
-def test_node_survives_a_rejected_cron_proposal(
+def test_node_keeps_running_when_a_periodic_command_is_rejected(
     shared_trio: Trio, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
     """Cron commands can wait: the state machine asks for them again."""
@@ -193,7 +193,7 @@ def test_leader_stays_leader_during_a_command_longer_than_the_election_timeout(
     assert leader.get("slow") == b"1"
 
 
-def test_slow_event_loop_steps_are_logged_by_name(
+def test_slow_tasks_in_the_event_loop_are_logged_by_name(
     shared_trio: Trio, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raft.transport.event_loop")
@@ -630,7 +630,7 @@ def test_snapshot_omits_an_uncommitted_membership_change(
     assert saved.position.membership == founded
 
 
-def test_snapshot_chunk_and_hash_report_of_an_old_term_are_ignored(
+def test_snapshot_or_state_hash_from_a_deposed_leader_is_ignored(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A deposed leader's state, or its word on another's, is no longer of use."""

@@ -105,7 +105,7 @@ def test_readme_counter_example_keeps_counting_when_leaders_are_killed(counters:
 
 
 @pytest.mark.slow
-def test_readme_example_test_passes() -> None:
+def test_example_test_shown_in_the_readme_passes() -> None:
     names: dict[str, Any] = {}
     exec(COUNTER.partition("port, *others")[0] + USERS_TEST, names)
 

@@ -130,7 +130,9 @@ def test_every_error_named_in_the_raft_docs_is_exported() -> None:
     assert named - {*raft.__all__, *dir(builtins)} == set()
 
 
-def test_node_keeps_the_attributes_of_earlier_versions(factory: ReplicaFactory) -> None:
+def test_node_class_still_offers_the_attributes_that_older_releases_had(
+    factory: ReplicaFactory,
+) -> None:
     node: Any = factory.bootstrapped()[0]._node
 
     assert all(hasattr(node, name) for name in raft.node._MOVED)
@@ -163,7 +165,7 @@ def test_replica_start_can_be_retried_after_a_port_in_use_error(factory: Replica
     assert proposed(replica, "a") == 1
 
 
-def test_replica_start_that_runs_out_of_threads_leaves_none_running(
+def test_failed_startup_leaves_no_threads_running(
     factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its other threads would find the log closed, and fail."""
@@ -197,7 +199,7 @@ def test_state_machine_exception_reaches_the_proposer_and_the_node_survives(
     assert words.all == ["a", "b"]
 
 
-def test_replica_call_inside_a_read_callback_raises_instead_of_deadlocking(
+def test_using_the_replica_from_its_own_read_callback_raises_an_error(
     factory: ReplicaFactory,
 ) -> None:
     replica, _ = factory.bootstrapped()
@@ -213,7 +215,7 @@ def test_replica_call_inside_a_read_callback_raises_instead_of_deadlocking(
     ("saved", "error", "words"),
     [(b"0", NotImplementedError, "needs a method load"), ("0", TypeError, "has to return bytes")],
 )
-def test_state_machine_with_broken_save_or_load_is_refused_at_startup(
+def test_state_machine_that_cannot_be_saved_and_reloaded_is_refused_at_startup(
     tmp_path: Path, saved: object, error: type[Exception], words: str
 ) -> None:
     faulty = type("Faulty", (raft.State,), {"save": lambda self: saved})
@@ -334,7 +336,7 @@ def test_snapshot_received_on_a_full_disk_leaves_the_current_state_intact(
 
 
 @pytest.mark.parametrize("secret", ["other", ""])
-def test_add_member_refuses_a_node_with_another_secret(
+def test_node_with_the_wrong_cluster_secret_cannot_be_added(
     factory: ReplicaFactory, secret: str
 ) -> None:
     first, _ = factory.bootstrapped(secret="ours")
@@ -469,7 +471,7 @@ def test_fatal_error_stops_the_replica_but_not_the_process(
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_fatal_error_during_replica_close_leaves_no_thread(
+def test_fatal_error_during_shutdown_leaves_no_threads_running(
     factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would wait for the command that is being applied."""
@@ -509,7 +511,7 @@ def test_snapshot_of_a_newer_protocol_is_refused_with_its_version_number(
 
 
 @pytest.mark.slow
-def test_follower_without_forwarding_raises_not_leader_for_every_call(
+def test_follower_rejects_every_request_if_forwarding_is_off(
     factory: ReplicaFactory,
 ) -> None:
     """As in 0.5.0, whose programs find the leader by this error."""
@@ -533,7 +535,7 @@ def test_follower_without_forwarding_raises_not_leader_for_every_call(
     assert leader.read(lambda: leader.status().voters) == 2
 
 
-def test_end_process_exits_with_status_1(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fatal_error_handler_exits_with_status_1(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("logging.shutdown", lambda: None)
     monkeypatch.setattr("os._exit", sys.exit)
 

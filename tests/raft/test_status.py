@@ -52,7 +52,7 @@ def test_status_says_when_no_leader_has_ever_contacted_the_node() -> None:
     assert outage_reason(server("d", ""), {}, 0) == "no leader has contacted this node yet"
 
 
-def test_leader_status_reports_an_outage_when_connected_voters_are_silent() -> None:
+def test_leader_reports_an_outage_when_a_majority_stops_answering() -> None:
     """Suspended processes keep their connections; a heartbeat tells."""
     core = lead()
     for _ in range(3 * core.config.heartbeat_ticks):

@@ -57,7 +57,7 @@ def count(cluster: Cluster[Counter], number: int) -> int:
 
 
 @pytest.mark.slow
-def test_every_node_takes_commands_and_reads(cluster: Cluster[Counter]) -> None:
+def test_every_node_accepts_both_writes_and_reads(cluster: Cluster[Counter]) -> None:
     """A read sees what any node has answered. An exception of the state reaches the one who asked."""
     for number, replica in cluster.replicas.items():
         assert replica.propose(b"1") == number + 1

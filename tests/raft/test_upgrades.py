@@ -105,7 +105,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 @pytest.mark.parametrize("version", sampled([*RELEASED][1:]))
-def test_cluster_of_a_released_version_is_upgraded_while_it_serves(
+def test_rolling_upgrade_from_each_released_version_works(
     nodes: Nodes, tmp_path: Path, version: str
 ) -> None:
     """Each version follows the other, and reads its states. Then every node takes calls."""

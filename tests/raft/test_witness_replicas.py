@@ -68,7 +68,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
             hosts.crash(name)
 
 
-def test_write_that_survives_only_on_the_witness_reaches_the_other_replica(hosts: Hosts) -> None:
+def test_witness_passes_a_write_on_to_the_replica_that_missed_it(hosts: Hosts) -> None:
     hosts.crash("b")
     assert hosts.running["a"].propose(b"INCR n") == 1
     hosts.crash("a")
@@ -93,7 +93,7 @@ def test_witness_rejoins_the_quorum_after_a_long_outage_without_receiving_data(
     assert b"filler" not in (tmp_path / "w" / "state").read_bytes()
 
 
-def test_replica_behind_the_witness_log_waits_for_the_other_replica_to_return(hosts: Hosts) -> None:
+def test_outdated_replica_waits_for_its_peer_if_the_witness_cannot_update_it(hosts: Hosts) -> None:
     hosts.crash("b")
     hosts.running["a"].propose(b"INCR n")
     hosts.outrun_log("a")

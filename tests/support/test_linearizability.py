@@ -247,7 +247,7 @@ def test_register_checker_agrees_with_brute_force(history: list[Operation]) -> N
 # ---- Counters, banks ---------------------------------------------------------------------------
 
 
-def test_counter_checker_accepts_increments_that_each_count_once() -> None:
+def test_counter_checker_accepts_a_correct_history() -> None:
     history = [
         read(0, 1, None),
         increment(1, 3, 2),

@@ -14,7 +14,7 @@ WITH_HOLES = [cell for cell in FULL if cell[0] != cell[1]]
 
 @pytest.mark.parametrize("cells", [FULL, WITH_HOLES], ids=["full", "with holes"])
 @pytest.mark.parametrize(("thin", "size", "count_max"), [(each_value, 1, 4), (all_pairs, 2, 16)])
-def test_sampled_test_matrix_covers_every_value_or_pair_of_values(
+def test_reduced_test_matrix_still_covers_every_parameter_value(
     cells, thin, size, count_max
 ) -> None:
     parameters = thin(cells)
@@ -27,7 +27,9 @@ def test_sampled_test_matrix_covers_every_value_or_pair_of_values(
         assert kept == wanted
 
 
-def test_all_pairs_sample_does_not_depend_on_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pairwise_selection_of_test_cases_does_not_depend_on_the_seed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     before = all_pairs(FULL)
     monkeypatch.setenv(SEED_VARIABLE, "7")
 

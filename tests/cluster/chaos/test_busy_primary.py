@@ -47,7 +47,7 @@ def run_pipelines(connection: RespConnection) -> None:
             next(replies)
 
 
-def test_busy_primary_or_a_pause_of_all_nodes_causes_no_election() -> None:
+def test_no_election_starts_while_the_primary_is_merely_busy() -> None:
     """Clients of all nodes wait meanwhile, so the followers ping the primary all the time."""
     with Cluster() as cluster:
         primary, notes = cluster.primary(), Observations()

@@ -101,7 +101,7 @@ def assert_run_fails(fault: FaultClass, verdict: str = "FAILED", **options: Any)
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_chaos_run_fails_a_store_that_loses_writes() -> None:
+def test_chaos_run_detects_that_a_store_loses_writes() -> None:
     """A write that only the primary has is lost when the primary is cut off."""
     fault = FaultClass("cut off", (cut_off_primary,) * 6)
 
@@ -240,7 +240,7 @@ def test_chaos_checker_detects_a_lost_or_duplicated_increment(
         ("", 0.1, True, False),
     ],
 )
-def test_chaos_checker_flags_a_client_error_from_a_reachable_node(
+def test_chaos_checker_reports_an_unexpected_error_from_a_node_that_was_reachable(
     error: str, after_s: float, was_reachable: bool, is_wrong: bool
 ) -> None:
     """The call itself took a tenth of a second: others had waited before it, or none."""
@@ -282,7 +282,7 @@ def test_chaos_checker_flags_a_loading_error_from_a_healthy_node(
         ("failover", (1, 2.0, 2.1), True),  # no node acknowledges meanwhile
     ],
 )
-def test_chaos_checker_excuses_a_duplicate_task_only_if_its_first_node_failed(
+def test_chaos_checker_accepts_a_task_delivered_twice_only_after_a_node_fault(
     fault: str, first: tuple[int, float, float], *, is_wrong: bool
 ) -> None:
     cluster = SimpleNamespace(
@@ -315,7 +315,7 @@ def test_chaos_checker_excuses_a_duplicate_task_only_if_its_first_node_failed(
         ([3.0, 3.5], "reset", 1),
     ],
 )
-def test_chaos_checker_excuses_one_lost_task_per_pop_cut_by_a_connection_reset(
+def test_chaos_checker_accepts_one_lost_task_for_each_interrupted_pop(
     resets_s: list[float], error: str, lost_count: int
 ) -> None:
     cluster = SimpleNamespace(full_addresses=[NOBODY], client_resets_s=lambda _: resets_s)
@@ -458,7 +458,7 @@ def test_chaos_network_drops_only_whole_frames(one_node: OneNodeNetwork) -> None
     assert recv_exactly(callee, 14) == frame_of(b"cut") * 2
 
 
-def test_chaos_network_stalls_a_connection_at_an_oversized_packet_until_healed(
+def test_chaos_network_can_stall_a_connection_that_sends_an_oversized_packet(
     one_node: OneNodeNetwork,
 ) -> None:
     caller, callee = one_node.link("a")
@@ -486,7 +486,7 @@ def test_chaos_network_resets_both_ends_of_a_connection(
             end.recv(1)
 
 
-def test_chaos_network_can_refuse_a_nodes_peers_while_its_clients_stay_connected(
+def test_chaos_network_can_refuse_peer_connections_without_dropping_clients(
     one_node: OneNodeNetwork,
 ) -> None:
     peers = one_node.link("a")

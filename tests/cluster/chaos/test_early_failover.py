@@ -27,7 +27,7 @@ FAULTS: Final = [
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
-def test_early_failover_replaces_an_unhealthy_primary_and_stays_linearizable(
+def test_history_stays_linearizable_when_an_unhealthy_primary_is_replaced_early(
     fault: FaultClass,
 ) -> None:
     # How long clients wait is judged by `make chaos`, which has the machine for itself.
@@ -37,7 +37,7 @@ def test_early_failover_replaces_an_unhealthy_primary_and_stays_linearizable(
 
 
 @pytest.mark.exhaustive
-def test_early_failover_replaces_a_silent_primary_although_one_voter_is_outdated(
+def test_silent_primary_is_replaced_even_if_one_voter_runs_an_older_version(
     tmp_path: Path,
 ) -> None:
     """The older node leads first. It answers no pings, so the election timeout replaces it."""
@@ -56,7 +56,7 @@ def test_early_failover_replaces_a_silent_primary_although_one_voter_is_outdated
     assert result.verdict == "passed", result.report
 
 
-def test_early_failover_chaos_run_fails_if_early_failover_is_disabled(
+def test_chaos_run_detects_that_the_early_failover_option_is_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(runner, "LONGER_MAX", 0)

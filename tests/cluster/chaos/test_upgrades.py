@@ -106,7 +106,7 @@ def test_rolling_upgrade_under_load_loses_no_write(tmp_path: Path, version: str)
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_witness_started_before_an_upgrade_waits_and_can_then_replace_a_data_node(
+def test_witness_joins_an_old_cluster_only_after_all_nodes_are_upgraded(
     tmp_path: Path,
 ) -> None:
     """Afterwards each of the three dies in turn. Writes go on, and none is lost."""

@@ -349,6 +349,6 @@ def test_every_crash_point_in_the_persistence_code_has_a_test() -> None:
     assert steps - LISTED == elsewhere
 
 
-def test_every_crash_point_that_the_tests_list_exists() -> None:
+def test_all_listed_crash_points_exist() -> None:
     """So a misspelt step is noticed even if only `make crash-points` would take it."""
     assert {point.rstrip(" 0123456789") for point in LISTED} <= points()

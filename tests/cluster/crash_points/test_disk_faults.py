@@ -111,7 +111,7 @@ def test_secondary_with_a_full_disk_catches_up_once_space_is_freed() -> None:
         assert "the disk can be written to again" in log_of(cluster, victim)
 
 
-def test_client_unpause_works_at_any_node_while_all_disks_are_full() -> None:
+def test_client_unpause_command_works_while_all_disks_are_full() -> None:
     """Otherwise reads would stay paused until space is freed."""
     with Cluster(*SHORT_TIMERS, "--max-log", "1MiB") as cluster, ExitStack() as stack:
         for node_id in cluster.node_ids:
@@ -193,7 +193,7 @@ def test_node_exits_and_names_the_disk_after_a_failed_fsync(
 # ---- Memory ------------------------------------------------------------------------------------
 
 
-def test_node_warns_near_maxmemory_and_refuses_writes_above_it_until_keys_are_deleted() -> None:
+def test_node_above_maxmemory_refuses_writes_until_keys_are_deleted() -> None:
     """``status`` warns from 80 % on. Above the limit writes are refused, until keys are deleted."""
     with Cluster(*SHORT_TIMERS, "--max-memory", "1mb", nodes=1) as cluster:
         written = 0

@@ -309,7 +309,7 @@ def test_node_recovers_from_a_power_loss_while_installing_a_snapshot(
             writes.check(connection.ask)
 
 
-def test_simulated_power_loss_loses_acknowledged_writes_without_fsync(
+def test_power_loss_simulation_detects_lost_writes_if_fsync_is_off(
     environment: Path, tmp_path: Path
 ) -> None:
     """With ``--fsync no``, acknowledged writes are lost. The test must see that."""

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_proxy_keeps_a_client_logged_in_while_a_restarted_node_lacks_its_user() -> None:
+def test_client_stays_logged_in_through_the_proxy_while_a_restarted_node_catches_up() -> None:
     with simulated_cluster() as cluster:
         node = cluster.nodes[1]
         proxy = Proxy(node)

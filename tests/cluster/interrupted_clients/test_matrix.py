@@ -89,7 +89,7 @@ class Group:
             for at in row.places
         }
 
-    def test_connection_state_survives_a_disturbance_or_the_client_sees_an_error(
+    def test_client_never_silently_loses_its_connection_state_during_a_fault(
         self, disturbed: Mapping[str, str], row: str
     ) -> None:
         """Promise G16."""
@@ -151,7 +151,7 @@ class TestMonitorThroughProxy(TestHalt):
     is_through_proxy = True
 
 
-def test_each_client_interruption_scenario_also_runs_through_the_proxy_unless_exempt() -> None:
+def test_proxy_is_tested_in_all_disturbance_scenarios_except_the_listed_exemptions() -> None:
     direct = Group.__subclasses__()
     proxied = [each for group in direct for each in group.__subclasses__() if each.is_through_proxy]
     covered = {row for group in proxied for row, _ in group.cells().values()}

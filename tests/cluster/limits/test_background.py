@@ -51,7 +51,9 @@ def check_deletion(store: Store, column: str) -> None:
 
 
 @pytest.mark.parametrize("column", LIMITS)
-def test_expired_key_is_deleted_unless_writes_are_stopped(store: Store, column: str) -> None:
+def test_expired_key_is_deleted_at_a_resource_limit_unless_all_writes_are_blocked(
+    store: Store, column: str
+) -> None:
     store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
     with COLUMNS[column](store):
         store.skip(TTL_MS)
@@ -84,7 +86,9 @@ def test_expired_key_is_hidden_from_reads_at_once(
 
 
 @pytest.mark.parametrize("column", [DISK_LOW, PAUSE_WRITE, MAX_CLIENTS])
-def test_key_is_evicted_unless_writes_are_stopped(store: Store, column: str) -> None:
+def test_eviction_continues_at_a_resource_limit_unless_all_writes_are_blocked(
+    store: Store, column: str
+) -> None:
     """In the other columns the memory limit can't be lowered, or nothing may be evicted."""
     store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
     with ExitStack() as memory:

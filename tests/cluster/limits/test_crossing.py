@@ -98,7 +98,7 @@ def test_script_or_transaction_that_crosses_the_hard_memory_limit_has_no_effect(
 
 
 @each_case
-def test_script_or_transaction_below_the_hard_memory_limit_completes(
+def test_script_or_transaction_may_exceed_maxmemory_within_the_allowed_margin(
     store: Store, form: str, path: type[Alone]
 ) -> None:
     size_bytes = MARGIN_BYTES // (COMMANDS_COUNT + 2)
@@ -133,7 +133,7 @@ def test_script_or_transaction_may_reuse_the_memory_that_it_frees(store: Store, 
         ("RPUSH", "COPY source new"),
     ],
 )
-def test_command_succeeds_if_its_result_takes_a_fifth_of_the_margin_over_maxmemory(
+def test_command_with_a_large_result_succeeds_well_below_the_hard_memory_limit(
     store: Store, add: str, command: str
 ) -> None:
     store.reset()
@@ -152,7 +152,7 @@ def test_command_succeeds_if_its_result_takes_a_fifth_of_the_margin_over_maxmemo
     ("column", "size_bytes"),
     [(NOEVICTION, 1), (DISK_LOW, 1), ("ceiling", 2 * MARGIN_BYTES)],
 )
-def test_refused_session_write_can_be_retried_with_the_same_sequence_number(
+def test_write_refused_at_a_limit_can_be_retried_with_the_same_sequence_number(
     store: Store, column: str, size_bytes: int
 ) -> None:
     store.reset()
@@ -165,7 +165,7 @@ def test_refused_session_write_can_be_retried_with_the_same_sequence_number(
 
 
 @pytest.mark.parametrize("form", ["MULTI", "EVAL"])
-def test_script_or_transaction_caught_by_a_full_disk_completes_once_space_is_free(
+def test_script_or_transaction_that_hits_a_full_disk_completes_once_space_is_freed(
     store: Store, form: str
 ) -> None:
     """Its entry is in the log's queue already, so it can't be refused any more."""

@@ -28,7 +28,7 @@ def store(tmp_path_factory):
 
 
 @pytest.mark.parametrize("padding", [0, MESSAGE_BYTES_MAX], ids=["by message", "by the log"])
-def test_publish_does_not_overtake_the_message_of_an_earlier_script(store, padding):
+def test_message_published_by_a_script_arrives_before_the_clients_next_message(store, padding):
     """The primary publishes only once the secondary has applied the script's entry."""
     primary, secondary, _ = store.nodes
     store.reset()
@@ -56,7 +56,9 @@ def test_publish_does_not_overtake_the_message_of_an_earlier_script(store, paddi
 
 
 @pytest.mark.parametrize("size_bytes", [100_000, 2 * MESSAGE_BYTES_MAX])
-def test_read_only_script_at_a_secondary_returns_a_long_reply_on_a_full_disk(store, size_bytes):
+def test_full_disk_does_not_stop_a_script_from_reading_a_large_value_at_a_secondary(
+    store, size_bytes
+):
     store.reset(["SET", "long", "x" * size_bytes])
     client = store.nodes[1].connect()
     store.set_free_disk_bytes(0)

@@ -68,7 +68,7 @@ def check(cells: Mapping[Row, Cell], column: str) -> None:
 # ---- The rows ------------------------------------------------------------------------------------
 
 
-def test_limits_matrix_covers_every_command_and_subcommand() -> None:
+def test_every_command_and_subcommand_is_tested_at_the_resource_limits() -> None:
     declared = {
         f"{spec.name} {subcommand}".strip()
         for spec in COMMANDS.values()
@@ -79,7 +79,7 @@ def test_limits_matrix_covers_every_command_and_subcommand() -> None:
     assert declared - named == WITHOUT_ROW
 
 
-def test_each_limits_matrix_row_has_a_unique_name_and_recorded_redis_results() -> None:
+def test_results_from_redis_are_recorded_for_every_request_in_the_limit_tests() -> None:
     """After a new row: ``python -m tests.cluster.limits.redis_verdicts``."""
     assert len({row.name for row in ROWS}) == len(ROWS)
     assert {row.like or row.name for row in ROWS} == set(recorded())
@@ -93,7 +93,7 @@ def test_each_limits_matrix_row_has_a_unique_name_and_recorded_redis_results() -
     [(NOEVICTION, PAUSE_WRITE), pytest.param(REDIS_COLUMNS, marks=pytest.mark.exhaustive)],
     ids=["sample", "all"],
 )
-def test_recorded_redis_behavior_under_limits_matches_a_live_redis(
+def test_live_redis_at_its_resource_limits_gives_the_recorded_results(
     tmp_path: Path, columns: Sequence[str]
 ) -> None:
     with running_redis(tmp_path) as redis:
@@ -114,7 +114,7 @@ def runner(store: Store) -> Runner:
 
 
 @pytest.mark.proof
-def test_each_limits_matrix_request_succeeds_when_no_limit_applies(runner: Runner) -> None:
+def test_requests_used_in_the_limit_tests_succeed_when_no_limit_is_reached(runner: Runner) -> None:
     """Otherwise its cells would prove nothing."""
     failing, idle = [], []
     for row in ROWS:
@@ -133,7 +133,7 @@ def test_each_limits_matrix_request_succeeds_when_no_limit_applies(runner: Runne
 @pytest.mark.proof
 @pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 @pytest.mark.parametrize("column", LIMITS)
-def test_request_under_a_resource_limit_runs_fully_or_not_at_all_as_in_redis(
+def test_request_runs_fully_or_not_at_all_when_a_resource_limit_is_reached(
     runner: Runner, column: str, part: int
 ) -> None:
     """Each column begins at another row, so that any one part has each row in some columns."""
@@ -144,7 +144,7 @@ def test_request_under_a_resource_limit_runs_fully_or_not_at_all_as_in_redis(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("column", LIMITS)
-def test_each_listed_difference_from_redis_under_limits_still_exists(
+def test_list_of_differences_from_redis_at_resource_limits_has_no_stale_entry(
     runner: Runner, column: str
 ) -> None:
     def differs(row: Row) -> bool:
@@ -179,7 +179,7 @@ def runners(store: Store, pair: Store) -> Mapping[str, Runner]:
 @pytest.mark.proof
 @pytest.mark.parametrize("column", [NOEVICTION, DISK_LOW])
 @pytest.mark.parametrize("name", sample([name for name in OTHER_PATHS if name != "http"], every=7))
-def test_worker_can_push_back_a_popped_job_when_other_pushes_are_refused(
+def test_worker_can_push_back_a_popped_job_even_when_the_node_is_full(
     store: Store, pair: Store, name: str, column: str
 ) -> None:
     """Not over HTTP, where each request is a new client."""
@@ -211,7 +211,7 @@ PATHS_AND_COLUMNS = [
     "is_sample", [True, pytest.param(False, marks=pytest.mark.exhaustive)], ids=["sample", "rest"]
 )
 @pytest.mark.parametrize("cell", each_value(PATHS_AND_COLUMNS), ids="-".join)
-def test_resource_limits_treat_a_request_the_same_on_every_request_path(
+def test_resource_limits_apply_equally_however_a_request_is_sent(
     runners: Mapping[str, Runner], cell: tuple[str, str], is_sample: bool
 ) -> None:
     path, column = cell

@@ -117,7 +117,7 @@ REMEDIES: Final[Mapping[str, Callable[[Client, Store], None]]] = {
         if not (is_crowded and column == MAX_CLIENTS)
     ],
 )
-def test_operator_can_connect_diagnose_and_lift_any_resource_limit(
+def test_operator_can_recover_a_node_from_any_resource_limit(
     store: Store, column: str, is_crowded: bool
 ) -> None:
     """Also if the clients that wait have taken all connections."""

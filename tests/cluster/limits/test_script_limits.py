@@ -130,7 +130,9 @@ def test_script_that_exceeds_a_limit_has_no_effect(store: Store, name: str) -> N
 @pytest.mark.parametrize(
     "case", sample([f"{name}: {way}" for name in LIMITS for way in CATCHERS], every=17)
 )
-def test_script_that_catches_the_error_of_a_limit_has_no_effect(store: Store, case: str) -> None:
+def test_script_that_hits_a_limit_has_no_effect_even_if_it_catches_the_error(
+    store: Store, case: str
+) -> None:
     name, way = case.split(": ")
 
     check_refused_whole(store, LIMITS[name], CATCHERS[way].format(LIMITS[name].code))
@@ -157,7 +159,7 @@ def test_script_that_raises_its_own_error_keeps_its_earlier_writes(store: Store,
     assert store.operator.call("LLEN", "jobs") == 1
 
 
-def test_script_that_only_reads_can_catch_the_error_of_a_limit(store: Store) -> None:
+def test_read_only_script_can_catch_the_error_for_an_overlong_pattern(store: Store) -> None:
     code = "return redis.pcall('KEYS', string.rep('k', 5000)).err"
 
     assert b"a pattern may have" in store.operator.call("EVAL", code, "0")
@@ -165,7 +167,7 @@ def test_script_that_only_reads_can_catch_the_error_of_a_limit(store: Store) -> 
 
 @pytest.mark.parametrize("node", [0, 1], ids=["primary", "secondary"])
 @pytest.mark.parametrize("path", [Alone, InBatch])
-def test_script_limit_aborts_a_transaction_or_function_but_not_the_rest_of_the_pipeline(
+def test_pipeline_continues_after_a_function_exceeds_the_call_depth_limit(
     cluster: Store, path: type[Alone], node: int
 ) -> None:
     code = LIMITS["depth of calls"].code

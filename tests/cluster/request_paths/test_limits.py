@@ -54,7 +54,7 @@ def test_setbit_that_would_allocate_beyond_maxmemory_is_refused(
     assert not nodes.exists(key)
 
 
-def test_later_setranges_of_a_batch_are_refused_once_earlier_ones_fill_maxmemory(
+def test_batched_setrange_commands_are_refused_once_maxmemory_is_reached(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Each would fit beside the data that was there when it arrived."""
@@ -80,7 +80,7 @@ def test_request_that_is_too_large_is_refused(nodes: Nodes, request_path: BasicP
 
 
 @pytest.mark.parametrize(("mode", "what"), [("WRITE", "write"), ("WRITE", "read"), ("ALL", "read")])
-def test_client_pause_holds_requests_on_every_request_path(
+def test_client_pause_command_delays_requests_however_they_are_sent(
     nodes: Nodes, request_path: BasicPath, mode: str, what: str
 ) -> None:
     key = fresh()

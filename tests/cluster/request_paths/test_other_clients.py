@@ -51,7 +51,9 @@ def test_monitor_shows_a_write_exactly_once(nodes: Nodes, request_path: BasicPat
     assert len([line for line in lines if is_own.search(line)]) == 1
 
 
-def test_write_causes_a_keyspace_event_at_each_node(nodes: Nodes, request_path: BasicPath) -> None:
+def test_every_node_publishes_a_keyspace_event_for_a_write(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
     key, mark = fresh(), fresh("mark")
     with ExitStack() as stack:
         listeners = [stack.enter_context(Listener(nodes, node_id)) for node_id in nodes.node_ids]
@@ -84,7 +86,7 @@ def test_write_is_in_the_change_feed_of_each_node(nodes: Nodes, request_path: Ba
             assert changes == [key, mark]
 
 
-def test_write_aborts_transactions_that_watch_its_key_at_any_node(
+def test_transactions_at_every_node_abort_when_their_watched_key_is_written(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     key = fresh()
@@ -148,7 +150,7 @@ def test_client_tracking_invalidates_a_key_read_on_any_request_path(
 
 
 @pytest.mark.about_command("CLIENT TRACKING ON")
-def test_client_tracking_noloop_skips_own_writes_except_those_of_scripts(
+def test_noloop_option_hides_a_clients_own_writes_unless_a_script_made_them(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Redis leaves out those of scripts too. docs/COMMANDS.md names this difference."""
@@ -169,7 +171,7 @@ def test_client_tracking_noloop_skips_own_writes_except_those_of_scripts(
 @pytest.mark.parametrize(
     ("kind", "line"), [(kind, line) for kind in dict(REQUEST_PATHS) for line in kind.lacks]
 )
-def test_command_unsupported_on_a_request_path_gets_an_error_that_names_it(
+def test_error_names_the_command_that_is_not_allowed_in_the_current_context(
     nodes: Nodes, kind: type[BasicPath], line: str
 ) -> None:
     args = line.split()

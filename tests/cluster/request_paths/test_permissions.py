@@ -27,7 +27,7 @@ def test_user_cannot_read_or_write_a_key_outside_its_acl_patterns(
     assert not isinstance(request_path.write(fresh()), KVError)
 
 
-def test_read_only_acl_pattern_allows_a_direct_read_but_not_a_script(
+def test_user_with_read_only_access_to_a_key_cannot_pass_the_key_to_a_script(
     nodes: Nodes, open_path: OpenPath
 ) -> None:
     """Who names a key for a script needs the right to write it, as in Redis."""

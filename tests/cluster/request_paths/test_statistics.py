@@ -39,7 +39,7 @@ def test_commandstats_counts_calls_on_every_request_path(
     assert_grows_by(wanted, nodes.calls, before)
 
 
-def test_top_report_shows_the_command_key_and_latency_of_a_write(
+def test_top_command_shows_the_name_and_the_key_of_a_write(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Keys and phases are sampled, so the write is repeated until they show."""

@@ -65,7 +65,7 @@ def install_programs(directory: Path, entry_point: str) -> None:
 @pytest.mark.parametrize(
     "cell", each_value(itertools.product(COMMANDS, ("SIGTERM", "SIGINT"))), ids=", ".join
 )
-def test_container_stop_signal_makes_the_node_save_its_last_write(
+def test_node_saves_the_latest_data_when_its_container_is_stopped(
     cell: tuple[str, str], tmp_path: Path
 ) -> None:
     if subprocess.run([*UNSHARE, "true"], check=False).returncode:

@@ -64,7 +64,7 @@ def test_tests_account_for_every_setting_of_debians_redis_systemd_unit() -> None
     assert {name for name, _ in debian_unit.read_settings()} <= {*known}
 
 
-def test_node_loads_serves_saves_and_stops_under_debians_redis_systemd_unit(tmp_path: Path) -> None:
+def test_node_runs_under_debians_systemd_unit_for_redis(tmp_path: Path) -> None:
     write(tmp_path, DUMP)
     (tmp_path / "dump.rdb").chmod(0o660)
     exec_paths = f"{sys.executable} {sys.prefix} {ROOT}"
@@ -95,7 +95,7 @@ def test_node_loads_serves_saves_and_stops_under_debians_redis_systemd_unit(tmp_
     assert "Traceback" not in node.output
 
 
-def test_node_cannot_start_under_debians_systemd_unit_without_python_in_execpaths(
+def test_node_cannot_start_if_debians_systemd_unit_forbids_executing_python(
     tmp_path: Path,
 ) -> None:
     with started(tmp_path, "") as (node, _):

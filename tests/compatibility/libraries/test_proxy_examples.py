@@ -68,7 +68,7 @@ def is_installed(library: str) -> bool:
     # Go compiles its standard library first, which can take a minute.
     [pytest.param(name, marks=[pytest.mark.exhaustive] * (name == "go-redis")) for name in FILES],
 )
-def test_example_increments_once_through_the_proxy(
+def test_each_proxy_example_increments_the_counter_exactly_once(
     library: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     if not is_installed(library):

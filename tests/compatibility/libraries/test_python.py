@@ -40,13 +40,13 @@ def client(primary: Address) -> Iterator[redis.Redis]:
 # ---- redis-py ------------------------------------------------------------------------------------
 
 
-def test_redis_py_default_transactional_pipeline_works(client: redis.Redis) -> None:
+def test_redis_py_pipeline_works_with_its_default_settings(client: redis.Redis) -> None:
     """By default it sends MULTI and EXEC."""
     pipe = client.pipeline()
     assert pipe.set("foo", "bar").incr("n").get("foo").execute() == [True, 1, "bar"]
 
 
-def test_redis_py_watch_transactions_lose_no_concurrent_increment(client: redis.Redis) -> None:
+def test_concurrent_transactions_in_redis_py_lose_no_increment(client: redis.Redis) -> None:
     """The counter of redis-py's page on pipelines: no increment is lost."""
 
     def increment(pipe: redis.client.Pipeline) -> None:
@@ -221,9 +221,7 @@ def test_django_redis_supports_ttls_key_patterns_and_locks(cache) -> None:
         limits.strategies.SlidingWindowCounterRateLimiter,
     ],
 )
-def test_rate_limiter_of_the_limits_library_allows_exactly_its_quota(
-    strategy, primary: Address
-) -> None:
+def test_third_party_rate_limiter_allows_exactly_its_quota(strategy, primary: Address) -> None:
     """Each strategy is a Lua script; that of the moving window keeps a list."""
     host, port = primary
     limiter = strategy(limits.storage.storage_from_string(f"redis://{host}:{port}"))

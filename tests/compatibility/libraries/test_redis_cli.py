@@ -57,7 +57,7 @@ def test_redis_cli_finds_the_largest_keys(option: str, output: str, filled: Addr
     assert output in summary
 
 
-def test_redis_cli_works_in_plain_json_and_eval_modes(primary: Address) -> None:
+def test_redis_cli_works_with_the_json_and_eval_flags(primary: Address) -> None:
     """In RESP2 and in RESP3, and for a script in a file."""
     assert run(primary, "SET", "k", "1") == "OK\n"
     assert run(primary, "-3", "--json", "CONFIG", "GET", "databases") == '{"databases":"16"}\n'

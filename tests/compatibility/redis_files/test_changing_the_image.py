@@ -159,7 +159,7 @@ def test_every_restart_warns_about_redis_files_that_the_node_has_not_loaded(
     ("files", "directive", "count"),
     [(DUMP, "", 3), (DUMP, "save 5 1", 1), (DUMP, 'save ""', 0), ({}, "", 0)],
 )
-def test_default_save_points_apply_only_to_loaded_redis_data_without_a_save_directive(
+def test_node_that_loads_a_redis_dump_gets_the_default_save_points(
     files: dict[str, bytes], directive: str, count: int, tmp_path: Path
 ) -> None:
     write(tmp_path, files)
@@ -168,7 +168,7 @@ def test_default_save_points_apply_only_to_loaded_redis_data_without_a_save_dire
     assert len(with_default_save_points(settings_of(tmp_path, directive)).save_points) == count
 
 
-def test_dump_rdb_that_is_copied_in_again_causes_only_one_warning(
+def test_node_warns_only_once_about_a_dump_with_a_changed_timestamp(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(tmp_path, DUMP)
@@ -181,7 +181,7 @@ def test_dump_rdb_that_is_copied_in_again_causes_only_one_warning(
     assert not start_again(settings, caplog)
 
 
-def test_cluster_node_refuses_a_dump_rdb_at_first_start_and_only_warns_later(
+def test_cluster_node_refuses_its_first_start_if_it_finds_a_redis_dump(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = settings_of(tmp_path, flags=IN_A_CLUSTER)
@@ -221,7 +221,7 @@ def test_each_dbfilename_gets_its_own_data_directory(
     assert (stores[0] == tmp_path) == (has_run_0_9 or names[0] == "dump.rdb")
 
 
-def test_node_from_0_9_without_a_dir_directive_keeps_saving_to_its_data_directory(
+def test_node_upgraded_from_version_0_9_keeps_saving_dumps_in_its_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -246,7 +246,7 @@ def test_outdated_redis_aof_is_never_loaded_over_later_writes(tmp_path: Path) ->
         start_first(settings_of(copy, YES))
 
 
-def test_new_node_with_its_own_data_dir_warns_about_unloaded_data_nearby(
+def test_new_node_warns_about_redis_data_that_it_has_not_loaded(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(tmp_path, {"queue.rdb": dump_of(b"a")})
@@ -259,7 +259,7 @@ def test_new_node_with_its_own_data_dir_warns_about_unloaded_data_nearby(
     assert "queue.rdb: this node has not loaded" in caplog.text
 
 
-def test_node_with_an_id_and_no_dir_directive_ignores_another_nodes_dump_rdb(
+def test_named_node_ignores_another_nodes_dump_in_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -276,7 +276,7 @@ def test_node_with_an_id_and_no_dir_directive_ignores_another_nodes_dump_rdb(
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("step", ["saving", "compacting"])
 @pytest.mark.slow
-def test_interrupted_aof_load_leaves_no_keys_for_the_next_load(step: str, tmp_path: Path) -> None:
+def test_keys_from_an_interrupted_aof_load_are_discarded(step: str, tmp_path: Path) -> None:
     def stop_at_step(text: str, _: object) -> None:
         if step in text:
             raise SystemExit(0)
@@ -341,7 +341,7 @@ def keys_of(node: Any) -> dict[tuple[int, bytes], object]:
 
 
 @pytest.mark.cluster
-def test_loaded_dump_rdb_is_kept_as_a_copy_when_shutdown_saves_a_new_one(
+def test_node_keeps_a_copy_of_the_original_dump_when_saving_at_shutdown(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, DUMP)
@@ -357,7 +357,7 @@ def test_loaded_dump_rdb_is_kept_as_a_copy_when_shutdown_saves_a_new_one(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_replaced_dump_rdb_blocks_startup_and_loads_by_following_the_error(tmp_path: Path) -> None:
+def test_following_the_advice_in_the_startup_error_loads_a_replaced_dump(tmp_path: Path) -> None:
     for key in (b"first", b"second"):
         with started(tmp_path) as node:
             client_of(node).set("own", "1")
@@ -376,7 +376,7 @@ def test_replaced_dump_rdb_blocks_startup_and_loads_by_following_the_error(tmp_p
         ),
     ],
 )
-def test_nightly_rdb_backup_job_neither_blocks_the_next_start_nor_piles_up_copies(
+def test_nightly_backups_with_redis_cli_do_not_block_the_next_start(
     tmp_path: Path, job: str
 ) -> None:
     for night in range(3):
@@ -395,7 +395,7 @@ def test_nightly_rdb_backup_job_neither_blocks_the_next_start_nor_piles_up_copie
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
-def test_node_refuses_to_start_if_an_earlier_rdb_backup_replaces_its_dump(tmp_path: Path) -> None:
+def test_node_refuses_to_start_if_its_dump_was_replaced_by_an_older_backup(tmp_path: Path) -> None:
     with started(tmp_path) as node:
         client_of(node).set("k", "v")
         job = ["redis-cli", "-p", str(node.port), "--rdb", tmp_path / "last"]
@@ -409,7 +409,7 @@ def test_node_refuses_to_start_if_an_earlier_rdb_backup_replaces_its_dump(tmp_pa
 
 
 @pytest.mark.cluster
-def test_node_loads_a_valkey_function_library_and_extends_the_systemd_timeout(
+def test_node_loads_a_valkey_function_library_from_an_aof(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code = b"#!lua name=l\nserver.register_function('f', function() return server.call('GET', 'd') end)"
@@ -462,7 +462,7 @@ def test_data_of_a_killed_redis_can_be_loaded_and_handed_back_to_redis(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_save_keeps_a_copy_of_a_foreign_dump_that_appears_while_the_node_runs(
+def test_save_command_keeps_a_copy_of_a_dump_that_another_program_wrote(
     tmp_path: Path,
 ) -> None:
     with started(tmp_path, "dbfilename queue.rdb") as node:
@@ -508,7 +508,7 @@ def test_aof_load_serves_no_client_and_starts_over_after_an_interruption(
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("keys", [[], [b"other"]])
-def test_kill_just_before_the_first_dump_load_completes_leaves_none_of_its_keys(
+def test_keys_from_an_interrupted_dump_load_are_discarded(
     keys: list[bytes], tmp_path: Path
 ) -> None:
     write(tmp_path, DUMP)
@@ -523,7 +523,7 @@ def test_kill_just_before_the_first_dump_load_completes_leaves_none_of_its_keys(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_joining_node_discards_its_unfinished_dump_load_for_the_clusters_keys(
+def test_node_discards_a_partly_loaded_dump_when_it_joins_a_cluster(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, {"one/dump.rdb": dump_of(b"d"), "two/dump.rdb": dump_of(b"other")})

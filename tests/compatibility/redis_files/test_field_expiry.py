@@ -20,7 +20,7 @@ _EXPIRY_MS = 4_102_444_800_000
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_hash_field_expiry_reaches_redis_replicas_or_the_log_warns(
+def test_redis_replica_gets_hash_field_expiry_if_its_version_supports_it(
     program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -106,7 +106,7 @@ def check_directory(directory: Path, mode: str) -> None:
 @pytest.mark.parametrize(
     "case", sample([f"{name}/{mode}" for name in RECORDED for mode in MODES], 4, 3)
 )
-def test_recorded_redis_directory_loads_the_same_keys_as_in_redis(
+def test_node_loads_the_same_keys_as_redis_from_a_redis_data_directory(
     case: str, tmp_path: Path
 ) -> None:
     name, mode = case.split("/")
@@ -279,7 +279,7 @@ def test_aof_load_counts_relative_ttls_from_now_and_keeps_absolute_ones(tmp_path
 
 
 @pytest.mark.exhaustive
-def test_aof_load_replays_function_commands_and_names_a_broken_library(tmp_path: Path) -> None:
+def test_function_commands_are_replayed_when_an_aof_is_loaded(tmp_path: Path) -> None:
     restore = [b"FUNCTION", b"RESTORE", dump_libraries([Library(b"", LIBRARY, ())]), b"flush"]
     commands = encode_request([b"FUNCTION", b"LOAD", OTHER_LIBRARY]) + encode_request(restore)
     bad = encode_request([b"FUNCTION", b"LOAD", OTHER_LIBRARY + b" end"])

@@ -172,7 +172,7 @@ def test_redis_or_valkey_replica_receives_all_keys(
     }
 
 
-def test_migrate_from_another_server_brings_a_key_of_any_type(
+def test_keys_of_every_type_can_be_migrated_from_another_server(
     single: Cluster, here: Any, other: RedisConnection
 ) -> None:
     found = kept(fill(other))

@@ -140,9 +140,7 @@ CELLS = [
     each_value(CELLS),
     ids=lambda cell: ", ".join((Path(cell[0]).name, *cell[1:])),
 )
-def test_restored_redis_file_is_loaded_or_the_node_asks_which_data_to_keep(
-    cell, tmp_path: Path, capsys
-) -> None:
+def test_node_never_silently_ignores_a_restored_redis_file(cell, tmp_path: Path, capsys) -> None:
     maker, way, use = cell
     file = make_file(maker, way, tmp_path / "maker")
     (data := tmp_path / "data").mkdir()

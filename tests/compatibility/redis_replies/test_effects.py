@@ -122,7 +122,7 @@ class _History:
         *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(4, 14)),
     ],
 )
-def test_redis_fed_a_snapshot_and_the_replication_stream_holds_the_same_data(
+def test_real_redis_has_the_same_data_after_replaying_the_replication_stream(
     tmp_path: Path, seed: int
 ) -> None:
     history = _History(seed)
@@ -146,7 +146,9 @@ def test_redis_fed_a_snapshot_and_the_replication_stream_holds_the_same_data(
 
 
 @pytest.mark.slow
-def test_redis_7_fed_the_rewritten_newer_commands_holds_the_same_stream(tmp_path: Path) -> None:
+def test_newer_stream_commands_are_rewritten_to_have_the_same_effect_in_redis_7(
+    tmp_path: Path,
+) -> None:
     with redis_server(tmp_path) as address, Connection(address, 2) as redis:
         for seed in range(1, 16):
             store = new_store()

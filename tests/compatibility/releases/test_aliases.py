@@ -23,7 +23,7 @@ PACKAGES = {"raft.core": "RaftCore", "raft.driver": "Driver"}
 
 
 @pytest.mark.parametrize(("old", "new"), {**MOVED_MODULES, **aliases.MOVED_MODULES}.items())
-def test_old_module_path_has_the_objects_of_the_new_module(old, new):
+def test_moved_module_can_still_be_imported_by_its_old_path(old, new):
     old_module, new_module = map(importlib.import_module, (old, new))
     names = [PACKAGES[old]] if old in PACKAGES else [n for n in vars(new_module) if n[0] != "_"]
     names = [n for n in names if f"{old}.{n}" not in aliases.MOVED_MODULES]  # each has its own case
@@ -48,11 +48,11 @@ def test_renamed_symbol_is_still_importable_from_an_old_module(name):
         ("kvstore.state.internal_entries", "Node", "PrimaryNode"),
     ],
 )
-def test_renamed_class_keeps_its_released_name(module, old, new):
+def test_renamed_class_is_still_available_under_its_old_name(module, old, new):
     assert getattr(importlib.import_module(module), old).__name__ == new
 
 
-def test_old_module_path_works_as_the_first_import_of_a_program():
+def test_fresh_interpreter_can_import_a_moved_module_by_its_old_path():
     code = "from raft.errors import BusyError; import raft; assert raft.BusyError is BusyError"
 
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
@@ -75,7 +75,7 @@ def test_old_keyword_argument_maps_to_the_renamed_parameter():
     assert propose(blind=True, forward_to_leader=True) == (True, True)
 
 
-def test_old_method_name_calls_the_override_of_a_subclass():
+def test_alias_of_a_renamed_method_respects_an_override_in_a_subclass():
     class Manager(ClusterManager):
         def health(self):
             return "overridden"
@@ -101,7 +101,7 @@ def test_old_store_method_still_accepts_its_old_keyword_argument():
     assert list(store.observers) == [observer]
 
 
-def test_old_pending_request_attributes_are_aliases_of_existing_ones():
+def test_pending_request_still_has_its_renamed_attributes_under_the_old_names():
     assert set(REQUEST_FIELDS.values()) <= set(PendingRequest.__slots__)
     assert all(hasattr(PendingRequest, old) for old in REQUEST_FIELDS)
 
@@ -124,7 +124,7 @@ def test_peer_listener_accepts_the_constructor_arguments_of_0_6_0():
         listener.close()
 
 
-def test_redirect_error_keeps_the_old_name_of_its_address_method():
+def test_renamed_method_of_the_not_primary_error_still_works_under_its_old_name():
     class RedirectError(NotPrimaryError):
         def address_for_slot(self, slot):
             return f"host:{slot}"
@@ -132,7 +132,7 @@ def test_redirect_error_keeps_the_old_name_of_its_address_method():
     assert RedirectError.__new__(RedirectError).place(7) == "host:7"
 
 
-def test_replica_and_manager_take_the_old_keywords(monkeypatch):
+def test_renamed_keyword_arguments_still_work_under_their_old_names(monkeypatch):
     replica, migrate_keys = MagicMock(), Mock()
     replica._use_running_node().__enter__().is_outdated.return_value = False
     monkeypatch.setattr(migrate, "migrate_keys", migrate_keys)

@@ -116,7 +116,7 @@ def test_every_released_redis_py_recipe_is_still_tested() -> None:
     assert recipes - {*released_recipes("0.7.0").values()} <= {*example_files("redis_py").values()}
 
 
-def test_every_released_example_program_that_has_changed_is_still_tested() -> None:
+def test_example_programs_from_earlier_releases_are_all_still_tested() -> None:
     """Other tests run today's files. When one changes, add its released text to such a test."""
     released = released_example_files()
     changed = {each.text for each in released if (ROOT / each.page).read_text() != each.text}
@@ -273,7 +273,7 @@ def test_released_python_examples_still_run(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-def test_released_python_client_doctests_still_pass(terminal: Terminal) -> None:
+def test_client_doctests_from_earlier_releases_still_pass(terminal: Terminal) -> None:
     terminal.run(START)
     for version in RELEASED:
         examples = on_page(version, "docs/PYTHON_CLIENT.md")
@@ -283,7 +283,7 @@ def test_released_python_client_doctests_still_pass(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-def test_released_django_settings_still_give_a_working_cache_and_task_queue(
+def test_django_settings_from_earlier_manuals_still_work(
     terminal: Terminal,
 ) -> None:
     pytest.importorskip("django_redis")
@@ -306,7 +306,9 @@ def test_released_django_settings_still_give_a_working_cache_and_task_queue(
 
 
 @pytest.mark.cluster
-def test_released_transcripts_still_get_the_documented_replies(terminal: Terminal) -> None:
+def test_example_commands_from_earlier_manuals_still_get_the_documented_replies(
+    terminal: Terminal,
+) -> None:
     terminal.run(f"{START} --nodes 1 -- --http-port 8379")
     for text in group("transcript"):
         terminal.run("redis-cli FLUSHALL")
@@ -356,7 +358,7 @@ def check_change_feed(terminal: Terminal, text: str) -> None:
     )
 
 
-def test_released_toml_config_examples_still_parse(tmp_path: Path) -> None:
+def test_toml_examples_from_earlier_manuals_still_parse(tmp_path: Path) -> None:
     for text in group("toml"):
         (tmp_path / "kv.toml").write_text(text)
         flags = f"--config={tmp_path}/kv.toml", "--host=10.0.0.9", "--advertise-host=10.0.0.9"
@@ -391,7 +393,7 @@ def test_released_cluster_manager_examples_still_succeed(terminal: Terminal, par
 
 @pytest.mark.cluster
 @in_parts
-def test_released_point_in_time_recovery_examples_still_restore_the_old_value(
+def test_examples_from_earlier_manuals_still_restore_to_a_point_in_time(
     terminal: Terminal, part: int
 ) -> None:
     start = f"{START} --nodes 1 -- --host 10.0.0.1 --backup-every 1s --backup-to /srv/backups"
@@ -466,7 +468,9 @@ def test_released_examples_for_migrating_from_and_to_redis_still_work(
 
 
 @pytest.mark.cluster
-def test_released_multi_machine_examples_still_create_a_cluster(terminal: Terminal) -> None:
+def test_examples_from_earlier_manuals_still_create_a_cluster_on_several_machines(
+    terminal: Terminal,
+) -> None:
     terminal.run(SECRETS)
     for text in group("loopback"):
         terminal.run(re.sub(r"(?m)^(python .*)", r"\1 &", text))
@@ -488,7 +492,7 @@ def test_released_multi_machine_examples_still_create_a_cluster(terminal: Termin
 
 
 @pytest.mark.cluster
-def test_released_tls_examples_still_create_a_cluster_that_clients_reach(
+def test_tls_examples_from_earlier_manuals_still_create_a_working_cluster(
     terminal: Terminal,
 ) -> None:
     pytest.importorskip("cryptography")
@@ -538,7 +542,9 @@ def test_released_operator_examples_still_succeed(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-def test_released_examples_still_restore_three_machines_from_one_disk(terminal: Terminal) -> None:
+def test_examples_from_earlier_manuals_still_restore_a_cluster_from_one_surviving_disk(
+    terminal: Terminal,
+) -> None:
     start_machines(terminal)
     terminal.run("redis-cli -h 10.0.0.1 SET k v && redis-cli -h 10.0.0.3 GET k")
     terminal.kill()
@@ -560,7 +566,7 @@ def test_released_examples_still_restore_three_machines_from_one_disk(terminal: 
 
 
 @pytest.mark.cluster
-def test_released_unix_socket_example_still_answers_ping(terminal: Terminal) -> None:
+def test_unix_socket_example_from_earlier_manuals_still_works(terminal: Terminal) -> None:
     (text,) = group("socket")
     _, server, client = text.splitlines()  # the first line makes a directory for two users
     terminal.start(f"mkdir -p /run/kv && exec {server}")
@@ -574,7 +580,7 @@ def test_released_unix_socket_example_still_answers_ping(terminal: Terminal) -> 
 RAFT_READMES: Final = ("0.11.0", "0.9.0")
 
 
-def test_tested_raft_readme_versions_cover_all_released_examples() -> None:
+def test_examples_from_earlier_raft_readmes_are_all_still_tested() -> None:
     run = {each.text for version in RAFT_READMES for each in on_page(version, "raft/README.md")}
 
     assert all("class Counter" in text or "counter.py" in text for text in {*group("raft")} - run)
@@ -582,7 +588,7 @@ def test_tested_raft_readme_versions_cover_all_released_examples() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", sample([*RELEASED][:0:-1], every=len(RELEASED)))
-def test_raft_readme_counter_keeps_counting_after_its_leader_is_killed(
+def test_counter_example_in_the_raft_readme_keeps_counting_after_the_leader_is_killed(
     terminal: Terminal, version: str
 ) -> None:
     """Before 0.6.0 only the leader counts. That takes the line of the changelog's upgrade note."""
@@ -612,9 +618,7 @@ def test_raft_readme_counter_keeps_counting_after_its_leader_is_killed(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", sample(RAFT_READMES, every=len(RAFT_READMES)))
-def test_raft_readme_tls_deduplication_and_testing_examples_still_run(
-    terminal: Terminal, version: str
-) -> None:
+def test_advanced_examples_in_the_raft_readme_still_run(terminal: Terminal, version: str) -> None:
     examples = {each.text for each in on_page(version, "raft/README.md")} & {*group("raft")}
     counter, once, tls, certificates, test = (
         next(text for text in examples if part in text)

@@ -32,7 +32,7 @@ def level_of(command: CommandSpec, option: str) -> int:
 
 
 @pytest.mark.parametrize("level", [6, 7, 8, 9, 10, 11])
-def test_write_command_unknown_to_a_release_requires_a_higher_feature_level(level: int) -> None:
+def test_new_write_command_requires_a_feature_level_that_older_releases_lack(level: int) -> None:
     known = known_at(level)
     writes = [each for each in (*COMMANDS.values(), *INTERNAL_TABLE) if "write" in each.flags]
     unknown = [

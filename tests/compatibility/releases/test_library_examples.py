@@ -44,7 +44,7 @@ def test_every_sentinel_example_program_has_a_test() -> None:
 
 
 @pytest.mark.slow
-def test_every_released_client_library_example_is_still_tested() -> None:
+def test_library_examples_from_earlier_manuals_are_all_still_tested() -> None:
     """When one changes, run its released text here too."""
     released = {
         each.text
@@ -80,7 +80,7 @@ def without_first_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ter
 @pytest.mark.proof
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("library", COMMANDS)
-def test_sentinel_client_increments_once_while_the_first_node_is_down(
+def test_each_sentinel_example_works_while_the_first_node_is_down(
     library: str, without_first_node: Terminal, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     terminal, (file, command) = without_first_node, COMMANDS[library]

@@ -141,7 +141,7 @@ def test_public_python_names_of_all_releases_still_exist(needs_libraries: bool) 
         (ClusterStatus, "missing", lambda self, node_ids=None, committed=0: None),
     ],
 )
-def test_api_compatibility_check_detects_a_change_in_a_returned_object(
+def test_compatibility_check_detects_api_changes_in_the_class_of_a_return_value(
     cls: type, name: str, replacement: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = [row for row in ROWS if re.search(rf"Manager\.await_ready->(nodes->)?{name}(\(|$)", row)]
@@ -156,7 +156,7 @@ def test_api_compatibility_check_detects_a_change_in_a_returned_object(
 
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_recorded_api_list_matches_reflection_on_the_releases() -> None:
+def test_stored_list_of_public_names_matches_the_code_of_each_release() -> None:
     assert NAMES.read_text() == all_rows()
 
 
@@ -194,5 +194,5 @@ def test_every_class_member_named_in_the_manual_is_listed_as_public_api() -> Non
     )
 
 
-def test_recorded_api_list_includes_the_latest_release() -> None:
+def test_stored_list_of_public_names_includes_the_latest_release() -> None:
     assert [*RELEASED][-1] in {row.split()[0] for row in ROWS}

@@ -149,11 +149,11 @@ def test_released_python_names_still_exist() -> None:
     assert not gone("name", lambda what: find(what) is not None)
 
 
-def test_released_call_signatures_still_work() -> None:
+def test_call_signatures_from_earlier_releases_still_work() -> None:
     assert not gone("call", can_be_called)
 
 
-def test_client_still_reads_its_released_environment_variables() -> None:
+def test_client_still_reads_the_environment_variables_of_earlier_releases() -> None:
     assert not gone(
         "environment",
         lambda name: Login.from_environment({name: "x"}) != Login.from_environment({}),
@@ -161,23 +161,23 @@ def test_client_still_reads_its_released_environment_variables() -> None:
 
 
 @pytest.mark.slow
-def test_released_command_lines_still_parse() -> None:
+def test_command_lines_from_earlier_releases_still_parse() -> None:
     assert not gone("arguments", is_understood)
 
 
-def test_released_commands_still_exist() -> None:
+def test_commands_from_earlier_releases_still_exist() -> None:
     assert not gone("command", is_known)
 
 
-def test_released_problem_codes_still_exist() -> None:
+def test_health_problem_codes_from_earlier_releases_still_exist() -> None:
     assert not gone("problems", lambda codes: {*codes.split()} <= {*map(str, Code)})
 
 
-def test_released_file_paths_still_exist() -> None:
+def test_file_paths_from_earlier_releases_still_exist() -> None:
     assert not gone("page", lambda path: (ROOT / path).exists())
 
 
-def test_manual_shows_every_released_adr_or_its_successor(capsys) -> None:
+def test_manual_subcommand_still_finds_design_records_by_their_old_paths(capsys) -> None:
     """Asking for a file's old name must show an ADR, not what a search for its words finds."""
 
     def is_shown(path: str) -> bool:
@@ -208,7 +208,7 @@ def earlier(
 
 
 @pytest.mark.cluster
-def test_data_of_an_earlier_version_opens(earlier: tuple[str, Address]) -> None:
+def test_node_reads_data_written_by_an_earlier_version(earlier: tuple[str, Address]) -> None:
     """What was saved, and what was only in the log."""
     _, address = earlier
     values = {
@@ -294,7 +294,7 @@ def test_data_of_an_earlier_version_keeps_pending_stream_entries_without_a_consu
 
 
 @pytest.mark.cluster
-def test_data_of_an_earlier_version_keeps_subcommand_acl_rules_and_is_not_paused(
+def test_acl_rules_for_subcommands_survive_an_upgrade(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -307,7 +307,7 @@ def test_data_of_an_earlier_version_keeps_subcommand_acl_rules_and_is_not_paused
 
 
 @pytest.mark.cluster
-def test_data_of_an_earlier_version_keeps_the_acl_rule_for_the_proxy(
+def test_acl_rule_for_the_proxy_survives_an_upgrade(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -320,7 +320,7 @@ def test_data_of_an_earlier_version_keeps_the_acl_rule_for_the_proxy(
 
 
 @pytest.mark.cluster
-def test_data_of_an_earlier_version_keeps_the_acl_rules_for_client_libraries(
+def test_acl_rules_for_client_libraries_survive_an_upgrade(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -333,7 +333,7 @@ def test_data_of_an_earlier_version_keeps_the_acl_rules_for_client_libraries(
 
 
 @pytest.mark.parametrize("commit", COMMITS[7:])
-def test_data_fixture_of_feature_level_11_has_rows_under_a_range_tombstone(
+def test_fixture_from_an_earlier_version_still_holds_the_rows_of_a_flushed_database(
     commit: str, tmp_path: Path
 ) -> None:
     unpack(commit, tmp_path)
@@ -343,7 +343,7 @@ def test_data_fixture_of_feature_level_11_has_rows_under_a_range_tombstone(
 
 
 @pytest.mark.cluster
-def test_keys_under_a_range_tombstone_of_an_earlier_version_stay_deleted(
+def test_keys_flushed_by_an_earlier_version_stay_deleted(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -394,7 +394,7 @@ def has(answer: dict[str, Any], fields: str) -> bool:
 
 
 @pytest.mark.cluster
-def test_text_protocol_replies_keep_all_released_fields(node: Address) -> None:
+def test_plain_text_replies_still_have_all_fields_from_earlier_releases(node: Address) -> None:
     def is_answered(what: str) -> bool:
         line, _, fields = what.partition(" -> ")
         return has(ask(node, line), fields)
@@ -403,7 +403,7 @@ def test_text_protocol_replies_keep_all_released_fields(node: Address) -> None:
 
 
 @pytest.mark.cluster
-def test_released_http_paths_metrics_and_status_fields_still_exist(
+def test_monitoring_output_still_has_all_names_from_earlier_releases(
     single: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     site = f"http://127.0.0.1:{single.node('node1').http_port}"
@@ -436,7 +436,7 @@ def test_released_subcommands_still_exist(node: Address) -> None:
 
 
 @pytest.mark.cluster
-def test_released_exit_statuses_are_unchanged(tmp_path: Path) -> None:
+def test_exit_statuses_are_the_same_as_in_earlier_releases(tmp_path: Path) -> None:
     """DATA is the directory of a node1, EMPTY an empty one."""
     unpack(COMMITS[0], tmp_path)
     places = {"DATA": str(tmp_path / "node1"), "EMPTY": str(tmp_path / "none")}

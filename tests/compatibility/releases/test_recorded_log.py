@@ -49,7 +49,7 @@ def test_replaying_the_log_of_an_earlier_version_gives_the_same_state(log: Path)
 
 
 @pytest.mark.slow
-def test_recorded_log_of_feature_level_9_covers_each_kind_of_oom_refusal() -> None:
+def test_log_recorded_by_an_old_version_contains_each_kind_of_oom_error() -> None:
     """At that level a transaction goes on after an OOM, and a session caches it."""
     store, found = KeyValueStore(), set()
     for index, (payload, state_hash) in enumerate(recorded(HERE / "b0c9e748.log.xz"), 1):
@@ -71,7 +71,7 @@ def test_recorded_log_of_feature_level_9_covers_each_kind_of_oom_refusal() -> No
 
 @pytest.mark.proof
 @pytest.mark.parametrize("name", ["DECODED_BYTES_MAX", "ATOMIC_REFUSALS_LEVEL"])
-def test_log_replay_detects_a_changed_constant_of_feature_level_10(
+def test_replaying_an_old_log_detects_a_changed_constant_in_the_store(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module = next(each for each in (bulk_load, store_module) if hasattr(each, name))
@@ -80,7 +80,7 @@ def test_log_replay_detects_a_changed_constant_of_feature_level_10(
     assert next(differing_entries(HERE / "87558be4.log.xz"), None) is not None
 
 
-def test_log_replay_detects_a_change_in_how_level_11_upgrades_the_default_user(
+def test_replaying_an_old_log_detects_a_changed_migration_of_the_default_user(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(store_module, "PASSWORD_SOURCES_LEVEL", 12)
@@ -93,7 +93,7 @@ def test_log_replay_detects_a_change_in_how_level_11_upgrades_the_default_user(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("name", [name for name in vars(block_constants) if name.isupper()])
-def test_log_replay_detects_any_changed_block_layout_constant(
+def test_replaying_an_old_log_detects_any_changed_constant_of_the_storage_layout(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries._intern_layout_cached.cache_clear()

@@ -43,7 +43,7 @@ def test_session_of_an_earlier_version_still_deduplicates_writes(node: Node, com
 
 @pytest.mark.parametrize("commit", COMMITS[4:])
 @simulated
-def test_batch_session_of_an_earlier_version_still_deduplicates_writes(node: Node) -> None:
+def test_write_retried_after_an_upgrade_is_not_executed_twice(node: Node) -> None:
     """A write whose reply was lost in the upgrade is not repeated."""
     with RespConnection(node.address) as connection:
         batch = connection.ask("GET", "batch")

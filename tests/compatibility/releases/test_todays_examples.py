@@ -192,7 +192,7 @@ def test_shell_commands_of_each_manual_page_succeed_in_order(terminal: Terminal,
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", sampled(RUN_BY_PAGE))
-def test_shell_commands_of_released_manual_pages_still_succeed(
+def test_shell_commands_from_earlier_manuals_still_succeed(
     tmp_path_factory: pytest.TempPathFactory, version: str
 ) -> None:
     assert shell_blocks(version)
@@ -217,7 +217,7 @@ def type_page(terminal: Terminal, blocks: list[Example]) -> None:
         assert not FAILURE.search(output), f"{text}\n{output}"
 
 
-def test_every_doc_test_setup_step_matches_a_code_block_of_the_manual() -> None:
+def test_each_setup_step_for_an_example_matches_a_code_block_in_the_manual() -> None:
     pages = shell_blocks(), shell_blocks("0.10.0")
 
     assert [

@@ -167,7 +167,7 @@ def test_client_list_escapes_a_user_name_that_is_not_utf_8(
         assert r"ann\udcff" in [row["user"] for row in client(server).client_list()]
 
 
-def test_login_refreshes_users_whether_the_password_is_right_or_wrong(
+def test_node_catches_up_before_a_login_whether_the_password_is_right_or_wrong(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the response time would reveal which, although guesses are rate-limited."""
@@ -221,7 +221,7 @@ def test_acl_user_may_do_exactly_what_its_rules_allow(server: TCPServer):
     assert found >= {("key", "b"), ("command", "incrby"), ("auth", "AUTH")}
 
 
-def test_denied_sync_says_that_it_needs_permission_to_read_all_keys(
+def test_error_for_a_denied_sync_command_names_the_missing_permission(
     server: TCPServer,
 ):
     """Such a request names no key, so an error about a key would be confusing."""
@@ -420,7 +420,7 @@ def test_script_is_limited_to_its_users_permissions(server: TCPServer):
         ("'get', {}", "Lua redis lib command arguments must be strings or integers"),
     ],
 )
-def test_acl_check_cmd_in_a_script_answers_as_in_redis(
+def test_lua_function_acl_check_cmd_gives_the_same_answers_as_in_redis(
     server: TCPServer, command: str, answer: str
 ) -> None:
     """As in Redis 7.0.15."""
@@ -522,7 +522,7 @@ def test_clients_need_a_password_that_is_currently_in_the_password_file(tmp_path
 
 
 @pytest.mark.parametrize("rules", ["-flushall", "on", "reset {listed}"])
-def test_acl_setuser_default_does_not_persist_the_password_files_passwords(
+def test_editing_the_default_user_does_not_store_passwords_from_the_password_file(
     guarded: TCPServer, tmp_path: Path, rules: str
 ) -> None:
     with client(guarded, password="pw") as admin:
@@ -547,7 +547,7 @@ def test_acl_setuser_default_does_not_persist_the_password_files_passwords(
     ],
     ids=["password", "hash"],
 )
-def test_command_cannot_remove_a_password_of_the_password_file(
+def test_password_from_the_password_file_cannot_be_removed_by_a_command(
     guarded: TCPServer, line: list[str]
 ) -> None:
     """OK would say that the password has ended."""
@@ -725,7 +725,7 @@ def test_node_without_a_password_refuses_remote_clients(
         client(server).get("k")
 
 
-def test_remote_client_is_admitted_without_protected_mode_until_a_password_is_set(
+def test_remote_client_needs_no_login_if_protected_mode_is_off_and_no_password_is_set(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
@@ -739,7 +739,7 @@ def test_remote_client_is_admitted_without_protected_mode_until_a_password_is_se
     assert first_reply(server, "GET k").startswith(b"-NOAUTH")
 
 
-def test_only_a_single_node_with_a_password_admits_a_remote_nopass_user(
+def test_remote_nopass_user_is_admitted_only_by_a_standalone_node_with_a_password(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     acl(server, "SETUSER", "quota", "on", "nopass", "~*", "+@all")
@@ -757,7 +757,7 @@ def test_only_a_single_node_with_a_password_admits_a_remote_nopass_user(
         client(server, password="pw").execute_command("DELETE", "k")
 
 
-def test_unimported_acl_file_line_grants_no_more_than_the_stored_nopass_user(
+def test_line_in_the_acl_file_cannot_widen_the_permissions_of_a_stored_user(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     acl(server, "SETUSER", "app", "on", "nopass", "~*", "+get")
@@ -816,7 +816,7 @@ def test_unauthenticated_client_gets_noauth_for_non_sentinel_commands(
     assert first_reply(guarded, request_).startswith(b"-NOAUTH")
 
 
-def test_sentinel_auth_makes_sentinel_queries_require_a_login(
+def test_sentinel_queries_require_a_login_if_the_sentinel_auth_flag_is_set(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "passwords").write_text("pw\n")
@@ -846,7 +846,7 @@ def test_oversized_request_before_login_gets_an_error_that_says_to_log_in(
         )
 
 
-def test_unknown_commands_of_an_unauthenticated_client_share_one_counter(
+def test_statistics_count_unknown_commands_sent_before_login_under_one_name(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each name that is kept takes memory, and names cost nothing."""
@@ -864,7 +864,7 @@ def test_unknown_commands_of_an_unauthenticated_client_share_one_counter(
     ("host", "expected"),
     [("127.0.0.1", True), ("::1", True), ("::ffff:127.0.0.1", True), ("10.0.0.1", False)],
 )
-def test_is_loopback_recognizes_only_loopback_addresses(host: str, expected: bool):
+def test_only_loopback_addresses_are_classified_as_loopback(host: str, expected: bool):
     assert is_loopback(host) is expected
 
 
@@ -969,7 +969,7 @@ def test_client_that_sets_the_first_password_right_after_startup_stays_logged_in
 )
 @pytest.mark.parametrize("key", ["secret", "secret" + "x" * 200], ids=["short", "long"])
 @pytest.mark.slow
-def test_reports_name_a_key_only_to_a_user_who_may_read_it(
+def test_diagnostic_commands_reveal_a_key_name_only_to_users_who_may_read_the_key(
     server: TCPServer, rules: str, is_named: bool, key: str
 ) -> None:
     admin: Any = client(server)
@@ -987,7 +987,7 @@ def test_reports_name_a_key_only_to_a_user_who_may_read_it(
     assert named == [is_named, is_named, is_named and (key == "secret" or "%R~*" in rules)]
 
 
-def test_every_acl_command_name_added_after_0_9_0_needs_a_later_feature_level() -> None:
+def test_acl_rules_for_new_commands_require_a_higher_feature_level() -> None:
     """An older member would drop a whole selector that names it. The count is that of 87558be4."""
     levels = [level_of_rule(f"+{name}") for name in command_rules._COVERED]
 

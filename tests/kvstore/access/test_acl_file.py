@@ -157,7 +157,7 @@ def test_other_files_are_not_mistaken_for_acl_files(path: Path, data: bytes) -> 
         (FILE, True, "line 1: the user default is off"),
     ],
 )
-def test_new_cluster_needs_a_user_who_can_change_users(
+def test_acl_file_of_a_new_cluster_must_leave_at_least_one_administrator(
     path: Path, text: str, has_password_file: bool, refusal: str
 ) -> None:
     path.write_text(text)

@@ -81,7 +81,7 @@ def test_health_check_names_the_node_whose_passwords_differ(tmp_path: Path) -> N
         ("user default off\nuser ops on nopass ~* &* +@all\n", "ops any"),
     ],
 )
-def test_password_added_to_the_acl_file_of_an_open_node_works_after_a_restart(
+def test_first_password_added_to_the_acl_file_takes_effect_after_a_restart(
     tmp_path: Path, lines: str, login: str
 ) -> None:
     (path := tmp_path / "users.acl").write_text("user default on nopass ~* &* +@all\n")
@@ -98,7 +98,7 @@ def test_password_added_to_the_acl_file_of_an_open_node_works_after_a_restart(
 
 
 @pytest.mark.parametrize("name", ["app", "default"])
-def test_replaced_password_of_a_deleted_acl_file_does_not_come_back(
+def test_revoked_password_stays_invalid_after_the_acl_file_is_deleted(
     tmp_path: Path, name: str
 ) -> None:
     lines = f"{ADMIN}user {name} on {{}} ~* &* +@all\n".format
@@ -120,7 +120,7 @@ def test_replaced_password_of_a_deleted_acl_file_does_not_come_back(
         assert isinstance(ask(cluster, "node1", f"{name} leaked", "GET k"), KVError)
 
 
-def test_edited_acl_file_does_not_readmit_a_revoked_user_even_without_an_admin(
+def test_editing_the_acl_file_does_not_bring_back_a_revoked_password(
     tmp_path: Path,
 ) -> None:
     (path := tmp_path / "users.acl").write_text("user app on >leaked ~a* +@all\n")
@@ -134,7 +134,7 @@ def test_edited_acl_file_does_not_readmit_a_revoked_user_even_without_an_admin(
         assert isinstance(ask(cluster, "node1", "app leaked", "GET a"), KVError)
 
 
-def test_edited_acl_file_is_reported_until_the_stored_users_match_it(
+def test_health_check_warns_while_the_acl_file_differs_from_the_stored_users(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "users.acl"
@@ -163,7 +163,7 @@ def test_edited_acl_file_is_reported_until_the_stored_users_match_it(
 
 
 @pytest.mark.exhaustive
-def test_password_copied_by_old_nodes_is_reported_and_can_be_removed_mid_upgrade(
+def test_password_stored_by_old_nodes_can_be_revoked_during_a_rolling_upgrade(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "password"

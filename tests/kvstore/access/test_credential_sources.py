@@ -196,7 +196,9 @@ def play_second(node: Node, cell: Cell, login: str) -> None:
 
 @pytest.mark.parametrize("row", sample(CELLS, every=25, offset=16), ids=str)
 @simulated
-def test_password_stays_valid_only_while_its_own_source_has_it(node: Node, cell: Cell) -> None:
+def test_password_stops_working_once_it_is_removed_from_where_it_was_set(
+    node: Node, cell: Cell
+) -> None:
     play_second(node, cell, play_first(node, cell))
 
 
@@ -206,7 +208,7 @@ def test_password_stays_valid_only_while_its_own_source_has_it(node: Node, cell:
     ids=str,
 )
 @simulated
-def test_upgrade_removes_the_password_copies_that_0_9_0_stored(
+def test_upgrade_removes_configured_passwords_that_version_0_9_0_stored_in_the_data(
     node: Node, released: str, cell: Cell
 ) -> None:
     node.release = released
@@ -224,7 +226,7 @@ RESET = " ".join(cure_command(Code.PASSWORD_COPIED, "ACL SETUSER default resetpa
 @provokes(Code.PASSWORD_COPIED)
 @pytest.mark.parametrize("cure", sample([RESET, "ACL SETUSER default >old"], every=2, offset=1))
 @simulated
-def test_stale_password_copy_from_0_9_0_is_reported_until_kept_or_removed(
+def test_old_password_stored_by_version_0_9_0_is_reported_until_an_operator_decides(
     node: Node, released: str, cure: str
 ) -> None:
     node.release = released
@@ -277,7 +279,7 @@ def test_restart_applies_changed_acl_lines_and_leaves_other_users_alone(
 
 @pytest.mark.parametrize("source", sample(OF_USERS, every=2, offset=1))
 @simulated
-def test_upgrade_applies_acl_lines_without_reviving_removed_users_or_passwords(
+def test_upgrade_does_not_bring_back_removed_users_or_passwords(
     node: Node, released: str, source: str
 ) -> None:
     node.release = released
@@ -298,7 +300,7 @@ def test_upgrade_applies_acl_lines_without_reviving_removed_users_or_passwords(
 
 
 @simulated
-def test_node_still_requires_a_password_if_all_user_lines_are_removed_in_an_upgrade(
+def test_upgraded_node_still_requires_a_password_if_its_config_no_longer_lists_users(
     node: Node, released: str
 ) -> None:
     node.release = released
@@ -318,7 +320,7 @@ def test_node_still_requires_a_password_if_all_user_lines_are_removed_in_an_upgr
 
 
 @simulated
-def test_member_restarted_without_the_join_flag_changes_no_acl_user(node: Node) -> None:
+def test_users_stay_unchanged_when_a_member_restarts_without_the_join_flag(node: Node) -> None:
     restart_with_users(node, "user-line", default="a", app="a")
     other = node.cluster.add_node()
     restart_with_conf(other, flags=["--node-id=other", f"--join={node.host}:{node.port}"])

@@ -89,14 +89,14 @@ def test_acl_rules_are_formatted_as_in_redis(rules: str, text: str):
         ("SESSION DO 1 1 1 SET b:1 x", Denial("key", "b:1")),
     ],
 )
-def test_acl_rules_allow_or_deny_requests_by_command_key_and_channel(
+def test_acl_rules_control_access_to_commands_and_keys_and_channels(
     request_: str, expected: Denial | None
 ):
     ann = user("~a:* %R~b:* %W~w:* &c* +@read -get +set +config|get +@pubsub +session")
     assert denial(ann, request_) == expected
 
 
-def test_read_and_write_permissions_of_different_key_patterns_do_not_add_up() -> None:
+def test_incr_is_denied_if_read_and_write_access_come_from_different_key_patterns() -> None:
     ann = user("%R~app:* %W~app:log* +@all")
 
     assert denial(ann, "GET app:log1") is None
@@ -162,7 +162,7 @@ def test_acl_parser_stops_reading_rules_at_the_size_limit(rule: str) -> None:
     assert len(list(rules)) > 1000
 
 
-def test_empty_subcommand_in_an_acl_rule_stored_by_0_6_means_the_whole_command() -> None:
+def test_old_acl_rule_with_an_empty_subcommand_applies_to_the_whole_command() -> None:
     ann = parse_stored_user("ann", "on ~* +@all -get| (~* resetchannels -@all +get|)")
     assert ann.text == "on ~* resetchannels +@all -get (~* resetchannels -@all +get)"
 
@@ -208,7 +208,7 @@ def test_each_key_needs_the_read_or_write_permission_that_its_command_uses(
 
 
 @pytest.mark.parametrize("request_", ["EXISTS a", "TYPE a", "HEXISTS a f", "SCARD a", "WATCH a"])
-def test_key_existence_check_needs_either_read_or_write_permission(
+def test_commands_that_read_only_metadata_need_either_read_or_write_permission(
     request_: str,
 ) -> None:
     assert denial(user("%W~a +@all"), request_) is None
@@ -245,14 +245,12 @@ def test_request_is_allowed_if_one_acl_selector_allows_all_of_it(
         ("~a (~b)", b""),
     ],
 )
-def test_change_feed_omits_keys_of_acl_selectors_that_lack_the_follow_command(
-    rules: str, keys: bytes
-) -> None:
+def test_change_feed_shows_only_keys_that_the_user_may_follow(rules: str, keys: bytes) -> None:
     ann = user(rules)
     assert bytes(key for key in b"abc" if ann.can_follow_key(bytes([key]))) == keys
 
 
-def test_sort_by_or_get_needs_permission_to_read_all_keys():
+def test_sort_command_with_a_key_pattern_needs_permission_to_read_all_keys():
     """They follow from the elements, so nobody can tell which they are."""
     ann = user("~a %W~* +@all")
     for request in ("SORT a GET b*", "SORT_RO a BY b*->f"):
@@ -313,11 +311,11 @@ def test_invalid_acl_rule_gets_an_error_that_says_why(rule: str, says: str):
     assert "other" not in str(failure.value), "a password in an error"
 
 
-def test_no_implemented_command_is_listed_as_missing():
+def test_list_of_unimplemented_commands_contains_no_implemented_command():
     assert not registry.COMMANDS.keys() & MISSING_TOP_LEVEL_COMMANDS.keys()
 
 
-def test_stored_acl_skips_unknown_commands_but_an_unknown_rule_disables_the_user():
+def test_unknown_commands_in_the_rules_of_a_stored_user_are_ignored():
     ann = parse_stored_user(
         "ann", "on ~* &* -@all +get +command-of-tomorrow (+command-of-tomorrow)"
     )
@@ -384,7 +382,7 @@ def test_client_pause_unblock_and_kill_are_in_the_dangerous_acl_category() -> No
         ("+@all -@read", "MEMORY DOCTOR", False),
     ],
 )
-def test_user_that_0_6_stored_keeps_its_permissions_even_after_a_change(
+def test_user_stored_by_version_0_6_keeps_the_same_permissions(
     stored: str, request_: str, is_allowed: bool
 ) -> None:
     ann = parse_stored_user("ann", f"on ~* {stored}")
@@ -404,7 +402,7 @@ def test_user_that_0_6_stored_keeps_its_permissions_even_after_a_change(
         ("-@all +get", ""),
     ],
 )
-def test_stored_acl_names_delex_explicitly_where_0_6_would_misread_the_rules(
+def test_users_are_stored_with_an_explicit_delex_rule_if_version_0_6_needs_it(
     rules: str, added: str
 ) -> None:
     ann = user(rules)
@@ -415,7 +413,7 @@ def test_stored_acl_names_delex_explicitly_where_0_6_would_misread_the_rules(
 
 
 @pytest.mark.parametrize("rules", ["~k +{}", "~other +get (~k +{})", "(~other +get) (%R~* +{})"])
-def test_key_counts_as_readable_only_with_a_command_that_reads_its_value(rules: str) -> None:
+def test_user_counts_as_a_reader_of_a_key_only_if_allowed_to_read_its_value(rules: str) -> None:
     """TOP, MEMORY SCAN and CLUSTER GETKEYSINSLOT name only such keys."""
     users = {spec: user(rules.format(spec.name)) for spec in registry.TABLE}
     reading = {spec for spec, each in users.items() if each.can_read_key(b"k")}

@@ -77,7 +77,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Mock:
         ("sh -c 'cp $0 d; find d -exec rm {} +'", "sh -c 'cp $0 d; find d -exec rm {} +' PATH"),
     ],
 )
-def test_backup_command_gets_the_path_placeholder_replaced_except_in_scripts_or_json(
+def test_placeholder_in_the_post_backup_hook_is_replaced_with_the_backup_path(
     tmp_path: Path, run: Mock, command: str, expected: str
 ) -> None:
     (tmp_path / NEW).touch()
@@ -87,9 +87,7 @@ def test_backup_command_gets_the_path_placeholder_replaced_except_in_scripts_or_
     assert run.call_args[0][0] == shlex.split(expected.replace("PATH", str(tmp_path / NEW)))
 
 
-def test_backup_command_runs_once_for_the_newest_backup_even_across_a_restart(
-    tmp_path: Path, run: Mock
-) -> None:
+def test_post_backup_hook_does_not_run_again_after_a_restart(tmp_path: Path, run: Mock) -> None:
     for name in (OLD, NEW, "kv-20990101T000000Z-c.backup", "kv-20200103T000000Z-other.backup"):
         (tmp_path / name).touch()
 
@@ -100,7 +98,7 @@ def test_backup_command_runs_once_for_the_newest_backup_even_across_a_restart(
     run.assert_called_once_with([sys.executable, str(tmp_path / NEW), "secret"], 3600)
 
 
-def test_failed_backup_command_is_retried_before_the_backup_counts_as_good(
+def test_post_backup_hook_is_retried_after_a_failure(
     tmp_path: Path, run: Mock, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / OLD).touch()
@@ -122,7 +120,7 @@ def test_failed_backup_command_is_retried_before_the_backup_counts_as_good(
     assert node.service.backup_state == (3600, "b", NEW_UNIX_S, False)
 
 
-def test_backup_command_stops_retrying_when_another_node_takes_over_backups(
+def test_post_backup_hook_is_not_retried_once_another_node_makes_the_backups(
     tmp_path: Path, run: Mock
 ) -> None:
     (tmp_path / OLD).touch()
@@ -138,9 +136,7 @@ def test_backup_command_stops_retrying_when_another_node_takes_over_backups(
 
 
 @pytest.mark.slow
-def test_running_backup_command_keeps_its_file_and_blocks_no_new_backup(
-    tmp_path: Path, run: Mock
-) -> None:
+def test_slow_post_backup_hook_does_not_block_the_next_backup(tmp_path: Path, run: Mock) -> None:
     """The new backup is copied next, although its maker has become the primary."""
     folder, may_end = tmp_path / "backups", threading.Event()
     folder.mkdir()
@@ -169,14 +165,14 @@ def test_running_backup_command_keeps_its_file_and_blocks_no_new_backup(
     assert [call.args[0][1] for call in run.mock_calls] == [str(folder / OLD), str(made)]
 
 
-def test_even_the_primary_reports_a_missing_backup_command_program(tmp_path: Path) -> None:
+def test_primary_warns_if_the_program_of_the_post_backup_hook_is_missing(tmp_path: Path) -> None:
     node = Node(tmp_path, "no-such-program")
     node.set_primary("b")
 
     assert "missing or not executable" in node.poll()
 
 
-def test_newest_backup_counts_as_good_if_no_backup_command_is_set(tmp_path: Path) -> None:
+def test_backup_counts_as_successful_if_no_post_backup_hook_is_configured(tmp_path: Path) -> None:
     (tmp_path / NEW).touch()
     node = Node(tmp_path, "")
 
@@ -219,7 +215,7 @@ def test_status_reports_the_newest_backup_that_any_node_knows() -> None:
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_node_reports_its_copied_backup_but_never_reveals_the_backup_command(
+def test_node_never_reveals_the_command_line_of_the_post_backup_hook(
     tmp_path: Path,
 ) -> None:
     code = "import shutil, sys; shutil.copy(sys.argv[2], sys.argv[1])"

@@ -116,7 +116,7 @@ def test_oldest_backup_is_deleted_for_space_only_if_the_new_one_then_fits(node, 
     assert node.backups() == [*others, new]
 
 
-def test_larger_backup_deletes_as_many_old_backups_as_it_needs_to_fit(node, either_disk):
+def test_node_deletes_as_many_old_backups_as_needed_to_fit_a_new_one(node, either_disk):
     old = [node.back_up() for _ in range(5)]
     node.grow_data(3)
 
@@ -125,7 +125,7 @@ def test_larger_backup_deletes_as_many_old_backups_as_it_needs_to_fit(node, eith
     assert node.backups() == [*old[3:], new]
 
 
-def test_newest_good_backup_stays_however_much_the_data_grows(node, either_disk):
+def test_node_refuses_a_new_backup_rather_than_delete_the_last_good_one(node, either_disk):
     schedule = BackupSchedule(node.service)
     for _ in range(3):
         node.back_up()
@@ -135,7 +135,7 @@ def test_newest_good_backup_stays_however_much_the_data_grows(node, either_disk)
     node.assert_refused(2.5, schedule)
 
 
-def test_several_backups_are_deleted_for_space_only_if_the_disk_stays_full(node, either_disk):
+def test_node_deletes_several_backups_at_once_only_if_the_disk_stays_full(node, either_disk):
     old = [node.back_up() for _ in range(4)]
     schedule = BackupSchedule(node.service)
     node.service.node.status().is_serving = False  # So no alarm has to be worded.
@@ -160,7 +160,7 @@ def test_last_good_backup_stays_even_if_a_damaged_one_is_newer(node):
     assert node.backups() == [good, new]
 
 
-def test_no_second_backup_is_deleted_for_space_until_a_new_one_is_verified(node):
+def test_node_frees_no_more_space_until_a_new_backup_has_been_verified(node):
     _, second, _ = (node.back_up() for _ in range(3))
     node.fails = True
     with pytest.raises(StateError, match="its check failed"):
@@ -174,7 +174,7 @@ def test_no_second_backup_is_deleted_for_space_until_a_new_one_is_verified(node)
     assert not second.exists()
 
 
-def test_backups_continue_if_the_data_outgrows_the_space_freed_for_a_failed_one(node):
+def test_node_frees_more_space_after_a_failed_backup_if_the_data_has_grown(node):
     old = [node.back_up() for _ in range(4)]
     node.fails = True
     with pytest.raises(StateError, match="its check failed"):
@@ -188,7 +188,7 @@ def test_backups_continue_if_the_data_outgrows_the_space_freed_for_a_failed_one(
     assert node.backups() == [*old[2:], new]
 
 
-def test_backup_deletion_marker_without_a_size_does_not_block_larger_backups(node, either_disk):
+def test_marker_left_by_an_interrupted_cleanup_does_not_block_a_larger_backup(node, either_disk):
     """Version 0.12.0 leaves such a mark, and so does a crash during a displacement."""
     old = [node.back_up() for _ in range(4)]
     (node.folder / "kv-old.displaced").touch()
@@ -200,7 +200,7 @@ def test_backup_deletion_marker_without_a_size_does_not_block_larger_backups(nod
     assert node.backups() == [*old[2:], new]
 
 
-def test_hard_linked_backup_is_not_deleted_for_space(node):
+def test_hard_linked_backup_is_not_deleted_to_free_disk_space(node):
     (node.folder / "monday.kv").hardlink_to(linked := node.back_up())
     node.back_up()
     node.assert_refused(0.5)
@@ -211,7 +211,7 @@ def test_hard_linked_backup_is_not_deleted_for_space(node):
     assert node.backups() == [linked, kept, new]
 
 
-def test_backups_from_before_a_restore_are_deleted_first_but_only_for_space(node):
+def test_backups_from_before_a_restore_are_deleted_only_when_the_disk_is_full(node):
     _, second = node.back_up(), node.back_up()
     node.found("new", MEMBER._replace(member_id="b"))
     node.service.settings.backup_keep = 1
@@ -235,7 +235,7 @@ def test_backups_of_another_cluster_are_not_deleted_for_space(node, port, has_sa
     node.assert_refused(0.5)
 
 
-def test_backups_of_a_running_clone_of_the_cluster_are_not_deleted_for_space(node):
+def test_clone_of_a_running_cluster_does_not_delete_the_originals_backups(node):
     copy = MEMBER._replace(member_id="b")
     first = node.back_up()
     node.found("staging", copy)
@@ -250,7 +250,7 @@ def test_backups_of_a_running_clone_of_the_cluster_are_not_deleted_for_space(nod
     assert node.backups() == [first, second, kept, new]
 
 
-def test_empty_backup_counts_as_newest_only_if_its_cluster_once_had_keys(node):
+def test_backup_of_a_new_empty_cluster_is_not_treated_as_the_latest_backup(node):
     node.back_up()
     write(node.store, b"DEL", b"k")
     emptied = node.back_up()

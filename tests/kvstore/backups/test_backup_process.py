@@ -110,7 +110,7 @@ def test_backup_in_a_child_process_costs_the_node_no_work_per_key(
 
 
 @pytest.mark.slow
-def test_backup_process_no_longer_needs_the_state_file_once_saves_resume(
+def test_backup_completes_even_if_the_state_file_changes_after_it_was_copied(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
     @contextmanager
@@ -137,7 +137,7 @@ def test_backup_process_reports_a_missing_folder_or_corrupt_row_to_the_node(
             back_up_in_child(tmp_path / "made", db.pause_saves(), threading.Event())
 
 
-def test_stopping_node_kills_its_backup_process_and_resumes_saves(
+def test_node_kills_its_backup_process_at_shutdown(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The last save must not wait for a child that gets no processor."""

@@ -75,7 +75,7 @@ def test_backup_is_due_when_the_newest_one_is_older_than_the_interval(tmp_path: 
     assert schedule.is_due()
 
 
-def test_backups_dated_in_the_future_neither_block_nor_outlive_new_ones(
+def test_backups_dated_in_the_future_do_not_block_new_backups(
     tmp_path: Path,
 ) -> None:
     """The wrong ones have later names and dates than any that is made now."""
@@ -167,7 +167,7 @@ def test_clusters_sharing_a_backup_folder_count_and_delete_only_their_own_backup
         assert {unknown, made, ours.make_backup()} == set(folder.iterdir())
 
 
-def test_earliest_restore_time_is_reported_only_if_the_log_reaches_back_to_a_backup(
+def test_earliest_restorable_time_is_reported_only_if_the_log_after_a_backup_is_complete(
     tmp_path: Path,
 ) -> None:
     """What a node lacks between two segments counts against the older backups."""
@@ -234,7 +234,7 @@ def test_backup_retention_counts_the_backups_of_all_nodes(own, others, expired) 
 
 
 @pytest.mark.parametrize(("every_s", "stays"), [(0, True), (3600, False)])
-def test_log_archive_is_deleted_if_disabled_but_not_if_the_backup_schedule_is_unset(
+def test_archived_log_is_deleted_only_if_backups_are_scheduled_without_log_archiving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, every_s: int, stays: bool
 ) -> None:
     monkeypatch.setattr(BackupSchedule, "_run", lambda _: None)

@@ -75,7 +75,7 @@ def test_applying_log_entries_advances_a_backup_to_the_last_entry(store, backup,
     assert [path.name for path in tmp_path.glob("backup*")] == ["backup.kv"]
 
 
-def test_applying_no_log_entries_leaves_a_backups_state_unchanged(store, backup, tmp_path):
+def test_replaying_an_empty_log_leaves_a_backup_unchanged(store, backup, tmp_path):
     """A survivor that had applied everything."""
     apply_log(backup, ())
 

@@ -52,7 +52,7 @@ def retaining(tmp_path: Path) -> RetainingNode:
     return RetainingNode(tmp_path)
 
 
-def test_archived_log_is_kept_as_long_as_the_backups_by_default(
+def test_archived_log_is_kept_back_to_the_oldest_backup_by_default(
     retaining: RetainingNode,
 ) -> None:
     assert retaining.remove_old((1, 4), (3, 2)) == [1, 2, 3, 4, 5]
@@ -76,7 +76,7 @@ def test_archived_log_segments_older_than_the_retention_time_are_deleted(
     assert retaining.remove_old() == [4, 5]
 
 
-def test_archived_log_segment_dated_in_the_future_does_not_block_deletion(
+def test_old_log_segments_are_deleted_even_if_one_is_dated_in_the_future(
     retaining: RetainingNode,
 ) -> None:
     """The first one would keep all that follow."""
@@ -87,7 +87,7 @@ def test_archived_log_segment_dated_in_the_future_does_not_block_deletion(
     assert retaining.remove_old((3, 2), (5, 0)) == [4, 5]
 
 
-def test_archived_log_since_the_last_backup_is_kept_however_old(
+def test_log_written_after_the_last_backup_never_expires(
     retaining: RetainingNode,
 ) -> None:
     retaining.service.settings.backup_keep = 1

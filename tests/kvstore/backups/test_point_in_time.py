@@ -172,7 +172,7 @@ def test_point_in_time_restore_does_not_fill_a_log_gap_with_uncommitted_entries(
         value_at(tmp_path, second(20))
 
 
-def test_point_in_time_restore_from_a_minority_uses_only_entries_known_as_committed(
+def test_restore_from_a_minority_of_nodes_uses_only_committed_entries(
     tmp_path: Path,
 ) -> None:
     """They may have later writes, or others in the place of those that this one has."""
@@ -195,7 +195,7 @@ def test_point_in_time_restore_from_a_minority_uses_only_entries_known_as_commit
 
 
 @pytest.mark.parametrize("later", ["nothing", "a write", "a write of the same millisecond"])
-def test_restore_time_suggested_for_a_minority_includes_every_known_committed_write(
+def test_refused_restore_suggests_a_time_that_includes_all_writes_known_to_be_committed(
     tmp_path: Path, later: str
 ) -> None:
     log = entries(1, 25 if later == "nothing" else 26)
@@ -218,7 +218,7 @@ def test_restore_time_suggested_for_a_minority_includes_every_known_committed_wr
     assert (refused.first_uncertain_write is None) == (later == "nothing")
 
 
-def test_point_in_time_restore_keeps_the_histories_of_successive_clusters_apart(
+def test_point_in_time_restore_keeps_the_logs_of_an_old_and_a_new_cluster_apart(
     tmp_path: Path,
 ) -> None:
     """So one can go back to before a restore."""
@@ -234,7 +234,7 @@ def test_point_in_time_restore_keeps_the_histories_of_successive_clusters_apart(
     assert (old.end_ms, new.end_ms) == (second(30), LATER_MS)
 
 
-def test_point_in_time_restore_reports_a_damaged_log_and_uses_the_others(tmp_path: Path) -> None:
+def test_point_in_time_restore_skips_a_node_whose_log_is_damaged(tmp_path: Path) -> None:
     for name in "ab":
         write_member(tmp_path, name, entries(1, 5))
     newest = max((tmp_path / "a").glob("log-*.seg"))
@@ -248,7 +248,7 @@ def test_point_in_time_restore_reports_a_damaged_log_and_uses_the_others(tmp_pat
 
 
 @pytest.mark.parametrize("count", [3, 50])
-def test_point_in_time_restore_reports_a_flushall_before_or_after_the_target(
+def test_point_in_time_restore_reports_whether_it_includes_a_flushall(
     tmp_path: Path, count: int
 ) -> None:
     lines = [f"MSET {' '.join(f'k{n} v' for n in range(count))}", "FLUSHALL", "PURGE", "SET a 1"]

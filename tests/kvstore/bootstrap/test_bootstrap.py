@@ -93,7 +93,7 @@ def test_node_waits_and_says_why_while_another_node_might_bootstrap(answers, exp
     assert isinstance(action, Wait) == bool(objection)
 
 
-def test_learner_bootstraps_a_cluster_only_with_the_primary_flag():
+def test_learner_creates_a_cluster_only_if_the_primary_flag_forces_it():
     """Machines may share settings with ``bootstrap-expect`` or ``learner``, but --primary is explicit."""
     waits = decide(node("--learner --bootstrap-expect=1", [HERE]), {})
 
@@ -101,7 +101,7 @@ def test_learner_bootstraps_a_cluster_only_with_the_primary_flag():
     assert decide(node("--learner --primary", [HERE]), {}) == Found()
 
 
-def test_bootstrap_waits_for_a_vanished_peer_only_if_it_may_have_created_a_cluster():
+def test_bootstrap_waits_only_for_unreachable_peers_that_may_have_created_a_cluster():
     for may_found in (False, True):
         bootstrap = node("--primary", [HERE])
         bootstrap.on_request("m2", THERE)
@@ -112,7 +112,7 @@ def test_bootstrap_waits_for_a_vanished_peer_only_if_it_may_have_created_a_clust
         assert isinstance(next_round(bootstrap, {}, LocalFiles()), Wait if may_found else Found)
 
 
-def test_bootstrap_does_not_wait_for_the_old_address_of_a_peer_that_moved():
+def test_bootstrap_proceeds_when_a_peer_moves_to_a_new_address():
     bootstrap = node("--primary", [HERE])
     bootstrap.on_request("m2", THERE)
     decide(bootstrap, {THERE: replace(OTHER, heard=())})
@@ -123,7 +123,7 @@ def test_bootstrap_does_not_wait_for_the_old_address_of_a_peer_that_moved():
     assert decide(bootstrap, {THERE: Silence.UNREACHABLE, ELSEWHERE: OTHER}) == Found()
 
 
-def test_bootstrap_still_waits_for_a_peer_when_its_load_balancer_reaches_another():
+def test_bootstrap_keeps_waiting_for_a_peer_hidden_behind_a_load_balancer():
     balancer = Address("kv.example", 6379)
     bootstrap = node("--primary", [balancer])
     bootstrap.on_request("m2", THERE)
@@ -143,7 +143,7 @@ def test_bootstrap_still_waits_for_a_peer_when_its_load_balancer_reaches_another
         (Admission.DENIED, Refuse("10.0.0.2:6379 refuses this node: why")),
     ],
 )
-def test_new_node_asks_the_first_member_it_finds_before_trying_other_addresses(admission, expected):
+def test_new_node_sends_its_join_request_to_the_first_member_that_it_finds(admission, expected):
     bootstrap = node("--primary", [THERE, ELSEWHERE])
     assert decide(bootstrap, {THERE: OLD}) == RequestJoin(THERE, OLD)
 
@@ -166,7 +166,7 @@ def test_two_restores_of_one_backup_get_different_valid_cluster_ids():
 @pytest.mark.parametrize(
     "answer", [OLD, RESTORED, UnidentifiedNode("", True)], ids=["old", "restored before", "locked"]
 )
-def test_restore_with_the_primary_flag_is_refused_if_a_cluster_answers(answer):
+def test_restore_is_refused_if_a_peer_already_belongs_to_a_cluster(answer):
     """Also if the cluster has no primary now: its nodes may come back."""
     for join in ([THERE], [HERE, THERE], []):
         there = THERE if join else Address(HERE.host, 6380)
@@ -182,7 +182,7 @@ def test_restore_with_the_primary_flag_is_refused_if_a_cluster_answers(answer):
 @pytest.mark.parametrize(
     ("flags", "join"), [(EXPECT, [THERE]), (ALONE, [THERE, HERE]), (ALONE, [THERE, ALIAS])]
 )
-def test_node_with_a_backup_joins_only_a_cluster_that_was_restored_from_it(flags, join):
+def test_node_with_a_backup_joins_only_a_cluster_restored_from_the_same_backup(flags, join):
     def beside(member):
         return decide(node(flags, join, MONDAY), {THERE: member, ALIAS: ME})
 
@@ -190,7 +190,7 @@ def test_node_with_a_backup_joins_only_a_cluster_that_was_restored_from_it(flags
     assert isinstance(beside(OLD), Wait if flags == EXPECT else Refuse)
 
 
-def test_restoring_node_ignores_an_admission_from_a_different_cluster():
+def test_node_that_is_restoring_a_backup_does_not_join_an_unrelated_cluster():
     bootstrap = node(EXPECT, files=MONDAY)
     decide(bootstrap, {THERE: RESTORED})
 
@@ -209,7 +209,7 @@ def test_restoring_node_ignores_an_admission_from_a_different_cluster():
         ([THERE], False),
     ],
 )
-def test_lone_node_restores_only_after_waiting_for_the_first_node_of_its_join_list(join, waits):
+def test_node_waits_a_while_for_the_first_listed_peer_before_restoring_a_backup_alone(join, waits):
     """The other machines may be lost."""
     bootstrap, restore = node(ALONE, join, MONDAY), Restore("monday", (THERE,))
 
@@ -221,19 +221,19 @@ def test_lone_node_restores_only_after_waiting_for_the_first_node_of_its_join_li
 @pytest.mark.parametrize(
     "first", [replace(RESTORER, heard=(), is_creating=True), UnidentifiedNode("another secret")]
 )
-def test_node_does_not_restore_while_a_peer_that_once_answered_is_silent(first, silence):
+def test_backup_is_not_restored_while_a_known_peer_has_stopped_answering(first, silence):
     bootstrap = node(ALONE, [THERE, HERE], MONDAY)
     assert isinstance(decide(bootstrap, {THERE: first}), Wait)
 
     assert "may have created the cluster" in next_round(bootstrap, {THERE: silence}).reason
 
 
-def test_node_does_not_restore_while_a_peer_accepts_connections_but_hangs():
+def test_backup_is_not_restored_while_a_peer_hangs():
     assert isinstance(next_round(node(ALONE, files=MONDAY), {THERE: Silence.HUNG}), Wait)
 
 
 @pytest.mark.parametrize(("backup", "text"), [("tuesday", "a different backup"), (None, "version")])
-def test_restore_is_refused_if_a_peer_may_have_a_different_backup(backup, text):
+def test_restore_is_refused_if_the_nodes_do_not_agree_on_the_backup_file(backup, text):
     bootstrap, answers = node(EXPECT, files=MONDAY), {THERE: replace(RESTORER, backup=backup)}
     assert isinstance(decide(bootstrap, answers), Wait)
 
@@ -243,14 +243,14 @@ def test_restore_is_refused_if_a_peer_may_have_a_different_backup(backup, text):
     assert text in action.reason
 
 
-def test_restore_tolerates_a_peer_whose_backup_hash_is_briefly_outdated():
+def test_restore_proceeds_if_the_nodes_disagree_on_the_backup_only_briefly():
     bootstrap = node(EXPECT, files=MONDAY)
     decide(bootstrap, {THERE: replace(RESTORER, backup="sunday")})
 
     assert next_round(bootstrap, {THERE: RESTORER}) == Restore("monday")
 
 
-def test_node_without_the_backup_file_joins_only_a_restore_that_it_has_heard_of():
+def test_node_without_the_backup_file_joins_only_after_seeing_a_peer_restore_it():
     bootstrap = node(EXPECT, files=NO_FILE)
     assert "can't read b.kv" in decide(bootstrap, {THERE: RESTORED}).reason
     assert "waiting for node2 to create" in next_round(bootstrap, {THERE: RESTORER}, NO_FILE).reason
@@ -258,13 +258,13 @@ def test_node_without_the_backup_file_joins_only_a_restore_that_it_has_heard_of(
     assert next_round(bootstrap, {THERE: RESTORED}, NO_FILE) == RequestJoin(THERE, RESTORED)
 
 
-def test_restore_is_a_configuration_error_if_no_node_has_the_backup_file():
+def test_node_reports_a_configuration_error_if_no_node_has_the_backup_to_restore():
     action = decide(node(EXPECT, files=NO_FILE), {THERE: replace(RESTORER, backup="")})
 
     assert action == Refuse("can't read b.kv. No other node has the backup either", True)
 
 
-def test_node_with_a_backup_lets_no_node_without_one_bootstrap():
+def test_node_with_a_backup_stops_its_peers_from_creating_an_empty_cluster():
     """Not even one of 0.8.0, which only asks whether all others have heard it."""
     bootstrap = node(EXPECT, files=MONDAY)
 
@@ -272,7 +272,7 @@ def test_node_with_a_backup_lets_no_node_without_one_bootstrap():
     assert bootstrap.on_request("m2", THERE).heard == ()
 
 
-def test_unused_data_directory_does_not_block_a_peers_restore():
+def test_node_with_leftover_data_lets_a_peer_restore_a_backup():
     bootstrap = node("", files=LocalFiles(unused_data_error="data/old"))
 
     assert isinstance(decide(bootstrap, {THERE: RESTORER}), Wait)
@@ -292,7 +292,7 @@ def test_unused_data_directory_does_not_block_a_peers_restore():
         (Disk.HALF_RESTORED, EXPECT, NO_FILE, RESTORER, Refuse),
     ],
 )
-def test_node_whose_bootstrap_crashed_finishes_it_or_refuses_but_never_joins(
+def test_node_that_crashed_while_creating_a_cluster_never_joins_another_cluster(
     disk, flags, files, answer, expected
 ):
     assert isinstance(

@@ -108,7 +108,7 @@ def faults_in(cell: Cell, world: World) -> list[str]:
 
 @pytest.mark.proof
 @pytest.mark.parametrize("roles", each_value(itertools.product(ROLES, repeat=3)), ids=" ".join)
-def test_three_nodes_never_make_two_clusters_or_skip_a_restore(roles):
+def test_three_nodes_with_any_mix_of_flags_never_form_two_clusters(roles):
     faults = {cell: found for cell in cells(roles) if (found := faults_in(cell, World(cell)))}
 
     assert faults == {}
@@ -116,9 +116,9 @@ def test_three_nodes_never_make_two_clusters_or_skip_a_restore(roles):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["expects", "primary", "expects+a", "primary+a"])
-def test_three_nodes_with_the_same_flags_never_make_two_clusters_or_skip_a_restore(role):
+def test_three_nodes_with_the_same_flags_never_form_two_clusters(role):
     """These rows are the ones that the manual describes, so they are in every run."""
-    test_three_nodes_never_make_two_clusters_or_skip_a_restore((role,) * 3)
+    test_three_nodes_with_any_mix_of_flags_never_form_two_clusters((role,) * 3)
 
 
 def first_starts_at_random(world: World) -> list:

@@ -42,7 +42,7 @@ class Killed(BaseException):
 # ---- Who it is ---------------------------------------------------------------------------------
 
 
-def test_data_directory_accepts_a_new_node_id_only_if_renaming_is_allowed(
+def test_data_directory_rejects_a_different_node_id_by_default(
     tmp_path: Path,
 ) -> None:
     """Any other name is a mistake: the directory is another node's."""
@@ -57,7 +57,7 @@ def test_data_directory_accepts_a_new_node_id_only_if_renaming_is_allowed(
         assert after == disk.identity == before._replace(node_id="10.0.0.9-6379")
 
 
-def test_member_names_stay_unique_when_a_learner_takes_over_anothers_address() -> None:
+def test_member_names_stay_unique_when_a_learner_takes_the_address_of_another_learner() -> None:
     """``MEMBER REMOVE`` must never hit the wrong one."""
     voter = Member("a", "node1", "10.0.0.1", 6379, 16379, voter=True)
     here, there = (
@@ -77,7 +77,7 @@ def test_member_names_stay_unique_when_a_learner_takes_over_anothers_address() -
 # ---- Admin requests ------------------------------------------------------------------------------
 
 
-def test_admin_request_treats_deeply_nested_json_as_no_reply() -> None:
+def test_deeply_nested_json_reply_from_a_peer_is_ignored() -> None:
     """Anybody may have got the address of a node, and the thread that asks must not die of it."""
     with socket.create_server(("127.0.0.1", 0)) as there:
 
@@ -94,7 +94,7 @@ def test_admin_request_treats_deeply_nested_json_as_no_reply() -> None:
         thread.join()
 
 
-def test_join_refused_by_a_first_release_member_suggests_access_optional() -> None:
+def test_error_suggests_the_access_optional_flag_when_an_old_node_refuses_a_join() -> None:
     """A refusal is not silence, after which this node might bootstrap a cluster."""
     here = "127.0.0.1", 0
     with socket.create_server(here) as clients, socket.create_server(here) as peers:
@@ -164,7 +164,7 @@ def test_join_probe_distinguishes_a_closed_port_from_a_hung_process(monkeypatch)
         assert request_as_client(there.getsockname(), "STATUS") is Silence.HUNG
 
 
-def test_bootstrap_reply_of_a_0_9_0_node_parses_with_an_unknown_backup():
+def test_bootstrap_reply_from_version_0_9_0_parses_without_the_backup_field():
     waiter = {"node_id": "n", "boot_id": "b", "may_found": True, "restores": True, "heard": ["a"]}
 
     found = UnjoinedNode.from_reply({"waiter": {**waiter, "known": [[*THERE]]}}, "m")
@@ -194,25 +194,25 @@ def restore(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("answer", [MEMBER, LOCKED], ids=["open", "with passwords"])
-def test_restore_is_refused_if_even_an_unauthenticated_cluster_answers(restore, answer):
+def test_restore_is_refused_even_if_the_existing_cluster_cannot_be_authenticated(restore, answer):
     with pytest.raises(JoinError, match=r"6380 already belongs to one.*--join 127\.0\.0\.1:7000"):
         restore({6380: answer})
 
     assert isinstance(restore({6380: answer}, "--join=127.0.0.1:7000"), Restore)
 
 
-def test_restore_is_refused_if_a_node_listed_in_cluster_json_has_a_cluster(restore, tmp_path):
+def test_restore_is_refused_if_the_cluster_file_lists_a_running_member(restore, tmp_path):
     (tmp_path / "cluster.json").write_text('{"nodes": {"node1": {"port": 7500}, "node2": 5}}')
 
     with pytest.raises(JoinError, match="7500 already belongs to one"):
         restore({7500: MEMBER}, f"--data-dir={tmp_path / 'node9'}")
 
 
-def test_unrelated_program_on_a_default_port_does_not_block_a_restore(restore):
+def test_restore_does_not_mistake_an_unrelated_program_for_a_running_cluster(restore):
     assert restore({6380: {"hello": "world"}}) == Restore(hashlib.sha256(b"monday").hexdigest())
 
 
-def test_backup_that_is_replaced_while_the_node_waits_is_hashed_again(restore, tmp_path):
+def test_backup_is_hashed_again_if_it_is_replaced_before_the_restore_begins(restore, tmp_path):
     public = {7001: Silence.HUNG}
 
     def pause():

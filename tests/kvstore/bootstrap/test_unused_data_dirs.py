@@ -71,7 +71,7 @@ def test_bootstrap_waits_for_a_stopped_peer_on_the_same_machine() -> None:
     assert decide(node_with(*BY_ADDRESS), {}).reason.startswith("waiting for 127.0.0.1:2")
 
 
-def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> None:
+def test_node_whose_data_directory_was_renamed_refuses_to_create_a_cluster() -> None:
     open_member("127.0.0.1-1", directory="127.0.0.1-1.broken").close()
 
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
@@ -79,20 +79,20 @@ def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> No
     assert ".broken" in refusal(node_with(*BY_ADDRESS), {OTHER: PEER})
 
 
-def test_manager_creates_no_cluster_beside_the_data_of_other_nodes() -> None:
+def test_manager_refuses_to_create_a_cluster_in_a_directory_with_other_nodes_data() -> None:
     open_member("10.0.0.1-6379").close()
 
     with pytest.raises(ManagerError, match=r"data/10\.0\.0\.1-6379.* another --data-dir"):
         ClusterManager(1, None, Path("data")).start(report=lambda _: None)
 
 
-def test_nodes_that_have_swapped_addresses_create_no_cluster() -> None:
+def test_node_refuses_to_create_a_cluster_after_swapping_addresses_with_a_peer() -> None:
     open_member("127.0.0.1-2").close()
 
     assert "data/127.0.0.1-2" in refusal(node_with(*BY_ADDRESS), {OTHER: PEER})
 
 
-def test_renamed_primary_refuses_to_start_and_names_its_old_data_directory() -> None:
+def test_node_with_a_changed_id_refuses_to_bootstrap_and_points_to_its_old_data() -> None:
     open_member("old", directory="moved here").close()
 
     found = refusal(node_with("--primary", "--node-id=new"), {})
@@ -100,7 +100,7 @@ def test_renamed_primary_refuses_to_start_and_names_its_old_data_directory() -> 
     assert "--node-id old --data-dir 'data/moved here'" in found
 
 
-def test_node_with_an_unused_data_directory_keeps_peers_from_bootstrapping() -> None:
+def test_node_with_leftover_data_stops_its_peers_from_creating_a_cluster() -> None:
     open_member("old").close()
     waits = node_with("--node-id=new", "--join=127.0.0.1:2,127.0.0.1:3")
 
@@ -109,13 +109,13 @@ def test_node_with_an_unused_data_directory_keeps_peers_from_bootstrapping() -> 
     assert "data/old" in refusal(node_with("--node-id=new", f"--join={OTHER}"), {OTHER: PEER})
 
 
-def test_join_only_node_waits_for_a_stopped_cluster_on_the_same_machine() -> None:
+def test_new_node_waits_to_join_a_stopped_cluster_on_the_same_machine() -> None:
     open_member("node1").close()
 
     assert decide(node_with("--node-id=node2"), {}).reason.startswith("waiting for a cluster")
 
 
-def test_directories_of_running_or_never_joined_nodes_do_not_block_a_bootstrap() -> None:
+def test_bootstrap_ignores_data_directories_that_are_in_use_or_belong_to_no_cluster() -> None:
     open_member("never-joined", cluster_id="").close()
     with closing(open_member("running")):
         assert decide(node_with("--primary", "--node-id=new"), {}) == Found()
@@ -134,7 +134,7 @@ def test_explicit_data_dir_allows_a_second_cluster_beside_existing_data() -> Non
         ("old", ("--data-dir=data",), "--node-id old --data-dir data/old", "--data-dir=other"),
     ],
 )
-def test_primary_refuses_to_start_if_its_data_is_one_directory_level_off(
+def test_node_refuses_to_bootstrap_if_its_data_is_in_a_parent_or_child_directory(
     directory: str, flags: tuple[str, ...], way_back: str, way_out: str
 ) -> None:
     open_member("old", directory=directory).close()
@@ -147,7 +147,7 @@ def test_primary_refuses_to_start_if_its_data_is_one_directory_level_off(
     assert decide(node_with("--primary", "--node-id=old", way_out), {}) == Found()
 
 
-def test_error_for_a_data_directory_moved_aside_explains_how_to_rebuild_the_node() -> None:
+def test_error_about_a_renamed_data_directory_explains_how_to_rebuild_the_node() -> None:
     open_member("old", directory="old.broken").close()
 
     with pytest.raises(JoinError, match=r"with --node-id old alone .* Never put an old copy back"):
@@ -156,7 +156,7 @@ def test_error_for_a_data_directory_moved_aside_explains_how_to_rebuild_the_node
     check_address_unchanged(parse_settings([*BY_ADDRESS, "--node-id=old"], {}))
 
 
-def test_sibling_data_warning_applies_only_to_unmanaged_directories_named_after_a_node() -> None:
+def test_warning_about_nearby_data_appears_only_for_a_directory_named_after_its_node() -> None:
     open_member("a").close()
     named = parse_settings(["--node-id=b", "--data-dir=data/b"], {})
 
@@ -169,7 +169,7 @@ def test_sibling_data_warning_applies_only_to_unmanaged_directories_named_after_
 
 
 @pytest.mark.cluster
-def test_node_that_bootstraps_beside_another_nodes_data_directory_warns(
+def test_node_warns_if_it_finds_another_nodes_data_while_creating_a_cluster(
     tmp_path: Path, processes: list[Process]
 ) -> None:
     open_member("a").close()
@@ -239,7 +239,7 @@ def test_cluster_whose_addresses_all_changed_recovers_with_the_suggested_flags(
     ("own", "others"),
     [("192.0.2.2", ("192.0.2.1", "198.51.100.1")), ("2001:db8::2", ("2001:db8::1", "2001:db9::1"))],
 )
-def test_is_local_address_is_correct_despite_ip_nonlocal_bind(
+def test_foreign_address_does_not_count_as_local_even_if_the_kernel_allows_binding_it(
     own: str, others: tuple[str, ...]
 ) -> None:
     """In a network namespace of its own. The address is the interface's second, as under keepalived."""

@@ -65,20 +65,20 @@ def wait_through(statuses, **options):
     return now[0], said
 
 
-def test_stop_hook_waits_for_a_missing_voter_and_says_why_once():
+def test_prestop_hook_waits_while_stopping_would_break_the_majority():
     seconds, said = wait_through([*[status_of(3, [0])] * 1000, status_of(3)])
 
     assert seconds == 1000
     assert said == ["kv-2 keeps running for now: it takes 2 of 3 voters, and 1 would be left."]
 
 
-def test_stop_hook_waits_only_briefly_for_a_cluster_without_a_primary():
+def test_prestop_hook_gives_up_soon_if_the_cluster_has_no_primary():
     seconds, _ = wait_through(itertools.repeat(status_of(3, has_primary=False)))
 
     assert seconds == hooks.OUTAGE_S_MAX + hooks.POLL_S
 
 
-def test_stop_hook_keeps_waiting_while_a_needed_voter_makes_loading_progress():
+def test_prestop_hook_keeps_waiting_while_another_voter_is_loading_its_data():
     down = status_of(3, [0], has_primary=False)
     rows = (replace(down.nodes[0], loading=count / 1000) for count in range(1000))
     loading = [replace(down, nodes=(row, *down.nodes[1:])) for row in rows]
@@ -92,7 +92,7 @@ def test_stop_hook_keeps_waiting_while_a_needed_voter_makes_loading_progress():
     ("node_id", "expected"),
     [("kv-2", False), ("kv-3", True), ("kv-10", True), ("10.0.0.1-6379", False), ("kv-a-4", False)],
 )
-def test_only_pods_of_the_stateful_set_count_as_beyond_its_replica_count(node_id, expected):
+def test_scale_down_selects_only_the_surplus_pods_of_the_stateful_set(node_id, expected):
     assert hooks.is_beyond(node_id, "kv", 3) == expected
 
 
@@ -162,7 +162,7 @@ def pods(tmp_path):
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--primary",)], ids=["alone", "with primary"])
-def test_nodes_with_the_same_restore_flags_form_one_cluster(pods, flags):
+def test_pods_that_all_restore_the_same_backup_form_one_cluster(pods, flags):
     old = pods.start(0, "--data-dir=old", size=1)
     pods.ask_primary("SET old data")
     pods.cluster.backup(pods.directory / "monday.kv", silent)
@@ -180,7 +180,7 @@ def test_nodes_with_the_same_restore_flags_form_one_cluster(pods, flags):
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_scaled_down_pod_rejoins_as_a_new_member_only_after_a_scale_up(pods):
+def test_pod_removed_by_scaling_down_rejoins_as_a_new_member_after_scaling_up(pods):
     """Also: the node is the primary, the user default is off, and the jobs run twice."""
     *_, last = [pods.start(number) for number in range(4)]
     old_id = pods.await_members(4).member("kv-3").member_id
@@ -215,7 +215,7 @@ def test_scaled_down_pod_rejoins_as_a_new_member_only_after_a_scale_up(pods):
 
 
 @pytest.mark.parametrize(("needs_all", "size"), [(True, 5), (False, 3)], ids=["upgrade", "shrink"])
-def test_helm_upgrade_is_refused_while_a_remaining_node_is_down(monkeypatch, needs_all, size):
+def test_helm_upgrade_is_refused_while_a_node_that_must_stay_is_down(monkeypatch, needs_all, size):
     status = status_of(5, [0])
     down = replace(status.nodes[0], problem="does not answer")
     cluster = ClusterOperator(timeout_s=-1)
@@ -228,7 +228,7 @@ def test_helm_upgrade_is_refused_while_a_remaining_node_is_down(monkeypatch, nee
         hooks.shrink(cluster, "kv", size, silent, needs_all=needs_all)
 
 
-def test_helm_rollback_without_a_primary_is_refused_only_if_it_would_drop_members(monkeypatch):
+def test_helm_rollback_may_not_remove_members_while_the_cluster_has_no_primary(monkeypatch):
     cluster = ClusterOperator(timeout_s=-1)
     monkeypatch.setattr(cluster, "status", lambda: status_of(5, has_primary=False))
 
@@ -299,7 +299,7 @@ def test_helm_hook_reports_why_no_node_answers(run_hook, hook, states, status, t
         (["KV_STORE_SERVICE_HOST", "PASSWORD_IS_RANDOM"], True, 1, "auth.existingSecret=kv-store"),
     ],
 )
-def test_upgrade_hook_tolerates_failing_dns_only_on_the_first_deployment(
+def test_helm_hook_tolerates_a_dns_failure_only_on_the_first_deployment(
     run_hook, variables, has_secret, status, text
 ):
     found, output = run_hook(
@@ -318,13 +318,15 @@ def without_names(dns):
     ("dns", "serves", "seconds"),
     [("fails", True, 1000), ("fails", False, hooks.OUTAGE_S_MAX + 1), ("unknown name", True, 0)],
 )
-def test_stop_hook_keeps_a_serving_node_running_while_dns_fails(dns, serves, seconds):
+def test_prestop_hook_waits_out_a_dns_failure_if_the_node_is_serving(dns, serves, seconds):
     statuses = [*[without_names(dns)] * 1000, status_of(3)]
 
     assert wait_through(statuses, is_node_serving=lambda: serves)[0] == seconds
 
 
-def test_hook_falls_back_to_the_password_if_the_peer_port_is_closed(monkeypatch, tmp_path):
+def test_kubernetes_hook_retries_without_the_cluster_secret_if_no_node_answers(
+    monkeypatch, tmp_path
+):
     (tmp_path / "secret").write_text("sixteen letters or more")
     asked_with_secret = []
 

@@ -44,7 +44,7 @@ def show(tmp_path: Path, monkeypatch, capsys) -> Iterator[Callable[[str], str]]:
     manual.pages.cache_clear()
 
 
-def test_manual_command_without_arguments_lists_the_pages(show) -> None:
+def test_manual_subcommand_lists_all_pages_if_given_no_arguments(show) -> None:
     listed = show("")
 
     assert "from_redis" in listed and "From Redis" in listed and "deploy/alerts.yml" in listed
@@ -64,7 +64,7 @@ def test_manual_command_without_arguments_lists_the_pages(show) -> None:
         ("../deploy/alerts.yml", "deploy/alerts.yml"),
     ],
 )
-def test_manual_command_prints_a_named_page_without_html_anchors(
+def test_manual_subcommand_prints_a_page_without_its_html_anchors(
     show, typed: str, page: str
 ) -> None:
     assert show(typed) == PAGES[page].replace('<a id="dont-lack-room"></a>\n\n', "")
@@ -89,16 +89,18 @@ def test_manual_command_prints_a_named_page_without_html_anchors(
         ("FROM_REDIS.md#disk-size", "## Disk size"),
     ],
 )
-def test_manual_search_shows_the_best_matching_section(show, typed: str, heading: str) -> None:
+def test_searching_the_manual_shows_the_section_that_matches_best(
+    show, typed: str, heading: str
+) -> None:
     assert show(typed).splitlines()[2] == heading
 
 
-def test_manual_search_shows_every_page_with_the_word_in_a_heading(show) -> None:
+def test_searching_the_manual_shows_every_page_with_a_matching_heading(show) -> None:
     assert {"Enough.", "Small, with TLS and logging."} <= {*show("size").splitlines()}
     assert "Enough." not in show("locks size")
 
 
-def test_manual_search_shows_subsections_and_commands_for_the_next_best_matches(show) -> None:
+def test_searching_the_manual_suggests_commands_that_show_further_matches(show) -> None:
     section, _, others = show("reboot").partition("See also:\n")
 
     assert "Wait." in section and "Enough." not in section
@@ -107,6 +109,8 @@ def test_manual_search_shows_subsections_and_commands_for_the_next_best_matches(
 
 
 @pytest.mark.parametrize("typed", ["zebra", "?", "moved"])
-def test_manual_search_without_a_match_exits_with_1(show, capsys, typed: str) -> None:
+def test_searching_the_manual_exits_with_status_1_if_nothing_matches(
+    show, capsys, typed: str
+) -> None:
     assert main(["manual", typed]) == 1
     assert "the manual has nothing on" in capsys.readouterr().err

@@ -68,7 +68,9 @@ def test_json_memory_report_sums_the_keyspace_hits_of_all_nodes(trio: Cluster, c
     assert report["largest_keys"][0]["key"].encode(errors="surrogateescape") == ODD_NAME
 
 
-def test_memory_report_names_the_acl_rules_that_the_user_lacks(trio: Cluster, capsys: Any) -> None:
+def test_denied_memory_report_says_which_acl_rule_the_user_needs(
+    trio: Cluster, capsys: Any
+) -> None:
     with trio.resp(trio.primary()) as client:
         client.ask("ACL", "SETUSER", "ann", "on", ">pw", "+@all", "-memory")
 
@@ -78,7 +80,7 @@ def test_memory_report_names_the_acl_rules_that_the_user_lacks(trio: Cluster, ca
     assert "+memory|overview" in text
 
 
-def test_memory_scan_continues_on_another_node_when_its_node_dies(
+def test_memory_report_is_completed_on_another_node_if_the_first_node_dies(
     trio: Cluster, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     victims, build_report = [trio.primary()], memory.build_report

@@ -68,7 +68,9 @@ def test_subcommand_parses_the_same_as_the_legacy_action_flag(new: str, old: str
 
 
 @pytest.mark.parametrize("name", SUBCOMMANDS)
-def test_help_of_a_subcommand_has_only_its_flags_and_examples_that_parse(name: str, capsys) -> None:
+def test_help_for_a_subcommand_lists_exactly_the_flags_of_that_subcommand(
+    name: str, capsys
+) -> None:
     status, text = exit_of(f"{name} --help", capsys)
 
     assert status == 0
@@ -125,7 +127,7 @@ def test_usage_error_exits_with_2_and_shows_the_correct_usage(
     assert message in text
 
 
-def test_hints_use_subcommand_or_action_flag_syntax_as_the_user_did(capsys) -> None:
+def test_hints_use_the_same_command_line_style_as_the_user(capsys) -> None:
     port = str(find_free_ports(3)[0])
 
     assert main(["restart", "--base-port", port]) == 1
@@ -149,7 +151,9 @@ def test_hints_use_subcommand_or_action_flag_syntax_as_the_user_did(capsys) -> N
         ("verify f", []),
     ],
 )
-def test_kv_endpoints_selects_the_cluster_unless_a_flag_does(line: str, hosts, monkeypatch) -> None:
+def test_endpoints_variable_selects_the_cluster_unless_a_flag_overrides_it(
+    line: str, hosts, monkeypatch
+) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", "far:1")
 
     assert [address.host for address in parsed(line).get("endpoints", ())] == hosts
@@ -171,7 +175,7 @@ def test_kv_endpoints_selects_the_cluster_unless_a_flag_does(line: str, hosts, m
         "restore --at 1:00 --to f",
     ],
 )
-def test_local_subcommand_is_refused_if_kv_endpoints_names_another_cluster(
+def test_cli_refuses_to_manage_local_nodes_if_the_endpoints_variable_points_elsewhere(
     line: str, monkeypatch, capsys, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("kvstore.cli.actions._run_local_action", lambda manager, options: 0)
@@ -185,7 +189,7 @@ def test_local_subcommand_is_refused_if_kv_endpoints_names_another_cluster(
 
 
 @pytest.mark.parametrize(("endpoint", "status"), [("127.0.0.1:7001", 10), ("127.0.0.1:8001", 20)])
-def test_kv_endpoints_that_names_the_local_cluster_uses_the_local_manager(
+def test_cli_uses_the_local_manager_if_the_endpoints_variable_points_to_local_nodes(
     endpoint: str, status: int, monkeypatch
 ) -> None:
     """Only that restarts nodes in monitor, and moves a removed node's data aside."""
@@ -201,13 +205,15 @@ def test_kv_endpoints_that_names_the_local_cluster_uses_the_local_manager(
     assert main(["monitor"]) == status
 
 
-def test_status_without_a_cluster_says_so_instead_of_showing_dead_nodes(capsys) -> None:
+def test_status_subcommand_reports_that_the_data_directory_has_no_cluster(capsys) -> None:
     assert main(["status", "--data-dir", "typo", "--base-port", str(find_free_ports(3)[0])]) == 1
 
     assert "there is no cluster in typo/" in capsys.readouterr().err
 
 
-def test_invalid_kv_endpoints_is_reported_by_the_cli_and_ignored_by_the_server(monkeypatch, capsys):
+def test_invalid_endpoints_variable_is_an_error_for_the_cli_but_not_for_the_server(
+    monkeypatch, capsys
+):
     monkeypatch.setenv("KV_ENDPOINTS", ":1")
 
     assert "KV_ENDPOINTS: expected HOST:PORT" in exit_of("status", capsys)[1]
@@ -241,7 +247,7 @@ def test_every_cli_flag_belongs_to_a_subcommand() -> None:
         ("stop --data-dir n", ""),
     ],
 )
-def test_bash_completes_subcommands_flags_pages_and_nodes(typed: str, offered: str) -> None:
+def test_bash_completion_offers_subcommands_and_their_arguments(typed: str, offered: str) -> None:
     for directory, names in (("data", ("node1", "node2")), ("other", ("north-1",))):
         Path(directory).mkdir()
         nodes = dict.fromkeys(names, NodeRecord(7000))
@@ -263,7 +269,7 @@ def test_completion_script_is_valid_in_its_shell(shell: str, capsys) -> None:
 
 
 @pytest.mark.parametrize(("size", "warns"), [("512", True), ("512mb", False), ("0", False)])
-def test_kv_cluster_start_warns_if_max_memory_lacks_a_unit(
+def test_start_subcommand_warns_if_the_memory_limit_has_no_unit(
     size, warns, tmp_path, monkeypatch, capsys
 ) -> None:
     monkeypatch.setattr("kvstore.cli.actions._run_local_action", lambda *_: 0)

@@ -208,7 +208,7 @@ def test_clients_open_new_sessions_after_the_cluster_is_bootstrapped_again(
     assert not [reply for reply in replies if isinstance(reply, KVError)]
 
 
-def test_client_switches_to_a_new_cluster_only_once_a_majority_of_nodes_has(
+def test_client_switches_to_a_new_cluster_only_after_most_of_its_nodes_have_moved_there(
     cluster: FakeCluster, other: FakeCluster, pauses: Pauses
 ) -> None:
     """The nodes of a restored cluster start one after the other, and one old node still runs."""
@@ -259,7 +259,7 @@ def test_client_skips_a_node_that_has_joined_no_cluster(
     assert not other.received
 
 
-def test_client_error_says_that_the_server_may_be_a_plain_redis() -> None:
+def test_client_suspects_a_plain_redis_if_the_server_rejects_the_cluster_command() -> None:
     """Its port is the default of both."""
     with pytest.raises(ConnectionError, match="no node of KV Store, maybe Redis"):
         ClusterView.parse(BadRequestError("wrong number of arguments for 'cluster' command"))
@@ -305,7 +305,7 @@ def test_running_clients_keep_working_after_the_cluster_is_restored(tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_client_doubles_its_connect_timeout_after_each_failed_pass_over_the_nodes(
+def test_client_doubles_its_connect_timeout_each_time_all_nodes_fail_to_answer(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     timeouts_s: list[float] = []
@@ -328,7 +328,7 @@ def test_client_doubles_its_connect_timeout_after_each_failed_pass_over_the_node
     assert timeouts_s == [CONNECT_S_MIN, 2, 4]
 
 
-def test_client_starts_with_a_longer_timeout_for_a_node_that_was_slow(
+def test_client_waits_longer_for_a_node_that_was_slow_before(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise every call would lose a pass over the nodes."""

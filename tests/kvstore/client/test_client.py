@@ -83,7 +83,9 @@ def params(calls: dict[str, Call]) -> pytest.MarkDecorator:
 # ---- Values --------------------------------------------------------------------------------------
 
 
-def test_client_stores_reads_lists_and_deletes_values(client: KVStoreClient) -> None:
+def test_basic_key_methods_of_the_client_behave_like_the_redis_commands(
+    client: KVStoreClient,
+) -> None:
     """set, get, mget, mset, exists, keys and delete do what Redis' commands of the same names do."""
     assert client.set("a", {"x": [1, None]})
     client.mset({"b": 2, "c": "three"})
@@ -114,7 +116,7 @@ def test_client_returns_the_results_of_set_incr_decr_and_append(client: KVStoreC
 
 
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_client_ttl_is_infinite_without_an_expiry_and_none_without_a_key(
+def test_ttl_method_returns_infinity_for_a_key_that_never_expires(
     client: KVStoreClient,
 ) -> None:
     """ttl returns the seconds left, inf for a key that never expires, None for no key."""
@@ -134,7 +136,7 @@ def test_client_ttl_is_infinite_without_an_expiry_and_none_without_a_key(
 
 
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_client_set_and_cas_keep_the_ttl_only_if_asked(
+def test_overwriting_a_key_keeps_its_ttl_only_if_the_caller_asks(
     client: KVStoreClient,
 ) -> None:
     """A session whose expiry is lost would be valid for ever."""
@@ -167,7 +169,7 @@ def test_cas_with_an_old_version_reports_the_current_one_and_changes_nothing(
 
 
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_client_incr_and_append_set_the_ttl_only_when_creating_the_key(
+def test_incr_and_append_methods_apply_a_ttl_only_to_a_new_key(
     client: KVStoreClient,
 ) -> None:
     """A rate limiter that dies between incr and expire would lock a user out for ever."""
@@ -371,7 +373,7 @@ def test_client_error_at_the_deadline_lists_each_nodes_failure(pauses: Pauses) -
 
 
 @pytest.mark.slow
-def test_client_reports_a_nodes_previous_error_if_the_deadline_cuts_off_its_reply(
+def test_client_reports_the_last_error_it_received_when_its_retry_times_out(
     cluster: FakeCluster,
 ) -> None:
     """A node without a primary holds each request for a while: "no answer" would hide the reason."""
@@ -413,7 +415,7 @@ def test_client_sends_no_write_to_a_hung_node_or_a_foreign_server(
     "fault", [Fault.DROPPED, Fault.DONE_AND_DROPPED, OutcomeUnknownError("no leader")], ids=str
 )
 @pytest.mark.slow
-def test_client_resends_after_a_lost_reply_and_a_write_runs_only_once(
+def test_write_runs_only_once_when_the_client_retries_after_a_lost_reply(
     cluster: FakeCluster, client: KVStoreClient, command: str, call: Call, fault: Fault
 ) -> None:
     """A read may be executed twice. A write has a serial, so it executes once (thesis 6.3)."""
@@ -436,7 +438,7 @@ def test_client_resends_after_a_lost_reply_and_a_write_runs_only_once(
         ("PING", "SET k new", True),
     ],
 )
-def test_resent_pipeline_read_never_sees_a_later_write_of_the_pipeline(
+def test_retried_read_never_sees_a_later_write_from_the_same_pipeline(
     cluster: FakeCluster, client: KVStoreClient, read: str, write: str, is_answered: bool
 ) -> None:
     client.set("k", "old")
@@ -481,7 +483,7 @@ def test_resent_incr_with_a_ttl_does_not_recreate_a_deleted_counter(
     assert client.get("n") is None
 
 
-def test_resent_cas_reports_a_definite_version_mismatch(
+def test_retried_compare_and_set_still_reports_a_version_mismatch(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """The store has kept that answer under the serial. It is about the write, not the last attempt."""
@@ -570,7 +572,7 @@ def test_threads_that_share_a_client_lose_no_write(
     assert cluster.nodes[0].accepted <= 8
 
 
-def test_batch_reads_are_answered_even_if_no_session_can_be_opened(
+def test_reads_in_a_batch_succeed_even_if_the_writes_cannot_be_started(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writes are certainly not done."""
@@ -611,7 +613,7 @@ def test_client_resends_a_request_whose_last_byte_was_never_sent(
     assert cluster.done == {"PUBLISH": 1}
 
 
-def test_client_resends_only_the_last_publish_of_a_batch_whose_send_failed(
+def test_client_does_not_resend_a_message_that_may_already_have_been_published(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The earlier requests may have been sent, and a message must not be published twice."""
@@ -671,7 +673,7 @@ def test_timeout_is_a_definite_failure_for_a_read_but_unknown_for_a_write(
 @pytest.mark.parametrize(
     ("first", "error"), [([], NoSpaceError), ([Fault.DONE_AND_DROPPED], OutcomeUnknownError)]
 )
-def test_write_error_is_definite_only_if_no_earlier_attempt_may_have_run(
+def test_failed_write_has_an_unknown_outcome_if_an_earlier_attempt_may_have_run(
     cluster: FakeCluster, client: KVStoreClient, first: list[Fault], error: type[KVError]
 ) -> None:
     """A definite error is about the last attempt only. The first one may have been done (G4)."""
@@ -681,7 +683,7 @@ def test_write_error_is_definite_only_if_no_earlier_attempt_may_have_run(
         client.set("k", 1)
 
 
-def test_write_outcome_is_unknown_if_the_password_changes_before_the_retry(
+def test_write_has_an_unknown_outcome_if_its_retry_cannot_log_in(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """The password was changed just when the answer got lost."""
@@ -696,7 +698,7 @@ def test_write_outcome_is_unknown_if_the_password_changes_before_the_retry(
 
 
 @pytest.mark.parametrize("request_", [["PUBLISH", "c", "m"], ["EVAL", "return 1", "0"]])
-def test_client_does_not_resend_a_request_that_no_session_can_deduplicate(
+def test_client_does_not_resend_a_request_that_could_run_twice(
     cluster: FakeCluster, client: KVStoreClient, request_: list[str]
 ) -> None:
     """Scripts and messages are not idempotent. If the reply is lost, the caller has to decide."""
@@ -739,7 +741,7 @@ def test_client_retries_at_the_same_primary_after_a_busy_error(
     assert cluster.received - before == {"node1": 3}
 
 
-def test_client_raises_busy_if_the_primary_stays_busy_until_the_deadline(
+def test_client_raises_a_busy_error_if_the_primary_stays_busy_until_the_deadline(
     cluster: FakeCluster, pauses: Pauses
 ) -> None:
     """The deadline does not turn BUSY into another error."""
@@ -778,7 +780,7 @@ def test_each_request_of_a_batch_runs_once_despite_a_broken_connection(
     assert cluster.done == {"INCR": 2, "SET": 2}
 
 
-def test_batch_timeout_error_says_how_many_requests_were_answered(
+def test_batch_that_times_out_reports_how_many_requests_were_answered(
     cluster: FakeCluster, pauses: Pauses, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The primary did answer, so it is not to blame. The requests are just too many."""

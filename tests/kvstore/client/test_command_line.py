@@ -55,7 +55,7 @@ def replies_on_a_terminal(kv: KVStoreClient, *lines: str) -> list[str]:
         return replies(kv, None)
 
 
-def test_help_on_a_terminal_is_a_screen_of_examples_that_work(kv, capsys) -> None:
+def test_help_command_on_a_terminal_shows_one_screen_of_working_examples(kv, capsys) -> None:
     short, everything, *results = replies_on_a_terminal(kv, "help", "help all", *EXAMPLES)
 
     assert all(example in short for example in EXAMPLES) and "HELP ALL" in short
@@ -78,7 +78,7 @@ def test_status_is_a_table_on_a_terminal_and_json_in_a_pipe(kv, capsys, monkeypa
     assert "keys     1\n" in capsys.readouterr().out
 
 
-def test_kv_client_command_prints_raw_output_and_sets_the_exit_status(kv, capsysbinary) -> None:
+def test_exit_status_of_the_cli_reflects_the_reply_to_the_command(kv, capsysbinary) -> None:
     def run(*arguments: str) -> tuple[int, bytes]:
         return main(arguments), capsysbinary.readouterr().out
 
@@ -103,7 +103,7 @@ def test_kv_client_reads_the_last_argument_from_stdin_byte_for_byte(
     assert capsysbinary.readouterr().out == b"OK\n\n" + value + b"\n"
 
 
-def test_scan_lists_the_matching_keys_raw_or_escaped(kv, capsys) -> None:
+def test_scan_flag_lists_the_keys_that_match_the_pattern(kv, capsys) -> None:
     keys = [f"user:{number}" for number in range(50)]
     kv.mset(dict.fromkeys([*keys, "a\n\x1b"], 1))
 
@@ -130,7 +130,7 @@ def test_kv_client_scan_stops_when_its_output_pipe_is_closed(kv, monkeypatch) ->
     assert len(requests) == 1
 
 
-def test_kv_client_sends_status_to_the_node_named_on_the_command_line(kv, cluster, capsys) -> None:
+def test_cli_sends_the_status_command_to_the_node_that_the_user_named(kv, cluster, capsys) -> None:
     for node in cluster.nodes:
         assert main(["-h", node.host, "-p", str(node.port), "STATUS"]) == 0
         assert (
@@ -169,7 +169,9 @@ def test_monitor_shows_the_requests_of_others(kv) -> None:
         assert any('"GET" "watched"' in line for line in lines)
 
 
-def test_single_command_whose_outcome_is_unknown_exits_with_4(kv, monkeypatch, capsys) -> None:
+def test_cli_exits_with_status_4_if_the_outcome_of_a_command_is_unknown(
+    kv, monkeypatch, capsys
+) -> None:
     def lose_reply(*_: object) -> None:
         raise OutcomeUnknownError("The answer was lost")
 
@@ -222,7 +224,7 @@ def test_transaction_runs_at_exec_and_not_after_discard(kv) -> None:
         ["WATCH 'open", "MULTI"],
     ],
 )
-def test_prompt_aborts_exec_after_an_error_in_the_transaction(kv, lines: list[str]) -> None:
+def test_transaction_typed_at_the_prompt_is_aborted_after_an_error(kv, lines: list[str]) -> None:
     output = replies(kv, [*lines, "INCR n", "EXEC", "GET n"])
 
     assert "EXECABORT" in output[-2]
@@ -230,7 +232,9 @@ def test_prompt_aborts_exec_after_an_error_in_the_transaction(kv, lines: list[st
 
 
 @pytest.mark.parametrize(("between", "value"), [("GET n", 1), ("SET n 7", 7)])
-def test_watch_lets_exec_run_only_if_the_key_is_unchanged(kv, between: str, value: int) -> None:
+def test_transaction_typed_at_the_prompt_runs_only_if_its_watched_key_is_unchanged(
+    kv, between: str, value: int
+) -> None:
     output = replies(kv, ["WATCH n", "SELECT 1", between, "MULTI", "INCR n", "EXEC"])
 
     assert "UNWATCH first" in output[1]
@@ -288,7 +292,7 @@ def test_idle_subscription_sends_a_ping_and_hides_the_pong(kv, monkeypatch) -> N
         assert next(messages) == [b"message", b"c", b"hello"]
 
 
-def test_kv_client_aborts_a_watch_and_resubscribes_when_the_primary_dies(
+def test_cli_aborts_a_transaction_with_a_watched_key_when_the_primary_dies(
     kv, cluster, capsys
 ) -> None:
     def typed() -> Iterator[str]:

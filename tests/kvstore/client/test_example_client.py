@@ -133,7 +133,7 @@ def test_demo_takes_the_password_from_the_environment(
         ("KV_TLS_CA", __file__, "a file for TLS can't be used ("),  # as with one of another user
     ],
 )
-def test_demo_names_an_unusable_credentials_file(
+def test_demo_program_reports_which_credentials_file_is_unusable(
     cluster, monkeypatch, capsys, variable: str, file: str, why: str
 ) -> None:
     """It is our file, and no node's fault."""
@@ -142,7 +142,7 @@ def test_demo_names_an_unusable_credentials_file(
     assert capsys.readouterr().err.startswith(why)
 
 
-def test_demo_suggests_a_ca_file_and_not_a_password_if_the_nodes_require_tls(
+def test_demo_program_suggests_a_ca_file_if_the_nodes_require_tls(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
     refusal = AccessError("this port speaks TLS: use rediss://")
@@ -179,7 +179,7 @@ def test_kv_client_suggests_cacert_for_an_untrusted_certificate(
     assert capsys.readouterr().err.endswith("or --cacert names the CA certificate.\n")
 
 
-def test_client_kill_is_not_resent_after_a_lost_reply(cluster: FakeCluster) -> None:
+def test_client_kill_command_is_not_resent_after_a_lost_reply(cluster: FakeCluster) -> None:
     """It would hit the clients that have just reconnected."""
     cluster.faults.append(Fault.DONE_AND_DROPPED)
 
@@ -230,7 +230,7 @@ def test_kv_client_says_how_to_start_a_cluster_if_none_runs(
         ("closed", "node", "variable", "default"),
     ],
 )
-def test_kv_client_uses_the_local_cluster_only_if_no_other_is_named_or_on_default_ports(
+def test_cli_uses_the_cluster_in_the_data_directory_only_as_a_fallback(
     default: str, recorded: str, named_by: str, chosen: str, tmp_path: Path, monkeypatch
 ) -> None:
     addresses = {"default": DEFAULT_NODES[0], "recorded": "127.0.0.1:7379"}
@@ -332,7 +332,7 @@ def test_prompt_shows_each_reply_with_its_node_and_latency(
         ("\ufeffECHO c\n".encode("utf-16-le"), "it is UTF-16: save it as UTF-8"),
     ],
 )
-def test_prompt_reads_piped_input_however_an_editor_saved_it(
+def test_cli_handles_piped_input_that_is_not_valid_utf_8(
     cluster, monkeypatch, capsys, data: bytes, shown: str
 ) -> None:
     monkeypatch.setattr(KVStoreClient, "execute", lambda _, *argv: argv[-1])
@@ -377,7 +377,7 @@ def test_auth_at_the_prompt_applies_to_every_node(cluster: FakeCluster, capsys) 
     assert others[-4::2] == cluster.addresses[:2]
 
 
-def test_select_at_the_prompt_shows_the_database_number_in_the_prompt(
+def test_prompt_shows_the_number_of_the_selected_database(
     cluster: FakeCluster, monkeypatch
 ) -> None:
     prompts: list[str] = []
@@ -398,7 +398,7 @@ def test_select_at_the_prompt_shows_the_database_number_in_the_prompt(
     assert "not an integer" in output[1]
 
 
-def test_select_at_the_prompt_also_applies_to_new_connections(
+def test_database_selected_at_the_prompt_stays_selected_after_a_failover(
     cluster: FakeCluster, monkeypatch
 ) -> None:
     """For one connection only, a failover would silently lead back to database 0."""
@@ -494,7 +494,7 @@ def test_prompt_escapes_control_characters_in_replies(
     assert interact("GET k").startswith(f"{shown}\n  [no node, ")
 
 
-def test_loader_escapes_control_characters_in_file_and_key_names(
+def test_file_import_escapes_control_characters_in_the_names_that_it_prints(
     cluster, tmp_path: Path, capsys
 ) -> None:
     """The name of the file, and that of a key which is left out."""
@@ -531,7 +531,7 @@ def test_every_usage_shown_by_help_parses_as_a_valid_request(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["PURGE", "LEVEL", "NOSUCH", *sorted(NO_USE)])
-def test_help_says_that_an_unknown_or_unusable_command_is_unavailable(name: str) -> None:
+def test_help_command_explains_that_an_unsupported_command_is_unavailable(name: str) -> None:
     """HELP leaves out commands that only servers send, and those that make no sense here."""
     assert help_text(name).startswith(
         (f"No command {name}.", f"{name} does not work at this prompt: ")
@@ -582,7 +582,7 @@ def test_prompt_parses_lines_like_the_text_protocol(line: str, args: list[str]) 
     ],
 )
 @pytest.mark.parametrize("command", ["SET k", "set 'a key'", "SESSION DO 7 1 1 SET k"])
-def test_set_at_the_prompt_keeps_quotes_and_options_out_of_the_value(
+def test_prompt_separates_the_value_of_a_set_command_from_its_options(
     command: str, text: str, args: list[str]
 ) -> None:
     """Options may follow one word, one text in quotes, or one JSON value."""
@@ -605,7 +605,7 @@ def test_set_at_the_prompt_keeps_quotes_and_options_out_of_the_value(
         ("'Ada's book' NX", "the quote is not closed"),
     ],
 )
-def test_set_at_the_prompt_refuses_an_ambiguous_value_and_suggests_quoting(
+def test_prompt_suggests_quotes_if_the_value_of_a_set_command_is_ambiguous(
     text: str, why: str
 ) -> None:
     """A wrong guess would lose a lock, or cut a sentence short. The error ends with the text in quotes."""
@@ -616,7 +616,7 @@ def test_set_at_the_prompt_refuses_an_ambiguous_value_and_suggests_quoting(
     assert parse_line(f"SET k {meant}") == [b"SET", b"k", text.encode()]
 
 
-def test_reply_of_names_and_values_is_shown_in_pairs() -> None:
+def test_cli_prints_a_map_reply_as_name_value_pairs() -> None:
     user = [b"flags", [b"on", b"nopass"], b"keys", b"~*"]
 
     assert repl.format_reply_to([b"acl", b"getuser"], user).splitlines() == [
@@ -692,7 +692,7 @@ def test_prompt_asks_for_confirmation_before_flushall_and_flushdb(
     assert lines_of("flushall\nnGET k\nFLUSHDB\ny\x04") == ["GET k", "FLUSHDB"]
 
 
-def test_tab_completes_every_command_and_help_topic() -> None:
+def test_tab_completion_offers_every_command_and_help_topic() -> None:
     """Tab offers the commands that HELP offers."""
     offered = completions()
 
@@ -733,7 +733,7 @@ def load(cluster, tmp_path: Path, capsys) -> Callable[..., str]:
 
 
 @pytest.mark.slow
-def test_loader_stores_every_line_of_a_valid_file(cluster, tmp_path: Path, load) -> None:
+def test_file_import_stores_every_line_of_a_valid_file(cluster, tmp_path: Path, load) -> None:
     """The last line of output has the count, and no progress file is left."""
     output = load(*pairs(1203))
 
@@ -743,7 +743,7 @@ def test_loader_stores_every_line_of_a_valid_file(cluster, tmp_path: Path, load)
     assert [path.name for path in tmp_path.iterdir()] == ["data.jsonl"]
 
 
-def test_loader_stores_whole_objects_under_the_chosen_key_field(cluster, load) -> None:
+def test_file_import_can_take_each_key_from_a_chosen_json_field(cluster, load) -> None:
     """Each object is stored under the value of that field."""
     lines = {"id": 7, "name": "Ada"}, "", {"id": "x", "name": "Bob"}
 
@@ -797,7 +797,7 @@ def test_loader_reports_bad_lines_and_stores_the_others(cluster, load, tmp_path:
     assert not left_out.exists()
 
 
-def test_loader_prefers_the_value_field_and_names_each_ignored_field_once(cluster, load) -> None:
+def test_file_import_warns_once_about_each_field_that_it_ignores(cluster, load) -> None:
     """Each field that means nothing is named once. An expiry and a database count."""
     output = load(
         {"key": "a", "value": "x", "text": "y", "version": 5},
@@ -823,7 +823,7 @@ def test_loader_prefers_the_value_field_and_names_each_ignored_field_once(cluste
         ({"key": "\ud800", "value": 1}, "no JSON"),
     ],
 )
-def test_loader_rejects_a_line_with_an_invalid_field(
+def test_file_import_rejects_a_line_with_an_invalid_field(
     cluster, load, fields: dict[str, object], message: str
 ) -> None:
     """The other lines are stored."""
@@ -844,7 +844,7 @@ def test_loader_rejects_a_line_with_an_invalid_field(
         (b'[\n{"key": "a", "value": 1},\n{"key": ', "JSON array, but at line 3 it is cut off"),
     ],
 )
-def test_loader_says_how_to_import_a_file_of_another_format(
+def test_file_import_explains_what_to_do_with_an_unsupported_format(
     cluster, tmp_path: Path, capsys, data: bytes, message: str
 ) -> None:
     file = tmp_path / "monday.kv"
@@ -874,7 +874,7 @@ SAVED = {
 
 
 @pytest.mark.parametrize("form", SAVED)
-def test_loader_stores_the_same_data_however_the_json_file_was_saved(
+def test_file_import_stores_the_same_data_from_every_variant_of_a_json_file(
     cluster, tmp_path: Path, form: str
 ) -> None:
     file = tmp_path / "data"
@@ -887,11 +887,11 @@ def test_loader_stores_the_same_data_however_the_json_file_was_saved(
 
 
 @pytest.mark.parametrize("first", ["{", "[1]", '{"key": "a', "key,value"])
-def test_loader_stores_the_other_lines_if_the_first_is_bad(cluster, load, first: str) -> None:
+def test_file_import_continues_after_an_invalid_first_line(cluster, load, first: str) -> None:
     assert "Stored 2 of 3 lines" in load(first, *pairs(2), exit_status=1)
 
 
-def test_loader_warns_about_an_aof_beside_the_dump_even_if_it_is_older(
+def test_importing_a_dump_warns_about_an_aof_in_the_same_directory(
     cluster, tmp_path: Path, capsys
 ) -> None:
     dump, log = tmp_path / "dump.rdb", tmp_path / "appendonly.aof"
@@ -904,7 +904,7 @@ def test_loader_warns_about_an_aof_beside_the_dump_even_if_it_is_older(
     assert f"may lack writes that only the append-only file {log} has" in capsys.readouterr().out
 
 
-def test_loader_stores_the_keys_before_an_unknown_rdb_type(
+def test_importing_a_dump_keeps_the_keys_read_before_an_unknown_value_type(
     cluster: FakeCluster, tmp_path: Path, capsys
 ) -> None:
     """How many came is said, and the same command goes on there: with a newer version, say."""
@@ -920,7 +920,7 @@ def test_loader_stores_the_keys_before_an_unknown_rdb_type(
     assert cluster.done["SET"] == 1
 
 
-def test_loader_stores_a_document_with_nan_as_text_and_warns_once(cluster, load) -> None:
+def test_file_import_falls_back_to_text_for_json_that_contains_nan(cluster, load) -> None:
     """Exports of earlier versions have such lines."""
     output = load(*['{"key": "k", "value": {"a": NaN}}'] * 2)
 
@@ -928,7 +928,7 @@ def test_loader_stores_a_document_with_nan_as_text_and_warns_once(cluster, load)
     assert output.count("is stored as text") == 1
 
 
-def test_loader_allows_a_longer_timeout_for_a_long_line(load, monkeypatch) -> None:
+def test_file_import_uses_a_longer_timeout_for_a_large_value(load, monkeypatch) -> None:
     """A value of tens of MB takes minutes on a slow link."""
     timeouts_s: dict[str, float] = {}
     send = NodeConnection.send
@@ -945,7 +945,7 @@ def test_loader_allows_a_longer_timeout_for_a_long_line(load, monkeypatch) -> No
     assert timeouts_s["short"] <= 30 < 500 < timeouts_s["long"]
 
 
-def test_loader_stores_a_long_line_in_the_selected_database(
+def test_file_import_stores_a_large_value_in_the_selected_database(
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
     """As with ``--nodes redis://HOST:PORT/3``. Long lines have a client of their own.
@@ -967,7 +967,7 @@ def test_loader_stores_a_long_line_in_the_selected_database(
     assert chosen == [3, 0]
 
 
-def test_loader_counts_a_line_that_the_node_refuses_as_bad(cluster: FakeCluster, load) -> None:
+def test_file_import_reports_a_refused_line_and_stores_the_rest(cluster: FakeCluster, load) -> None:
     """To repeat it would not help, and the other lines are stored."""
     cluster.faults.append(TooLargeError("the request is too large"))
 
@@ -978,7 +978,7 @@ def test_loader_counts_a_line_that_the_node_refuses_as_bad(cluster: FakeCluster,
 
 
 @pytest.mark.slow
-def test_interrupted_load_resumes_when_the_same_command_is_rerun(
+def test_interrupted_file_import_resumes_where_it_stopped(
     cluster: FakeCluster, tmp_path: Path, load
 ) -> None:
     """Stored lines are not sent again, but they count."""
@@ -1007,7 +1007,7 @@ def test_loader_stores_nothing_if_it_cannot_write_its_progress_file(
     assert len(cluster.store) == 0
 
 
-def test_resumed_load_still_skips_the_keys_of_an_out_of_range_database(
+def test_resumed_import_still_skips_keys_with_an_invalid_database_number(
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
     """Its other keys must not get into database 0."""
@@ -1030,7 +1030,9 @@ def test_resumed_load_still_skips_the_keys_of_an_out_of_range_database(
 
 
 @pytest.mark.parametrize("progress", ["{", '{"offset": 1}', "[]"])
-def test_loader_says_to_delete_a_damaged_progress_file(tmp_path: Path, load, progress: str) -> None:
+def test_file_import_tells_the_user_to_delete_a_damaged_progress_file(
+    tmp_path: Path, load, progress: str
+) -> None:
     """The loader does not guess what was stored."""
     (tmp_path / "data.jsonl.progress").write_text(progress)
 
@@ -1038,7 +1040,7 @@ def test_loader_says_to_delete_a_damaged_progress_file(tmp_path: Path, load, pro
 
 
 @pytest.mark.parametrize("differs", ["digest", "file", "cluster"])
-def test_loader_starts_over_if_the_file_or_the_cluster_has_changed(
+def test_file_import_starts_over_if_the_file_or_the_cluster_has_changed(
     cluster, tmp_path: Path, load, differs: str
 ) -> None:
     """Lines of the same length as those of yesterday prove nothing. Older programs kept no digest."""
@@ -1054,7 +1056,7 @@ def test_loader_starts_over_if_the_file_or_the_cluster_has_changed(
     assert len(cluster.store) == 9
 
 
-def test_loader_keeps_the_last_value_of_a_duplicate_key(cluster: FakeCluster, load) -> None:
+def test_file_import_keeps_the_last_value_of_a_duplicate_key(cluster: FakeCluster, load) -> None:
     """The requests of a batch may be done in any order, so no batch has a key twice."""
     # The first SET is refused for a moment. In a batch with the others it would be stored last.
     cluster.faults.append(BusyError("the queue is full"))
@@ -1075,7 +1077,7 @@ def test_loader_keeps_the_last_value_of_a_duplicate_key(cluster: FakeCluster, lo
         "\x9b\u202e😀".encode(),
     ],
 )
-def test_key_that_the_prompt_prints_can_be_pasted(key: bytes) -> None:
+def test_key_printed_by_the_cli_can_be_pasted_into_a_command(key: bytes) -> None:
     printed = repl._execute_and_format(
         Mock(transaction=repl.PromptTransaction(), execute=lambda _: [key], last_node=""),
         [b"keys", b"*"],

@@ -89,7 +89,7 @@ def test_password_on_the_command_line_gets_a_warning(line: str, warns: bool, cap
     ("flag", "rest"),
     [("--nodes", "h:1"), ("--demo", "all"), ("--load", "f"), ("--key-field", "id --load f")],
 )
-def test_every_abbreviation_of_a_released_flag_keeps_its_meaning(flag: str, rest: str) -> None:
+def test_abbreviated_flags_from_earlier_releases_keep_their_meaning(flag: str, rest: str) -> None:
     for length in range(3, len(flag)):
         assert parsed(f"{flag[:length]} {rest}") == parsed(f"{flag} {rest}")
         assert parsed(f"{flag[:length]}={rest}") == parsed(f"{flag} {rest}")

@@ -165,7 +165,7 @@ def test_jsonl_import_rejects_invalid_utf8_and_a_duplicate_key_field() -> None:
         parse_entry(b'{"id": 1, "id": 2}', "id", NOW_MS)
 
 
-def test_jsonl_import_creates_a_consumer_that_only_a_pending_entry_names() -> None:
+def test_jsonl_import_creates_the_missing_consumer_of_a_pending_stream_entry() -> None:
     pending = '{"id": "1-1", "consumer": "c", "delivered_ms": "5", "deliveries": 1.0}'
     group = f'{{"name": "g", "last_id": "1-1", "pending": [{pending}]}}'
 
@@ -178,7 +178,7 @@ def test_jsonl_import_creates_a_consumer_that_only_a_pending_entry_names() -> No
 @pytest.mark.parametrize(
     "filled", ['"hash": {"a": "1"}', '"text": "t"', '"text": "", "base64": "dA=="']
 )
-def test_jsonl_import_rejects_a_blank_value_if_another_field_has_content(
+def test_jsonl_import_rejects_an_empty_value_field_next_to_a_filled_data_field(
     blank: str, filled: str
 ) -> None:
     with pytest.raises(
@@ -187,7 +187,7 @@ def test_jsonl_import_rejects_a_blank_value_if_another_field_has_content(
         parse(f'"value": {blank}, {filled}')
 
 
-def test_jsonl_import_accepts_a_value_that_is_zero_or_unambiguously_empty() -> None:
+def test_jsonl_import_accepts_zero_and_the_empty_string_as_values() -> None:
     assert parse('"value": 0, "text": "t"').content == b"0"
     assert parse('"value": "", "text": "", "hash": null').content == b""
 

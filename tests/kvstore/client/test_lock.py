@@ -137,7 +137,7 @@ def test_lock_holder_notices_that_another_holder_has_taken_over(client: KVStoreC
         assert other.is_held()
 
 
-def test_lock_release_detects_a_deletion_since_the_last_renewal(
+def test_releasing_a_lock_raises_an_error_if_its_key_was_deleted(
     client: KVStoreClient,
 ) -> None:
     with pytest.raises(LockLostError), client.lock("report") as lock:

@@ -68,7 +68,7 @@ def test_error_of_a_failed_import_does_not_show_the_password(path: str, message:
         ("redis://a,b,rediss://:pw@c", "a:6379 b:6379 c:6379"),
     ],
 )
-def test_endpoint_without_a_port_gets_the_default_one(text: str, addresses: str) -> None:
+def test_endpoint_without_a_port_uses_the_default_port(text: str, addresses: str) -> None:
     assert [*map(str, parse_endpoints(text, Login())[0])] == addresses.split()
 
 

@@ -189,7 +189,9 @@ def test_interrupt_at_any_point_of_a_client_write_leaks_nothing(
 
 @may_forget_a_socket
 @strides
-def test_interrupted_client_close_can_be_called_again(cluster: FakeCluster, stride: int) -> None:
+def test_client_can_be_closed_again_if_closing_was_interrupted(
+    cluster: FakeCluster, stride: int
+) -> None:
     """After that call nothing is open."""
     for step in count(1, stride):
         client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
@@ -231,7 +233,7 @@ def test_signal_handler_can_use_the_client_whose_call_it_interrupted(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
-def test_session_never_acknowledges_a_sequence_number_that_a_thread_still_uses() -> None:
+def test_client_never_acknowledges_a_write_that_another_thread_still_has_in_flight() -> None:
     """The cluster refuses a serial whose answer was reported as received."""
     session = SessionHandle(1)
     reported: list[int] = []

@@ -47,7 +47,7 @@ def test_client_hash_wrapper_behaves_like_a_python_dict(client: KVStoreClient) -
     assert not client.exists("user")
 
 
-def test_client_list_wrapper_behaves_like_a_python_list(client: KVStoreClient) -> None:
+def test_wrapper_for_a_stored_list_behaves_like_a_python_list(client: KVStoreClient) -> None:
     values = client.list_at("jobs")
     values.extend([{"id": number} for number in range(10)])
     values.append("last")
@@ -75,7 +75,7 @@ def test_client_list_wrapper_behaves_like_a_python_list(client: KVStoreClient) -
             operation()
 
 
-def test_client_set_wrapper_behaves_like_a_python_set(client: KVStoreClient) -> None:
+def test_wrapper_for_a_stored_set_behaves_like_a_python_set(client: KVStoreClient) -> None:
     members = client.set_at("tags")
     members.update(["a", "b", 3])
     members |= {"c"}

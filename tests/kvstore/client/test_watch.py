@@ -50,7 +50,7 @@ def collect(kv: KVStoreClient, changes: Changes, heard: list[Change], restart_ev
         changes = kv.watch("n:*", since=changes.revision)
 
 
-def test_client_watch_delivers_each_change_once_in_order_despite_node_kills(
+def test_change_feed_delivers_each_change_once_and_in_order_while_nodes_are_killed(
     trio: Cluster,
 ) -> None:
     random = Random(seed := 17)
@@ -85,7 +85,7 @@ def test_client_watch_delivers_each_change_once_in_order_despite_node_kills(
         assert versions == sorted(versions), (seed, restart_every)
 
 
-def test_client_watch_resumes_at_a_node_that_still_has_the_change_history(
+def test_change_feed_resumes_at_a_node_that_still_has_the_missed_changes(
     trio: Cluster,
 ) -> None:
     """A node that was started just now knows nothing of before its last save."""
@@ -110,7 +110,7 @@ def test_client_watch_resumes_at_a_node_that_still_has_the_change_history(
             kv.watch("f", since=1)
 
 
-def test_client_watch_from_revision_0_yields_all_keys_and_every_later_change(
+def test_change_feed_started_from_zero_yields_existing_keys_and_then_every_change(
     trio: Cluster,
 ) -> None:
     """Each key comes as it was first, and from then on each change."""
@@ -128,13 +128,13 @@ def test_client_watch_from_revision_0_yields_all_keys_and_every_later_change(
         assert values == [*range(values[0], values[0] + 101)]
 
 
-def test_client_watch_rejects_a_revision_given_as_a_string() -> None:
+def test_change_feed_rejects_a_string_as_its_start_position() -> None:
     """As it comes from a file."""
     with KVStoreClient("127.0.0.1:1") as kv, pytest.raises(TypeError, match=r"not '1766'"):
         kv.watch("*", since=cast("int", "1766"))
 
 
-def test_client_watch_rejects_a_revision_given_as_a_key_pattern() -> None:
+def test_change_feed_rejects_a_number_as_a_key_pattern() -> None:
     with KVStoreClient("127.0.0.1:1") as kv, pytest.raises(TypeError, match="not 1766"):
         kv.watch("*", cast("str", 1766))
 
@@ -174,7 +174,9 @@ def events(answer: HTTPResponse, count: int) -> tuple[list[dict[str, object]], s
     return found, last_id
 
 
-def test_server_sent_events_resume_from_last_event_id_after_a_node_restart(trio: Cluster) -> None:
+def test_http_change_feed_resumes_from_the_last_event_id_after_a_node_restart(
+    trio: Cluster,
+) -> None:
     node = trio.secondaries()[0]
     with trio.client() as kv:
         kv.delete("e:1", "e:2")
@@ -200,7 +202,7 @@ def test_server_sent_events_resume_from_last_event_id_after_a_node_restart(trio:
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")
-def test_browser_event_source_misses_no_change_when_its_node_is_killed(trio: Cluster) -> None:
+def test_browser_misses_no_event_of_the_change_feed_when_its_node_is_killed(trio: Cluster) -> None:
     node = trio.secondaries()[0]
     with trio.client() as kv, Browser() as browser:
         browser.open(f"http://127.0.0.1:{trio.node(node).http_port}/")

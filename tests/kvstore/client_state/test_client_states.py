@@ -17,7 +17,7 @@ def client(server):
         yield Client(server.service, unused, "a test")
 
 
-def test_closing_client_does_not_return_to_the_draining_state(client):
+def test_connection_that_is_already_closing_ignores_a_request_to_drain(client):
     client.drain()
     assert client.state is DRAINING
 
@@ -27,7 +27,7 @@ def test_closing_client_does_not_return_to_the_draining_state(client):
     assert client.state is CLOSING
 
 
-def test_client_can_be_unblocked_only_once_and_only_while_blocked(client):
+def test_only_a_blocked_client_can_be_unblocked(client):
     assert not client.transition("time_out_wait")
     client.transition("wait")
     assert client.is_blocked
@@ -41,14 +41,14 @@ def test_client_can_be_unblocked_only_once_and_only_while_blocked(client):
     assert not client.is_blocked
 
 
-def test_barrier_blocks_a_client_thread_until_success_failure_or_timeout(client):
+def test_waiting_on_a_barrier_returns_unless_the_barrier_fails(client):
     client.pass_barrier(Barrier(lambda on_passed: on_passed(None)))
     client.pass_barrier(Barrier(lambda _: None, timeout_s=0))
     with pytest.raises(NoLeaderError):
         client.pass_barrier(Barrier(lambda on_passed: on_passed(NoLeaderError())))
 
 
-def test_unpassed_barrier_raises_instead_of_blocking_the_event_loop(client):
+def test_waiting_on_a_barrier_raises_an_error_instead_of_blocking_the_event_loop(client):
     login, watch = Barrier(pytest.fail, 0.1), Barrier(pytest.fail)
     client.transition("run_on_loop")
     client.passed_barrier = login

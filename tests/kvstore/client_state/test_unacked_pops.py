@@ -11,7 +11,7 @@ from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
 ELEMENT_BYTES = 200_000
 
 
-def test_element_popped_without_a_session_does_not_stay_in_memory(
+def test_element_popped_by_an_ordinary_client_is_freed_from_memory(
     clock: SteppedClock, node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, PROGRAM.level)

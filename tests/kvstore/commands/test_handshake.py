@@ -21,7 +21,7 @@ from kvstore.commands.handshake import Treatment, handshake_treatment
         ([b"GET", b"AUTH"], Treatment.NONE),
     ],
 )
-def test_handshake_requests_are_recognized_by_command_and_subcommand(
+def test_setup_commands_of_client_libraries_are_recognized_as_part_of_the_handshake(
     argv: list[bytes], treatment: Treatment
 ):
     assert handshake_treatment(argv) == treatment

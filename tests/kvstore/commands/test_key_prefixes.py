@@ -48,7 +48,9 @@ def counts(prefixes: UsageTable) -> dict[str, float]:
         (":" * 1000, ":" * PREFIX_CHARS_MAX),
     ],
 )
-def test_key_prefix_in_the_memory_report_ends_before_the_first_id(name: str, prefix: str) -> None:
+def test_memory_report_cuts_a_key_prefix_before_the_first_part_that_looks_like_an_id(
+    name: str, prefix: str
+) -> None:
     assert prefix_of(name) == prefix
 
 
@@ -88,7 +90,7 @@ def test_memory_report_groups_a_few_keys_by_their_longest_common_prefix() -> Non
     assert counts(tally(names)) == {"bull:mail:": 2, "user:": 2, "": 1}
 
 
-def test_memory_report_gives_a_large_nested_prefix_its_own_row() -> None:
+def test_memory_report_lists_a_large_prefix_separately_from_its_parent() -> None:
     prefixes = tally([*(f"app:cache:{n}" for n in range(1000)), "app:a:1", "app:b:1", "app:c"])
     prefixes.add("app:queue:", Usage(1, 100_000))
 
@@ -97,7 +99,7 @@ def test_memory_report_gives_a_large_nested_prefix_its_own_row() -> None:
     assert found == {"app:cache:": 1000, "app:queue:": 1, "app:": 3}
 
 
-def test_memory_report_merges_all_but_the_largest_prefixes_into_their_parent() -> None:
+def test_memory_report_merges_small_prefixes_into_their_parent_prefix() -> None:
     names = (
         f"shop:{letter}:{n}" for at, letter in enumerate(ascii_letters) for n in range(50 + at)
     )
@@ -108,7 +110,7 @@ def test_memory_report_merges_all_but_the_largest_prefixes_into_their_parent() -
     assert sum(found.values()) == sum(range(50, 50 + len(ascii_letters)))
 
 
-def test_compacting_the_key_prefix_table_preserves_the_key_total() -> None:
+def test_merging_rare_prefixes_preserves_the_total_number_of_keys() -> None:
     rare = (f"{a}:{b}:x" for a in ascii_letters for b in ascii_letters)
     prefixes = tally([*rare, *(f"job:{n}" for n in range(500))])
 

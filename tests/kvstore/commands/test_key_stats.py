@@ -90,7 +90,7 @@ def store() -> KeyValueStore:
 
 
 @pytest.mark.parametrize(("request_text", "hits", "misses"), rows(READS))
-def test_reads_count_keyspace_hits_and_misses_as_in_redis(
+def test_keyspace_hits_and_misses_are_counted_as_in_redis(
     store: KeyValueStore, request_text: str, hits: int, misses: int
 ) -> None:
     read_made(store, request_text.encode().split(), NOW)
@@ -105,7 +105,7 @@ def test_write_counts_a_keyspace_hit_or_miss_only_if_it_returns_the_old_value(
     assert (store.context.local.hits, store.context.local.misses) == (hits, misses)
 
 
-def test_deferred_read_counts_one_keyspace_hit(store: KeyValueStore) -> None:
+def test_hmget_with_very_many_fields_counts_as_one_keyspace_hit(store: KeyValueStore) -> None:
     """So it is with all that takes long, and others are served meanwhile."""
     read_made(store, [b"HMGET", b"h", *[b"f"] * READ_ARGS_MAX], NOW)
     assert (store.context.local.hits, store.context.local.misses) == (1, 0)

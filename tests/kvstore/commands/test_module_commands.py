@@ -44,11 +44,11 @@ def test_redis_module_command_gets_the_unknown_command_error_with_a_hint(name: s
 
 
 @pytest.mark.parametrize("name", ["JSON", "TSX.ADD", ".", "GETT"])
-def test_unknown_command_outside_redis_modules_gets_no_hint(name: str) -> None:
+def test_error_for_an_ordinary_unknown_command_has_no_hint_about_modules(name: str) -> None:
     assert error_of(name.encode()) == f"unknown command '{name}', with args beginning with: "
 
 
-def test_redis_module_command_gets_a_hint_in_resp_multi_and_plain_text(
+def test_error_for_a_redis_module_command_points_to_the_manual(
     server: TCPServer,
 ) -> None:
     with client_of(server) as client:

@@ -126,7 +126,7 @@ def test_reusing_a_parsed_command_gives_the_same_result_as_parsing_it_again(coun
     assert [repr(command.options) for command in commands] == options
 
 
-def test_option_that_older_members_lack_is_refused_inside_a_pipeline(
+def test_pipelined_command_is_refused_if_older_members_do_not_know_its_option(
     server: TCPServer, node: PromptNode
 ) -> None:
     """An older member would halt at its entry."""

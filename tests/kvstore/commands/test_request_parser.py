@@ -263,7 +263,7 @@ def test_parsing_a_long_pipeline_takes_linear_time() -> None:
         (b"", []),
     ],
 )
-def test_plain_text_read_without_a_final_newline_is_accepted_at_eof(
+def test_parser_accepts_a_last_plain_text_request_without_a_newline(
     data: bytes, requests: list[object]
 ) -> None:
     """``printf 'GET x' | nc`` sends such a line. A fragment of a RESP request is not answered."""
@@ -474,7 +474,7 @@ def test_unterminated_auth_line_is_rejected_at_the_request_size_limit() -> None:
     assert parse(split_into_chunks(data, 999), 2000) == ([fault], True)
 
 
-def test_only_set_and_cas_lines_may_exceed_64_kib_in_plain_text() -> None:
+def test_plain_text_line_may_exceed_64_kib_only_for_the_set_and_cas_commands() -> None:
     """Only SET and CAS may be longer, up to the limit of a request. Others end the connection."""
     value = b"v" * (LINE_BYTES_MAX + 100)
 
@@ -495,7 +495,7 @@ def test_only_set_and_cas_lines_may_exceed_64_kib_in_plain_text() -> None:
 
 
 @pytest.mark.parametrize("ending", [b"", b"\n", b"x" * LINE_BYTES_MAX])
-def test_plain_text_set_over_the_request_size_limit_is_rejected(ending: bytes) -> None:
+def test_oversized_set_command_is_rejected_in_the_plain_text_protocol(ending: bytes) -> None:
     """A line that never ends is cut off as soon as it is too long, newline or not."""
     data = b"SET k " + b"v" * LINE_BYTES_MAX + b"v" * 100 + ending
     fault = ("TooLargeError", f"the request is larger than {LINE_BYTES_MAX + 50} bytes")

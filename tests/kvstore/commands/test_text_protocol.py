@@ -42,7 +42,9 @@ from tests.kvstore.protocol.test_json_values import NUMBER_TEXTS
         ([BusyError("later")], '[{"code": "BUSY", "message": "later"}]'),
     ],
 )
-def test_plain_text_reply_shows_a_value_as_json_text_or_base64(reply: Reply, shown: str) -> None:
+def test_plain_text_reply_encodes_a_value_as_json_with_base64_for_binary_data(
+    reply: Reply, shown: str
+) -> None:
     """An object that has only "base64" always means bytes that are not UTF-8."""
     assert value_to_json(reply) == shown
 

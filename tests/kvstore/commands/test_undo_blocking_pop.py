@@ -28,7 +28,7 @@ def deliver(store: KeyValueStore, line: str) -> Reply:
 
 
 @pytest.mark.parametrize("line", TAKES)
-def test_requeue_puts_a_popped_element_back_at_its_original_position(line: str) -> None:
+def test_undoing_a_pop_puts_the_element_back_at_its_original_position(line: str) -> None:
     store = new_store()
     write_lines(store, *BEFORE)
     before = contents(store)
@@ -61,7 +61,7 @@ def test_acknowledged_pop_cannot_be_requeued() -> None:
     assert contents(store)[0] == [b"b", b"c", b"d"]
 
 
-def test_blocking_pop_of_a_missing_key_records_no_pending_delivery() -> None:
+def test_blocking_pop_of_a_missing_key_leaves_nothing_to_undo() -> None:
     store = new_store_like()
 
     deliver(store, "BLPOP none 0")
@@ -70,7 +70,7 @@ def test_blocking_pop_of_a_missing_key_records_no_pending_delivery() -> None:
     assert not store.deliveries
 
 
-def test_requeue_does_not_undo_a_blmove_whose_element_was_already_removed() -> None:
+def test_undoing_a_blmove_does_nothing_if_the_element_was_already_removed() -> None:
     store = new_store_like()
     deliver(store, "BLMOVE l other LEFT LEFT 0")
     write_lines(store, "LPUSH other first", "LREM other 1 a")
@@ -81,7 +81,7 @@ def test_requeue_does_not_undo_a_blmove_whose_element_was_already_removed() -> N
 
 
 @pytest.mark.parametrize("line", ["BLPOP l 0", "BLMOVE l other LEFT LEFT 0"])
-def test_requeue_does_not_overwrite_a_key_that_now_has_another_type(line: str) -> None:
+def test_undoing_a_pop_does_not_overwrite_a_key_that_now_has_another_type(line: str) -> None:
     store = new_store_like()
     deliver(store, line)
     write_lines(store, "SET l text")
@@ -91,7 +91,7 @@ def test_requeue_does_not_overwrite_a_key_that_now_has_another_type(line: str) -
     assert read_one(store, [b"GET", b"l"], NOW) == b"text"
 
 
-def test_requeue_returns_an_element_to_its_original_database() -> None:
+def test_undoing_a_pop_returns_the_element_to_its_original_database() -> None:
     store = new_store()
     write_lines(store, "IN 3 RPUSH l a", "IN 3 DELIVER name BLPOP l 0", "REQUEUE name")
 

@@ -103,7 +103,7 @@ def bulk(value: bytes | None) -> bytes:
     return b"$-1\r\n" if value is None else b"$%d\r\n%b\r\n" % (len(value), value)
 
 
-def test_each_client_in_a_read_batch_gets_its_own_replies(
+def test_each_client_gets_its_own_replies_when_reads_are_batched(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """One request, or several, some for keys that there are not."""
@@ -123,7 +123,7 @@ def test_each_client_in_a_read_batch_gets_its_own_replies(
 
 
 @pytest.mark.parametrize("line", [b"SET a 1\n", b"GET a\n"])
-def test_next_request_batch_does_not_wait_for_an_overdue_one(
+def test_slow_batch_of_requests_does_not_hold_up_the_next_batch(
     node: HoldingNode, clients: Sequence[socket.socket], clock: SteppedClock, line: bytes
 ) -> None:
     clients[0].sendall(encode_request(line.split()))
@@ -135,7 +135,7 @@ def test_next_request_batch_does_not_wait_for_an_overdue_one(
     eventually(lambda: len(node.held) == 3, "it is in flight too")
 
 
-def test_set_commands_of_many_clients_share_one_log_entry(
+def test_string_writes_from_many_clients_share_one_log_entry(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     before = len(node.entries) + 1  # that of the first SET
@@ -174,7 +174,7 @@ def test_write_batches_are_split_to_fit_into_a_raft_message(
     assert counts == [1, 6, 6, 6, 2]
 
 
-def test_late_arriving_value_that_looks_like_a_request_is_not_executed(
+def test_value_that_looks_like_a_request_is_not_executed_when_it_arrives_separately(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """What was sent before it is answered by then."""
@@ -215,7 +215,7 @@ def test_large_values_sent_concurrently_are_stored_intact(
             assert receive(clients[0], len(bulk(value))) == bulk(value)
 
 
-def test_set_commands_do_not_starve_other_batched_writes(
+def test_string_writes_do_not_starve_other_kinds_of_writes(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """All writes that have gathered go together, whatever they are."""
@@ -248,7 +248,7 @@ def test_value_with_crlf_or_resp_syntax_does_not_corrupt_a_batch_of_writes(
     assert stored == values
 
 
-def test_batched_set_commands_get_an_unknown_error_when_leadership_is_lost(
+def test_batched_writes_report_an_unknown_outcome_when_leadership_is_lost(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """None is refused as if it was not done: the next primary may have it."""
@@ -262,7 +262,7 @@ def test_batched_set_commands_get_an_unknown_error_when_leadership_is_lost(
     assert {sock.recv(1000).split()[0] for sock in clients} == {b"-UNKNOWN"}
 
 
-def test_batched_writes_are_retried_if_their_proposal_was_refused(
+def test_batched_writes_are_retried_if_raft_refuses_the_batch(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """The clients' own threads do that, and the connections go on."""
@@ -278,7 +278,7 @@ def test_batched_writes_are_retried_if_their_proposal_was_refused(
     assert receive(clients[0], 7) == bulk(b"1")
 
 
-def test_set_with_a_partly_received_value_waits_for_the_rest(
+def test_set_command_waits_until_its_whole_value_has_arrived(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """What is here ends with a line, and has as many lines as a whole request."""
@@ -335,7 +335,7 @@ def depose(node: HoldingNode) -> None:
     node.driver.leader_changes += 1
 
 
-def test_plain_text_write_is_not_forwarded_if_leadership_ends_during_its_proposal(
+def test_deposed_primary_refuses_a_plain_text_write_that_it_was_proposing(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the primary serves the plain-text protocol."""
@@ -355,7 +355,7 @@ def test_plain_text_write_is_not_forwarded_if_leadership_ends_during_its_proposa
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
-def test_plain_text_write_is_not_forwarded_if_leadership_ends_while_it_is_batched(
+def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_in_a_batch(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A primary that has hung reads its clients' writes and its successor's heartbeat together."""
@@ -370,7 +370,7 @@ def test_plain_text_write_is_not_forwarded_if_leadership_ends_while_it_is_batche
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
-def test_plain_text_write_is_not_forwarded_if_leadership_ends_during_a_script(
+def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_for_a_script(
     server: TCPServer, node: HoldingNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -385,7 +385,7 @@ def test_plain_text_write_is_not_forwarded_if_leadership_ends_during_a_script(
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
-def test_client_thread_pins_only_plain_text_writes_to_the_current_term(
+def test_plain_text_write_is_bound_to_the_current_term_but_a_resp_write_is_not(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leadership may end between that thread's check and its proposal."""

@@ -71,7 +71,7 @@ def staying_count(server: TCPServer) -> int:
     return sum(each.client.state is OPEN for each in server._list_connections())
 
 
-def test_subscribe_on_a_draining_connection_is_told_to_resume_elsewhere(server, dial):
+def test_stopping_node_tells_a_new_subscriber_to_continue_at_another_node(server, dial):
     wire = dial()
     (connection,) = server._list_connections()
     connection.client.drain()  # as the mover does, just before it stops reading
@@ -80,7 +80,7 @@ def test_subscribe_on_a_draining_connection_is_told_to_resume_elsewhere(server, 
     assert not connection.client.is_subscribed
 
 
-def test_stopping_node_does_not_drain_a_connection_that_is_about_to_subscribe(server, dial):
+def test_stopping_node_keeps_a_connection_open_while_its_subscription_is_in_progress(server, dial):
     dial()
     (connection,) = server._list_connections()
     connection.client.open_output_buffer()
@@ -93,7 +93,7 @@ def test_stopping_node_does_not_drain_a_connection_that_is_about_to_subscribe(se
     assert staying_count(server) == 0
 
 
-def test_stopping_node_drains_only_active_or_blocked_session_connections(server, dial, clock):
+def test_stopping_node_disconnects_only_busy_clients_that_can_resume_elsewhere(server, dial, clock):
     idle, waiting = dial(), dial()
     Batch(waiting, "BLPOP q 0").send(waiting)
     eventually(lambda: blocked(server) or None, "the pop to block")
@@ -153,7 +153,7 @@ def test_stopping_node_drains_connections_faster_to_meet_its_deadline(server, di
     assert not mover.step()
 
 
-def test_connection_drained_at_shutdown_is_not_reported_as_killed(server, dial):
+def test_proxy_is_not_told_that_a_client_was_killed_when_the_node_merely_stops(server, dial):
     wire, prober = dial("ONCE PROXY"), dial("ONCE PROBE STATE")
     (token,) = wire.ask("ONCE ID")
 
@@ -194,7 +194,7 @@ def test_stopping_node_skips_draining_if_isolated_or_needed_for_the_majority(
         ("abc", {"a": "1", "b": "1"}, {}, True),
     ],
 )
-def test_stopping_node_expects_others_to_serve_only_if_a_majority_remains(
+def test_stopping_node_knows_whether_a_majority_will_remain_without_it(
     server, node, monkeypatch, voters, running, stopping, can_serve
 ):
     monkeypatch.setattr(PromptNode, "membership", membership(voters))

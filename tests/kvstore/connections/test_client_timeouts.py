@@ -129,7 +129,7 @@ def test_timeout_check_does_no_work_for_subscribers_or_blocked_clients(
     assert len(server.service.clients) == 2
 
 
-def test_timeout_check_does_no_work_for_an_idle_client_after_its_blpop_returns(
+def test_timeout_check_skips_a_client_that_is_no_longer_blocked(
     server: TCPServer, clock: SteppedClock, crowd: Crowd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crowd.connect("RPUSH jobs job", "BLPOP jobs 0")
@@ -257,7 +257,7 @@ def test_idle_subscriber_over_its_soft_output_buffer_limit_is_disconnected(
     eventually(lambda: not server.service.replies.backlogged, "its buffer is forgotten")
 
 
-def test_top_command_lists_a_renamed_idle_client_under_its_new_name(
+def test_top_command_shows_the_new_name_after_an_idle_client_renames_itself(
     server: TCPServer, crowd: Crowd
 ) -> None:
     renamed, _ = crowd.connect("CLIENT SETNAME old"), crowd.connect("CLIENT SETNAME old")
@@ -286,7 +286,7 @@ def test_node_keeps_no_record_of_a_disconnected_idle_client(
     assert not server.cron._timeouts._idle.take_older_than(float("inf"))
 
 
-def test_idle_queue_returns_only_remaining_clients_older_than_the_cutoff() -> None:
+def test_queue_of_idle_clients_yields_only_those_idle_since_before_a_given_time() -> None:
     queue = IdleQueue()
     for client_id, at_s in (1, 30.0), (2, 10.0), (3, 10.0), (4, 20.0), (2, 40.0):
         queue.add(client_id, at_s)

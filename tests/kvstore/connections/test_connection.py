@@ -91,7 +91,7 @@ def test_stopping_node_disconnects_a_client_that_is_still_in_its_tls_handshake(
             assert client.recv(1) == b""
 
 
-def test_read_is_answered_while_another_clients_write_is_stuck_on_disk(
+def test_read_is_answered_while_a_write_waits_for_the_disk(
     server: TCPServer, node: PromptNode
 ) -> None:
     """When the disk goes on, the write is answered too, and its connection still works."""
@@ -108,7 +108,7 @@ def test_read_is_answered_while_another_clients_write_is_stuck_on_disk(
         assert b"NOT_FOUND" in writer.recv(1000)
 
 
-def test_new_secondary_retries_a_read_once_it_learns_that_it_may_forward(
+def test_new_secondary_retries_a_read_once_it_learns_that_the_cluster_supports_forwarding(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has just started, and does not know yet on which level the members have agreed."""
@@ -130,7 +130,7 @@ def test_new_secondary_retries_a_read_once_it_learns_that_it_may_forward(
     assert asked == [False, True]
 
 
-def test_node_awaiting_a_snapshot_replies_loading_to_a_non_cluster_client(
+def test_standalone_client_gets_a_loading_error_from_a_node_that_has_not_caught_up(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client could not handle MOVED. The reply in the plain-text protocol is unchanged."""
@@ -149,7 +149,7 @@ def test_node_awaiting_a_snapshot_replies_loading_to_a_non_cluster_client(
 
 
 @pytest.mark.parametrize("request_", ["FAILOVER", "MEMBER REMOVE node2"])
-def test_secondary_redirects_failover_and_member_remove_to_the_primary(
+def test_secondary_redirects_cluster_management_commands_to_the_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, request_: str
 ) -> None:
     """Also clients whose reads and writes this node serves: LOADING would let them ask here again."""
@@ -197,7 +197,7 @@ class ElectedNode(PromptNode):
         return Member("a" * 16, "node1", "127.0.0.1", 1, 1, voter=True)
 
 
-def test_write_held_during_an_election_is_stamped_with_the_synchronized_clock(
+def test_write_delayed_by_an_election_gets_its_timestamp_from_the_cluster_clock(
     tmp_path: Path,
 ) -> None:
     """If the guess of a clock that is an hour ahead got into the log, all locks would expire."""

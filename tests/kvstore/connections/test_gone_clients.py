@@ -73,7 +73,7 @@ def test_blocked_client_on_a_paused_host_pops_nothing_until_the_host_resumes(way
 
 
 @simulated
-def test_blocked_client_on_a_dead_host_is_closed_after_twice_tcp_keepalive() -> None:
+def test_blocked_client_on_a_dead_host_is_disconnected_after_two_keepalive_periods() -> None:
     node, address, _ = serve("node")
     assert node.call("CONFIG", "SET", "tcp-keepalive", 10) == "OK"
     machine = add_machine("dead")
@@ -143,7 +143,7 @@ def test_listen_backlog_shrinks_temporarily_during_a_storm_of_client_timeouts() 
 
 @pytest.mark.parametrize("command", ["HGETALL", "SORT"])  # on the event loop, and on a thread
 @simulated
-def test_queued_read_gets_busy_if_its_client_has_timed_out(command) -> None:
+def test_queued_read_is_refused_with_a_busy_error_if_its_client_has_given_up(command) -> None:
     _, address, _ = serve("node")
     clients = timed_out, patient = Connection(address), Connection(address)
     fits = FairQueue._fits_locked
@@ -188,7 +188,7 @@ def test_node_drops_abandoned_connections_that_sent_only_a_handshake() -> None:
 
 
 @simulated
-def test_proxy_drops_a_timed_out_write_but_executes_a_fire_and_forget_one() -> None:
+def test_stalled_proxy_drops_a_write_only_if_the_client_gave_up_waiting_for_the_reply() -> None:
     node, address, proxy = serve("proxy")
 
     proxy.freeze()

@@ -97,7 +97,9 @@ def test_large_request_without_a_successful_login_is_refused(
     assert others == [TOO_LARGE]
 
 
-def test_reset_restores_the_size_limit_for_unauthenticated_requests(guarded: TCPServer) -> None:
+def test_reset_command_restores_the_size_limit_for_unauthenticated_requests(
+    guarded: TCPServer,
+) -> None:
     with socket.create_connection(guarded.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
         replies = sock.makefile("rb")
         sock.sendall(AUTH + encode_request([b"RESET"]))
@@ -110,7 +112,7 @@ def test_reset_restores_the_size_limit_for_unauthenticated_requests(guarded: TCP
 @pytest.mark.slow
 @pytest.mark.parametrize("is_accepted", [True, False])
 @pytest.mark.parametrize("name", LARGE)
-def test_unauthenticated_size_limit_does_not_depend_on_packet_boundaries(
+def test_request_size_limit_before_login_does_not_depend_on_packet_boundaries(
     name: str, is_accepted: bool
 ) -> None:
     data = AUTH + LARGE[name]

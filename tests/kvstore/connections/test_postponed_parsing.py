@@ -62,7 +62,7 @@ def counted(count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("value", [b"v", 5000 * b"v"], ids=["short", "long value"])
-def test_single_request_is_answered_before_most_concurrent_pipelines_are_parsed(
+def test_single_request_does_not_wait_for_all_long_pipelines_to_be_parsed(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch, value: bytes
 ) -> None:
     *pipelines, lone = clients
@@ -85,7 +85,7 @@ def test_single_request_is_answered_before_most_concurrent_pipelines_are_parsed(
     assert sum(events[: events.index(0)]) < PIPELINES * DEPTH / 2
 
 
-def test_parsing_of_a_pipeline_is_not_postponed_without_competing_clients(
+def test_pipeline_is_parsed_immediately_if_no_other_client_is_active(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server.reader, "postpone", postpone := Mock(wraps=server.reader.postpone))
@@ -98,7 +98,7 @@ def test_parsing_of_a_pipeline_is_not_postponed_without_competing_clients(
     assert not postpone.called
 
 
-def test_postponed_parsing_keeps_a_clients_requests_in_order(
+def test_requests_stay_in_order_when_a_long_pipeline_is_parsed_in_parts(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each input ends in the middle of a command, and the client has closed its side after the last."""
@@ -112,7 +112,7 @@ def test_postponed_parsing_keeps_a_clients_requests_in_order(
     assert all(read_lines(sock, 3 * DEPTH + 1) == [*counted(3 * DEPTH), b""] for sock in clients)
 
 
-def test_pipeline_behind_an_in_flight_write_is_parsed_by_the_client_thread(
+def test_pipeline_sent_while_a_write_is_pending_is_parsed_off_the_event_loop(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sock, gate = clients[0], server.service.scripts.gate

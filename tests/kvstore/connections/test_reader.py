@@ -139,7 +139,7 @@ def test_non_blocking_commands_do_not_wake_the_client_thread(
     assert not wakeups
 
 
-def test_hello_auth_and_quit_do_not_wake_the_client_thread(
+def test_hello_and_quit_commands_run_on_the_event_loop(
     server: TCPServer, sock: socket.socket, wakeups: list[str]
 ) -> None:
     hello, done = ask(sock, "HELLO 3 AUTH default any SETNAME web", "QUIT")
@@ -150,7 +150,7 @@ def test_hello_auth_and_quit_do_not_wake_the_client_thread(
 
 
 @pytest.mark.parametrize("command", ["INFO server", "CLIENT LIST", "WAIT 0 0", "KEYS *"])
-def test_command_that_may_block_hands_its_pipeline_to_the_client_thread(
+def test_pipeline_runs_off_the_event_loop_if_one_of_its_commands_may_block(
     sock: socket.socket, wakeups: list[str], command: str
 ) -> None:
     replies = ask(sock, "PING", command, "ECHO end")
@@ -158,7 +158,7 @@ def test_command_that_may_block_hands_its_pipeline_to_the_client_thread(
     assert (replies[0], replies[2], len(wakeups)) == ("PONG", b"end", 1)
 
 
-def test_only_node_local_commands_are_flagged_to_run_on_the_event_loop() -> None:
+def test_commands_marked_to_run_on_the_event_loop_never_use_the_store() -> None:
     flagged = [spec for spec in registry.TABLE if "on_loop" in spec.flags]
 
     assert flagged
@@ -168,7 +168,7 @@ def test_only_node_local_commands_are_flagged_to_run_on_the_event_loop() -> None
 
 
 @pytest.mark.parametrize(("size", "count"), [(300_000, 0), (STEP_ITEM_BYTES_MAX + 1, 1)])
-def test_event_loop_hands_only_oversized_values_to_the_client_thread(
+def test_write_runs_off_the_event_loop_only_if_its_value_is_very_large(
     sock: socket.socket, wakeups: list[str], size: int, count: int
 ) -> None:
     value = b"\r\n" * (size // 2) + b"x"
@@ -206,7 +206,7 @@ def test_event_loop_keeps_serving_while_another_thread_holds_the_store_lock(
     assert not server.service.store.databases[0].watches
 
 
-def test_read_moves_to_the_client_thread_if_the_store_stays_locked(
+def test_read_moves_off_the_event_loop_if_the_store_stays_locked(
     clock: SteppedClock, server: TCPServer, sock: socket.socket, wakeups: list[str]
 ) -> None:
     with server.service.machine.lock:
@@ -218,7 +218,7 @@ def test_read_moves_to_the_client_thread_if_the_store_stays_locked(
     assert len(wakeups) == 1
 
 
-def test_auth_completes_after_a_timeout_if_the_primary_does_not_answer(
+def test_login_succeeds_after_a_delay_if_the_primary_does_not_answer(
     clock: SteppedClock,
     sock: socket.socket,
     node: PromptNode,
@@ -252,7 +252,7 @@ def test_throttled_auth_waits_on_the_client_thread_not_on_the_event_loop(
     assert len(wakeups) == 1
 
 
-def test_publish_waits_for_a_primary_on_the_client_thread(
+def test_publish_command_waits_for_a_primary_without_blocking_the_event_loop(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waiters: list[str] = []
@@ -273,7 +273,7 @@ def test_publish_waits_for_a_primary_on_the_client_thread(
 @pytest.mark.parametrize(
     "error", [NoLeaderError(), NotLeaderError(Member("n", "node2", "h", 1, 2, voter=True))]
 )
-def test_pipeline_refuses_later_writes_after_one_found_no_primary(
+def test_later_writes_in_a_pipeline_are_refused_once_a_write_finds_no_primary(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
     """A client's commands execute in order. The next pipeline starts afresh.
@@ -295,7 +295,7 @@ def test_pipeline_refuses_later_writes_after_one_found_no_primary(
     assert ask(sock, "EXISTS a b", "SELECT 0", "SET b 2") == [0, "OK", "OK"]
 
 
-def test_pipeline_refuses_later_writes_even_if_the_node_catches_up_midway(
+def test_writes_after_a_refused_write_in_a_pipeline_fail_even_if_the_node_recovers(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.refusals = 2  # of the event loop, and of the client's thread
@@ -359,7 +359,7 @@ LARGE_READS = {
 @pytest.mark.parametrize("name", LARGE_READS)
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.slow
-def test_large_scan_or_range_read_runs_on_the_client_thread(
+def test_read_of_many_elements_runs_off_the_event_loop(
     sock: socket.socket, node: PromptNode, wakeups: list[str], name: str, in_transaction: bool
 ) -> None:
     fill, repeats, read = LARGE_READS[name]
@@ -378,7 +378,7 @@ def test_large_scan_or_range_read_runs_on_the_client_thread(
     assert len(wakeups) == 1
 
 
-def test_pipelined_publishes_reach_a_subscriber_in_one_push(
+def test_messages_published_in_one_pipeline_are_sent_to_a_subscriber_together(
     server: TCPServer, sock: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     subscriber = RawClient(server)
@@ -393,7 +393,7 @@ def test_pipelined_publishes_reach_a_subscriber_in_one_push(
     subscriber.expect("*3 $7 message $1 a $1 1 *3 $7 message $1 b $1 2 *3 $7 message $1 a $1 3")
 
 
-def test_pubsub_delays_the_next_flush_after_a_slow_flush_of_several_messages(
+def test_pubsub_delays_the_next_batch_of_messages_if_the_last_batch_was_slow_to_send(
     server: TCPServer,
 ) -> None:
     """A lone publisher waits for each reply, so no second message would join its next one."""
@@ -445,7 +445,7 @@ def test_consecutive_short_connections_reuse_one_thread(server: TCPServer) -> No
     assert len(seen) == 1
 
 
-def test_pooled_client_thread_exits_after_a_long_idle_time_or_pool_shutdown() -> None:
+def test_thread_in_the_pool_exits_after_being_idle_for_a_long_time() -> None:
     now_s = [0.0]
     loop = ManualLoop(Clock(lambda: now_s[0]))
     pool = ClientThreadPool(loop, Pacer(loop))
@@ -465,7 +465,7 @@ def test_pooled_client_thread_exits_after_a_long_idle_time_or_pool_shutdown() ->
         assert not each.thread.is_alive()
 
 
-def test_client_thread_runs_the_next_task_after_one_raises() -> None:
+def test_client_thread_keeps_running_after_a_task_raises_an_exception() -> None:
     """A task that closes a connection has put the thread back into the pool by then."""
     thread, has_run = ClientThread("client-1", ThreadStarter()), threading.Event()
 
@@ -486,7 +486,7 @@ def _connection_after_a_long_silence(
     return found
 
 
-def test_request_being_parsed_after_a_long_silence_is_not_mistaken_for_a_stall(
+def test_long_idle_client_is_not_disconnected_while_its_request_is_being_parsed(
     clock: SteppedClock, server: TCPServer, sock: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For that moment, the parser has a partial request."""
@@ -518,7 +518,7 @@ def test_idle_timeout_does_not_close_a_client_in_the_middle_of_a_request(
     assert sock.recv(100) == b"+OK\r\n"
 
 
-def test_exec_still_publishes_after_an_earlier_pipeline_found_no_primary(
+def test_refusal_in_one_pipeline_does_not_affect_a_transaction_executed_in_the_next(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A refusal ends with its pipeline. Otherwise only half of the transaction would run."""

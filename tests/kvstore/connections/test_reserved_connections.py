@@ -123,7 +123,9 @@ def test_reserved_connection_becomes_a_regular_one_after_raising_maxclients(full
     assert full.log_in().ask("GET k") == REFUSAL
 
 
-def test_plain_text_admin_commands_work_at_maxclients(full: FullNode) -> None:
+def test_admin_commands_work_over_the_text_protocol_when_maxclients_is_reached(
+    full: FullNode,
+) -> None:
     wire = full.connect()
 
     wire.sock.sendall(b"AUTH pw\nCLUSTER\nSET k v\nSTATUS\n")
@@ -161,7 +163,7 @@ def test_admin_command_beyond_maxclients_requires_login_and_permission(full: Ful
     assert full.log_in("app x").ask("CLIENT UNPAUSE") == REFUSAL
 
 
-def test_command_beyond_maxclients_is_refused_if_client_pause_would_block_it(
+def test_connection_over_the_client_limit_is_refused_a_command_that_a_pause_would_block(
     full: FullNode,
 ) -> None:
     assert full.application[0].ask("CLIENT PAUSE 100000 ALL") == b"+OK\r\n"
@@ -173,7 +175,7 @@ def test_command_beyond_maxclients_is_refused_if_client_pause_would_block_it(
 
 
 @pytest.mark.parametrize("speaks_tls", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_silent_connection_beyond_maxclients_is_refused(
+def test_connection_over_the_client_limit_is_refused_if_it_sends_nothing(
     full: FullNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, speaks_tls: bool
 ) -> None:
     if speaks_tls:
@@ -194,7 +196,7 @@ def test_silent_connection_beyond_maxclients_is_refused(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sent", [(), ("AUTH pw",), ("AUTH pw", "ROLE")], ids=len)
-def test_new_connection_beyond_maxclients_evicts_an_idle_reserved_one(
+def test_new_connection_evicts_an_idle_connection_from_the_slots_reserved_for_admins(
     full: FullNode, sent: tuple[str, ...]
 ) -> None:
     idle = []
@@ -209,7 +211,7 @@ def test_new_connection_beyond_maxclients_evicts_an_idle_reserved_one(
     assert all(each.ask("PING") == b"+PONG\r\n" for each in full.application)
 
 
-def test_admin_connection_beyond_maxclients_is_not_evicted_by_mere_logins(full: FullNode) -> None:
+def test_active_admin_is_not_evicted_by_new_connections_that_only_log_in(full: FullNode) -> None:
     operator = full.log_in()
     operator.ask("STATUS")
 

@@ -104,7 +104,7 @@ def test_server_does_not_execute_an_unterminated_write_at_eof(
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_redis_py_parses_the_replies_to_info_config_command_client_and_role(
+def test_redis_py_parses_the_replies_to_introspection_commands(
     single: Cluster, protocol: int
 ) -> None:
     """INFO, CONFIG GET, COMMAND, CLIENT and ROLE, as monitoring and tools read them."""
@@ -130,7 +130,7 @@ AS_THINGS_ARE: Final = re.compile(
 )
 
 
-def test_every_command_syntax_shown_by_help_is_accepted_in_both_protocols(
+def test_every_syntax_in_the_help_output_is_accepted_over_resp_and_plain_text(
     single: Cluster,
 ) -> None:
     """Each command and each option that HELP teaches on a connection works on that connection."""
@@ -553,7 +553,7 @@ def test_short_lived_connections_leak_no_threads_or_file_descriptors(single: Clu
         eventually(lambda: len(client.client_list()) == 1, "only the client that asks is listed")
 
 
-def test_removed_node_confirms_its_removal_with_a_primary_it_never_knew() -> None:
+def test_removed_node_learns_of_its_removal_from_a_primary_that_joined_later() -> None:
     """Only a primary's answer counts, and it may have joined after this node's last membership."""
     members = [{"member_id": "00000000000000bb"}, {"member_id": "00000000000000cc"}]
     primary = {"node_id": "c", "host": "127.0.0.1", "port": 3}
@@ -586,7 +586,7 @@ def test_removed_node_confirms_its_removal_with_a_primary_it_never_knew() -> Non
         (None, ": no node of its cluster answers"),
     ],
 )
-def test_node_with_a_new_address_explains_why_it_is_not_registered_yet(
+def test_node_explains_why_the_cluster_has_not_accepted_its_new_address_yet(
     answer: dict[str, str] | None, message: str
 ) -> None:
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
@@ -606,7 +606,7 @@ def test_node_with_a_new_address_explains_why_it_is_not_registered_yet(
     assert watch._report_address(Mock()).endswith(message)
 
 
-def test_new_node_raises_the_no_contact_alarm_only_after_a_grace_period(
+def test_new_node_warns_about_silence_from_its_peers_only_after_a_grace_period(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every node is briefly in this state. A newly bootstrapped cluster is not degraded."""

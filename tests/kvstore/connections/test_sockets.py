@@ -46,7 +46,7 @@ def fill(sock: socket.socket) -> int:
 
 
 @pytest.mark.parametrize("ending", ["close", "reset", "half-close", "the node's shutdown"])
-def test_reply_read_by_the_client_counts_as_delivered_despite_a_delayed_tcp_ack(
+def test_reply_counts_as_delivered_once_it_is_read_even_if_the_tcp_ack_is_delayed(
     pair: Pair, ending: str
 ) -> None:
     sock, client = pair
@@ -66,7 +66,7 @@ def test_reply_read_by_the_client_counts_as_delivered_despite_a_delayed_tcp_ack(
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_reply_read_by_the_client_counts_as_delivered_if_later_ones_are_unread(
+def test_reply_counts_as_delivered_even_if_later_replies_are_unread(
     pair: Pair, *, closes: bool
 ) -> None:
     sock, client = pair
@@ -90,7 +90,7 @@ def test_reply_to_a_disconnected_client_counts_as_lost(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_reply_still_partly_in_the_send_buffer_counts_as_lost(
+def test_reply_counts_as_lost_if_the_connection_ends_before_it_is_fully_sent(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, *, closes: bool
 ) -> None:
     """After a reset, or when the client's host takes no more."""

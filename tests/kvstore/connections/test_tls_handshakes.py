@@ -81,9 +81,7 @@ def await_handshakes(server: TCPServer, count: int) -> None:
 
 
 @pytest.mark.parametrize("speaks_tls", [False, True])
-def test_client_handshake_and_login_need_no_client_thread_or_file_read(
-    server, files, speaks_tls, monkeypatch
-):
+def test_handshake_and_login_do_no_blocking_work(server, files, speaks_tls, monkeypatch):
     context, slow = Certificates(files).client_context(), []
     if not speaks_tls:
         server.service.certificates = None
@@ -187,9 +185,7 @@ def test_established_client_is_answered_between_tls_handshakes(server, files, cl
     assert len({*answered[:5]}) == 5
 
 
-def test_tls_handshake_moves_to_the_client_thread_if_sending_would_block(
-    server, files, monkeypatch
-):
+def test_tls_handshake_moves_off_the_event_loop_if_sending_would_block(server, files, monkeypatch):
     def refuse(*_: object) -> int:
         raise BlockingIOError
 

@@ -210,7 +210,7 @@ def test_maxclients_counts_unix_socket_and_tcp_clients_together(
 
 @pytest.mark.skipif(not IS_LINUX, reason="only Linux tells what was not read")
 @pytest.mark.parametrize("reads", [False, True])
-def test_pop_is_requeued_if_its_unix_socket_client_closes_without_reading(
+def test_popped_element_is_put_back_if_a_unix_socket_client_closes_without_reading_it(
     server: TCPServer,
     node: PromptNode,
     path: Path,

@@ -153,7 +153,7 @@ def clients(node: Node) -> Iterator[tuple[Client, Client]]:
 
 @pytest.mark.parametrize("name", REQUESTS)
 @pytest.mark.parametrize("state", STATES)
-def test_waiting_or_refused_request_does_not_delay_other_clients(
+def test_blocked_or_refused_request_does_not_delay_other_clients(
     node: Node,
     clients: tuple[Client, Client],
     state: Callable[[Node, Client, Request], None],

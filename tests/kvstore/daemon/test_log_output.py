@@ -163,7 +163,7 @@ def test_repeated_log_line_is_rate_limited(
 
 
 @pytest.mark.slow
-def test_log_flush_times_out_on_a_full_pipe(
+def test_flushing_log_messages_times_out_if_the_output_pipe_is_full(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
     """Else a process that should end would not."""

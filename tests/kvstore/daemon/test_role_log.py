@@ -33,7 +33,7 @@ def status_of_node2(**fields) -> NodeStatus:
         ({"members": ()}, ""),
     ],
 )
-def test_role_change_log_line_names_the_new_role_and_the_primary(fields, line):
+def test_node_logs_its_new_role_and_the_name_of_the_primary(fields, line):
     assert describe_role(status_of_node2(**fields)) == line
 
 

@@ -88,7 +88,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
         *("SORT_RO l BY w* GET # GET w*", "SORT l BY h*->f DESC", "SORT l BY no GET h*->f"),
     ],
 )
-def test_deferred_read_sees_the_data_as_of_its_start(
+def test_long_read_does_not_see_writes_made_after_it_started(
     store: KeyValueStore, line: str, other_keys: int
 ) -> None:
     write(store, b"MSET", b"k", b"", *(arg for n in _NUMBERS[:other_keys] for arg in (n, n)))
@@ -105,7 +105,7 @@ def test_deferred_read_sees_the_data_as_of_its_start(
 
 
 @pytest.mark.parametrize("line", ["KEYS w*", "SCAN 0 COUNT 9000", "SORT_RO l BY w*"])
-def test_deferred_read_treats_a_key_as_expired_only_once_the_log_confirms_it(
+def test_long_read_does_not_treat_a_key_as_expired_by_the_local_clock_alone(
     store: KeyValueStore, line: str
 ) -> None:
     with pytest.raises(ExpiredKeysError):
@@ -137,7 +137,9 @@ _OF_SMALL_VALUES = {
 
 
 @pytest.mark.parametrize("name", _OF_SMALL_VALUES)
-def test_read_of_many_small_values_releases_the_store_lock(store: KeyValueStore, name: str) -> None:
+def test_read_of_many_small_values_builds_its_reply_outside_the_store_lock(
+    store: KeyValueStore, name: str
+) -> None:
     for n in (1, 2, 3):
         write_lines(store, f"PFADD p{n} {n}", f"SADD s{n} a b c d e f g {n}", f"SET t{n} {n:020}")
         write_lines(store, f"ZUNIONSTORE z{n} 1 s{n}", f"XADD x{n} 1 f v", f"XADD x{n} 2 f v")
@@ -145,7 +147,7 @@ def test_read_of_many_small_values_releases_the_store_lock(store: KeyValueStore,
     _assert_made_later(store, _to_argv(f"{name} {_OF_SMALL_VALUES[name]}"))
 
 
-def test_store_lock_release_cases_cover_every_multi_key_read() -> None:
+def test_every_command_that_reads_many_values_is_tested_for_releasing_the_lock() -> None:
     reads = (spec for spec in registry.TABLE if "read" in spec.flags)
     names = {s.name for s in reads if s.more_keys or s.first_key != s.last_key}
 
@@ -166,7 +168,7 @@ def test_store_lock_release_cases_cover_every_multi_key_read() -> None:
         pytest.param("BITFIELD_RO bits" + " GET u8 0" * 400, id="BITFIELD_RO"),
     ],
 )
-def test_read_of_a_few_large_elements_releases_the_store_lock(
+def test_read_of_a_few_large_elements_builds_its_reply_outside_the_store_lock(
     store: KeyValueStore, line: str
 ) -> None:
     for start in (
@@ -183,7 +185,7 @@ def test_read_of_a_few_large_elements_releases_the_store_lock(
 
 
 @pytest.mark.parametrize("line", ["KEYS *", "SCAN 0", "RANDOMKEY", "HLEN h"])
-def test_hash_with_a_huge_expired_field_is_still_found_by_keys_and_scan(
+def test_hash_is_still_listed_as_a_key_after_one_huge_field_expires(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_module, "READ_MAX", 20)
@@ -279,7 +281,7 @@ def test_xgroup_delconsumer_leaves_no_trace_of_its_pending_entries(claim: str) -
         "KEYS g*",
     ],
 )
-def test_command_that_returns_early_in_a_transaction_still_expires_all_its_keys(
+def test_command_in_a_transaction_deletes_its_expired_keys_even_if_it_returns_early(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Version 0.6.0 does, and both must reach the same state."""

@@ -34,11 +34,13 @@ from tests.support.states import NOW, read_one, write, write_lines
         ("SET k v IFNE old GET NX", 9),
     ],
 )
-def test_only_new_set_and_delex_conditions_require_upgraded_members(line: str, level: int) -> None:
+def test_conditional_write_requires_upgraded_members_only_if_its_condition_is_new(
+    line: str, level: int
+) -> None:
     assert required_cluster_level(line.encode().split()) == level
 
 
-def test_set_with_a_condition_is_not_answered_before_it_is_applied() -> None:
+def test_conditional_set_command_is_not_acknowledged_before_it_is_applied() -> None:
     assert not can_ack_before_apply(b"SET k v IFNE old".split())
 
 
@@ -52,7 +54,7 @@ def test_delifeq_deletes_only_an_equal_string() -> None:
 
 
 @pytest.mark.parametrize(("level", "code"), [(8, "WRONGTYPE"), (9, "ERR")])
-def test_delex_ifeq_on_a_list_keeps_its_old_error_until_all_members_are_upgraded(
+def test_error_code_of_delex_on_a_list_changes_only_after_all_members_are_upgraded(
     level: int, code: str
 ) -> None:
     store = KeyValueStore()
@@ -61,7 +63,7 @@ def test_delex_ifeq_on_a_list_keeps_its_old_error_until_all_members_are_upgraded
     assert write(store, b"DELEX", b"list", b"IFEQ", b"1").resp_code == code
 
 
-def test_digest_of_a_long_string_releases_the_store_lock() -> None:
+def test_digest_command_hashes_a_long_string_outside_the_store_lock() -> None:
     store = new_store()
     write(store, b"SET", b"k", bytes(200_000))
 
@@ -90,7 +92,7 @@ def test_script_cannot_call_digest_until_all_members_are_upgraded(
         client_of(server).eval("return redis.call('DIGEST', 'k')", 0)
 
 
-def test_write_transaction_cannot_use_digest_until_all_members_are_upgraded(
+def test_digest_command_is_refused_in_a_write_transaction_until_all_members_upgrade(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, 7)

@@ -95,7 +95,7 @@ def test_dump_that_is_too_large_is_refused() -> None:
 
 
 @pytest.mark.parametrize("empty", [ListValue(), SetValue(), HashValue(), SortedSetValue()])
-def test_dump_of_an_empty_collection_is_refused(empty: RdbValue) -> None:
+def test_dump_payload_that_holds_an_empty_collection_is_rejected(empty: RdbValue) -> None:
     with pytest.raises(BadRequestError, match="Bad data format"):
         check_dump(encode_dump(empty))
 
@@ -108,7 +108,7 @@ def test_error_for_a_dump_of_an_unsupported_type_names_the_type() -> None:
         check_dump(with_trailer(array))
 
 
-def test_xautoclaim_claims_unowned_pending_entries_restored_from_redis() -> None:
+def test_xautoclaim_claims_a_restored_pending_entry_that_has_no_consumer() -> None:
     """However long a consumer lets others work."""
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)

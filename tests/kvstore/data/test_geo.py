@@ -90,7 +90,9 @@ def grid_store() -> KeyValueStore:
 
 
 @pytest.mark.parametrize("shape", ["BYRADIUS 1 km", "BYBOX 2 1 km"])
-def test_geosearchstore_decodes_few_points_outside_the_area(shape: str) -> None:
+def test_geosearchstore_skips_most_points_outside_the_area_without_decoding_them(
+    shape: str,
+) -> None:
     store, command = grid_store(), f"GEOSEARCHSTORE b a FROMLONLAT 13.05 52.05 {shape}"
 
     with patch.object(geohash, "_interval_middle", wraps=geohash._interval_middle) as decode:
@@ -111,7 +113,7 @@ def test_geosearch_computes_exact_distances_only_for_returned_points() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(20), 10))
-def test_geosearch_distance_estimates_do_not_change_the_reply(seed: int) -> None:
+def test_geosearch_gives_the_same_reply_with_approximate_and_exact_distances(seed: int) -> None:
     """Points are mirrored around the centre, so they tie but for the last bits. One is on the edge."""
     rng, store = random.Random(seed), new_store()
     row, column = (rng.randrange(2**24, 2**25 + 2**24) for _ in "xy")

@@ -140,7 +140,7 @@ def _check(store: KeyValueStore, model: Model, names: list[bytes]) -> None:
 # ---- How they go --------------------------------------------------------------------------------
 
 
-def test_hash_read_needs_a_logged_timestamp_only_if_an_expired_field_affects_it() -> None:
+def test_reading_a_hash_needs_the_cluster_clock_only_if_an_expired_field_matters() -> None:
     """A reader's clock proves nothing: see rule 2 of the keyspace."""
     store = new_store()
     write_lines(store, "HSET h a 1 b 2", "HPEXPIRE h 10 FIELDS 1 a")
@@ -214,7 +214,7 @@ def test_many_expired_hash_fields_are_purged_in_bounded_steps() -> None:
     assert store.expired_keys(NOW + 10, 1) == []
 
 
-def test_hash_field_ttls_survive_copy_rename_move_and_swapdb() -> None:
+def test_hash_fields_keep_their_ttls_when_the_key_is_copied_or_moved() -> None:
     store = new_store()
     write_lines(store, "HSET a x 1 y 2", "HPEXPIRE a 10 FIELDS 1 x", "COPY a b", "RENAME a c")
     write_lines(store, "MOVE c 3", "SWAPDB 0 3", "COPY c d")
@@ -225,7 +225,7 @@ def test_hash_field_ttls_survive_copy_rename_move_and_swapdb() -> None:
     assert store.expired_keys(NOW + 10, 9) == []
 
 
-def test_hash_field_expiry_counts_as_a_change_for_watch() -> None:
+def test_expiry_of_a_hash_field_increases_the_version_of_the_key() -> None:
     store = new_store()
     write_lines(store, "HSET h a 1 b 2", "HPEXPIRE h 10 FIELDS 1 a")
     version = store.keys.version(b"h")

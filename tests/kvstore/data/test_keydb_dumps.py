@@ -39,12 +39,12 @@ def test_restore_accepts_a_keydb_dump(r, name, way):
     assert r.get("k") == "hello"
 
 
-def test_restore_keeps_a_value_that_ends_like_a_keydb_timestamp_intact(r):
+def test_restore_command_does_not_mistake_the_end_of_a_value_for_a_keydb_timestamp(r):
     r.restore("k", 0, encode_dump(STAMP))
 
     assert r.strlen("k") == len(STAMP)
 
 
-def test_restore_in_a_script_rejects_a_keydb_dump_with_a_bad_checksum(r):
+def test_script_cannot_restore_a_keydb_dump_with_a_bad_checksum(r):
     with pytest.raises(redis.ResponseError, match="checksum"):
         r.eval(CALL, 0, "RESTORE", "k", 0, DUMP.replace(b"hello", b"jello"))

@@ -31,7 +31,7 @@ def _some_names(rng: random.Random) -> list[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_block_map_behaves_like_a_dict_under_bulk_changes(seed: int) -> None:
+def test_map_stored_in_blocks_behaves_like_a_dict_under_bulk_changes(seed: int) -> None:
     rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", dict[bytes, bytes]()
     for _ in range(40):
@@ -67,7 +67,7 @@ def test_block_map_behaves_like_a_dict_under_bulk_changes(seed: int) -> None:
 
 @pytest.mark.parametrize("count", [3, 20, 500, 1990, 2000])
 @pytest.mark.parametrize("is_shuffled", [False, True])
-def test_block_map_remove_existing_and_remove_all_leave_identical_blocks(
+def test_old_and_new_methods_of_bulk_removal_leave_identical_storage_blocks(
     count: int, is_shuffled: bool
 ) -> None:
     """Nodes of earlier versions use ``remove_all``, and compare the hashes of their blocks."""
@@ -100,7 +100,7 @@ def test_sorted_set_range_deletion_edits_only_the_boundary_blocks(
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 9])
-def test_clearing_a_sorted_set_uses_the_same_block_ids_as_popping_all_members(
+def test_clearing_a_sorted_set_leaves_the_same_storage_state_as_popping_all_members(
     count: int,
 ) -> None:
     """Nodes of earlier versions pop them, which can split a block of long members."""
@@ -118,7 +118,7 @@ def test_clearing_a_sorted_set_uses_the_same_block_ids_as_popping_all_members(
         assert results[0] == results[1], seed
 
 
-def test_bulk_insert_splits_an_overfull_block_into_well_filled_ones() -> None:
+def test_bulk_insert_leaves_storage_blocks_neither_too_large_nor_too_small() -> None:
     """None of them is too long, or hardly has anything."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
@@ -190,7 +190,9 @@ def test_bulk_push_onto_a_list_keeps_the_element_order(count: int, left: bool) -
 
 
 @pytest.mark.parametrize("ends", [(b"a",), _ENDS, (b"\xff", b"")])
-def test_bulk_string_escaping_matches_escaping_one_by_one(ends: tuple[bytes, ...]) -> None:
+def test_escaping_many_strings_at_once_matches_escaping_them_one_by_one(
+    ends: tuple[bytes, ...],
+) -> None:
     texts = [b"%d" % number + end for number in range(5) for end in ends]
 
     assert [*escape_all(texts)] == [*map(escape, texts)]

@@ -29,7 +29,7 @@ def members(store: KeyValueStore, key: bytes) -> set[Reply]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_set_commands_match_a_python_set_at_any_size(seed: int) -> None:
+def test_stored_sets_of_any_size_behave_like_python_sets(seed: int) -> None:
     rng = random.Random(seed)
     store, expected = new_store(), {key: set[bytes]() for key in KEYS}
     names = [b"%d" % number for number in range(rng.choice((5, 500, 5000)))]

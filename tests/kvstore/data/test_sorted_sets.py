@@ -57,7 +57,7 @@ def test_sorted_set_behaves_like_a_dict_ordered_by_score(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_sorted_set_finds_lexicographic_ranks_at_any_size() -> None:
+def test_lexicographic_rank_is_correct_in_small_and_large_sorted_sets() -> None:
     """Also if the scores differ, as long as they rise with the names."""
     for count, step in ((5, 0), (5, 1), (1000, 0), (1000, 1)):
         members = SortedSet(Blocks(17))
@@ -115,7 +115,7 @@ def test_sorted_set_writes_give_the_same_state_on_a_restarted_node(
     assert store.state_hash == store.recompute_state_hash()
 
 
-def test_zrangebyscore_sorts_its_block_once_and_again_after_a_change() -> None:
+def test_zrangebyscore_returns_the_new_order_after_a_score_changes() -> None:
     store = new_store()
     write_lines(store, "ZADD z 3 c 1 a 2 b")
     block_map._cached_sorted_names.cache_clear()

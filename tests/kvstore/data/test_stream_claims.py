@@ -55,7 +55,9 @@ def _claim(store: KeyValueStore, idle_ms: int, after_ms: int) -> list[tuple[byte
         ("XNACK s g FAIL IDS 1 1", 8),
     ],
 )
-def test_only_new_stream_options_require_upgraded_members(line: str, level: int) -> None:
+def test_stream_command_requires_upgraded_members_only_if_it_uses_a_newer_feature(
+    line: str, level: int
+) -> None:
     assert required_cluster_level(line.encode().split()) == level
 
 
@@ -75,7 +77,7 @@ def test_xreadgroup_claim_is_unaffected_by_clock_jumps(store: KeyValueStore) -> 
     assert len(_claim(store, 100, after_ms=100)) == 4
 
 
-def test_restarted_node_claims_stream_entries_in_the_same_order(
+def test_order_of_claimed_stream_entries_is_unchanged_by_a_restart(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
     _do(store, "XNACK s g FAIL IDS 2 3 1")
@@ -125,7 +127,7 @@ def test_xnacked_entries_stay_unowned_after_dump_and_restore(store: KeyValueStor
         ),
     ],
 )
-def test_new_stream_commands_reach_a_redis_replica_as_redis_7_commands(
+def test_newer_stream_commands_are_rewritten_for_redis_7_replicas(
     store: KeyValueStore, line: str, effects: list[str]
 ) -> None:
     _do(store, "XACK s g 3")
@@ -144,7 +146,7 @@ def test_xackdel_and_xdelex_emit_an_xdel_event_but_xnack_emits_none(store: KeyVa
     assert [event.name for event in store.context.events] == ["xdel", "xdel"]
 
 
-def test_blocked_xreadgroup_claim_computes_when_the_next_entry_is_claimable(
+def test_node_computes_the_time_until_a_pending_entry_can_be_claimed(
     store: KeyValueStore,
 ) -> None:
     _claim(store, 100, after_ms=0)
@@ -162,7 +164,7 @@ def test_blocked_xreadgroup_claim_computes_when_the_next_entry_is_claimable(
         (900_000, "XCLAIM s g c 0 1 IDLE 899900"),
     ],
 )
-def test_blocked_xreadgroup_claim_gets_an_entry_that_becomes_idle_enough(
+def test_blocked_consumer_claims_a_pending_entry_once_it_has_been_idle_long_enough(
     clock: SteppedClock, server: TCPServer, node: PromptNode, idle_ms: int, cause: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -184,7 +186,7 @@ def test_blocked_xreadgroup_claim_gets_an_entry_that_becomes_idle_enough(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_xreadgroup_claim_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluster) -> None:
+def test_consumer_blocked_at_a_secondary_can_claim_a_pending_entry(trio: Cluster) -> None:
     with closing(trio.resp(trio.secondaries()[0])) as client:
         for line in (
             "XGROUP CREATE s g 0 MKSTREAM",
@@ -214,7 +216,7 @@ def test_xreadgroup_claim_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluste
         ("XTRIM s MAXLEN 0 ACKED", 3),
     ],
 )
-def test_approximate_acked_trimming_counts_pending_entries_against_its_limit(
+def test_approximate_trimming_counts_skipped_pending_entries_toward_its_work_limit(
     store: KeyValueStore, line: str, length: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.data.stream.stream_commands._TRIMMED_MAX", 2)

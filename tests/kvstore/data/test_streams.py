@@ -77,7 +77,9 @@ _WRITES = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_stream_writes_give_the_same_state_on_a_restarted_node(tmp_path: Path, seed: int) -> None:
+def test_stream_writes_have_the_same_effect_before_and_after_a_restart(
+    tmp_path: Path, seed: int
+) -> None:
     """What a command does may depend on nothing that is not on the disk."""
     rng = random.Random(seed)
     ids = [f"{NOW}-{number}" for number in range(900)]
@@ -113,7 +115,7 @@ def test_xadd_does_not_rewrite_the_stream_header() -> None:
     put.assert_not_called()
 
 
-def test_stream_entries_added_counter_can_exceed_the_signed_64_bit_maximum() -> None:
+def test_count_of_entries_added_to_a_stream_can_exceed_the_signed_64_bit_maximum() -> None:
     """Every node would fail permanently if a log entry could not be applied."""
     store = new_store()
     write(store, b"XADD", b"a", b"1-1", b"field", b"x")

@@ -73,7 +73,7 @@ def test_zrange_and_zscan_return_the_exact_scores(lowest: float, size: int) -> N
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("score_step", [0, 1])
-def test_zrangebylex_and_zlexcount_split_exactly_at_the_given_member(
+def test_lexicographic_ranges_start_and_end_exactly_at_the_given_member(
     score_step: int, size: int
 ) -> None:
     store, names = new_store(), sorted(names_of(random.Random(size), size))
@@ -104,7 +104,7 @@ def test_smembers_is_sorted_only_if_all_members_are_integers(
 
 @pytest.mark.parametrize("expiry", [b"PX", b"PXAT"])
 @pytest.mark.parametrize("command", ["MGET", "KEYS", "SCAN"])
-def test_mget_keys_and_scan_never_return_an_expired_key(command: str, expiry: bytes) -> None:
+def test_reads_of_many_keys_never_return_an_expired_key(command: str, expiry: bytes) -> None:
     store, names = new_store(), [b"key:%d" % number for number in range(30)]
     write(store, b"MSET", *(arg for name in names for arg in (name, name)))
     write(store, b"SET", names[7], names[7], expiry, b"%d" % (10 if expiry == b"PX" else NOW + 10))

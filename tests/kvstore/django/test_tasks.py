@@ -154,7 +154,7 @@ def test_django_tasks_run_by_priority_and_then_by_age(backend: TaskBackend) -> N
     assert turns == [["2"], ["4"], ["0"], ["1"], ["3"]]
 
 
-def test_django_task_waits_until_its_run_after_time(
+def test_delayed_django_task_does_not_run_before_it_is_due(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
     """A time in the past causes no wait."""
@@ -176,7 +176,9 @@ def test_django_worker_takes_tasks_only_from_its_own_queues(backend: TaskBackend
     assert backend.run_next(["email"], "worker-1")
 
 
-def test_enqueuing_django_tasks_wakes_a_worker(backend: TaskBackend, store: redis.Redis) -> None:
+def test_worker_is_woken_when_a_django_task_is_enqueued(
+    backend: TaskBackend, store: redis.Redis
+) -> None:
     """While all workers are busy, only one call to wake remains."""
     wake = "django-tasks:default:wake:default"
     for _ in range(3):
@@ -198,7 +200,7 @@ def test_django_task_result_expires_after_a_day(backend: TaskBackend, store: red
     assert 86300 < store.ttl(key) <= 86400
 
 
-def test_unknown_django_task_id_raises_task_result_does_not_exist(backend: TaskBackend) -> None:
+def test_looking_up_an_unknown_django_task_raises_an_error(backend: TaskBackend) -> None:
     with pytest.raises(TaskResultDoesNotExist):
         add.get_result("unknown")
 
@@ -257,7 +259,7 @@ def test_first_result_wins_when_two_workers_finish_the_same_django_task(
     assert not backend.run_next(QUEUES, "worker-3")
 
 
-def test_django_task_finished_after_its_lease_expired_is_not_run_again(
+def test_django_task_is_not_run_again_if_a_slow_worker_finishes_it_late(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
     """Its lease has ended, and the task waits for a worker again."""
@@ -363,7 +365,7 @@ def test_django_backend_tries_the_next_node_after_an_unavailability_error(
 
 
 @pytest.mark.parametrize("error", ["OOM command not allowed", "NOPERM no", "ERR syntax error"])
-def test_django_backend_raises_an_error_that_every_node_would_give(
+def test_django_backend_raises_an_error_at_once_if_another_node_would_not_help(
     store: redis.Redis, url: str, error: str
 ) -> None:
     with refusing_node(error) as refusing, settings(refusing, url):
@@ -517,7 +519,9 @@ def _is_done(result: Any) -> bool:
 
 
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.14"])
-def test_django_extra_installs_django_tasks_on_every_python_version(python: str) -> None:
+def test_pip_extra_for_django_includes_the_tasks_package_on_every_python_version(
+    python: str,
+) -> None:
     """Django 6 has them itself, but pip can't ask for Django's version."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = map(Requirement, project["optional-dependencies"]["django"])
@@ -528,7 +532,7 @@ def test_django_extra_installs_django_tasks_on_every_python_version(python: str)
 
 
 @pytest.mark.slow
-def test_kv_worker_on_django_5_without_django_tasks_says_what_to_install() -> None:
+def test_django_worker_says_what_to_install_if_the_tasks_package_is_missing() -> None:
     """A subprocess, because this one has them."""
     program = """
 import sys

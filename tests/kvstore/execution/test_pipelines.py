@@ -164,7 +164,7 @@ def test_reads_between_pipelined_writes_share_the_log_entry_of_the_writes(
     assert len(logged) == 200 + 1
 
 
-def test_transaction_split_across_packets_shares_a_log_entry_with_the_next(
+def test_transactions_share_a_log_entry_even_if_the_first_is_split_across_packets(
     server: TCPServer, node: PromptNode
 ) -> None:
     """A long pipeline arrives in chunks. Queuing what is at a boundary would take an entry per chunk."""
@@ -207,7 +207,7 @@ class _Counted(list[list[bytes]]):
 
 
 @pytest.mark.parametrize(("muted", "reply"), [(0, b"+PONG\r\n"), (math.inf, b"")])
-def test_long_pipeline_of_pings_is_not_copied_for_each_command(
+def test_long_pipeline_of_pings_is_executed_without_quadratic_copying(
     server: TCPServer, muted: float, reply: bytes
 ) -> None:
     """A pipeline of 100,000 PINGs took 11 s."""
@@ -222,7 +222,7 @@ def test_long_pipeline_of_pings_is_not_copied_for_each_command(
 
 
 @pytest.mark.parametrize("error", [NoLeaderError(), OutcomeUnknownError("leadership was lost")])
-def test_mixed_pipeline_waits_for_a_missing_primary_at_most_once(
+def test_pipeline_of_reads_and_writes_does_not_wait_for_a_primary_once_per_command(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
     """Neither is each write tried alone: to look for the others each time takes minutes in all."""
@@ -307,7 +307,7 @@ def test_stopping_node_finishes_a_pipeline_that_it_has_already_received(
 
 
 @pytest.mark.parametrize("wire_protocol", ["lines", "resp"])
-def test_node_local_commands_are_answered_after_a_write_found_no_primary(
+def test_commands_that_need_no_primary_are_still_answered_after_a_refused_write(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, wire_protocol: str
 ) -> None:
     """``nc`` would wait for ever after a QUIT that is refused. And SELECT must not be left out."""
@@ -386,7 +386,7 @@ def test_pipelined_writes_with_an_unknown_outcome_are_not_proposed_again(
     ],
     ids=["get", "several reads", "with a call", "transaction", "script"],
 )
-def test_pipelined_read_never_sees_a_later_write_whose_outcome_is_unknown(
+def test_read_never_sees_a_later_write_of_its_pipeline_even_if_that_write_times_out(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, lines: dict[str, str]
 ) -> None:
     """The entry commits just after its proposal has timed out."""
@@ -492,7 +492,7 @@ def test_each_client_in_a_write_batch_gets_its_own_replies(
     assert counts == ([1] * 5 if level == 1 else [5])
 
 
-def test_every_client_in_a_write_batch_gets_unknown_when_leadership_is_lost(
+def test_all_batched_clients_are_told_the_outcome_is_unknown_when_leadership_is_lost(
     server: TCPServer, node: PromptNode, clients: list[tuple[ClientConnection, socket.socket]]
 ) -> None:
     """They may be: the next primary may have their entry."""
@@ -530,7 +530,7 @@ def test_queued_read_is_authorized_again_after_an_acl_change(
     assert early.state is ConnectionState.RETURNED
 
 
-def test_read_is_authorized_again_if_acls_change_during_its_check(
+def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
     server: TCPServer,
     node: PromptNode,
     clients: list[tuple[ClientConnection, socket.socket]],
@@ -586,7 +586,7 @@ def test_fast_path_at_maxmemory_refuses_writes_except_deletions(
         assert replies.readline() == b"+OK\r\n"  # there is free memory again
 
 
-def test_sort_and_bitfield_reach_the_log_only_with_a_write_option(
+def test_sort_and_bitfield_commands_enter_the_raft_log_only_if_they_write(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -610,7 +610,7 @@ def test_xreadgroup_takes_the_fast_path_unless_it_may_block() -> None:
     )
 
 
-def test_read_that_requires_upgraded_members_does_not_take_the_fast_path() -> None:
+def test_newer_read_command_cannot_skip_the_version_check_through_the_fast_path() -> None:
     """Else it would be answered or refused during an upgrade, depending on the thread that gets it."""
     assert dispatch.simple_request_kind(dispatch.parse_commands([[b"STRLEN", b"k"]])) == "read"
     assert dispatch.simple_request_kind(dispatch.parse_commands([[b"DIGEST", b"k"]])) == ""

@@ -106,7 +106,7 @@ def test_commands_pipelined_with_scripts_still_run_if_lua_is_unavailable(
 LARGE = "EVAL", f"return string.rep('x', {SCRIPT_BATCH_BYTES_MAX + 1})", 0
 
 
-def test_commands_after_a_script_with_a_huge_reply_run_and_are_counted_once(
+def test_commands_pipelined_after_a_huge_script_reply_run_exactly_once(
     client: redis.Redis, node: PromptNode
 ) -> None:
     block = LARGE, ("MULTI",), ("INCR", "n"), ("EXEC",), ("INCR", "n"), ("GET", "n")
@@ -212,7 +212,7 @@ def test_function_pipelined_between_scripts_is_killed_only_by_function_kill(
         assert [replies.result()[at] for at in (0, 2)] == [1, 2]
 
 
-def test_pipeline_with_scripts_at_maxmemory_refuses_writes_except_deletions(
+def test_maxmemory_is_enforced_for_each_command_in_a_pipeline_with_scripts(
     client: redis.Redis,
 ) -> None:
     client.set("a", "x" * 1000)

@@ -169,7 +169,7 @@ BATCHES = {
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_resuming_an_executed_batch_returns_its_original_replies(connect, name):
+def test_retry_of_an_executed_batch_returns_the_original_replies(connect, name):
     lines, replies = BATCHES[name]
     first = connect()
     batch = Batch(first, *lines)
@@ -181,7 +181,7 @@ def test_resuming_an_executed_batch_returns_its_original_replies(connect, name):
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_original_batch_arriving_after_its_resume_is_not_executed(connect, name):
+def test_delayed_batch_is_not_executed_if_its_retry_arrived_first(connect, name):
     lines, replies = BATCHES[name]
     late, other = connect(), connect()
     batch = Batch(late, *lines)
@@ -192,7 +192,7 @@ def test_original_batch_arriving_after_its_resume_is_not_executed(connect, name)
     assert other.ask("GET n") == ["7"]
 
 
-def test_original_batch_is_not_executed_after_a_resume_that_wrote_nothing(connect):
+def test_delayed_batch_is_not_executed_even_if_its_retry_wrote_nothing(connect):
     late, other = connect(), connect()
     batch = Batch(late, ["EVAL", "return redis.call('GET','go') and redis.call('INCR','n')", "0"])
     assert batch.resume(other) == [None]
@@ -202,7 +202,7 @@ def test_original_batch_is_not_executed_after_a_resume_that_wrote_nothing(connec
     assert other.ask("GET n") == [None]
 
 
-def test_batch_resume_replays_from_the_first_unanswered_request(connect):
+def test_retried_batch_returns_only_the_replies_that_the_client_missed(connect):
     wire = connect()
     batch = Batch(wire, "INCR n", "INCR n", "INCR n")
     batch.run(wire)
@@ -210,7 +210,7 @@ def test_batch_resume_replays_from_the_first_unanswered_request(connect):
     assert batch.resume(connect(), position=1) == [2, 3]
 
 
-def test_resumed_batch_returns_its_original_resp3_replies(connect):
+def test_retried_batch_returns_the_original_resp3_replies(connect):
     wire = connect("HELLO 3")
     Batch(wire, "HSET h f v").run(wire)
     batch = Batch(wire, "HGETALL h", "DEL h")
@@ -218,7 +218,7 @@ def test_resumed_batch_returns_its_original_resp3_replies(connect):
     assert batch.run(wire) == batch.resume(connect("HELLO 3")) == [{b"f": b"v"}, 1]
 
 
-def test_resumed_batch_reports_an_oversized_reply_as_lost(connect):
+def test_retried_batch_reports_an_oversized_reply_as_lost(connect):
     wire = connect()
     Batch(wire, "SETRANGE big 1100000 x").run(wire)
     batch = Batch(wire, "GETDEL big", "INCR n")
@@ -231,7 +231,7 @@ def test_resumed_batch_reports_an_oversized_reply_as_lost(connect):
     ("write", "is_read_again"),
     [("INCR n", True), ("APPEND big y", False), ("DEL big", False), ("SWAPDB 0 1", False)],
 )
-def test_resumed_batch_repeats_a_large_read_only_if_its_keys_are_unchanged(
+def test_retry_recomputes_a_large_read_reply_only_if_the_keys_are_unchanged(
     connect, write, is_read_again
 ):
     wire = connect()
@@ -246,7 +246,7 @@ def test_resumed_batch_repeats_a_large_read_only_if_its_keys_are_unchanged(
 
 
 @pytest.mark.parametrize("write", ["INCR n", INCR_SCRIPT], ids=["in the log", "a script"])
-def test_once_fence_rejects_all_later_attempts_of_the_named_batches(connect, write):
+def test_batch_cannot_run_after_the_client_has_cancelled_it(connect, write):
     wire = connect()
     batches = [Batch(wire, write) for _ in range(2)]
     fence = "ONCE FENCE " + " ".join(f"{each.session} {each.number}" for each in batches)
@@ -260,13 +260,13 @@ def test_once_fence_rejects_all_later_attempts_of_the_named_batches(connect, wri
     assert Batch(fencer, "GET n", "EXEC").run(fencer) == ["QUEUED", [None]]
 
 
-def test_once_fence_rejects_invalid_session_and_batch_numbers(connect):
+def test_request_to_cancel_a_batch_is_rejected_if_its_numbers_are_invalid(connect):
     lines = ["ONCE FENCE 1", "ONCE FENCE 1 1 1", "ONCE FENCE 0 1", f"ONCE FENCE {2**62} 1"]
 
     assert connect().ask(*lines, "ONCE FENCE 1 x") == ["-ERR"] * 5
 
 
-def test_once_script_requires_the_permission_to_send_scripts(connect):
+def test_uploading_a_script_for_retries_requires_the_permission_to_send_scripts(connect):
     admin = connect("ACL SETUSER caller reset on nopass ~* +evalsha")
     sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db"
     Batch(admin, "SCRIPT FLUSH").run(admin)
@@ -278,7 +278,7 @@ def test_once_script_requires_the_permission_to_send_scripts(connect):
 
 
 @pytest.mark.parametrize("last", ["INCR n", INCR_SCRIPT], ids=["in the log", "beside a script"])
-def test_resumed_batch_returns_an_error_reply_even_at_the_reply_size_limit(connect, last):
+def test_error_reply_is_kept_for_a_retry_even_if_earlier_replies_used_up_the_space(connect, last):
     wire = connect()
     Batch(wire, f"SETRANGE big {BATCH_REPLIES_BYTES_MAX - 150} x", "SET s " + "x" * 100).run(wire)
     batch = Batch(wire, "GETDEL big", "GETSET s x", "LPUSH s a", last)
@@ -287,7 +287,7 @@ def test_resumed_batch_returns_an_error_reply_even_at_the_reply_size_limit(conne
     assert batch.resume(connect(), position=2) == ["-WRONGTYPE", 1]
 
 
-def test_resumed_batch_reports_evicted_replies_as_lost_instead_of_guessing():
+def test_retried_batch_reports_evicted_replies_as_lost():
     with Cluster(1, args=["--max-memory=32MiB"]) as cluster, ExitStack() as stack:
         wire, other = (Wire(cluster.primary().port) for _ in range(2))
         stack.enter_context(wire.sock), stack.enter_context(other.sock)
@@ -307,7 +307,7 @@ def test_resumed_batch_reports_evicted_replies_as_lost_instead_of_guessing():
         assert ack.resume(other) == [0]
 
 
-def test_resumed_batch_does_not_execute_a_write_that_was_first_refused(connect):
+def test_retry_does_not_execute_a_write_that_the_first_attempt_was_denied(connect):
     admin = connect("ACL SETUSER writer reset on nopass ~n +@write +get")
     wire = connect("AUTH writer x")
     batch = Batch(wire, "SET other 1", "INCR n")
@@ -317,7 +317,7 @@ def test_resumed_batch_does_not_execute_a_write_that_was_first_refused(connect):
     assert admin.ask("GET other") == [None]
 
 
-def test_read_only_batch_stores_no_session_state(connect, cluster):
+def test_node_stores_nothing_to_deduplicate_a_read_only_batch(connect, cluster):
     wire = connect()
     batch = Batch(wire, "GET n", "MULTI", "GET n", "EXEC", ["EVAL_RO", "return 1", "0"])
     before = sessions_count(cluster)
@@ -332,7 +332,7 @@ def sessions_count(cluster: Cluster) -> int:
         return int(sock.makefile().readline().partition('"sessions":')[2].split(",")[0])
 
 
-def test_watch_token_tells_another_node_whether_the_key_has_changed(connect):
+def test_reply_to_the_watch_command_differs_only_if_the_key_has_changed(connect):
     wire = connect()
     before = wire.ask("WATCH n")
     assert connect().ask("WATCH n") == before
@@ -341,7 +341,7 @@ def test_watch_token_tells_another_node_whether_the_key_has_changed(connect):
     assert connect().ask("WATCH n") != before
 
 
-def test_once_failwatch_aborts_a_resumed_exec_only_if_it_has_not_run_yet(connect):
+def test_lost_watch_aborts_a_retried_transaction_only_if_it_has_not_run_yet(connect):
     wire = connect("WATCH n")
     done, never_sent = (Batch(wire, "MULTI", "INCR n", "EXEC") for _ in range(2))
     assert done.run(wire)[-1] == [1]
@@ -350,7 +350,7 @@ def test_once_failwatch_aborts_a_resumed_exec_only_if_it_has_not_run_yet(connect
     assert never_sent.resume(connect("WATCH n", "ONCE FAILWATCH"))[-1] is None
 
 
-def test_watch_in_a_replayed_write_batch_aborts_the_next_exec(connect):
+def test_next_transaction_aborts_if_its_watch_command_was_in_a_retried_batch(connect):
     wire, other = connect(), connect()
     batch = Batch(wire, "WATCH n", "GET n", "SET x 1")
     batch.run(wire)
@@ -360,14 +360,14 @@ def test_watch_in_a_replayed_write_batch_aborts_the_next_exec(connect):
     assert Batch(other, "MULTI", "SET n 1", "EXEC", after=batch).run(other)[-1] is None
 
 
-def test_watched_transaction_of_only_local_commands_is_replayed_as_successful(connect):
+def test_retried_transaction_that_touches_no_key_still_reports_success(connect):
     wire = connect("WATCH w")
     batch = Batch(wire, "MULTI", "ECHO x", "EXEC", "INCR n")
 
     assert batch.run(wire) == batch.resume(connect("WATCH w")) == ["OK", "QUEUED", ["x"], 1]
 
 
-def test_unacknowledged_blmove_stays_in_effect_once_its_element_is_consumed(connect):
+def test_unacknowledged_blmove_is_not_undone_if_another_client_took_the_element(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a b", "RPUSH marker x").run(wire)
     move = Batch(wire, "BLMOVE q taken LEFT RIGHT 0")
@@ -379,7 +379,7 @@ def test_unacknowledged_blmove_stays_in_effect_once_its_element_is_consumed(conn
     assert move.ack(other) == 1
 
 
-def test_pop_is_requeued_if_the_client_leaves_before_the_reply_to_its_ack(connect):
+def test_popped_element_is_put_back_if_the_client_disconnects_while_acknowledging_it(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a b").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -394,7 +394,7 @@ def test_pop_is_requeued_if_the_client_leaves_before_the_reply_to_its_ack(connec
     assert ack.resume(other) == [0]
 
 
-def test_acknowledged_pop_is_not_requeued(connect):
+def test_popped_element_is_not_put_back_once_the_client_has_confirmed_receipt(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -408,7 +408,7 @@ def test_acknowledged_pop_is_not_requeued(connect):
     eventually(lambda: other.ask("LRANGE q 0 -1") == [["b"]] or None, "the requeue")
 
 
-def test_late_ack_reports_that_the_popped_element_was_requeued(connect):
+def test_client_that_confirms_a_pop_too_late_learns_that_the_element_was_put_back(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a b").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -420,7 +420,7 @@ def test_late_ack_reports_that_the_popped_element_was_requeued(connect):
     assert pop.ack(other) == 0
 
 
-def test_nack_hands_the_popped_element_to_a_blocked_client_only_once(connect):
+def test_element_that_a_client_gives_back_goes_to_a_blocked_client_only_once(connect):
     wire, other, blocked = connect("SELECT 3"), connect(), connect("SELECT 3")
     Batch(wire, "RPUSH q a").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -450,7 +450,7 @@ def test_nack_requeues_a_popped_element_after_a_failover(cluster):
         assert other.ask("LRANGE q 0 -1") == [["a", "b"]]
 
 
-def test_blpop_superseded_by_its_resume_gets_no_element(connect):
+def test_original_blpop_gets_no_element_once_it_was_retried_on_another_connection(connect):
     blocked, other, pusher = connect(), connect(), connect()
     pop = Batch(blocked, "BLPOP q 0")
     pop.send(blocked)
@@ -464,11 +464,11 @@ def test_blpop_superseded_by_its_resume_gets_no_element(connect):
     assert pusher.ask("LRANGE q 0 -1") == [["b"]]
 
 
-def test_session_connection_refuses_a_write_outside_a_batch(connect):
+def test_connection_in_exactly_once_mode_refuses_a_write_without_a_batch_number(connect):
     assert connect().ask("INCR n", "SET n 1", "GET n") == ["-ERR", "-ERR", None]
 
 
-def test_connection_level_once_subcommands_never_reach_the_log(connect):
+def test_commands_that_set_up_exactly_once_mode_never_reach_the_raft_log(connect):
     wire = connect()
     lines = ["SESSION DO 1 1 1 ONCE HELLO", "MULTI", "ONCE FAILWATCH", "INCR n", "EXEC"]
 

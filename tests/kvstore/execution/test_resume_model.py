@@ -240,7 +240,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     indirect=["cluster"],
     scope="module",
 )
-def test_randomly_interrupted_and_resumed_batches_match_an_uninterrupted_run(
+def test_randomly_interrupted_and_retried_batches_match_an_uninterrupted_run(
     cluster: Cluster, condition: str, seed: int
 ):
     rng = random.Random(f"{condition}/{seed}")
@@ -270,7 +270,7 @@ def test_randomly_interrupted_and_resumed_batches_match_an_uninterrupted_run(
 
 
 @pytest.mark.parametrize("cluster", ["quorum"], indirect=True)
-def test_resumed_batch_reports_a_blocking_xread_as_lost_not_as_timed_out(cluster: Cluster):
+def test_retry_of_a_blocking_xread_reports_a_lost_reply_rather_than_a_timeout(cluster: Cluster):
     first, second = (Wire(node.port) for node in cluster.nodes[:2])
     with first.sock, second.sock:
         Batch(first, "FLUSHALL", "XADD s 1-1 f v").run(first)
@@ -281,7 +281,7 @@ def test_resumed_batch_reports_a_blocking_xread_as_lost_not_as_timed_out(cluster
 
 
 @pytest.mark.parametrize("cluster", ["quorum"], indirect=True)
-def test_script_in_a_batch_that_arrives_twice_runs_once(cluster: Cluster):
+def test_script_runs_only_once_if_its_request_arrives_twice(cluster: Cluster):
     """Both copies wait for a slow script, so that they are run together."""
     slow, first, second = (Wire(cluster.primary().port) for _ in range(3))
     with slow.sock, first.sock, second.sock:

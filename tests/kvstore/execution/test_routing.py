@@ -89,7 +89,7 @@ def route(connection: ClientConnection, *lines: str) -> object:
 
 
 @pytest.mark.parametrize("kind", ROUTES)
-def test_execution_path_depends_on_the_client_state_and_the_command(
+def test_each_kind_of_client_and_command_is_routed_to_the_expected_handler(
     connection: ClientConnection, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     become(connection.client, kind, monkeypatch)
@@ -115,7 +115,7 @@ def test_execution_path_depends_on_the_client_state_and_the_command(
         ([f"EVAL {'-' * STEP_ITEM_BYTES_MAX} 0"], THREAD, 1),
     ],
 )
-def test_execution_path_of_a_pipeline_is_chosen_by_its_leading_requests(
+def test_first_requests_of_a_pipeline_decide_how_it_is_routed(
     connection: ClientConnection, lines: list[str], wanted: object, left_count: int
 ) -> None:
     assert route(connection, *lines) is wanted
@@ -133,7 +133,7 @@ def test_execution_path_of_a_pipeline_is_chosen_by_its_leading_requests(
         (lambda spec: True, {"client_passes": lambda client: False}, []),
     ],
 )
-def test_new_admission_check_disables_the_fast_path_for_commands_it_may_refuse(
+def test_commands_cannot_bypass_a_newly_added_check_through_the_fast_path(
     connection: ClientConnection,
     applies_to: Callable[..., bool],
     options: dict[str, Callable[..., bool]],

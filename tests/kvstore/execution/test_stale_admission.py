@@ -154,7 +154,9 @@ def test_in_flight_write_is_refused_if_its_permission_is_revoked(
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_in_flight_write_executes_once_if_another_users_acl_changes(ann, node, before, path):
+def test_pending_write_runs_exactly_once_despite_an_acl_change_for_another_user(
+    ann, node, before, path
+):
     send_write(ann, path, lambda: set_user(node, "bob", "+get"), before)
 
     assert "\n-" not in "\n" + replies_to(ann)
@@ -184,7 +186,7 @@ UNSCRIPTED = [path for path in WRITES if path != "script"]
 
 @pytest.mark.parametrize("user", ["ann", "default"])
 @pytest.mark.parametrize("path", UNSCRIPTED)
-def test_write_executes_once_while_another_users_acl_keeps_changing(
+def test_write_runs_exactly_once_despite_constant_acl_changes_for_another_user(
     ann, server, node, before_each, path, user
 ):
     client = ann if user == "ann" else RawClient(server)
@@ -197,7 +199,7 @@ def test_write_executes_once_while_another_users_acl_keeps_changing(
 
 
 @pytest.mark.parametrize("path", UNSCRIPTED)
-def test_write_fails_as_not_executed_while_its_users_acl_keeps_changing(
+def test_write_is_refused_if_the_permissions_of_its_user_keep_changing(
     ann, node, before_each, path
 ):
     send_write(ann, path, None, lambda *_: before_each("propose_later", "ann", "~* +@all"))
@@ -214,7 +216,9 @@ def test_in_flight_write_is_not_executed_if_its_user_is_deleted(ann, server, nod
     assert [*node.store.keys] == [b"q"]
 
 
-def test_write_fails_as_not_executed_if_its_admission_check_is_always_stale(ann, node, monkeypatch):
+def test_write_is_refused_if_its_permission_check_is_outdated_on_every_retry(
+    ann, node, monkeypatch
+):
     """As if this node's clock had passed the end of a pause long before the primary's."""
     monkeypatch.setattr("kvstore.execution.retrying_runner.STALE_ADMISSION_RETRY_S", 0.0)
     monkeypatch.setattr(node.store, "is_admission_stale", lambda _: True)
@@ -247,7 +251,7 @@ def assert_written_once(node, path):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_in_flight_write_waits_out_a_new_client_pause_and_executes_once(
+def test_write_interrupted_by_a_client_pause_runs_once_after_the_pause(
     ann, server, node, before, path
 ):
     send_write(ann, path, lambda: pause(node), before)
@@ -261,7 +265,7 @@ def test_in_flight_write_waits_out_a_new_client_pause_and_executes_once(
     assert_written_once(node, path)
 
 
-def test_forwarded_script_waits_out_a_new_client_pause_and_executes_once(
+def test_forwarded_script_interrupted_by_a_client_pause_runs_once_after_the_pause(
     ann, server, node, before, monkeypatch
 ):
     forward_scripts_to_itself(server, monkeypatch)
@@ -336,9 +340,7 @@ def test_in_flight_read_is_refused_if_its_permission_is_revoked(
 
 
 @pytest.mark.parametrize("lines", READS[:5])
-def test_read_needs_only_one_barrier_while_another_users_acl_keeps_changing(
-    ann, before_each, lines
-):
+def test_read_is_not_retried_when_the_permissions_of_another_user_change(ann, before_each, lines):
     calls = before_each("read_later", "bob", "+get")
     ann.send_lines(*lines.split("|"))
     eventually(ann.has_reply, "it is answered")
@@ -348,7 +350,9 @@ def test_read_needs_only_one_barrier_while_another_users_acl_keeps_changing(
 
 
 @pytest.mark.parametrize("line", READS[:3])
-def test_in_flight_read_waits_out_a_new_client_pause_all(ann, server, node, before, line):
+def test_read_in_progress_waits_if_all_clients_are_paused_meanwhile(
+    ann, server, node, before, line
+):
     before(lambda: pause(node, only_writes=False), "read_later", "read_barrier")
     ann.send_lines(line)
 
@@ -386,7 +390,7 @@ def test_in_flight_admin_command_is_refused_if_its_permission_is_revoked(
 
 
 @pytest.mark.parametrize("line", ["SCRIPT FLUSH", "SCRIPT LOAD return(1)", "FUNCTION FLUSH"])
-def test_in_flight_script_or_function_admin_command_is_refused_by_a_new_pause(
+def test_command_that_manages_scripts_is_refused_if_clients_are_paused_meanwhile(
     ann, node, before, line
 ):
     before(lambda: pause(node, only_writes=False), "call_when_applied")
@@ -407,7 +411,7 @@ def test_in_flight_script_or_function_admin_command_is_refused_by_a_new_pause(
         (["SUBSCRIBE news"], [], ("toplevel", "channel", "news")),
     ],
 )
-def test_acl_log_records_a_waiting_command_that_loses_its_permission(
+def test_acl_log_records_a_blocked_or_queued_command_that_loses_its_permission(
     ann, server, node, first, then, denied
 ):
     ann.send_lines(*first)
@@ -461,7 +465,7 @@ def test_acl_change_invalidates_in_flight_writes_in_a_mixed_version_cluster(
     assert node.driver.tracker.min_admitted_index == admitted_at + 1
 
 
-def test_write_in_a_mixed_version_cluster_carries_a_log_index_not_an_acl_revision(
+def test_mixed_version_cluster_detects_outdated_permission_checks_by_log_index(
     server, node, monkeypatch
 ):
     agree_on(node.store, ACL_REVISION_LEVEL - 1)
@@ -480,7 +484,9 @@ def test_write_in_a_mixed_version_cluster_carries_a_log_index_not_an_acl_revisio
 
 
 @pytest.mark.parametrize("level", [ENTRY_USER_LEVEL - 1, ENTRY_USER_LEVEL])
-def test_log_entry_names_its_user_only_once_all_members_are_upgraded(server, node, level):
+def test_user_name_is_recorded_in_log_entries_only_after_all_members_are_upgraded(
+    server, node, level
+):
     agree_on(node.store, level)
 
     with client_of(server) as client:
@@ -509,7 +515,7 @@ def payloads(acl_revision, now_ms=NOW, user=b""):
 
 
 @pytest.mark.parametrize("user", [b"", b"ann", b"\xff" * 70_000], ids=["none", "short", "long"])
-def test_adding_acl_revision_and_user_to_a_log_entry_changes_nothing_else(user):
+def test_log_entry_decodes_to_the_same_commands_with_and_without_acl_metadata(user):
     for plain, payload in zip(payloads(None), payloads(2**53, 0, user), strict=True):
         stamped = with_timestamp(payload, NOW)
 
@@ -532,7 +538,7 @@ def test_adding_acl_revision_and_user_to_a_log_entry_changes_nothing_else(user):
         ("default", ["default off"], True),
     ],
 )
-def test_log_entry_is_refused_if_its_user_was_changed_or_deleted(user, changes, is_stale):
+def test_write_is_refused_if_its_user_changed_before_the_entry_was_applied(user, changes, is_stale):
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
 
@@ -551,7 +557,7 @@ def test_log_entry_is_refused_if_its_user_was_changed_or_deleted(user, changes, 
         assert isinstance(reply, StaleAdmissionError) == is_stale
 
 
-def test_state_machine_refuses_writes_stamped_before_the_end_of_a_client_pause():
+def test_state_machine_refuses_writes_with_a_timestamp_inside_a_client_pause():
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(NOW + 10).encode())
@@ -566,7 +572,7 @@ def test_state_machine_refuses_writes_stamped_before_the_end_of_a_client_pause()
         assert reply in ("OK", 1)
 
 
-def test_async_write_is_acknowledged_early_only_if_no_acl_or_pause_can_refuse_it(node, ann):
+def test_async_replication_knows_which_writes_an_acl_change_or_pause_may_refuse(node, ann):
     """Raft asks these two questions with ``--replication async``."""
     machine, admitted = node.machine, node.store.acl_revision
     for name in (USER + b"ann", PAUSE_KEY):

@@ -37,7 +37,7 @@ def connect_to_secondary(cluster: Cluster, driver: str) -> tuple[redis.Redis, No
 
 
 @simulated
-def test_blpop_at_a_partitioned_node_moves_to_another_node(driver: str) -> None:
+def test_client_retries_its_blpop_at_another_node_when_its_node_is_partitioned(driver: str) -> None:
     cluster = Cluster.found()
     client, node = connect_to_secondary(cluster, driver)
     job = ThreadPoolExecutor().submit(client.blpop, "jobs")

@@ -39,7 +39,7 @@ def sent(data: bytes) -> list[bytes]:
     return [each[1] if each[0] == b"ONCE" else each[0] for each in requests_in(data)]
 
 
-def test_commands_sent_outside_a_session_batch_never_write():
+def test_commands_that_are_retried_without_deduplication_never_write():
     for name in commands.REPEATABLE:
         spec = registry.SPECS_BY_NAME[name]
         assert not ({"write", "script"} & set(spec.flags) or spec.write_subcommands), name
@@ -51,7 +51,7 @@ def test_client_knows_all_blocking_commands():
     assert {name.upper() for name in blocking} <= commands.BLOCKING
 
 
-def test_session_sends_the_next_batch_only_after_all_replies():
+def test_client_sends_the_next_batch_only_after_the_previous_batch_is_answered():
     session = session_with("INCR n")
     assert sent(session.next_batch()) == [b"BATCH", b"INCR"]
     session.submit([(b"GET", pack(b"GET", b"n"))])
@@ -61,7 +61,7 @@ def test_session_sends_the_next_batch_only_after_all_replies():
     assert sent(session.next_batch()) == [b"GET"]
 
 
-def test_session_resume_names_the_first_unanswered_request():
+def test_retry_tells_the_node_which_request_is_the_first_without_a_reply():
     session = session_with("INCR a", "INCR b", "INCR c")
     session.next_batch()
     session.on_reply(1)
@@ -70,7 +70,7 @@ def test_session_resume_names_the_first_unanswered_request():
         assert unpack(session.resume())[4:] == [attempt, b"1", b"2"]
 
 
-def test_pop_is_sent_again_if_its_element_was_requeued_or_its_reply_lost():
+def test_client_pops_again_if_the_node_has_put_the_element_back():
     session = session_with("BLPOP queue 0", "INCR n")
     steps = [
         (b"BLPOP", ReplyError("REPLYLOST the reply was not kept")),
@@ -85,7 +85,7 @@ def test_pop_is_sent_again_if_its_element_was_requeued_or_its_reply_lost():
     assert session.on_reply(1) == "second"
 
 
-def test_session_too_old_to_resume_retries_blpop_but_not_lpop():
+def test_only_a_blocking_pop_is_sent_again_after_the_retry_window_has_expired():
     pop, write = session_with("BLPOP queue 0"), session_with("LPOP queue")
     pop.next_batch()
     write.next_batch()
@@ -105,7 +105,7 @@ def test_session_with_a_request_in_flight_is_not_reused():
     assert not cluster.idle_sessions
 
 
-def test_idle_session_is_reused_but_not_by_a_forked_process(monkeypatch):
+def test_forked_process_does_not_reuse_the_session_id_of_its_parent(monkeypatch):
     """uWSGI forks without Python's hooks."""
     cluster = KnownCluster([KnownNode("a", 1)])
 
@@ -174,7 +174,7 @@ def test_resent_blocking_command_gets_only_its_remaining_timeout(monkeypatch, li
         (["HELLO 3 AUTH ann p", "RESET", "AUTH q"], ["RESET", "AUTH q"]),
     ],
 )
-def test_reconnect_replays_only_the_last_login_before_other_settings(lines, replayed):
+def test_client_does_not_repeat_an_outdated_login_after_reconnecting(lines, replayed):
     session = session_with(*lines)
     session.next_batch()
     for _ in lines:
@@ -197,7 +197,7 @@ def test_reconnect_replays_only_the_last_login_before_other_settings(lines, repl
         *((line, False) for line in ("XREAD BLOCK 0 STREAMS s $", "ACL DELUSER u")),
     ],
 )
-def test_request_leaves_a_suspect_node_only_if_resuming_it_is_safe(line, is_safe):
+def test_pending_request_may_move_to_another_node_only_if_it_is_safe_to_retry(line, is_safe):
     session = session_with(line)
     session.next_batch()
 
@@ -211,7 +211,7 @@ def test_request_leaves_a_suspect_node_only_if_resuming_it_is_safe(line, is_safe
     ("line", "is_fenced"),
     [("INCR n", True), ("EVAL x 0", True), ("GET n", False), ("BLPOP q 0", False)],
 )
-def test_new_write_waits_until_an_abandoned_write_is_fenced(line, is_fenced):
+def test_client_cancels_an_abandoned_write_before_sending_a_new_write(line, is_fenced):
     cluster = KnownCluster([KnownNode("a", 1)])
     abandoned = session_with(line, cluster=cluster)
     header = requests_in(abandoned.next_batch())[0]
@@ -229,7 +229,7 @@ def test_new_write_waits_until_an_abandoned_write_is_fenced(line, is_fenced):
 
 
 @pytest.mark.parametrize("reply", [b"OK", ReplyError("NOSPACE the disk is full")], ids=str)
-def test_read_proceeds_if_fencing_an_abandoned_write_is_refused(reply):
+def test_read_proceeds_even_if_the_node_refuses_to_cancel_an_abandoned_write(reply):
     session = session_with("GET n")
     session._cluster.abandoned[1] = 2
 
@@ -239,7 +239,7 @@ def test_read_proceeds_if_fencing_an_abandoned_write_is_refused(reply):
     assert bool(session._cluster.abandoned) is isinstance(reply, ReplyError)
 
 
-def test_read_after_readonly_does_not_wait_to_fence_an_abandoned_write():
+def test_read_in_readonly_mode_does_not_wait_for_an_abandoned_write_to_be_cancelled():
     """It may be stale anyway, and must work without a majority."""
     session = session_with("READONLY")
     session.next_batch()
@@ -251,7 +251,7 @@ def test_read_after_readonly_does_not_wait_to_fence_an_abandoned_write():
     assert sent(session.next_batch()) == [b"GET"]
 
 
-def test_transaction_is_reopened_if_an_old_node_rejects_once_fence():
+def test_client_reopens_its_transaction_if_an_old_node_cannot_cancel_a_write():
     session = session_with("MULTI")
     session.next_batch()
     session.on_reply(b"OK")
@@ -266,7 +266,7 @@ def test_transaction_is_reopened_if_an_old_node_rejects_once_fence():
     assert sent(session.next_batch()) == [b"BATCH", b"INCR"]
 
 
-def test_once_fence_is_resent_on_a_new_connection_until_a_node_answers():
+def test_request_to_cancel_a_write_is_resent_after_a_temporary_refusal():
     session = session_with("INCR n")
     session._cluster.abandoned[1] = 2
     assert sent(session.next_batch()) == [b"FENCE"]

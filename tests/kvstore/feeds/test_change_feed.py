@@ -83,7 +83,7 @@ def test_watcher_gets_each_change_of_its_keys_in_order(
         ]
 
 
-def test_follow_reports_a_transaction_in_one_message_with_its_final_values(
+def test_change_feed_reports_the_final_values_of_a_transaction_in_one_message(
     server: TCPServer, writer: RespConnection
 ) -> None:
     with RespConnection(server.socket.getsockname()) as follower:
@@ -101,7 +101,7 @@ def test_follow_reports_a_transaction_in_one_message_with_its_final_values(
         ]
 
 
-def test_follow_reports_flushall_and_swapdb_key_by_key(
+def test_change_feed_reports_each_key_affected_by_flushall_or_swapdb(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("SET", "old", "1")
@@ -118,7 +118,7 @@ def test_follow_reports_flushall_and_swapdb_key_by_key(
         assert follower.read_changes(1) == [{"key": "new", "deleted": True}]
 
 
-def test_follow_since_resumes_after_the_given_revision(
+def test_change_feed_resumes_after_the_given_position(
     server: TCPServer, writer: RespConnection
 ) -> None:
     with WatcherConnection(server, "FOLLOW k") as follower:
@@ -135,7 +135,7 @@ def test_follow_since_resumes_after_the_given_revision(
             assert values == [*range(skipped, 9)]
 
 
-def test_stopping_node_sends_idle_watchers_the_current_revision(
+def test_stopping_node_sends_its_latest_position_to_idle_clients_of_the_change_feed(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """The others may have been restarted just before, and know nothing of what was earlier."""
@@ -148,7 +148,7 @@ def test_stopping_node_sends_idle_watchers_the_current_revision(
         assert follower.answer() == {"revision": follower.began["revision"] + 1}
 
 
-def test_follow_since_0_sends_existing_keys_before_new_changes(
+def test_change_feed_started_from_zero_sends_existing_keys_before_new_changes(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("MSET", "a", "1", "b", "2", "ab", "3")
@@ -161,7 +161,7 @@ def test_follow_since_0_sends_existing_keys_before_new_changes(
         assert third == {"key": "a", "value": 4}
 
 
-def test_follow_since_an_unknown_revision_says_to_read_the_keys_again(
+def test_change_feed_tells_a_client_with_an_unknown_position_to_reread_the_keys(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """It may be too old, or of a cluster that is no more."""
@@ -173,13 +173,15 @@ def test_follow_since_an_unknown_revision_says_to_read_the_keys_again(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rest", ["since", "SINCE x", "SINCE -1", "SINCE 5 j", "SINCE 5 SINCE 6"])
-def test_follow_refuses_a_malformed_since_clause(
+def test_follow_command_rejects_a_malformed_start_position(
     server: TCPServer, writer: RespConnection, rest: str
 ) -> None:
     assert "SINCE needs" in str(writer.ask("FOLLOW", "k", *rest.split()))
 
 
-def test_follow_can_watch_a_key_named_since(server: TCPServer, writer: RespConnection) -> None:
+def test_change_feed_does_not_mistake_a_key_name_for_the_since_option(
+    server: TCPServer, writer: RespConnection
+) -> None:
     def connect(address: Address, deadline: float) -> NodeConnection:
         return NodeConnection(address, WAIT_TIMEOUT_S, Login())
 
@@ -192,7 +194,7 @@ def test_follow_can_watch_a_key_named_since(server: TCPServer, writer: RespConne
         assert follower.read_changes(1) == [{"key": "since", "value": 2}]
 
 
-def test_follow_reports_only_keys_that_the_user_may_read(
+def test_change_feed_reports_only_keys_that_the_user_may_read(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("ACL", "SETUSER", "ann", "on", ">pw", "~a*", "%W~b*", "+follow")
@@ -209,7 +211,9 @@ def test_follow_reports_only_keys_that_the_user_may_read(
 
 
 @pytest.mark.slow
-def test_slow_watcher_misses_no_change(server: TCPServer, writer: RespConnection) -> None:
+def test_slow_reader_of_the_change_feed_misses_no_change(
+    server: TCPServer, writer: RespConnection
+) -> None:
     """More waits for it than its socket takes."""
     count = 200
     with WatcherConnection(server, "FOLLOW k*") as follower:
@@ -223,7 +227,7 @@ def test_slow_watcher_misses_no_change(server: TCPServer, writer: RespConnection
 
 
 @pytest.mark.slow
-def test_watcher_that_falls_behind_the_change_history_is_cut_off(
+def test_change_feed_disconnects_a_client_that_falls_too_far_behind(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """Nothing is kept for it alone."""
@@ -249,7 +253,7 @@ def test_change_history_keeps_the_latest_write_even_above_its_size_limit() -> No
     assert recent.begin == 12, "the others made room"
 
 
-def test_client_watches_at_another_node_if_the_first_does_not_know_follow(
+def test_client_tries_another_node_if_the_first_does_not_support_the_change_feed(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """So it is while nodes are upgraded, one after the other."""
@@ -267,7 +271,7 @@ def test_client_watches_at_another_node_if_the_first_does_not_know_follow(
         Changes(lambda: [old], connect, [b"k"], None, WAIT_TIMEOUT_S)
 
 
-def test_reset_command_ends_follow(server: TCPServer, writer: RespConnection) -> None:
+def test_reset_command_ends_the_change_feed(server: TCPServer, writer: RespConnection) -> None:
     with RespConnection(server.socket.getsockname()) as follower:
         follower.ask("FOLLOW", "*")
         assert "follows keys already" in str(follower.ask("FOLLOW", "x"))
@@ -276,7 +280,7 @@ def test_reset_command_ends_follow(server: TCPServer, writer: RespConnection) ->
         assert follower.ask("GET", "k") == b"1"
 
 
-def test_watcher_gets_a_gone_error_when_its_node_installs_a_snapshot(
+def test_change_feed_ends_with_an_error_when_the_node_installs_a_snapshot(
     node: PromptNode, server: TCPServer, writer: RespConnection, tmp_path: Path
 ) -> None:
     """Another node may know what it has missed."""

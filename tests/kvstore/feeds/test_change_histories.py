@@ -81,7 +81,7 @@ def after(received: Iterable[tuple[int, list[Reply]]], state: State) -> State:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_watchers_converge_on_the_same_values_from_any_starting_revision(
+def test_change_feed_leads_to_the_same_values_from_any_start_position(
     server: TCPServer, node: PromptNode, seed: int
 ) -> None:
     """One is there all the time, some come back after a while, and one begins with all keys."""

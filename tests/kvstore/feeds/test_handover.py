@@ -72,7 +72,9 @@ def rest_of(app: Application) -> list:
     return [*iter(app.read, [b"pong", b""])]
 
 
-def test_subscriber_resumes_on_a_new_connection_with_its_handover_ticket(dial, release, from_peer):
+def test_subscriber_that_moves_to_a_new_connection_gets_the_messages_sent_meanwhile(
+    dial, release, from_peer
+):
     old = dial("SUBSCRIBE a", "PSUBSCRIBE [as]", "SSUBSCRIBE s")
     publisher = dial("CONFIG SET notify-keyspace-events K$", "SET k v", is_plain=True)
     new = dial()
@@ -97,7 +99,7 @@ def test_subscriber_resumes_on_a_new_connection_with_its_handover_ticket(dial, r
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["gap", "full", "snapshot", "expired", "lag", "permission"])
-def test_subscriber_ticket_is_refused_if_a_message_may_be_missing_or_forbidden(
+def test_subscriber_cannot_resume_if_a_message_may_have_been_lost(
     server, dial, release, from_peer, clock, monkeypatch, cause
 ):
     feeds = server.service.feeds
@@ -123,7 +125,7 @@ def test_subscriber_ticket_is_refused_if_a_message_may_be_missing_or_forbidden(
     assert new.ask("PING") == b"PONG"
 
 
-def test_lagging_node_skips_pubsub_messages_older_than_the_handover_ticket(
+def test_lagging_node_does_not_repeat_messages_to_a_subscriber_that_has_just_moved(
     server, dial, release, from_peer, clock, monkeypatch
 ):
     request, new = release(dial("SUBSCRIBE a")), dial()
@@ -142,11 +144,11 @@ def test_lagging_node_skips_pubsub_messages_older_than_the_handover_ticket(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ticket", ["", ";;", "b;log=x;:YQ==", "b;log=1;q:YQ==", "b;log=1;:?"])
-def test_malformed_subscriber_handover_ticket_is_an_error(dial, ticket):
+def test_subscriber_that_resumes_from_a_malformed_position_gets_an_error(dial, ticket):
     assert dial().ask(f"ONCE FROM ticket/{ticket}").startswith("ERR invalid ticket")
 
 
-def test_node_broadcasts_its_pubsub_position_once_when_a_peer_stops(
+def test_node_announces_how_many_messages_it_has_published_when_a_peer_stops(
     dial, node, from_peer, monkeypatch
 ):
     dial("PUBLISH a x", "PUBLISH a x")
@@ -160,7 +162,7 @@ def test_node_broadcasts_its_pubsub_position_once_when_a_peer_stops(
     assert [*decode_argvs(marker)[1][0][:5]] == [MARKER_MESSAGE, b"stop", b"m", b"b" * 16, b"2"]
 
 
-def test_subscriber_ticket_is_issued_only_once_every_node_keeps_a_message_backlog(
+def test_stopping_node_moves_subscribers_only_after_all_peers_start_buffering_messages(
     server, dial, node, from_peer, monkeypatch
 ):
     monkeypatch.setattr(node.peers, "other_nodes", lambda: {"p": "node2"})
@@ -183,7 +185,7 @@ def test_subscriber_ticket_is_issued_only_once_every_node_keeps_a_message_backlo
     assert " ONCE FROM ticket/" in subscriber.read()
 
 
-def test_stopping_node_waits_until_a_subscribed_proxy_has_disconnected(server, dial):
+def test_stopping_node_waits_for_a_subscriber_behind_the_proxy_to_disconnect(server, dial):
     subscriber, mover = dial("ONCE PROXY", "SUBSCRIBE a"), mover_of(server)
 
     assert mover.step() and mover.step()
@@ -194,7 +196,7 @@ def test_stopping_node_waits_until_a_subscribed_proxy_has_disconnected(server, d
 
 
 @pytest.mark.parametrize("has_returned", [False, True])
-def test_subscriber_handover_waits_briefly_for_a_node_that_has_just_restarted(
+def test_stopping_node_waits_briefly_for_a_restarted_peer_to_take_its_subscribers(
     server, dial, node, clock, monkeypatch, has_returned
 ):
     subscriber, mover = dial("SUBSCRIBE a"), mover_of(server)
@@ -227,7 +229,7 @@ def test_stopping_node_waits_briefly_for_unsent_pubsub_messages_to_peers(server,
 
 
 @pytest.mark.parametrize("level", [STOPPING_LEVEL - 1])
-def test_subscriber_handover_is_disabled_in_a_cluster_with_older_nodes(
+def test_subscribers_are_not_moved_to_other_nodes_in_a_cluster_with_older_versions(
     server, dial, node, monkeypatch
 ):
     subscriber, sent = dial("SUBSCRIBE a"), []

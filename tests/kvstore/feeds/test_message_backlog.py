@@ -16,7 +16,7 @@ def message(source: bytes, number: int):
 
 
 @pytest.mark.parametrize("has_faults", [False, True])
-def test_pubsub_backlog_returns_all_messages_after_a_position_or_none(has_faults):
+def test_pubsub_backlog_never_returns_an_incomplete_list_of_missed_messages(has_faults):
     """The faults are lost messages, and a limit of four messages."""
     outcomes = set()
     for seed in range(30):
@@ -42,7 +42,7 @@ def test_pubsub_backlog_returns_all_messages_after_a_position_or_none(has_faults
     assert outcomes == {False, has_faults}
 
 
-def test_pubsub_backlog_refuses_a_position_before_its_start():
+def test_pubsub_backlog_cannot_replay_messages_from_before_it_was_created():
     backlog = MessageBacklog(10_000, log_index=7)
     backlog.add(b"a", 3, message(b"a", 3))
 
@@ -52,7 +52,7 @@ def test_pubsub_backlog_refuses_a_position_before_its_start():
     assert backlog.since({LOG: 7}) is None
 
 
-def test_pubsub_position_is_not_reached_while_one_of_its_sources_is_unheard():
+def test_node_has_caught_up_on_pubsub_only_after_hearing_from_every_publishing_node():
     assert has_reached({b"a": 2, b"b": 0}, {b"a": 2})
     assert not has_reached({b"a": 1}, {b"a": 2})
     assert not has_reached({b"a": 2}, {b"a": 2, b"b": 0})

@@ -144,7 +144,7 @@ def test_push_message_does_not_interleave_with_a_long_reply() -> None:
     assert received == b"".join(reply) + b"push"
 
 
-def test_sent_reply_does_not_fail_because_a_later_push_message_fails(
+def test_reply_counts_as_sent_even_if_a_later_push_message_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its popped element would be requeued, although the client may have read it."""
@@ -217,7 +217,7 @@ def test_client_that_reads_no_pushes_is_cut_off_at_its_output_buffer_limit(
     assert ("for 127.0.0.1:7, more than client-output-buffer-limit" in caplog.text) is is_cut_off
 
 
-def test_client_that_never_reads_leaves_request_buffer_space_for_others() -> None:
+def test_client_that_never_reads_cannot_use_up_the_shared_request_buffer() -> None:
     """Each client gets as much as it leaves free. Consumed or dropped requests free space again."""
     waiting, kept = ReplySender(REAL_CLOCK, 8 * MIB), []
     for _ in range(3):

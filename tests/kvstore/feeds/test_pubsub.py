@@ -70,7 +70,7 @@ def test_subscriber_gets_a_message_once_per_matching_channel_and_pattern(pubsub:
         (SubscriptionKind.PATTERN, [b"__keyspace@*", b"__k?y*", b"*:expired"], [b"news*", b"_x*"]),
     ],
 )
-def test_disconnect_by_channel_prefix_hits_only_subscribers_that_may_match(
+def test_disconnecting_by_channel_prefix_spares_subscribers_of_unrelated_channels(
     pubsub: PubSub, kind: SubscriptionKind, concerned: list[bytes], others: list[bytes]
 ) -> None:
     clients = {name: Mock(protocol=2) for name in concerned + others}
@@ -186,7 +186,7 @@ def test_publish_inside_a_transaction_reaches_subscribers(
 
 
 @pytest.mark.slow
-def test_slow_subscriber_gets_everything_in_order_and_holds_up_nobody(server: TCPServer) -> None:
+def test_slow_subscriber_gets_every_message_in_order(server: TCPServer) -> None:
     """Its messages wait for it, and so do its replies."""
     slow, publisher = RawClient(server, 3), RawClient(server)
     slow.send_lines("SUBSCRIBE a")

@@ -40,7 +40,7 @@ def test_full_change_history_drops_its_oldest_changes() -> None:
     assert [revision for revision, _ in recent.after(4, 99)] == [5, 6, 7, 8, 9, 10, 11]
 
 
-def test_oversized_change_evicts_all_others_from_the_change_history() -> None:
+def test_oversized_value_evicts_all_older_entries_from_the_buffer_of_recent_changes() -> None:
     recent = RecentChanges(0, bytes_max=100)
     recent.add(1, (change(b"k", 1),), 10)
     recent.add(2, (change(b"k", 2),), 1000)
@@ -49,7 +49,7 @@ def test_oversized_change_evicts_all_others_from_the_change_history() -> None:
     assert [revision for revision, _ in recent.after(1, 9)] == [2]
 
 
-def test_each_set_in_a_batch_gets_its_own_revision() -> None:
+def test_each_write_in_a_batch_gets_its_own_position_in_the_change_feed() -> None:
     data = b"".join(encode_request([b"SET", key, b"x"]) for key in (b"a", b"b", b"a"))
 
     assert [*iter_changes_by_revision(9, data)] == [
@@ -61,7 +61,7 @@ def test_each_set_in_a_batch_gets_its_own_revision() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_watch_index_finds_the_same_watchers_as_matching_each_pattern(seed: int) -> None:
+def test_index_of_key_patterns_finds_the_same_clients_as_a_linear_search(seed: int) -> None:
     """Compared with matching each pattern in turn."""
     random = Random(seed)
     index = WatchIndex[int]()
@@ -87,7 +87,7 @@ def test_watch_index_finds_the_same_watchers_as_matching_each_pattern(seed: int)
     assert not index.may_match(keys)
 
 
-def test_only_the_last_server_sent_event_of_a_multi_key_write_has_an_id() -> None:
+def test_http_change_feed_gives_an_id_only_to_the_last_event_of_a_write() -> None:
     """A browser comes back with the last id, and must not miss the others."""
     changes = [change(b"a", 7), (0, b"b", 7, b"none", None)]
 

@@ -30,7 +30,7 @@ def test_each_problem_code_is_provoked_by_a_test():
     assert set(re.findall(r"Code\.(\w+)", " ".join(declared))) == set(Code)
 
 
-def test_each_command_that_a_problem_recommends_is_run_by_a_test():
+def test_every_command_that_a_health_warning_recommends_is_run_by_a_test():
     """Let the code's incident run ``cure_command(code, command)``."""
     commands = {
         (code.value, text)
@@ -42,11 +42,11 @@ def test_each_command_that_a_problem_recommends_is_run_by_a_test():
     assert commands == set(re.findall(r'cure_command\(\s*Code\.(\w+),\s*"(.+?)"', sources()))
 
 
-def test_each_raft_alarm_has_a_problem_code():
+def test_every_kind_of_raft_alarm_has_a_code_in_the_health_report():
     assert {kind.name for kind in AlarmKind} <= set(Code)
 
 
-def test_each_warning_or_critical_problem_code_has_a_prometheus_alert():
+def test_every_serious_health_problem_has_a_prometheus_alert():
     rules = re.findall(r"kv_problem\{(.*?)\}", (ROOT / "deploy/alerts.yml").read_text())
 
     def matches(rule: str, code: Code) -> bool:

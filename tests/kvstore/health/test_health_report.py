@@ -75,7 +75,7 @@ def test_node_status_maps_to_the_expected_problem_code(facts, code):
     ],
 )
 @pytest.mark.parametrize("has_codes", [True, False], ids=["today", "before 0.9.0"])
-def test_advice_for_a_cluster_that_lacks_writes_says_if_the_needed_node_runs(
+def test_advice_about_missing_writes_depends_on_whether_the_node_with_them_is_running(
     role, cluster_id, advice, has_codes
 ):
     lack = "node2 lacks writes that the witness no longer has in its log"
@@ -115,14 +115,14 @@ def test_node_is_not_healthy_once_its_primary_has_lost_the_majority():
     assert report.headline == "Not healthy: node1 can't reach a majority of the voters."
 
 
-def test_health_headline_excludes_a_silent_member_from_the_failure_tolerance():
+def test_health_summary_tolerates_fewer_failures_while_a_member_is_unresponsive():
     report = HealthReport(READY, node_problems(with_third(replace(member(3), silent_s=4))), {})
 
     assert report.headline.endswith("2 of 3 nodes tolerate 0 failures.")
 
 
 @pytest.mark.parametrize(("ttl_s", "codes"), [(None, [Code.MEMORY_LOW]), (999, [])])
-def test_memory_low_warning_counts_only_keys_that_cannot_be_evicted(
+def test_warning_about_low_memory_ignores_keys_that_can_be_evicted(
     server, node, clock, ttl_s, codes
 ):
     agree_on(node.store, PROGRAM.level)
@@ -137,7 +137,7 @@ def test_memory_low_warning_counts_only_keys_that_cannot_be_evicted(
     assert [each.code for each in problems if "MEMORY" in each.code] == codes
 
 
-def test_restore_blocked_by_an_old_node_is_not_reported_as_a_lost_majority():
+def test_restore_blocked_by_a_node_of_the_old_cluster_is_reported_with_the_right_cause():
     old = NodeReport("c", 3, role="SECONDARY", cluster_id="old", voters=3, serving=False)
     old = replace(old, alive=True, unreachable={"a": "refused", "b": "refused"})
     waiting = NodeReport("a", 1, role="SECONDARY", alive=True, restore_waits_for="h:3")

@@ -593,7 +593,7 @@ def test_refused_login_is_reported_as_such_and_not_as_an_outage(start):
 
 
 @provokes(Code.LOST_ENTRIES)
-def test_follower_status_shows_lost_entries_that_the_primary_detected(start):
+def test_follower_reports_a_problem_when_the_primary_detects_that_it_lost_entries(start):
     stage = start()
     progress = stage.primary.raft.driver.core.leadership.progress
     progress[stage.third.raft.identity.member_id].has_lost_entries = True
@@ -605,7 +605,7 @@ def test_follower_status_shows_lost_entries_that_the_primary_detected(start):
 
 
 @pytest.mark.exhaustive
-def test_expired_certificate_is_critical_until_it_is_renewed(start, tmp_path):
+def test_expired_certificate_is_reported_as_a_critical_problem_until_it_is_renewed(start, tmp_path):
     """The tools of this test speak no TLS, so only the node's check sees the certificate."""
     stage, certs = start(), tmp_path / "certs"
     renew = cure_command(Code.CERTIFICATE, "kv-cluster certs DIR", DIR=certs)[1:]
@@ -628,7 +628,7 @@ def test_expired_certificate_is_critical_until_it_is_renewed(start, tmp_path):
 
 @provokes(Code.REMOVED)
 @pytest.mark.exhaustive
-def test_status_reports_a_node_that_missed_its_own_removal(start):
+def test_health_check_reports_a_node_that_does_not_know_it_was_removed(start):
     stage = start()
     stage.cluster.cut_off = stage.third.raft.identity.member_id
     stage.admin.call("MEMBER", "REMOVE", "node3")
@@ -641,7 +641,7 @@ def test_status_reports_a_node_that_missed_its_own_removal(start):
 @provokes(Code.OTHER)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_status_shows_warnings_of_an_old_version_without_problem_codes(tmp_path):
+def test_health_check_shows_the_free_text_warnings_of_older_nodes(tmp_path):
     flags = *SHORT_TIMERS, "--preferred-primary=node9"
     with Cluster(*flags, server_script=older_program(tmp_path, "0.8.0")) as cluster:
         [problem] = cluster.manager.health().problems
@@ -671,7 +671,7 @@ def test_healthy_cluster_under_load_reports_no_problems(start):
     assert not any(lists)
 
 
-def test_top_excludes_the_requests_of_the_monitoring_tools(start):
+def test_top_command_leaves_out_the_requests_of_monitoring_tools(start):
     stage = start()
     stage.admin.call("MSET", *(word for n in range(50) for word in (f"key:{n}", "x")))
     stage.admin.call("CONFIG", "RESETSTAT")

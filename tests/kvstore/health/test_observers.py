@@ -114,7 +114,7 @@ def hidden_from_tool(*nodes: Node) -> Iterator[None]:
 
 
 @provokes(Code.NOT_REACHED)
-def test_node_that_only_kv_cluster_cannot_reach_is_not_reported_as_down(start):
+def test_node_is_not_reported_as_down_if_only_the_cli_cannot_reach_it(start):
     stage = start()
     stage.await_silence()
     first, second, third = stage.cluster.nodes
@@ -204,7 +204,7 @@ def test_node_that_loads_its_data_is_not_reported_as_down(start):
 @provokes(Code.NODE_EMPTY)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_status_does_not_advise_starting_voters_that_run_with_empty_disks(tmp_path):
+def test_voters_running_with_empty_disks_are_not_reported_as_down(tmp_path):
     with processes.Cluster(*processes.SHORT_TIMERS) as cluster:
         cluster.kill("node2", "node3")
         flags = [f"--join={cluster.address('node1')}"]
@@ -249,7 +249,7 @@ def running(name: str, port: int, directory: Path, *flags: str) -> Iterator[None
 @provokes(Code.NOT_JOINED)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_status_does_not_advise_starting_nodes_that_wait_to_bootstrap(tmp_path):
+def test_nodes_that_are_waiting_to_bootstrap_are_not_reported_as_down(tmp_path):
     ports = find_free_ports(6)
     addresses = [Address("127.0.0.1", port) for port in ports[:3]]
     flags = f"--join={','.join(map(str, addresses))}", "--bootstrap-expect=3"
@@ -276,7 +276,7 @@ def test_node_that_loads_redis_data_is_reported_as_catching_up():
     assert {each.code for each in status.problems} == {Code.CATCHING_UP}
 
 
-def test_status_does_not_report_default_nodes_that_never_existed_as_down(tmp_path):
+def test_health_check_of_a_single_node_does_not_expect_two_more_nodes(tmp_path):
     """Without a cluster of its own, the manager looks at the ports of the default one."""
     with local_cluster(tmp_path, nodes=1) as cluster:
         manager = ClusterManager(3, cluster.nodes[0].address[1], tmp_path)
@@ -294,7 +294,7 @@ def test_status_does_not_report_default_nodes_that_never_existed_as_down(tmp_pat
     assert not status.problems
 
 
-def test_advice_to_kill_a_node_sent_by_an_older_version_is_not_shown():
+def test_cli_hides_outdated_advice_that_an_older_node_sends():
     """0.9.0 sends its own cure with each problem."""
     [sent] = to_json([Problem.of(Code.NODE_DOWN, "node3 does not answer node1", "node3")])
 

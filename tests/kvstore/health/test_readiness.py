@@ -74,7 +74,7 @@ def test_readiness_is_the_same_in_readyz_the_metrics_and_the_status(
 
 
 @pytest.mark.slow
-def test_slow_nodes_slow_disks_and_cut_links_are_in_the_status_and_the_metrics(
+def test_status_and_metrics_report_slowness_and_broken_links(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow = replace(member(3), is_slow=True, round_trip_ms=250)

@@ -149,7 +149,9 @@ WAITS = (
 
 
 @pytest.mark.parametrize("wait", sample(WAITS, every=5, offset=1))
-def test_every_status_output_says_what_a_starting_node_waits_for(wait, machines: Machines) -> None:
+def test_all_diagnostic_tools_say_what_a_starting_node_is_waiting_for(
+    wait, machines: Machines
+) -> None:
     words, keys = wait(machines)
 
     def find_silent_places() -> dict[str, str]:

@@ -104,7 +104,7 @@ def login(password: str, user: str = "default") -> dict[str, str]:
 
 
 @pytest.mark.parametrize(("path", "body"), [("/", None), ("/command", '["GET", "k"]')])
-def test_http_port_rejects_a_foreign_host_header_even_with_a_made_up_login(
+def test_bogus_login_does_not_bypass_the_check_of_the_http_host_header(
     port: HttpServer, path: str, body: str | None
 ) -> None:
     """A page may let its own name lead to this host, and send what it likes."""
@@ -333,7 +333,7 @@ IN_DATABASE_1 = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("path", "body"), IN_DATABASE_1)
-def test_http_routes_refuse_other_databases_to_a_user_without_select(
+def test_http_access_to_another_database_requires_permission_for_the_select_command(
     guarded: HttpServer, path: str, body: str | None
 ) -> None:
     status, text = answer(guarded, path, body, add_user(guarded, "~* +@all -select"))

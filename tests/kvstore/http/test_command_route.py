@@ -154,7 +154,7 @@ def test_http_blpop_is_disconnected_when_its_user_is_deleted(port: HttpServer) -
 
 
 @pytest.mark.slow
-def test_blocked_http_commands_count_toward_maxclients_without_blocking_livez(
+def test_liveness_probe_is_answered_while_blocked_http_clients_fill_maxclients(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each counts towards --max-clients, and takes no connection slot from other HTTP requests."""

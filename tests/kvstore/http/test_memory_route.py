@@ -93,7 +93,7 @@ def test_http_memory_scan_ends_with_an_error_when_its_permission_is_revoked(
         ("?scan=all", b"+@all", {"Sec-Fetch-Site": "cross-site"}, 403),
     ],
 )
-def test_http_memory_route_checks_permissions_query_and_origin(
+def test_http_request_for_the_memory_report_is_refused_if_invalid_or_unauthorized(
     port: HttpServer, query: str, rules: bytes, headers: dict[str, str], status: int
 ) -> None:
     assert answer(port, f"/memory{query}", headers=add_user(port, rules) | headers)[0] == status
@@ -147,7 +147,7 @@ def test_status_page_shows_the_memory_report_on_a_click(
 
 
 @pytest.mark.proof
-def test_stopping_a_memory_scan_on_the_status_page_closes_its_client(
+def test_stopping_the_memory_analysis_on_the_status_page_frees_its_connection(
     port: HttpServer, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_continue = threading.Semaphore(1)

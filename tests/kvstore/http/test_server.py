@@ -246,7 +246,7 @@ def test_key_editor_does_not_mix_up_keys_when_switching_during_a_save(
 @pytest.mark.parametrize(
     ("stored", "shown"), [(b"\xff\xfehello", r"\xff\xfehello"), (b"a\r\nb", "a\nb")]
 )
-def test_key_editor_shows_binary_or_crlf_values_read_only(
+def test_status_page_does_not_allow_editing_a_binary_or_crlf_value(
     trio: Cluster, browser: Browser, stored: bytes, shown: str
 ) -> None:
     primary = trio.primary()
@@ -262,7 +262,9 @@ def test_key_editor_shows_binary_or_crlf_values_read_only(
         assert client.ask("GET", b"bytes\xff") == stored
 
 
-def test_key_editor_asks_for_confirmation_before_deleting(trio: Cluster, browser: Browser) -> None:
+def test_status_page_asks_for_confirmation_before_deleting_a_key(
+    trio: Cluster, browser: Browser
+) -> None:
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("SET", "old", "v")
@@ -356,7 +358,7 @@ def test_status_page_shows_the_age_of_the_last_good_backup(trio: Cluster, browse
     assert shown == "Backups every 6 h. The last good one is 3 d old."
 
 
-def test_status_page_shows_a_problem_as_escaped_text_until_it_is_fixed(
+def test_status_page_escapes_html_in_the_description_of_a_problem(
     trio: Cluster, browser: Browser
 ) -> None:
     browser.open(url(trio, trio.secondaries()[0], "/"))
@@ -431,7 +433,7 @@ def make_slow(trio: Cluster, key: str) -> None:
         client.ask("DEL", key)
 
 
-def test_status_page_shows_top_keys_and_clients_escaped_at_every_screen_width(
+def test_status_page_escapes_html_in_the_names_of_keys_and_clients(
     trio: Cluster, browser: Browser
 ) -> None:
     key = MARKUP + "x" * 90
@@ -478,7 +480,7 @@ def test_status_page_links_each_cause_of_slowness_to_the_manual(
     assert fetch(url(trio, trio.primary(), "/troubleshooting?section=.*"))[0] == 404
 
 
-def test_top_over_http_honors_acl_permissions(trio: Cluster) -> None:
+def test_http_route_for_the_top_command_enforces_acl_permissions(trio: Cluster) -> None:
     primary = trio.primary()
     login = {"Authorization": f"Basic {base64.b64encode(b'viewer:pw').decode()}"}
     where = url(trio, primary, "/top.json")
@@ -521,7 +523,7 @@ def test_status_page_diagram_keeps_shortened_node_names_distinct(
     assert labels == names or max(map(len, labels)) <= 20
 
 
-def test_status_page_diagram_marks_the_nodes_and_links_that_a_problem_names(
+def test_diagram_on_the_status_page_highlights_failed_nodes_and_broken_links(
     trio: Cluster, browser: Browser
 ) -> None:
     """As the secondary b sees a cluster whose primary is a."""
@@ -547,7 +549,7 @@ def test_status_page_diagram_marks_the_nodes_and_links_that_a_problem_names(
         assert drawn(code, "b", "") == [color, [], []], code
 
 
-def test_status_page_of_a_node_with_an_unapplied_log_does_not_look_empty(
+def test_status_page_says_that_the_key_count_is_incomplete_until_the_log_is_applied(
     trio: Cluster, browser: Browser
 ) -> None:
     browser.open(url(trio, trio.primary(), "/"))
@@ -560,7 +562,7 @@ def test_status_page_of_a_node_with_an_unapplied_log_does_not_look_empty(
     assert "0 keys so far, and a log that is not applied yet" in about
 
 
-def test_status_page_and_terminal_format_times_and_sizes_alike(
+def test_times_and_sizes_look_the_same_on_the_status_page_and_in_the_terminal(
     trio: Cluster, browser: Browser
 ) -> None:
     browser.open(url(trio, trio.primary(), "/"))

@@ -89,9 +89,7 @@ def test_lastsave_and_info_report_a_bgsave_as_done_once_the_file_is_complete(
     assert dump_of(client).read_bytes() == b"2 keys"
 
 
-def test_new_cluster_reports_zero_changes_since_last_save(
-    client: redis.Redis, node: PromptNode
-) -> None:
+def test_new_cluster_reports_no_unsaved_changes(client: redis.Redis, node: PromptNode) -> None:
     """That one is a Unix time in microseconds."""
 
     def changes() -> int:
@@ -108,7 +106,7 @@ def test_new_cluster_reports_zero_changes_since_last_save(
     assert changes() == 1
 
 
-def test_changes_since_last_save_count_a_write_made_before_the_first_info(
+def test_count_of_unsaved_changes_includes_writes_before_the_first_info_command(
     client: redis.Redis,
 ) -> None:
     client.set("a", 1)

@@ -64,7 +64,7 @@ def ask_as(cluster: Cluster, node_id: str, login: str, line: str) -> Reply:
         (FILE, {"KV_USER": "app", "KV_PASSWORD": "hunter3"}, None),
     ],
 )
-def test_manager_finds_its_login_in_the_acl_file_or_reports_a_lockout(
+def test_manager_accepts_an_acl_file_only_if_it_can_still_log_in(
     path: Path,
     monkeypatch: pytest.MonkeyPatch,
     text: str,

@@ -94,7 +94,7 @@ def test_failed_backup_leaves_the_previous_file_untouched(
 # ---- Verify --------------------------------------------------------------------------------------
 
 
-def test_verify_prints_the_key_count_and_last_entry_of_an_intact_backup(stream, capsys):
+def test_verify_subcommand_prints_a_summary_of_an_intact_backup(stream, capsys):
     """This needs no cluster, and changes nothing."""
     assert main(["--action", "verify", str(stream)]) == 0
 
@@ -116,7 +116,7 @@ def test_verify_prints_the_key_count_and_last_entry_of_an_intact_backup(stream, 
     ],
     ids=["cut", "changed", "something else", "an export"],
 )
-def test_verify_fails_on_a_damaged_backup(stream, tmp_path, capsys, damage, message):
+def test_verify_subcommand_fails_on_a_damaged_backup(stream, tmp_path, capsys, damage, message):
     """Every byte counts."""
     path = tmp_path / "backup.kv"
     path.write_bytes(damage(stream.read_bytes()))
@@ -152,7 +152,7 @@ def test_restore_into_an_empty_directory_bootstraps_a_cluster_from_the_backup(st
 
 
 @pytest.mark.cluster
-def test_restore_over_existing_data_needs_force_and_keeps_the_old_data(stream, cluster):
+def test_forced_restore_moves_the_existing_data_aside_instead_of_deleting_it(stream, cluster):
     """The old data is never deleted. Before it is moved, everything else is checked."""
     before = cluster.cluster_id()
     damaged = stream.with_name("damaged")
@@ -202,7 +202,9 @@ def test_failed_restore_puts_the_old_clusters_data_back(stream, cluster, monkeyp
 
 
 @pytest.mark.cluster
-def test_start_after_a_killed_restore_brings_back_the_old_data(stream, cluster, monkeypatch):
+def test_old_data_comes_back_at_the_next_start_if_a_restore_was_killed(
+    stream, cluster, monkeypatch
+):
     """Its node outlives it. ``test_killed_manager.py`` covers every crash point."""
     before = cluster.cluster_id()
     cluster.end()
@@ -225,7 +227,7 @@ def test_start_after_a_killed_restore_brings_back_the_old_data(stream, cluster, 
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("is_old_data_deleted", [False, True])
-def test_member_can_be_added_after_a_restore_was_killed_past_its_bootstrap(
+def test_member_can_be_added_after_a_restore_was_interrupted_at_its_last_step(
     stream, cluster, is_old_data_deleted
 ):
     """The restored cluster serves, and somebody may have deleted what was set aside."""
@@ -263,7 +265,7 @@ def test_restore_refuses_to_move_the_data_of_a_running_unmanaged_node(stream, cl
 
 
 @pytest.mark.cluster
-def test_in_memory_restore_needs_force_if_there_is_data_on_disk(stream, cluster):
+def test_restoring_into_memory_requires_the_force_flag_if_there_is_data_on_disk(stream, cluster):
     """It would hide the old data, and later stand in its way."""
     cluster.end()
     in_memory = Cluster(cluster.data_dir, nodes=None, server_args=["--in-memory"])
@@ -273,7 +275,7 @@ def test_in_memory_restore_needs_force_if_there_is_data_on_disk(stream, cluster)
 
 
 @pytest.mark.cluster
-def test_restore_needs_no_force_if_all_data_directories_are_lost(stream, cluster):
+def test_restore_does_not_need_the_force_flag_if_all_data_directories_are_lost(stream, cluster):
     """There is no data that could get lost."""
     cluster.end()
     for node in cluster.nodes:

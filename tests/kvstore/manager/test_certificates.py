@@ -221,7 +221,7 @@ def test_certs_command_ignores_spaces_in_the_host_list(tmp_path: Path) -> None:
     assert all((tmp_path / host / "node.pem").exists() for host in ("10.0.0.1", "::1", "a-b.c"))
 
 
-def test_status_explains_that_a_node_without_tls_still_waits_for_its_cluster(
+def test_tls_error_explains_that_the_node_has_not_joined_a_cluster_yet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first of three machines, asked as the page says."""

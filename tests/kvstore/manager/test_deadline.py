@@ -73,7 +73,7 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_cluster, "POLL_S", 0)
 
 
-def test_wait_for_a_new_node_shows_the_time_left_in_each_catch_up_step() -> None:
+def test_manager_shows_the_time_left_in_each_step_while_a_new_node_catches_up() -> None:
     shown: list[str] = []
 
     assert Replay(replacement()).await_ready(progress=shown.append).healthy
@@ -85,7 +85,7 @@ def test_wait_for_a_new_node_shows_the_time_left_in_each_catch_up_step() -> None
     }
 
 
-def test_explicit_timeout_ends_the_wait_for_a_node_despite_progress() -> None:
+def test_manager_gives_up_at_an_explicit_timeout_even_if_the_node_makes_progress() -> None:
     operator = Replay(replacement(), timeout_s=95)
 
     with pytest.raises(ManagerError, match=r"in time: node2 waits .*: 18%, about 7 min left\. "):
@@ -104,7 +104,7 @@ def test_explicit_timeout_ends_the_wait_for_a_node_despite_progress() -> None:
         pytest.param([cluster(received=0.5), cluster(lag=9)], STALLED_S, id="its copy is refused"),
     ],
 )
-def test_wait_for_a_node_fails_when_its_progress_stalls(
+def test_manager_stops_waiting_for_a_node_that_makes_no_progress(
     statuses: list[ClusterStatus], waited_s: float
 ):
     operator = Replay(itertools.cycle(statuses))
@@ -115,7 +115,7 @@ def test_wait_for_a_node_fails_when_its_progress_stalls(
     assert waited_s < operator.now_s <= waited_s + 3 * ROUND_S
 
 
-def test_long_catch_up_step_without_a_percentage_is_not_taken_for_a_stall() -> None:
+def test_manager_keeps_waiting_through_a_long_step_that_reports_no_percentage() -> None:
     statuses = [*[cluster(received=0.0)] * 25, *[cluster()] * 3, cluster(is_ready=True)]
 
     assert Replay(statuses).await_ready().healthy
@@ -131,7 +131,7 @@ def test_kubernetes_hook_stops_waiting_before_its_job_is_killed(
         pods.await_ready()
 
 
-def test_time_left_estimate_ignores_the_initial_wait_and_resets_with_the_step() -> None:
+def test_remaining_time_is_estimated_only_from_progress_in_the_current_step() -> None:
     clock = SteppedClock()
     time_left, texts = TimeLeft(clock.now_s), []
     for share in (0.0, 0.0, 0.1, 0.2, 0.2, 0.1, 0.4):
@@ -142,7 +142,7 @@ def test_time_left_estimate_ignores_the_initial_wait_and_resets_with_the_step() 
 
 
 @pytest.mark.parametrize("share", ["half", -1, 2, float("nan"), None])
-def test_invalid_progress_fraction_is_parsed_as_unknown(share: object) -> None:
+def test_invalid_percentage_in_a_progress_report_is_ignored(share: object) -> None:
     assert parse_progress({"step": "loading", "share": share}) == StepProgress("loading")
 
 
@@ -155,7 +155,7 @@ def test_invalid_progress_fraction_is_parsed_as_unknown(share: object) -> None:
     ],
     ids=["it saves", "it hangs", "it spins"],
 )
-def test_stop_waits_longer_for_a_busy_node_than_for_a_hung_one(
+def test_manager_waits_longer_for_a_busy_node_to_stop_than_for_a_hung_node(
     monkeypatch: pytest.MonkeyPatch, cpu_share: float, exits_after_s: float, last_line: str
 ) -> None:
     clock, process, lines = SteppedClock(), Mock(), []
@@ -175,7 +175,7 @@ def test_stop_waits_longer_for_a_busy_node_than_for_a_hung_one(
     assert lines[-1] == last_line
 
 
-def test_load_of_a_snapshot_is_progress_after_the_load_of_the_own_state() -> None:
+def test_manager_keeps_waiting_while_a_restarted_node_also_loads_a_snapshot() -> None:
     def loading_own_state(share: float) -> ClusterStatus:
         status = cluster()
         primary, restarted = status.nodes

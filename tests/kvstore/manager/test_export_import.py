@@ -191,7 +191,7 @@ def in_database_40(source: redis.Redis) -> redis.Redis:
     return redis.Redis(port=port, password=PASSWORD, db=40)
 
 
-def test_import_with_too_few_databases_names_the_flag_before_copying_anything(
+def test_import_stops_before_copying_if_the_cluster_has_too_few_databases(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     source.set("k", "v")
@@ -205,7 +205,7 @@ def test_import_with_too_few_databases_names_the_flag_before_copying_anything(
     assert 'there are 16 databases here: "elsewhere"' in output
 
 
-def test_import_copies_keys_of_high_databases_if_the_cluster_has_enough(
+def test_import_copies_keys_from_database_40_if_the_cluster_has_that_many_databases(
     source: redis.Redis,
 ) -> None:
     in_database_40(source).set("elsewhere", "x")
@@ -251,7 +251,7 @@ def contents_of(client: redis.Redis, keys: list[str]) -> list[RdbValue]:
 CHANGES = ("nothing", "set", "delete", "expire")
 
 
-def test_repeated_import_copies_redis_changes_but_keeps_local_changes(
+def test_second_import_applies_changes_from_redis_without_overwriting_local_changes(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     changes = list(itertools.product(("", "ttl ", "hash "), CHANGES, CHANGES))
@@ -295,7 +295,7 @@ def put(client: redis.Redis, key: str, value: str, *, lasts: bool = True) -> Non
         client.expire(key, 9000)
 
 
-def test_repeated_import_copies_a_key_whose_type_changed_in_redis(
+def test_second_import_updates_a_key_whose_type_has_changed_in_redis(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     source.mset({"a": "text", "b": "text", "c": "text"})
@@ -311,7 +311,7 @@ def test_repeated_import_copies_a_key_whose_type_changed_in_redis(
     assert here.lrange("a", 0, -1) == [b"x"]
 
 
-def test_import_refuses_a_node_of_the_same_cluster_as_its_source(single: Cluster) -> None:
+def test_cluster_refuses_to_import_from_one_of_its_own_nodes(single: Cluster) -> None:
     port = single.address("node1")[1]
     with pytest.raises(ManagerError, match="but a node of this cluster"):
         single.manager.import_from_redis(f"redis://127.0.0.1:{port}", lambda _: None)
@@ -403,7 +403,7 @@ def test_import_interrupted_within_a_collection_is_completed_by_the_next_run(
     assert here.xrange("stream") == source.xrange("stream")
 
 
-def test_repeated_import_without_its_progress_file_needs_force(
+def test_second_import_requires_the_force_flag_if_the_record_of_the_first_is_lost(
     single: Cluster, source: redis.Redis, here: redis.Redis, tmp_path: Path
 ) -> None:
     """Else keys that were deleted here would come back. If all were, as after a trial, they may."""

@@ -150,7 +150,7 @@ def test_import_refuses_a_redis_replica_whose_master_link_is_down(servers: list[
         ImportSource("", output.append)
 
 
-def test_import_refuses_a_source_whose_scan_hides_most_keys(
+def test_import_fails_if_scanning_the_source_finds_far_fewer_keys_than_it_reports(
     servers: list[FakeRedis],
 ) -> None:
     servers[0].is_cluster = False
@@ -194,7 +194,7 @@ def test_import_counts_a_skipped_key_once_even_if_scanned_twice(tmp_path: Any) -
     assert str(left).startswith("1 key could not be copied")
 
 
-def test_hash_digest_ignores_that_a_field_once_had_an_expiry() -> None:
+def test_hash_has_the_same_digest_whether_or_not_a_field_once_had_an_expiry() -> None:
     """Redis 8 has made these dumps: the second one had a field with an expiry once."""
     plain, once = (
         bytes.fromhex(text)

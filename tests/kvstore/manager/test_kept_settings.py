@@ -70,7 +70,7 @@ def run_older_version(home: Path, *, logged_version: str, by_hand: bool) -> None
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
-def test_recorded_node_flags_survive_a_directory_copy_and_a_failed_start(tmp_path, is_copied):
+def test_manager_remembers_the_flags_of_a_node_after_its_directory_is_copied(tmp_path, is_copied):
     directory = leave_node(home := tmp_path / "data", "--fsync=no")
     (directory / IDENTITY_NAME).rename(aside := tmp_path / "identity")
     ReplicationLog(directory, fsync=False).close()
@@ -83,7 +83,7 @@ def test_recorded_node_flags_survive_a_directory_copy_and_a_failed_start(tmp_pat
 
 @pytest.mark.parametrize("is_managed", [False, True])
 @pytest.mark.parametrize("node_id", ["node1", "node2"])
-def test_manager_refuses_to_guess_flags_after_a_manual_start_of_an_older_version(
+def test_manager_refuses_to_guess_the_flags_of_an_old_node_that_was_started_by_hand(
     tmp_path, is_managed, node_id
 ):
     """node2 has no data, and would take over the flags of node1."""
@@ -95,7 +95,7 @@ def test_manager_refuses_to_guess_flags_after_a_manual_start_of_an_older_version
     assert "--fsync=no" in command_of(tmp_path, ["--fsync=no"], node_id)
 
 
-def test_manual_start_of_an_older_version_is_detected_in_a_copied_directory(tmp_path):
+def test_copying_a_data_directory_does_not_hide_that_an_older_version_used_it_last(tmp_path):
     leave_node(tmp_path, is_managed=True)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
     # This makes the log the newest file, as a copy may.
@@ -105,14 +105,14 @@ def test_manual_start_of_an_older_version_is_detected_in_a_copied_directory(tmp_
         command_of(tmp_path)
 
 
-def test_node_that_has_lost_its_directory_gets_the_flags_of_the_others(tmp_path):
+def test_node_that_lost_its_directory_is_started_with_the_same_flags_as_its_peers(tmp_path):
     leave_node(tmp_path, "--fsync=no", is_managed=True)
     (tmp_path / "node2.log").write_text("starting version=0.13.0 python=3.11.2 pid=7\n")
 
     assert "--fsync=no" in command_of(tmp_path, node_id="node2")
 
 
-def test_manager_requires_possibly_stale_flags_to_be_confirmed_or_cleared(tmp_path):
+def test_manager_asks_the_user_to_confirm_remembered_flags_that_may_be_outdated(tmp_path):
     leave_node(tmp_path, "--fsync=no")
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
 
@@ -133,7 +133,7 @@ def test_manager_starts_a_node_that_an_older_manager_stopped(tmp_path, version, 
     assert {*own} <= {*command_of(home)}
 
 
-def test_manager_does_not_reuse_settings_recorded_before_a_version_rollback(tmp_path):
+def test_manager_does_not_trust_its_remembered_flags_after_a_downgrade(tmp_path):
     leave_node(tmp_path, "--fsync=no", is_managed=True)
     run_older_version(tmp_path, logged_version="0.11.0", by_hand=False)
 
@@ -141,7 +141,7 @@ def test_manager_does_not_reuse_settings_recorded_before_a_version_rollback(tmp_
         command_of(tmp_path)
 
 
-def test_start_from_a_renamed_data_directory_discards_the_recorded_flags(tmp_path):
+def test_manager_forgets_the_flags_of_a_node_that_was_run_from_a_renamed_directory(tmp_path):
     directory = leave_node(tmp_path).rename(tmp_path / "elsewhere")
     write_last_flags(parse_settings([f"--data-dir={directory}", "--fsync=no"], {}))
     directory.rename(tmp_path / "node1")
@@ -150,7 +150,7 @@ def test_start_from_a_renamed_data_directory_discards_the_recorded_flags(tmp_pat
         command_of(tmp_path)
 
 
-def test_monitor_does_not_restart_a_node_whose_settings_are_unknown(tmp_path):
+def test_monitor_subcommand_does_not_restart_a_node_whose_settings_are_unknown(tmp_path):
     leave_node(tmp_path, is_managed=True)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
     (tmp_path / "node1.pid").write_text(json.dumps({"pid": 4194306}))  # of an earlier crash
@@ -206,7 +206,7 @@ def test_password_set_during_a_version_rollback_survives_the_next_upgrade(
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("flags", [[], ["--in-memory"]])
-def test_restart_keeps_environment_settings_of_nodes_started_by_an_older_manager(
+def test_settings_from_environment_variables_survive_an_upgrade_of_the_manager(
     tmp_path: Path, flags
 ) -> None:
     port = find_free_ports(3)[0]
@@ -232,7 +232,7 @@ def test_restart_keeps_environment_settings_of_nodes_started_by_an_older_manager
 
 
 @pytest.mark.cluster
-def test_every_kind_of_node_start_prints_the_settings_kept_from_the_last_one(make, monkeypatch):
+def test_manager_prints_the_settings_that_it_reuses_whenever_it_starts_a_node(make, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("KV_FSYNC", "no")
         make(server_args=["--backup-every=1h", "--backup-command=cp hunter2"]).begin()
@@ -282,7 +282,9 @@ def test_newly_given_setting_replaces_the_recorded_one_for_later_starts(
     assert limit_bytes == start("nothing", "")[1] == 2 << 30
 
 
-def test_new_kv_http_port_variable_gives_each_node_its_own_port(tmp_path, monkeypatch):
+def test_each_node_gets_its_own_http_port_if_the_base_port_is_set_in_the_environment(
+    tmp_path, monkeypatch
+):
     leave_node(tmp_path, "--http-port=8000")
     monkeypatch.setenv("KV_HTTP_PORT", "9000")
 
@@ -295,7 +297,7 @@ def test_new_kv_http_port_variable_gives_each_node_its_own_port(tmp_path, monkey
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("way", ["nothing", "flag", "file"])
-def test_start_warns_that_the_kv_password_file_variable_sets_no_server_password(
+def test_manager_warns_that_a_password_set_for_clients_does_not_protect_the_nodes(
     monkeypatch, tmp_path, way
 ):
     (password := tmp_path / "password").write_text("a-long-password")
@@ -326,7 +328,7 @@ def test_start_warns_that_the_kv_password_file_variable_sets_no_server_password(
         ({}, None, False),
     ],
 )
-def test_start_says_that_running_nodes_lack_a_new_setting(
+def test_start_subcommand_warns_that_new_settings_do_not_apply_to_running_nodes(
     make, monkeypatch, variables, given, is_changed
 ):
     with monkeypatch.context() as patch:

@@ -232,7 +232,7 @@ def test_restore_killed_at_any_step_leaves_all_old_or_all_new_data(
     assert all(outcome in (OLD, NEW) for outcome in outcomes)
 
 
-def test_killed_restore_does_not_mix_old_and_new_data_if_a_node_had_none(
+def test_interrupted_restore_does_not_mix_old_and_new_data_if_one_node_was_empty(
     host: Host,
 ) -> None:
     """The first node, whose data would be taken for that of the old cluster, or the other way round."""
@@ -244,7 +244,7 @@ def test_killed_restore_does_not_mix_old_and_new_data_if_a_node_had_none(
         assert killed.start()
 
 
-def test_killed_restore_into_an_empty_directory_never_starts_an_empty_cluster(
+def test_cluster_never_starts_empty_after_a_restore_was_interrupted(
     host: Host,
 ) -> None:
     """It would look as if the backup had been empty. The restore can be repeated."""
@@ -268,7 +268,7 @@ def test_killed_restore_into_an_empty_directory_never_starts_an_empty_cluster(
     assert refusals
 
 
-def test_remove_killed_at_any_step_leaves_no_registered_node_without_data(
+def test_interrupted_removal_never_leaves_a_node_registered_without_its_data(
     host: Host,
 ) -> None:
     """The next start would bring it back."""

@@ -41,7 +41,9 @@ def cluster(make: Callable[..., Cluster]) -> Cluster:
 
 
 @pytest.mark.cluster
-def test_first_cluster_start_prints_exactly_the_specified_lines(cluster: Cluster, monkeypatch):
+def test_manager_prints_exactly_the_expected_output_when_it_creates_a_cluster(
+    cluster: Cluster, monkeypatch
+):
     """Scripts compare this output. The nodes outlive the program."""
     monkeypatch.setenv("KV_TLS_CA", "ca.pem")
     monkeypatch.setenv("KV_MAX_MEMORY", "1gb")
@@ -95,7 +97,7 @@ def test_cluster_start_restarts_only_the_dead_node(cluster: Cluster):
 
 
 @pytest.mark.cluster
-def test_start_of_a_stopped_cluster_names_the_primary_after_the_election(cluster: Cluster):
+def test_manager_prints_the_elected_primary_after_starting_a_stopped_cluster(cluster: Cluster):
     cluster.begin()
     cluster.end()
 
@@ -193,7 +195,7 @@ def test_cluster_start_names_the_process_that_occupies_a_port(cluster: Cluster, 
 
 
 @pytest.mark.cluster
-def test_first_start_shows_the_log_of_a_crashed_node_and_stops_the_others(
+def test_manager_shows_the_log_of_a_node_that_crashes_during_its_first_start(
     cluster: Cluster, monkeypatch
 ):
     """The message has the exit status, and the last 15 lines of the log."""
@@ -260,7 +262,7 @@ def test_cluster_start_leaves_the_majority_running_when_one_node_fails(
         ("LEARNER", "node2 is not a voter yet", True),
     ],
 )
-def test_timed_out_first_start_stops_all_nodes(
+def test_manager_stops_all_nodes_if_creating_the_cluster_times_out(
     make, monkeypatch, behaviour: str, message: str, is_interrupted: bool
 ):
     """A node is ready when it votes and has applied what was committed. The error names the reason."""
@@ -294,7 +296,7 @@ def test_cluster_start_waits_while_a_loading_node_makes_progress(make, monkeypat
 
 
 @pytest.mark.cluster
-def test_start_with_a_higher_node_count_grows_the_cluster(make):
+def test_starting_with_a_higher_node_count_adds_nodes_to_the_cluster(make):
     """A higher --nodes makes the cluster larger. A lower one never makes it smaller."""
     two = make(nodes=2)
     two.begin()
@@ -333,7 +335,7 @@ RECORD = """{"format": 2, "cluster_id": "c", "base_port": PORT,
         ('{"format": 3, "nodes": []}', 0, "has format 3, but .* knows format 2"),
     ],
 )
-def test_start_explains_a_damaged_or_mismatched_cluster_json(
+def test_start_subcommand_explains_what_is_wrong_with_an_invalid_cluster_file(
     cluster: Cluster, record: str, offset: int, message: str
 ):
     port = str(cluster.base_port + offset)
@@ -382,7 +384,7 @@ def test_in_memory_start_is_refused_if_the_cluster_has_data_on_disk(make):
 
 
 @pytest.mark.cluster
-def test_start_blames_cluster_json_if_all_nodes_have_another_cluster_id(make):
+def test_manager_reports_a_wrong_cluster_file_if_no_node_matches_its_cluster_id(make):
     """If no node fits the record, the record is wrong, and not the data of all nodes."""
     cluster = make(nodes=2)
     cluster.begin()
@@ -420,7 +422,7 @@ def test_cluster_stop_stops_the_primary_last(cluster: Cluster):
     assert cluster.end() == ["The cluster is not running."]
 
 
-def test_stop_without_a_cluster_succeeds_and_creates_no_directory(cluster: Cluster):
+def test_stop_subcommand_succeeds_even_if_there_is_no_cluster(cluster: Cluster):
     """To stop what does not run is no error."""
     arguments = ["--action", "stop", *map(str, cluster.layout_args)]
     # A program that nobody runs. With the real one, other clusters on this host would count.
@@ -429,7 +431,7 @@ def test_stop_without_a_cluster_succeeds_and_creates_no_directory(cluster: Clust
 
 
 @pytest.mark.cluster
-def test_stop_kills_a_node_that_ignores_sigterm_after_the_deadline(make, monkeypatch):
+def test_stop_subcommand_kills_a_node_that_ignores_sigterm(make, monkeypatch):
     """The output says that SIGKILL was needed."""
     monkeypatch.setenv("FAKE_STUBBORN", "node2")
     cluster = make(nodes=2, stop_timeout_s=0.5)
@@ -640,7 +642,7 @@ def test_status_raises_alarms_after_a_crash_but_not_after_a_stop(make, capsys):
 
 
 @pytest.mark.cluster
-def test_ctrl_c_ends_the_monitor_but_not_the_nodes_it_restarted(make):
+def test_interrupting_the_monitor_subcommand_leaves_the_nodes_running(make):
     """A node that dies is back at once. Ctrl-C ends the monitor, not the nodes."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -693,7 +695,7 @@ def watched(
 
 
 @pytest.mark.slow
-def test_monitor_backs_off_exponentially_for_a_node_that_keeps_crashing(make):
+def test_monitor_subcommand_backs_off_exponentially_if_a_node_keeps_crashing(make):
     """At once, then after 1, 2, 4 ... 30 s. The backoff resets after a minute's run."""
     cluster, clock, starts = watched(make, exit_status=3)
     pauses = []
@@ -718,7 +720,9 @@ def test_monitor_backs_off_exponentially_for_a_node_that_keeps_crashing(make):
     ("exit_status", "why"),
     [(78, "its data or its cluster is wrong"), (79, "it was removed from the cluster")],
 )
-def test_monitor_does_not_restart_a_removed_or_misconfigured_node(make, exit_status, why):
+def test_monitor_subcommand_does_not_restart_a_removed_or_misconfigured_node(
+    make, exit_status, why
+):
     """Its data or its cluster is wrong, or it was removed."""
     cluster, clock, starts = watched(make, exit_status)
 
@@ -731,7 +735,7 @@ def test_monitor_does_not_restart_a_removed_or_misconfigured_node(make, exit_sta
     assert len(starts) == 1
 
 
-def test_monitor_does_not_restart_a_node_stopped_on_purpose(make):
+def test_monitor_subcommand_does_not_restart_a_node_that_was_stopped_on_purpose(make):
     """A node that is missing while another manager works has not died. A stop removes the pid file."""
     cluster, _, starts = watched(make, exit_status=1)
 
@@ -809,7 +813,7 @@ def test_manager_refuses_a_config_file_that_makes_every_node_bootstrap(make, tmp
 
 
 @pytest.mark.cluster
-def test_server_flags_given_once_apply_to_every_later_start(make):
+def test_manager_reuses_the_server_flags_each_time_it_starts_the_cluster(make):
     """A restart without them would silently change the cluster."""
     cluster = make(nodes=1)
     done = run("--action", "start", *cluster.layout_args, "--", "--replication", "async")
@@ -840,7 +844,7 @@ def test_server_flags_given_once_apply_to_every_later_start(make):
 
 
 @pytest.mark.cluster
-def test_manager_asks_for_a_restart_when_running_nodes_have_other_flags(make):
+def test_manager_asks_for_a_restart_if_new_flags_differ_from_those_of_running_nodes(make):
     """They would reach none of the nodes, or only those that were down."""
     cluster = make(server_args=["--fsync", "no"])
     cluster.begin()
@@ -874,7 +878,7 @@ def test_manager_starts_no_node_if_a_server_flag_names_a_missing_file(make):
     assert cluster.argv("node1") == []
 
 
-def test_status_does_not_take_an_unjoined_node_for_a_foreign_cluster(make, monkeypatch):
+def test_node_that_has_not_joined_yet_is_not_reported_as_part_of_another_cluster(make, monkeypatch):
     """It was started by hand, and belongs to no cluster yet."""
     cluster = make(nodes=1)
     waiting = replace(cluster.status().nodes[0], role="LEARNER", managed=True)

@@ -37,7 +37,7 @@ def aside(cluster: Cluster) -> list[str]:
 # ---- Refusals ------------------------------------------------------------------------------------
 
 
-def test_add_replace_and_failover_refuse_an_unsuitable_node_name(cluster: Cluster):
+def test_membership_subcommands_refuse_an_unsuitable_node_name(cluster: Cluster):
     """Two processes must never have one name, and a running node is not lost."""
     before = pids(cluster)
 
@@ -55,7 +55,7 @@ def test_add_replace_and_failover_refuse_an_unsuitable_node_name(cluster: Cluste
     assert pids(cluster) == before
 
 
-def test_failover_and_remove_refuse_the_only_voter(make):
+def test_only_voter_can_neither_be_removed_nor_hand_over_leadership(make):
     """A learner can't lead. To end a cluster, stop it."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -183,7 +183,7 @@ def test_failover_makes_the_named_node_primary(make, monkeypatch):
 # ---- Add -----------------------------------------------------------------------------------------
 
 
-def test_add_command_returns_once_the_new_node_is_a_voter(cluster: Cluster, make):
+def test_adding_a_node_finishes_only_once_the_node_is_a_voter(cluster: Cluster, make):
     """The node gets the next free port, and later starts include it."""
     busy, free = cluster.base_port + 3, cluster.base_port + 4
     with socket.create_server(("127.0.0.1", busy)):
@@ -224,7 +224,7 @@ def test_node_added_as_a_learner_stays_a_learner_after_a_restart(cluster: Cluste
         ("LEARNER", True, None),
     ],
 )
-def test_failed_add_leaves_no_member_or_process_behind(
+def test_failed_attempt_to_add_a_node_leaves_nothing_behind(
     make, monkeypatch, behaviour: str, is_interrupted: bool, message: str | None
 ):
     """No member, no process and no record of the node is left."""
@@ -245,7 +245,7 @@ def test_failed_add_leaves_no_member_or_process_behind(
 # ---- Remove --------------------------------------------------------------------------------------
 
 
-def test_remove_command_stops_the_node_but_keeps_its_data(cluster: Cluster):
+def test_removing_a_node_stops_its_process_but_keeps_its_data(cluster: Cluster):
     """The primary hands over first: nobody waits for an election. A new member may take the name."""
     removed = cluster.status().member("node1")
     assert removed is not None
@@ -273,7 +273,7 @@ def test_remove_command_stops_the_node_but_keeps_its_data(cluster: Cluster):
     assert added.port == removed.port
 
 
-def test_remove_command_refuses_to_break_the_majority(cluster: Cluster):
+def test_manager_refuses_to_remove_a_node_that_the_majority_needs(cluster: Cluster):
     """If one of three nodes is down, only that one may go."""
     cluster.kill_node("node3")
 
@@ -317,7 +317,7 @@ def join_from_elsewhere(cluster: Cluster, address: str) -> None:
 # ---- Removed by someone else ---------------------------------------------------------------------
 
 
-def test_manager_reports_and_forgets_a_node_removed_by_member_remove(cluster: Cluster):
+def test_manager_forgets_a_node_that_was_removed_with_the_member_remove_command(cluster: Cluster):
     """After MEMBER REMOVE the node ends by itself, and later starts leave it out."""
     query_node(cluster.node("node1").local_address, "MEMBER REMOVE node3")
     eventually(lambda: cluster.running() == ["node1", "node2"], "node3 has exited")
@@ -366,7 +366,7 @@ def test_growing_a_cluster_reuses_the_names_of_removed_nodes(cluster, make):
     assert four.status().voters == 4
 
 
-def test_monitor_restarts_a_node_added_by_another_manager(cluster: Cluster, make):
+def test_monitor_subcommand_also_restarts_a_node_that_was_added_later(cluster: Cluster, make):
     """The monitor reads the record at every poll."""
     other = make(nodes=None)
     other.add("node4", report=other.output_lines.append)
@@ -384,7 +384,7 @@ def test_monitor_restarts_a_node_added_by_another_manager(cluster: Cluster, make
 # ---- Replace -------------------------------------------------------------------------------------
 
 
-def test_replace_gives_a_node_with_a_lost_directory_a_new_member_id(cluster: Cluster):
+def test_replacing_a_lost_node_gives_it_a_new_member_id(cluster: Cluster):
     """The vote of the old member never counts again."""
     old = cluster.status().node("node2").member_id
     cluster.kill_node("node2")
@@ -417,7 +417,7 @@ def test_failed_node_replacement_can_be_repeated(cluster: Cluster, monkeypatch):
     assert aside(cluster) == ["node2.removed"]
 
 
-def test_replace_starts_the_node_of_a_lost_machine_on_the_local_host(cluster: Cluster, nobody: str):
+def test_replacement_for_a_lost_remote_node_starts_on_the_local_host(cluster: Cluster, nobody: str):
     """The new node runs on this host."""
     join_from_elsewhere(cluster, nobody)
 
@@ -427,7 +427,7 @@ def test_replace_starts_the_node_of_a_lost_machine_on_the_local_host(cluster: Cl
     assert cluster.node("far").port == cluster.base_port + 3
 
 
-def test_replace_refuses_a_node_that_still_answers_on_another_host(cluster: Cluster):
+def test_manager_refuses_to_replace_a_remote_node_that_is_still_running(cluster: Cluster):
     """The manager asks the node itself, because it cannot see its process."""
 
     class Far(socketserver.StreamRequestHandler):

@@ -51,7 +51,7 @@ def test_migration_compares_keys_by_value_and_expiry() -> None:
     assert not KeyCopy(b"").is_equivalent(NO_KEY)
 
 
-def test_migration_treats_a_target_key_of_an_unsupported_type_as_different() -> None:
+def test_migration_never_assumes_that_a_key_of_an_unsupported_type_matches_the_source() -> None:
     """One that nobody here knows may be the same: that has to be said."""
     ours = KeyCopy(None, encode_dump(SetValue([b"a"])))
     array, unknown = bytes.fromhex("1c01000003016b"), b"\x63\x01v"
@@ -61,7 +61,7 @@ def test_migration_treats_a_target_key_of_an_unsupported_type_as_different() -> 
         ours.is_equivalent(KeyCopy(None, with_trailer(unknown)))
 
 
-def test_migration_detects_a_loopback_target_that_remote_clients_cannot_reach() -> None:
+def test_migration_detects_that_remote_clients_cannot_reach_a_target_on_localhost() -> None:
     assert unreachable_target_host("10.0.0.1", ["10.0.0.2", "127.0.0.1"]) == "127.0.0.1"
     assert unreachable_target_host("node-1", ["localhost"]) == "localhost"
     assert unreachable_target_host("127.0.0.1", ["127.0.0.1"]) == ""
@@ -124,7 +124,7 @@ def test_migration_delays_the_cutover_until_the_target_has_replicated_all_writes
     assert steps == [2, "STOP", "DUMP", "END", "STOP", "DUMP", "FINISH"]
 
 
-def test_migration_copies_no_key_again_after_a_failure_past_the_cutover(
+def test_migration_does_not_copy_keys_again_once_clients_have_switched_to_the_target(
     settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Programs write to the target by then."""
@@ -314,7 +314,7 @@ def test_migration_under_load_applies_each_write_exactly_once(
 
 
 @pytest.mark.slow
-def test_migration_target_has_every_write_acknowledged_to_kvstore_redis(
+def test_migration_loses_no_write_that_was_acknowledged_to_the_failover_client(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
     """``kvstore.redis`` waits out the pause, and then reports MOVED like redis-py."""
@@ -358,7 +358,9 @@ def test_migration_copies_keys_again_to_a_target_shard_that_lost_its_data(
 
 
 @pytest.mark.slow
-def test_migration_rewrites_its_ownership_marker_after_the_target_is_flushed(target: Any) -> None:
+def test_migration_marks_the_target_as_its_own_again_after_the_target_is_flushed(
+    target: Any,
+) -> None:
     """Else the next command would take them for somebody else's."""
     (node, *_) = target.get_primaries()
     with closing(TargetStore(f"redis://127.0.0.1:{node.port}")) as keys:
@@ -404,7 +406,7 @@ def test_second_concurrent_migration_is_refused(
 
 
 @pytest.mark.slow
-def test_interrupted_migration_resumes_writes_and_is_completed_by_the_next_run(
+def test_running_an_interrupted_migration_again_completes_it(
     nodes: Cluster,
     target: Any,
     here: Any,

@@ -57,14 +57,14 @@ def verdict(address: Address) -> str:
     return health_summary(ClusterOperator([address]).status()).plain
 
 
-def test_manager_with_a_password_gets_the_status_of_an_unjoined_node(monkeypatch):
+def test_manager_gets_the_status_of_a_node_that_cannot_check_passwords_yet(monkeypatch):
     monkeypatch.setattr(node_client, "_login", Login(password="secret"))
     with answering(as_waiting_node) as address:
         assert verdict(address) == NOT_JOINED
 
 
 @pytest.mark.slow
-def test_tls_manager_trusts_a_plaintext_status_only_if_it_says_not_joined(
+def test_manager_accepts_a_status_without_tls_only_from_a_node_that_has_not_joined(
     monkeypatch, tmp_path: Path
 ):
     """It never gets the password."""

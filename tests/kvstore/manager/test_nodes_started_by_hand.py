@@ -36,7 +36,7 @@ def run(*argv: object) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.cluster
-def test_status_stop_and_start_work_on_manually_started_nodes(tmp_path: Path) -> None:
+def test_manager_can_stop_and_start_nodes_that_were_started_by_hand(tmp_path: Path) -> None:
     ports = find_free_ports(3)
     here = "--base-port", ports[0], "--data-dir", tmp_path / "data"
     with ExitStack() as stack:
@@ -119,7 +119,9 @@ def command_of(home: Path, port: int, node_id: str, given: list[str] | None = No
     return spawn.call_args.args[0]
 
 
-def test_flags_of_a_manually_started_node_are_reused_until_replaced(tmp_path: Path) -> None:
+def test_manager_reuses_the_flags_of_a_manually_started_node_unless_given_new_flags(
+    tmp_path: Path,
+) -> None:
     leave_data(
         tmp_path, 7000, "--fsync=no", "--http-port=8000", KV_MAX_MEMORY="1gb", KV_LEARNER="false"
     )
@@ -140,7 +142,7 @@ def test_flags_of_a_manually_started_node_are_reused_until_replaced(tmp_path: Pa
         ([], 7100, "it had --port=7100"),
     ],
 )
-def test_start_refuses_a_node_whose_previous_settings_cannot_be_reproduced(
+def test_manager_refuses_to_start_a_node_whose_last_settings_it_cannot_reproduce(
     tmp_path, monkeypatch, flags, port, message
 ):
     monkeypatch.chdir(tmp_path)
@@ -152,7 +154,9 @@ def test_start_refuses_a_node_whose_previous_settings_cannot_be_reproduced(
         command_of(tmp_path, 7000, "node1")
 
 
-def test_start_asks_for_the_flags_if_an_older_version_recorded_none(tmp_path: Path) -> None:
+def test_manager_asks_for_the_flags_of_a_node_if_an_older_version_recorded_none(
+    tmp_path: Path,
+) -> None:
     [port, *_] = find_free_ports(3)
     (leave_data(tmp_path, port) / FILE_NAME).unlink()
 
@@ -164,14 +168,14 @@ def test_start_asks_for_the_flags_if_an_older_version_recorded_none(tmp_path: Pa
     assert "--fsync=no" in command_of(tmp_path, port, "node1", ["--fsync=no"])
 
 
-def test_manager_does_not_turn_a_port_from_a_config_file_into_a_flag(tmp_path: Path) -> None:
+def test_manager_does_not_override_a_port_that_is_set_in_a_config_file(tmp_path: Path) -> None:
     (config := tmp_path / "node1.toml").write_text("http-port = 8000")
     leave_data(tmp_path, 7000, f"--config={config}")
 
     assert command_of(tmp_path, 7000, "node1")[-1] == f"--config={config}"
 
 
-def test_recorded_flag_may_depend_on_an_environment_variable_that_is_still_set(
+def test_manager_reuses_a_flag_that_is_valid_only_with_an_environment_variable(
     tmp_path, monkeypatch
 ) -> None:
     leave_data(tmp_path, 7000, "--backup-log=2h", KV_BACKUP_EVERY="1h")

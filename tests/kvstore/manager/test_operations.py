@@ -119,7 +119,7 @@ def test_writing_client_sees_no_error_during_a_rolling_restart(cluster):
 # ---- Members -------------------------------------------------------------------------------------
 
 
-def test_start_brings_back_a_node_with_a_lost_directory_as_a_new_member(cluster):
+def test_node_that_lost_its_directory_rejoins_as_a_new_member_at_the_next_start(cluster):
     """The new member has another id, so the old vote never counts again."""
     victim = cluster.secondaries()[0]
     old = cluster.manager.status().member(victim)
@@ -167,7 +167,7 @@ def test_added_learner_gets_the_data_but_no_vote(cluster):
     cluster.manager.remove("copy", silent)
 
 
-def test_second_process_with_a_running_nodes_name_is_refused(cluster, tmp_path):
+def test_new_node_is_refused_if_a_running_node_has_the_same_name(cluster, tmp_path):
     """A directory and ports of its own do not make it another node."""
     [port] = find_free_ports(1)
     join = ",".join(map(str, cluster.manager.addresses))
@@ -186,7 +186,7 @@ def test_second_process_with_a_running_nodes_name_is_refused(cluster, tmp_path):
     assert cluster.manager.status().tolerance_text == "3 nodes tolerate 1 failure"
 
 
-def test_node_removed_by_member_remove_exits_with_79_and_is_not_restarted(cluster):
+def test_manager_does_not_restart_a_node_that_exited_because_it_was_removed(cluster):
     """A removed node must not come back by itself."""
     victim = cluster.secondaries()[0]
 

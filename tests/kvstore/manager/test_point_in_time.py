@@ -146,7 +146,7 @@ def test_restore_to_a_time_out_of_range_lists_the_restorable_periods(
     assert sorted(each.name for each in tmp_path.glob("then*")) == ["then.kv"]
 
 
-def test_point_in_time_restore_of_a_restored_cluster_says_it_needs_a_new_backup(
+def test_error_explains_that_a_restored_cluster_needs_a_new_backup_to_restore_from(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The log of a restored cluster begins with the backup, not with the first entry."""
@@ -191,7 +191,7 @@ def test_point_in_time_restore_suggests_no_backup_of_another_cluster(
     assert output.endswith(f"FILE\n  {ours}\n  {others[1]}\n  {others[2]}\n")
 
 
-def test_point_in_time_restore_searches_the_kv_backup_to_directory(
+def test_point_in_time_restore_searches_the_backup_directory_set_in_the_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nodes get the variables of the manager, but not those for clients."""
@@ -210,7 +210,7 @@ def test_point_in_time_restore_searches_the_kv_backup_to_directory(
         (1, 29, "not sure yet"),
     ],
 )
-def test_point_in_time_restore_from_one_log_requires_it_to_match_the_primary(
+def test_restore_from_a_single_log_requires_the_last_entry_that_the_primary_committed(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -249,7 +249,7 @@ def test_point_in_time_restore_without_live_nodes_names_the_latest_safe_time(
 
 
 @pytest.mark.cluster
-def test_point_in_time_restore_from_one_nodes_directory_asks_the_live_cluster(
+def test_restore_from_a_single_node_learns_the_commit_index_from_the_live_cluster(
     accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As on a machine of a real cluster: there is no record of a manager either."""

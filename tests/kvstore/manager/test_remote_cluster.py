@@ -137,7 +137,7 @@ def test_status_names_a_missing_ca_file(locked, monkeypatch):
     assert "a file for TLS is missing: missing.pem (see KV_TLS_CA" in done.stderr
 
 
-def test_backup_from_node_uses_the_login_from_the_callers_environment(
+def test_backup_of_a_specific_node_uses_the_login_from_the_environment(
     monkeypatch, tmp_path, capsys, nobody
 ):
     """No cluster is recorded here, so there are no flags that would know better."""
@@ -152,7 +152,7 @@ def test_backup_from_node_uses_the_login_from_the_callers_environment(
     assert {login.speaks_tls for login in used} == {True}
 
 
-def test_backup_without_a_primary_suggests_the_from_node_flag(capsys, tmp_path, nobody):
+def test_backup_error_suggests_choosing_a_node_if_there_is_no_primary(capsys, tmp_path, nobody):
     """A cluster that has lost its majority needs a backup most."""
     path = str(tmp_path / "backup.kv")
 
@@ -162,7 +162,7 @@ def test_backup_without_a_primary_suggests_the_from_node_flag(capsys, tmp_path, 
 
 
 @pytest.mark.cluster
-def test_status_wait_returns_once_all_nodes_are_back(cluster: Cluster):
+def test_status_subcommand_with_the_wait_flag_returns_once_all_nodes_are_back(cluster: Cluster):
     """After that it is safe to restart the next machine."""
     where = endpoints(cluster, "node1", "node2")
     cluster.kill_node("node2")
@@ -183,7 +183,7 @@ def test_status_wait_returns_once_all_nodes_are_back(cluster: Cluster):
 
 
 @pytest.mark.cluster
-def test_failover_and_remove_work_remotely_through_endpoints(cluster: Cluster):
+def test_failover_and_remove_subcommands_work_on_a_remote_cluster(cluster: Cluster):
     """Another node leads, and a member is removed. Its process then ends by itself."""
     where = ("--endpoints", endpoints(cluster, "node3"))
 
@@ -198,7 +198,7 @@ def test_failover_and_remove_work_remotely_through_endpoints(cluster: Cluster):
 
 
 @pytest.mark.cluster
-def test_remote_monitor_reports_health_changes_with_timestamps(cluster: Cluster):
+def test_monitoring_a_remote_cluster_prints_health_changes_with_timestamps(cluster: Cluster):
     """Each line has its time. Nothing is restarted, because no process is in reach."""
     argv = ("--action", "monitor", "--endpoints", endpoints(cluster, "node1"))
     watching = subprocess.Popen(command(*argv), stdout=subprocess.PIPE, text=True)
@@ -226,7 +226,7 @@ def test_remote_monitor_reports_health_changes_with_timestamps(cluster: Cluster)
         (["--action", "status", "--", "--fsync", "no"], "not for --endpoints"),
     ],
 )
-def test_endpoints_flag_is_refused_with_local_only_commands_and_flags(
+def test_endpoints_flag_cannot_be_combined_with_options_that_need_local_nodes(
     argv, message, capsys, nobody
 ):
     """Processes can only be started and stopped where they run."""

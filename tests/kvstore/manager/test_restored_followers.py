@@ -60,7 +60,7 @@ def check_watchers_start_anew(
 
 @pytest.mark.cluster
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
-def test_watchers_and_redis_replicas_get_every_change_or_resync_after_a_restore(
+def test_change_feeds_and_redis_replicas_resynchronize_after_a_restore(
     tmp_path: Path,
 ) -> None:
     with (
@@ -101,7 +101,7 @@ def test_watchers_and_redis_replicas_get_every_change_or_resync_after_a_restore(
 
 
 @simulated
-def test_watchers_and_replicas_resync_after_a_restore_with_the_clock_set_back() -> None:
+def test_change_feeds_and_replicas_notice_a_restore_even_if_the_clock_was_set_back() -> None:
     """The time does not tell the two clusters apart then."""
     cluster, backup = SimulatedCluster.found(), MOUNT_ROOT / "backup"
     with KVStoreClient(cluster.endpoints.split(",")) as kv:

@@ -75,7 +75,7 @@ def test_cluster_secret_lets_a_locked_out_operator_repair_an_acl_user(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_acl_repair_by_cluster_secret_over_tls_asks_for_a_client_certificate(
+def test_repairing_users_with_the_cluster_secret_needs_a_client_certificate_over_tls(
     flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = make_certificates(tmp_path)
@@ -94,7 +94,7 @@ def test_acl_repair_by_cluster_secret_over_tls_asks_for_a_client_certificate(
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_acl_repair_by_cluster_secret_needs_one_upgraded_node(
+def test_repairing_users_with_the_cluster_secret_needs_at_least_one_upgraded_node(
     flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Cluster(*flags, server_script=older_program(tmp_path, "0.9.0")) as cluster:
@@ -122,7 +122,7 @@ def test_acl_repair_by_cluster_secret_needs_one_upgraded_node(
     ],
 )
 @pytest.mark.usefixtures("flags")
-def test_invalid_cluster_secret_or_acl_file_is_refused_before_any_node_is_asked(
+def test_cli_rejects_an_invalid_secret_or_acl_file_before_contacting_any_node(
     capsys: pytest.CaptureFixture[str], args: str, status: int, words: str
 ) -> None:
     Path("short").write_text("{}\n")

@@ -21,7 +21,7 @@ def run(cluster: Cluster, capsys):
     return run
 
 
-def test_primary_stopped_by_name_transfers_leadership_and_stays_down(cluster: Cluster, run):
+def test_stopping_only_the_primary_transfers_its_leadership_first(cluster: Cluster, run):
     status, text = run("stop node1")
 
     assert status == 0
@@ -57,7 +57,7 @@ def test_nodes_can_be_stopped_and_started_one_by_one_without_a_majority(cluster:
     assert "node2 is running; 2 of 3 nodes" in run("restart node2")[1]
 
 
-def test_stop_by_name_refuses_a_node_that_is_not_managed_locally(cluster: Cluster, run):
+def test_manager_refuses_to_stop_a_node_that_it_does_not_manage(cluster: Cluster, run):
     status, text = run("stop node9")
     assert status == 1
     assert "there is no node9 here, only node1, node2, node3" in text

@@ -87,7 +87,7 @@ def test_status_says_how_many_more_node_failures_are_tolerated(well, voters, tex
         (2, 3, "node3", 2, ""),  # it is down: the majority does without it already
     ],
 )
-def test_quorum_check_counts_the_voters_left_after_a_restart_or_removal(
+def test_manager_computes_whether_a_majority_remains_without_a_given_node(
     well, voters, leaving, voters_then, text
 ):
     """A restart keeps the number of voters, a removal makes it smaller."""
@@ -123,7 +123,7 @@ def test_status_does_not_count_a_node_of_another_cluster():
     assert status.failures_tolerated == 0
 
 
-def test_status_ignores_the_commit_index_of_another_cluster_for_lag():
+def test_lag_is_not_measured_against_a_node_of_another_cluster():
     """The indexes of two clusters have nothing to do with each other."""
     foreign_node = healthy("node3", "PRIMARY", cluster_id="x", commit_index=99, applied_index=99)
 
@@ -132,7 +132,7 @@ def test_status_ignores_the_commit_index_of_another_cluster_for_lag():
     assert status.with_flaws(status.committed).flaws == ("node3 belongs to another cluster, x",)
 
 
-def test_status_does_not_count_a_started_node_until_it_knows_the_primary():
+def test_restarted_node_does_not_count_as_available_until_it_knows_the_primary():
     """It knows the term from its disk. To restart the next node now would leave too few."""
     starting = healthy("node3", knows_primary=False)
 
@@ -275,7 +275,7 @@ def test_status_does_not_report_a_lost_majority_for_an_unjoined_node():
     ]
 
 
-def test_status_reports_a_primary_that_has_not_reached_every_voter():
+def test_health_check_warns_if_the_primary_has_not_contacted_every_voter_yet():
     """To take down the next machine now could cost the majority."""
     primary = healthy("node1", "PRIMARY", tolerates=0)
 
@@ -285,7 +285,7 @@ def test_status_reports_a_primary_that_has_not_reached_every_voter():
 
 
 @pytest.mark.parametrize("argv", [("status", "--wait"), ("failover", "--to", "node1")])
-def test_status_wait_and_failover_poll_again_while_the_primary_is_unavailable(
+def test_subcommands_that_need_a_primary_keep_polling_until_it_is_available(
     argv, monkeypatch, capsys, nobody
 ):
     """It was elected just now, say. The loop of an upgrade would end half-way."""
@@ -307,7 +307,7 @@ def reporting(node_id: str, *problems: Problem, role: str = "SECONDARY") -> Node
     return healthy(node_id, role, own_problems=problems)
 
 
-def test_status_merges_equal_problems_and_puts_the_worst_in_the_headline():
+def test_identical_problems_from_several_nodes_are_reported_only_once():
     def full(name: str, since: int) -> Problem:
         return replace(Problem.of(Code.MEMORY_FULL, "it is full", name), since=since)
 
@@ -337,7 +337,7 @@ def test_status_does_not_report_a_lost_majority_for_one_partitioned_node():
     assert [each.code for each in status.problems] == [Code.NOT_SERVING]
 
 
-def test_free_text_warning_counts_as_a_problem_only_from_a_node_without_codes():
+def test_free_text_warning_counts_as_a_problem_only_if_it_comes_from_an_older_node():
     """A newer node's ``trouble`` also has what the primary has told it."""
 
     def codes(**fields: object) -> list[str]:
@@ -451,7 +451,7 @@ def test_status_table_shows_the_progress_of_a_loading_node():
     assert "loading 43%" in "".join(shown(replace(status, nodes=(*status.nodes[:2], loading))))
 
 
-def test_node_lags_only_if_it_is_behind_the_given_commit_index():
+def test_node_counts_as_lagging_only_if_it_has_not_applied_the_target_index():
     """Later entries do not count: under load no secondary is ever fully caught up."""
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2", applied_index=9), voters=2)
 
@@ -494,7 +494,7 @@ def test_error_messages_escape_control_characters_in_file_names(capsys):
 # ---- Every node's view ---------------------------------------------------------------------------
 
 
-def test_status_tolerates_no_failure_when_two_secondaries_cannot_reach_each_other():
+def test_cluster_has_no_fault_tolerance_if_its_two_secondaries_cannot_reach_each_other():
     """The primary reaches both. The answer has only the fields of version 0.6.0."""
     links = [{"node_id": "node1", "link": "up"}, {"node_id": "node3", "link": "timed out"}]
     second = NodeReport("node2", 6379).with_status_reply(
@@ -513,7 +513,7 @@ def test_status_tolerates_no_failure_when_two_secondaries_cannot_reach_each_othe
     assert quorum_risk(status, "node3", voters=3) == ""
 
 
-def test_status_ignores_the_failure_tolerance_of_a_node_with_a_stale_membership():
+def test_reported_fault_tolerance_ignores_a_node_with_an_outdated_member_list():
     behind = healthy("node2", voters=4, tolerates=0)
 
     assert status_of(healthy("node1", "PRIMARY"), behind, healthy("node3")).failures_tolerated == 1
@@ -526,7 +526,7 @@ def test_status_ignores_the_failure_tolerance_of_a_node_with_a_stale_membership(
         (healthy("node3", unready_reason="catching up"), "node3 is not ready: catching up", 1),
     ],
 )
-def test_status_wait_continues_while_a_node_reports_itself_unready(third, reason, tolerated):
+def test_cluster_is_not_ready_while_any_node_says_that_it_is_not_ready(third, reason, tolerated):
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third)
 
     assert (status.unready_reasons(10), status.failures_tolerated) == ([reason], tolerated)

@@ -64,7 +64,7 @@ def producer(server):
         yield client
 
 
-def test_out_of_space_node_refuses_writes_of_a_client_that_popped_no_job(r, node, set_full):
+def test_full_node_refuses_writes_from_a_client_that_has_not_popped_a_job(r, node, set_full):
     fill(r, node, "LPUSH", "queue")
     set_full()
     assert r.lpop("none") is None
@@ -95,7 +95,7 @@ def test_out_of_space_node_refuses_writes_of_a_client_that_popped_no_job(r, node
 )
 @pytest.mark.parametrize("is_taken_early", [False, True])
 @pytest.mark.slow
-def test_out_of_space_node_lets_a_worker_only_record_and_requeue_its_job(
+def test_full_node_lets_a_worker_put_back_the_job_that_it_popped(
     r, producer, node, set_full, take, is_taken_early
 ):
     fill(r, node, "LPUSH", "queue")
@@ -115,7 +115,9 @@ def test_out_of_space_node_lets_a_worker_only_record_and_requeue_its_job(
         r.lpush("queue", JOB)
 
 
-def test_set_commands_use_up_the_out_of_space_write_allowance_of_a_pop(r, node, set_full):
+def test_set_commands_count_toward_the_two_writes_that_a_full_node_allows_after_a_pop(
+    r, node, set_full
+):
     fill(r, node, "LPUSH", "queue")
     r.rpush("queue", "job")
     r.rpop("queue")
@@ -127,7 +129,7 @@ def test_set_commands_use_up_the_out_of_space_write_allowance_of_a_pop(r, node, 
         r.set("c", 1)
 
 
-def test_out_of_space_node_refuses_a_job_ack_if_it_would_refuse_the_requeue(r, node, set_full):
+def test_full_node_refuses_to_delete_a_pending_job_that_could_not_be_put_back(r, node, set_full):
     """Other transactions that only delete pass."""
     fill(r, node, "LPUSH", "queue")
     r.pipeline().zadd("unacked_index", {"1": 1, "2": 2}).hset(
@@ -149,7 +151,7 @@ def test_out_of_space_node_refuses_a_job_ack_if_it_would_refuse_the_requeue(r, n
 @pytest.mark.slow
 @pytest.mark.parametrize("shebang", ["", "#!lua\n"])
 @pytest.mark.parametrize("call", ["call", "pcall"])
-def test_out_of_space_node_refuses_a_script_that_writes_before_it_pops(
+def test_full_node_refuses_a_script_that_adds_data_before_popping_a_job(
     r, node, set_full, shebang, call
 ):
     """As Dramatiq's do, which notes a heartbeat first. A move, as BullMQ's first write, is no pop."""
@@ -172,7 +174,9 @@ def test_out_of_space_node_refuses_a_script_that_writes_before_it_pops(
 
 
 @pytest.mark.slow
-def test_space_reserved_for_queue_workers_is_bounded(r, node, set_full, resource):
+def test_queue_workers_can_exceed_the_storage_limit_only_by_a_fixed_amount(
+    r, node, set_full, resource
+):
     r.rpush("small", *range(200))
     fill(r, node, "LPUSH", "queue")
     set_full()
@@ -187,7 +191,7 @@ def test_space_reserved_for_queue_workers_is_bounded(r, node, set_full, resource
     assert abs(node.store.memory_bytes - LIMIT_BYTES - RESERVE_BYTES[resource]) < 2 * len(JOB)
 
 
-def test_request_larger_than_the_space_reserved_for_workers_is_refused(r, node, set_full, resource):
+def test_full_node_refuses_an_oversized_write_even_from_a_queue_worker(r, node, set_full, resource):
     fill(r, node, "LPUSH", "queue")
     r.rpush("queue", "job")
     set_full()
@@ -219,7 +223,7 @@ def test_push_is_refused_if_evicting_all_volatile_keys_would_not_free_enough(
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(1500, marks=pytest.mark.slow)])
-def test_push_is_accepted_if_evicting_volatile_keys_can_free_enough(r, node, count):
+def test_push_is_accepted_above_maxmemory_if_eviction_can_make_room(r, node, count):
     """Its limit is lowered, and the keys that expire first are not like the others."""
     write_lines(node.store, *(f"SET counter:{number} x EX 60" for number in range(count)))
     for number in range(200):
@@ -239,9 +243,7 @@ def test_push_is_accepted_if_evicting_volatile_keys_can_free_enough(r, node, cou
         "for n = 1, 9 do redis.call('DEL', 'x') redis.pcall('SETRANGE', n, 9 * 2^20, 'x') end",
     ],
 )
-def test_out_of_space_node_refuses_a_script_that_writes_far_beyond_the_reserve(
-    r, node, set_full, script
-):
+def test_full_node_refuses_a_script_that_writes_far_beyond_the_limit(r, node, set_full, script):
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
     set_full()
@@ -256,7 +258,7 @@ WORKER = "return redis.call('SET', 'active', redis.call('RPOP', 'queue') .. ARGV
 
 
 @pytest.mark.slow
-def test_worker_script_still_runs_after_producer_scripts_hit_the_hard_limit(r, node, set_full):
+def test_scripts_that_add_jobs_cannot_use_up_the_space_that_workers_need(r, node, set_full):
     """A script that begins with a deletion passes admission, as in Redis."""
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
@@ -271,7 +273,7 @@ def test_worker_script_still_runs_after_producer_scripts_hit_the_hard_limit(r, n
 
 
 @pytest.mark.slow
-def test_workers_still_run_after_one_request_overshoots_the_hard_limit(r, node, set_full):
+def test_workers_can_still_take_jobs_after_one_huge_push_overfills_the_node(r, node, set_full):
     pytest.importorskip("lupa")
     r.lpush("queue", *[JOB] * 1000)
     set_full()
@@ -282,7 +284,7 @@ def test_workers_still_run_after_one_request_overshoots_the_hard_limit(r, node, 
 
 
 @pytest.mark.slow
-def test_script_that_deletes_first_is_still_refused_during_a_split_brain_alarm(r, server):
+def test_script_cannot_bypass_the_split_brain_check_by_starting_with_a_deletion(r, server):
     pytest.importorskip("lupa")
     server.service.health.set_alarm(Code.TWO_CLUSTERS, "there are two clusters")
 
@@ -291,7 +293,7 @@ def test_script_that_deletes_first_is_still_refused_during_a_split_brain_alarm(r
     assert not r.exists("k")
 
 
-def test_out_of_memory_check_handles_memory_freed_concurrently(r, node, server):
+def test_node_is_not_out_of_memory_if_another_thread_frees_memory_during_the_check(r, node, server):
     """The check runs on the cron's thread too, where an exception ends the process."""
     fill(r, node, "LPUSH", "queue")
     r.lpush("queue", JOB)
@@ -309,7 +311,7 @@ def test_out_of_memory_check_handles_memory_freed_concurrently(r, node, server):
 
 
 @pytest.mark.parametrize("has_pop_in_pipeline", [False, True])
-def test_out_of_space_node_allows_a_pipeline_two_writes_after_a_pop(
+def test_full_node_accepts_only_two_pipelined_writes_after_a_pop(
     r, node, set_full, has_pop_in_pipeline
 ):
     r.rpush("jobs", "small")

@@ -75,7 +75,7 @@ def test_lru_eviction_spares_recently_read_keys_after_a_flush_and_refill() -> No
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
-def test_eviction_of_all_keys_chooses_each_key_once(
+def test_evicting_the_whole_keyspace_chooses_each_key_exactly_once(
     policy: MemoryPolicy,
 ) -> None:
     store = filled("PX", "100000")
@@ -97,7 +97,9 @@ def test_lfu_eviction_spares_frequently_read_keys() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-lfu"])
-def test_eviction_spares_hot_or_long_lived_keys_under_churn(policy: MemoryPolicy) -> None:
+def test_eviction_spares_keys_that_the_policy_favors_while_new_keys_keep_arriving(
+    policy: MemoryPolicy,
+) -> None:
     """The others are newer than every key that was there when eviction began."""
     store = filled("PX", "1000")
     evictor = evictor_of(store, policy)
@@ -113,7 +115,7 @@ def test_eviction_spares_hot_or_long_lived_keys_under_churn(policy: MemoryPolicy
     assert sum(b"%d" % number in store.keys for number in range(500)) >= 498
 
 
-def test_key_can_be_chosen_for_eviction_again_if_the_log_entry_is_lost() -> None:
+def test_key_can_be_chosen_for_eviction_again_if_its_deletion_was_never_applied() -> None:
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
 
@@ -262,7 +264,7 @@ def test_expired_keys_free_memory_for_writes_without_an_eviction_policy(
         assert client.keys() == ["a"]
 
 
-def test_one_small_expired_key_does_not_let_writes_exceed_maxmemory(
+def test_write_above_maxmemory_is_refused_if_expired_keys_would_free_too_little(
     node: PromptNode, server: TCPServer
 ) -> None:
     """Where clients use expiries, there always is such a key. It frees only its own size."""

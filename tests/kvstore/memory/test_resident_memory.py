@@ -16,7 +16,7 @@ from kvstore.memory.resident_memory import HeapTrimmer
         (3200, [4000, 3300, 3401], [4000, 3401]),
     ],
 )
-def test_heap_is_trimmed_when_the_process_is_above_the_limit_and_has_grown(
+def test_heap_is_trimmed_only_while_memory_keeps_growing_above_the_limit(
     limit: int, sizes: list[int], trimmed: list[int]
 ) -> None:
     seen, trims = list[int](), list[int]()

@@ -93,7 +93,7 @@ def test_fair_queue_charges_the_actual_time_when_its_estimate_was_too_high(node)
     assert flow.finish_s == pytest.approx(QUANTUM_S)
 
 
-def test_fair_queue_cost_estimate_of_a_slow_read_decays_over_later_turns(node):
+def test_one_slow_read_stops_counting_against_a_client_over_time(node):
     flow = Flow()
     flow.read_s = 1.0
 
@@ -104,7 +104,7 @@ def test_fair_queue_cost_estimate_of_a_slow_read_decays_over_later_turns(node):
     assert flow.read_s < QUANTUM_S / 100
 
 
-def test_fair_queue_gives_an_idle_client_no_saved_credit(node):
+def test_client_earns_no_extra_turns_by_being_idle(node):
     idle = node.send(Flow())
     node.finish()
     node.saturate()
@@ -124,7 +124,7 @@ def test_fair_queue_limits_concurrent_threads_even_for_cheap_requests(node):
     assert len(node.running) == int(DEPTH * QUANTUM_S / fair_queue.THREAD_S)
 
 
-def test_fair_queue_expires_stuck_turns_without_freeing_their_slots_twice(node):
+def test_stuck_request_frees_its_queue_slot_only_once(node):
     flows = [node.send(Flow()) for _ in range(8)]
     node.clock.skip(EXPIRY_QUANTA * QUANTUM_S / 2)
     node.loop.iterate()
@@ -139,7 +139,7 @@ def test_fair_queue_expires_stuck_turns_without_freeing_their_slots_twice(node):
 
 
 @pytest.mark.parametrize("cause", ["no primary", "stop"])
-def test_fair_queue_releases_all_waiters_on_shutdown_or_without_a_primary(node, cause):
+def test_queued_requests_are_released_if_the_node_stops_or_has_no_primary(node, cause):
     node.saturate()
 
     if cause == "stop":

@@ -83,7 +83,7 @@ def read_places(client, step, count):
         ),
     ],
 )
-def test_single_request_overtakes_other_clients_pipelines_without_reordering_them(
+def test_single_request_overtakes_the_long_pipelines_of_other_clients(
     cluster, short_quantum, role, burst, single
 ):
     primary = cluster.settle()
@@ -133,7 +133,7 @@ def test_pipeline_of_commands_with_many_arguments_is_split_into_time_slices(clus
     ],
     ids=["reads first", "reads between", "alternating"],
 )
-def test_session_batch_split_into_time_slices_resumes_with_the_same_replies(
+def test_resent_pipeline_gets_the_same_replies_even_if_it_ran_in_slices(
     cluster, short_quantum, lines
 ):
     first, second = (Wire(node.address[1], "SET n 0") for node in cluster.nodes[:2])
@@ -152,7 +152,7 @@ def replies_until_closed(client: Client):
         yield reply
 
 
-def test_failover_loses_repeats_or_reorders_no_write_of_queued_pipelines(cluster, short_quantum):
+def test_queued_writes_are_not_lost_or_repeated_in_a_failover(cluster, short_quantum):
     primary = cluster.settle()
     node = next(each for each in cluster.nodes if each is not primary)
 

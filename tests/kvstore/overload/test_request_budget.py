@@ -56,7 +56,7 @@ def limited() -> Limited:
     return Limited()
 
 
-def test_only_the_oldest_reservation_may_grow_in_a_full_request_budget(limited: Limited) -> None:
+def test_only_the_oldest_request_may_exceed_the_request_memory_limit(limited: Limited) -> None:
     assert limited.lane.try_reserve("a", 50)
     assert limited.lane.try_reserve("b", 50)
 
@@ -67,7 +67,7 @@ def test_only_the_oldest_reservation_may_grow_in_a_full_request_budget(limited: 
     second.result(WAIT_TIMEOUT_S)
 
 
-def test_request_budget_reservation_does_not_overtake_earlier_waiters(limited: Limited) -> None:
+def test_requests_that_wait_for_memory_are_served_in_arrival_order(limited: Limited) -> None:
     limited.lane.reserve("a", 60)
     first = limited.wait("b", 60)
 
@@ -86,7 +86,7 @@ def test_request_budget_reservation_does_not_overtake_earlier_waiters(limited: L
         (1000 * SLOW_BYTES_PER_S, False, LEASE_S_MAX),
     ],
 )
-def test_expired_request_budget_lease_lets_other_clients_proceed(
+def test_slow_client_holds_reserved_memory_only_for_a_limited_time(
     limited: Limited, size_bytes: int, has_stalled: bool, lease_s: float
 ) -> None:
     limited.lane.reserve("slow", size_bytes)
@@ -99,7 +99,7 @@ def test_expired_request_budget_lease_lets_other_clients_proceed(
     assert limited.lane.try_reserve("other", 100)
 
 
-def test_request_budget_lease_does_not_count_time_spent_waiting(limited: Limited) -> None:
+def test_memory_reservation_does_not_expire_while_its_request_is_waiting(limited: Limited) -> None:
     limited.lane.reserve("a", 1)
     limited.lane.reserve("b", 1)
     limited.lane.reserve("a", 10 * SLOW_BYTES_PER_S)
@@ -121,7 +121,7 @@ def test_large_value_in_flight_does_not_block_small_requests(limited: Limited) -
     assert limited.budget.lane("a", 10) is long, "for its next argument"
 
 
-def test_removing_the_request_budget_limit_wakes_all_waiters(limited: Limited) -> None:
+def test_removing_the_memory_limit_wakes_a_waiting_request(limited: Limited) -> None:
     limited.lane.reserve("a", 100)
     waiting = limited.wait("b", 1)
 
@@ -141,7 +141,7 @@ def test_long_reply_is_built_only_after_earlier_long_replies_are_sent(limited: L
     assert second.result(WAIT_TIMEOUT_S) is reply
 
 
-def test_large_request_waits_for_the_memory_budget_without_blocking_small_ones(
+def test_large_request_that_waits_for_memory_does_not_block_small_requests(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)

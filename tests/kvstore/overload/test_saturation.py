@@ -28,18 +28,18 @@ class Node:
 
 
 @pytest.mark.parametrize("load", [{"waiting": 6}, {"loop_share": 0.95}])
-def test_saturation_warning_names_the_costly_client_and_not_the_many_cheap_ones(load):
+def test_overload_warning_names_the_client_that_causes_the_most_load(load):
     node = Node(BATCH + WEB)
 
     assert not any(node.run(WINDOW_S * 0.5, **load))
     assert node.run(WINDOW_S * 0.2, **load)[-1].endswith("ZADD from 10.0.0.5 named import (98%)")
 
 
-def test_saturation_warning_names_the_command_when_clients_are_equally_costly():
+def test_overload_warning_names_the_command_if_no_single_client_dominates():
     assert Node(WEB).run(WINDOW_S, loop_share=1)[-1].endswith("GET from many clients (100%)")
 
 
-def test_saturation_warning_calls_clients_without_a_command_new_connections():
+def test_overload_warning_blames_new_connections_if_clients_send_no_commands():
     node = Node([Work("10.0.0.5", "", 0.00003)])
 
     assert node.run(WINDOW_S, loop_share=1)[-1].endswith("is new connections from 10.0.0.5 (100%)")

@@ -88,7 +88,7 @@ def test_burst_of_connections_is_served_before_their_threads_start(
     assert len({*threads}) == 30
 
 
-def test_threads_that_have_yet_to_start_count_toward_the_task_limit(
+def test_threads_waiting_to_start_count_toward_the_cgroup_pid_limit(
     server: TCPServer, burst: Burst, may_start: threading.Event, tmp_path: Path
 ) -> None:
     server._task_limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 66})
@@ -99,7 +99,9 @@ def test_threads_that_have_yet_to_start_count_toward_the_task_limit(
     may_start.set()
 
 
-def test_client_threads_with_pending_work_start_first(may_start: threading.Event) -> None:
+def test_thread_of_a_busy_client_starts_before_threads_of_idle_clients(
+    may_start: threading.Event,
+) -> None:
     starter, started = ThreadStarter(), list[int]()
     starts = [partial(started.append, number) for number in range(5)]
     starter.activate()
@@ -113,7 +115,7 @@ def test_client_threads_with_pending_work_start_first(may_start: threading.Event
     eventually(lambda: started == [3, 2, 0, 4], "the threads start")
 
 
-def test_thread_exhaustion_delays_queued_client_threads_and_refuses_new_ones(
+def test_accepted_client_is_still_served_after_its_thread_fails_to_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def fail(thread: threading.Thread) -> None:

@@ -55,7 +55,7 @@ def test_client_ids_increase_when_thousands_connect_at_once() -> None:
     assert {each % NODE_NUMBERS_MAX for each in found} == {7}
 
 
-def test_node_recognizes_its_own_client_ids_by_the_node_number() -> None:
+def test_node_distinguishes_its_own_client_ids_from_those_of_other_nodes() -> None:
     mine, others, nobody = Machine().start(7), Machine().start(8), Machine().start(None)
 
     assert mine.is_own(mine.next())
@@ -97,7 +97,7 @@ def test_client_ids_fit_into_javascript_numbers_until_2109() -> None:
     assert Machine(YEAR_2109_MS).start(NODE_NUMBERS_MAX - 1).next() <= JAVASCRIPT_MAX
 
 
-def test_client_ids_without_a_node_number_are_distinct_and_below_regular_ids() -> None:
+def test_client_ids_are_unique_even_before_nodes_are_numbered() -> None:
     """Newcomers count from numbers of their own, and so does a node that does not know the time."""
     machine = Machine()
     nodes = [machine.start(None), machine.start(None), machine.start(5, is_sure=False)]
@@ -121,7 +121,7 @@ def test_member_keeps_its_node_number_when_others_leave_and_join() -> None:
     assert second == {**first, "d": 3}
 
 
-def test_exhausted_node_numbers_are_reused_in_the_order_their_members_left() -> None:
+def test_new_member_reuses_a_former_members_number_if_no_other_is_free() -> None:
     names = [f"{number:03}" for number in range(NODE_NUMBERS_MAX)]
     numbers = assign_node_numbers({}, {*names})
 
@@ -132,7 +132,7 @@ def test_exhausted_node_numbers_are_reused_in_the_order_their_members_left() -> 
     assert sorted(numbers.values()) == [*range(NODE_NUMBERS_MAX)]
 
 
-def test_members_beyond_the_maximum_get_no_node_number() -> None:
+def test_surplus_members_stay_unnumbered_when_the_numbers_run_out() -> None:
     members = {f"{number:03}" for number in range(NODE_NUMBERS_MAX + 2)}
 
     numbers = assign_node_numbers({}, members)
@@ -145,7 +145,7 @@ def test_members_beyond_the_maximum_get_no_node_number() -> None:
 
 
 @pytest.mark.usefixtures("server")
-def test_node_numbers_are_assigned_once_after_all_members_support_them(
+def test_members_are_numbered_only_after_all_of_them_are_upgraded(
     node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     membership = Membership((Member("m", "node1", "h", 1, 2, voter=True),))
@@ -160,7 +160,7 @@ def test_node_numbers_are_assigned_once_after_all_members_support_them(
     assert not due_node_numbers_entry(node, node.store)
 
 
-def test_client_ids_carry_the_node_number_once_it_is_assigned(
+def test_client_id_encodes_the_number_of_the_node_that_issued_it(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, NODE_NUMBERS_LEVEL)

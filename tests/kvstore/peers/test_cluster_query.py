@@ -109,7 +109,7 @@ def _count(service: Any, args: Argv) -> Argv:
     return [b"%d" % (args[0] == service.name.encode())]
 
 
-def test_cluster_query_collects_one_answer_from_each_node(
+def test_query_to_all_nodes_collects_one_answer_from_each(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     answers = wire.nodes["node2"].query_all(question("NAME", _name), b"word")
@@ -119,7 +119,7 @@ def test_cluster_query_collects_one_answer_from_each_node(
     assert answers.missing == []
 
 
-def test_cluster_query_skips_the_local_node_if_the_caller_supplies_its_answer(
+def test_query_to_all_nodes_uses_the_local_answer_supplied_by_the_caller(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     answers = wire.nodes["node1"].query_all(question("NAME", _name), own=[b"mine"])
@@ -127,9 +127,7 @@ def test_cluster_query_skips_the_local_node_if_the_caller_supplies_its_answer(
     assert sorted(map(list, answers.found)) == [[b"mine"], [b"node2"], [b"node3"]]
 
 
-def test_long_cluster_query_messages_arrive_complete_in_chunks(
-    wire: Wire, question: type[ClusterQuery]
-) -> None:
+def test_long_query_to_all_nodes_arrives_intact(wire: Wire, question: type[ClusterQuery]) -> None:
     text = bytes(range(256)) * (CHUNK_BYTES // 100)
 
     answers = wire.nodes["node1"].query_all(question("NAME", _name), text)
@@ -138,7 +136,7 @@ def test_long_cluster_query_messages_arrive_complete_in_chunks(
     assert wire.queried.count("node2") > 2
 
 
-def test_cluster_query_reports_a_hung_node_as_missing_and_logs_one_timeout(
+def test_query_to_all_nodes_reports_a_hung_node_as_missing(
     wire: Wire,
     question: type[ClusterQuery],
     monkeypatch: pytest.MonkeyPatch,
@@ -177,7 +175,7 @@ def test_timed_out_cluster_query_is_not_executed_late(
     assert wire.services["node3"].count == 0
 
 
-def test_cluster_query_that_one_node_can_answer_ignores_a_hung_node(
+def test_query_that_needs_only_one_answer_ignores_a_hung_node(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     count = question("COUNT", _count)
@@ -189,7 +187,7 @@ def test_cluster_query_that_one_node_can_answer_ignores_a_hung_node(
     assert wire.nodes["node1"].query_until_found(count, b"node2") == 1
 
 
-def test_cluster_query_reports_an_older_node_as_missing_without_asking_it(
+def test_query_to_all_nodes_is_not_sent_to_an_older_version(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     wire.old.add("node2")
@@ -200,7 +198,7 @@ def test_cluster_query_reports_an_older_node_as_missing_without_asking_it(
     assert wire.queried == ["node3"]
 
 
-def test_cluster_query_does_not_fail_because_of_a_dead_node(
+def test_query_to_all_nodes_succeeds_despite_a_dead_node(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     wire.dead.add("node2")
@@ -208,7 +206,7 @@ def test_cluster_query_does_not_fail_because_of_a_dead_node(
     assert wire.nodes["node1"].query_until_found(question("COUNT", _count), b"node2") == 0
 
 
-def test_cluster_query_reports_a_node_as_missing_if_its_handler_fails_or_is_absent(
+def test_node_that_cannot_handle_a_query_is_reported_as_missing(
     wire: Wire, question: type[ClusterQuery], caplog: pytest.LogCaptureFixture
 ) -> None:
     def answer(service: Any, args: Argv) -> Argv:
@@ -226,7 +224,7 @@ def test_cluster_query_reports_a_node_as_missing_if_its_handler_fails_or_is_abse
     assert sorted(wire.nodes["node1"].query_all(newer).missing) == ["node2", "node3"]
 
 
-def test_cluster_query_that_fails_locally_is_sent_to_no_other_node(
+def test_query_that_fails_locally_is_not_sent_to_other_nodes(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     def refuse(service: Any, args: Argv) -> Argv:
@@ -237,7 +235,7 @@ def test_cluster_query_that_fails_locally_is_sent_to_no_other_node(
     assert wire.queried == []
 
 
-def test_cluster_query_handler_must_not_send_queries(
+def test_node_may_not_query_its_peers_while_answering_a_query(
     wire: Wire, question: type[ClusterQuery], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Two that ask each other would both wait."""
@@ -252,7 +250,7 @@ def test_cluster_query_handler_must_not_send_queries(
     assert "a query handler must not send queries" in caplog.text
 
 
-def test_identical_queued_cluster_queries_share_one_answer(
+def test_busy_node_computes_one_answer_for_identical_queries_from_a_peer(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     may_answer, busy = threading.Event(), list[str]()
@@ -276,7 +274,7 @@ def test_identical_queued_cluster_queries_share_one_answer(
     assert wire.services["node2"].count == 1
 
 
-def test_slow_cluster_query_answer_is_preceded_by_keepalives(
+def test_node_sends_keepalives_while_it_prepares_a_slow_answer(
     wire: Wire, question: type[ClusterQuery], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A keepalive extends the wait. A busy node needs a while to list ten thousand clients."""
@@ -298,7 +296,7 @@ def test_slow_cluster_query_answer_is_preceded_by_keepalives(
     assert parts == [b"-1"] * 5 + [b"1"]
 
 
-def test_restarted_node_does_not_reuse_its_cluster_query_numbers(wire: Wire) -> None:
+def test_restarted_node_does_not_reuse_the_ids_of_its_earlier_queries(wire: Wire) -> None:
     former, present = (next(wire._make("node1")._numbers) for _ in range(2))
 
     assert abs(former - present) > 1000
@@ -318,7 +316,7 @@ def test_restarted_node_ignores_the_answer_to_a_query_from_before_its_restart(
     assert [*map(list, restarted._receive_answers(pending))] == [[b"node3", b"present"]]
 
 
-def test_malformed_cluster_query_does_not_block_the_next_one(
+def test_malformed_query_from_a_peer_does_not_block_the_next_query(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     piece = cluster_query._Chunk("node1", b"0", wire.now_ms + 1000, 0, 1, b"no words")

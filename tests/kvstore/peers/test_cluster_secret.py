@@ -54,7 +54,7 @@ def test_default_cluster_secret_falls_back_to_the_data_directory(
 
 
 @pytest.mark.parametrize("planted", ["link", "directory", "file", "in a place for everybody"])
-def test_default_cluster_secret_that_another_user_could_have_planted_is_ignored(
+def test_default_secret_file_is_ignored_if_another_user_controls_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str
 ) -> None:
     """Everybody may write to /var/tmp, and could let root believe in a secret of theirs."""
@@ -115,7 +115,7 @@ def test_cluster_secret_change_is_detected_despite_the_same_mtime_and_size(
     assert file.secrets()[0] == b"the other secret of all"
 
 
-def test_cluster_secret_files_with_and_without_a_byte_order_mark_agree(
+def test_secret_file_with_a_byte_order_mark_matches_the_plain_file(
     tmp_path: Path,
 ) -> None:
     """Versions that took the byte order mark as part of the secret still authenticate, both ways."""

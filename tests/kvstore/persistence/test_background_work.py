@@ -18,7 +18,7 @@ from tests.raft.support.clock import SteppedClock
 
 
 @pytest.mark.parametrize(("busy_s", "share"), [(0, 1), (0.2, 0.64), (0.9, 0.25), (1.2, 0.25)])
-def test_background_work_gets_the_time_that_clients_left_in_the_last_tick(busy_s, share):
+def test_background_work_gets_less_time_when_clients_keep_the_node_busy(busy_s, share):
     work = BackgroundWork(clock := SteppedClock())
     clock.skip(1)
     work.update(busy_s)
@@ -40,9 +40,7 @@ def test_background_work_gets_the_time_that_clients_left_in_the_last_tick(busy_s
         pytest.param(SHARE_MIN, 0.01, False, [], id="urgent"),
     ],
 )
-def test_background_work_pauses_after_a_step_to_keep_its_time_share(
-    share, took_s, can_wait, pauses_s
-):
+def test_background_work_sleeps_to_stay_within_its_share_of_time(share, took_s, can_wait, pauses_s):
     steps = 0
     work = BackgroundWork(Clock(lambda: steps * took_s))
     work.share, cycle = share, DutyCycle(work, lambda: can_wait)
@@ -54,7 +52,7 @@ def test_background_work_pauses_after_a_step_to_keep_its_time_share(
     assert [call.args[0] for call in time.sleep.call_args_list] == pytest.approx(pauses_s)
 
 
-def test_peers_know_of_a_compaction_from_its_start_until_soon_after_its_end():
+def test_peers_are_told_while_a_node_is_compacting():
     clock = SteppedClock()
     own, other = Compactions(clock), Compactions(clock)
     own.notify_others = other.on_notice

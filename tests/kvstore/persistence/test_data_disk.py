@@ -40,7 +40,7 @@ def disk(tmp_path, monkeypatch):
     return SmallDisk(tmp_path, monkeypatch)
 
 
-def test_log_archive_truncation_is_remembered_across_restarts_while_it_matters(disk, tmp_path):
+def test_node_remembers_after_a_restart_that_it_deleted_archived_logs(disk, tmp_path):
     disk.free_bytes = ARCHIVE_SPARE_BYTES + FILE_BYTES
 
     disk.reclaim()
@@ -65,7 +65,7 @@ def test_disk_measurement_tracks_the_size_of_the_log_archive(disk, tmp_path):
     assert disk.measure().archive_bytes == 4 * FILE_BYTES + 1
 
 
-def test_no_archived_log_is_deleted_for_a_backup_that_would_not_fit_anyway(disk):
+def test_backup_that_can_never_fit_does_not_delete_archived_logs(disk):
     disk.free_bytes = disk.measure().needed_bytes
 
     with (
@@ -77,7 +77,7 @@ def test_no_archived_log_is_deleted_for_a_backup_that_would_not_fit_anyway(disk)
     assert disk.deleted_count == 0
 
 
-def test_same_disk_space_is_not_granted_to_two_backups(disk):
+def test_two_backups_cannot_reserve_the_same_disk_space(disk):
     disk.free_bytes = disk.measure().needed_bytes
 
     with (
@@ -98,7 +98,7 @@ def test_disk_space_of_a_backup_being_written_is_not_counted_twice(disk):
     assert disk.deleted_count == 4
 
 
-def test_no_archived_log_is_deleted_because_of_the_file_size_rlimit(disk, monkeypatch):
+def test_low_file_size_rlimit_does_not_cause_deletion_of_archived_logs(disk, monkeypatch):
     monkeypatch.setattr("kvstore.persistence.data_disk.file_size_rlimit", lambda: 10)
 
     disk.reclaim()

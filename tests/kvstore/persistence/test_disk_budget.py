@@ -38,7 +38,7 @@ def test_log_archive_shrinks_to_leave_space_for_saves_backups_and_the_log(measur
 
 
 @pytest.mark.parametrize("free", [90, 115, 400])
-def test_largest_allowed_atomic_write_leaves_disk_space_for_other_writes(free):
+def test_size_limit_for_transactions_leaves_disk_space_for_other_writes(free):
     before = disk(free, unsaved=2)
 
     after = before._replace(unsaved_bytes=before.unsaved_bytes + before.rewrite_bytes_max)
@@ -47,7 +47,7 @@ def test_largest_allowed_atomic_write_leaves_disk_space_for_other_writes(free):
     assert not after.is_almost_full
 
 
-def test_log_archive_counts_as_free_disk_space_for_an_atomic_write():
+def test_transaction_size_limit_treats_archived_logs_as_free_disk_space():
     assert disk(100, archive=900).rewrite_bytes_max == disk(1000).rewrite_bytes_max
 
 
@@ -85,7 +85,7 @@ def test_backup_or_snapshot_may_begin_only_if_it_fits_on_the_disk(measured, copy
         (disk(255, state=0), True, False, False),
     ],
 )
-def test_free_disk_space_decides_whether_saves_can_wait_and_compactions_can_run(
+def test_low_disk_space_makes_saves_urgent_and_prevents_compaction(
     measured, is_tight, has_room_to_compact, can_wait
 ):
     found = measured.is_tight, measured.has_room_to_compact, measured.can_wait
@@ -94,7 +94,7 @@ def test_free_disk_space_decides_whether_saves_can_wait_and_compactions_can_run(
 
 
 @pytest.mark.parametrize("free", [1, 32, 1000])
-def test_overdue_save_and_one_more_entry_take_half_of_the_free_space_at_most(free):
+def test_unsaved_writes_are_limited_to_half_of_the_free_disk_space(free):
     measured = disk(free)
 
     rows_bytes = 2 * measured.unsaved_bytes_max + measured.entry_commands_max * 64 * 1024

@@ -140,7 +140,7 @@ def test_flushed_keys_do_not_return_after_an_interrupted_in_place_compaction(
     assert state(load_state_from_db_file(tmp_path / "snapshot")[1]) == state(store)
 
 
-def test_emptied_state_file_of_an_older_version_is_replaced_by_a_small_copy(
+def test_old_format_state_file_shrinks_after_flushdb_on_a_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a file can't give up pages."""
@@ -182,7 +182,7 @@ def test_unsaved_data_counts_against_the_free_disk_space(
         pytest.param(lambda key: (b"COPY", b"large", key), id="copied"),
     ],
 )
-def test_apply_batch_ends_while_its_save_still_fits_on_disk_despite_deletions(
+def test_node_stops_applying_writes_before_they_outgrow_the_free_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Callable[[bytes], tuple[bytes, ...]]
 ) -> None:
     """A save needs space for the new rows before it frees that of the old ones."""
@@ -204,7 +204,7 @@ def test_apply_batch_ends_while_its_save_still_fits_on_disk_despite_deletions(
 
 
 @pytest.mark.parametrize(("added", "overwritten"), [(6, 0), (3, 3)])
-def test_save_that_would_fill_the_disk_rolls_back_and_succeeds_after_a_deletion(
+def test_state_save_is_rolled_back_if_it_would_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, added: int, overwritten: int
 ) -> None:
     """Committed, it would hold all the free space for ever, and the log could take no deletion."""
@@ -233,7 +233,7 @@ def test_save_that_would_fill_the_disk_rolls_back_and_succeeds_after_a_deletion(
 
 
 @pytest.mark.parametrize("deletion", DELETIONS)
-def test_failed_save_is_retried_after_a_deletion_and_before_further_writes(
+def test_deleting_keys_triggers_a_retry_of_a_failed_save(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletion: str
 ) -> None:
     """With those writes it might never fit, and the deleted keys would keep their space."""

@@ -15,7 +15,7 @@ from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import flush, write
 
 
-def test_state_load_reports_its_key_count_after_each_batch(
+def test_loading_the_state_file_reports_how_many_keys_were_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Blocks and system keys do not count."""

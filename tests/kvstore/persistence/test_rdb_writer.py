@@ -228,7 +228,7 @@ def test_rdb_writer_process_exits_when_its_node_is_killed(tmp_path: Path) -> Non
         (Dialect.VALKEY_9, b"VALKEY080", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
     ],
 )
-def test_each_rdb_dialect_uses_a_newer_header_only_for_hash_field_expiry(
+def test_rdb_file_uses_a_newer_format_only_if_hash_fields_have_ttls(
     store: KeyValueStore,
     db: StateDb,
     tmp_path: Path,
@@ -247,7 +247,7 @@ def test_each_rdb_dialect_uses_a_newer_header_only_for_hash_field_expiry(
     assert record[3] == content
 
 
-def test_hash_field_expiry_stays_with_its_hash_when_an_rdb_load_is_resumed(
+def test_rdb_file_with_hash_field_ttls_can_be_read_from_any_key(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     write_lines(store, "CLOCK 5000", *(f"HSET {key} f 1" for key in "abc"), "PEXPIRE c 900")

@@ -50,7 +50,7 @@ def copied_bytes(flush: Flush) -> int:
     return sum(table.copied_bytes for table in flush.keys)
 
 
-def test_save_keeps_an_overwritten_value_only_until_its_row_is_flushed(
+def test_running_save_frees_an_overwritten_value_once_it_is_written(
     machine: StoreMachine,
 ) -> None:
     store, old = machine.store, bytes(50_000)
@@ -65,7 +65,7 @@ def test_save_keeps_an_overwritten_value_only_until_its_row_is_flushed(
     assert copied_bytes(flush) // len(old) == 2
 
 
-def test_save_after_a_failed_save_still_preserves_an_overwritten_value(
+def test_retried_save_is_not_affected_by_a_concurrent_overwrite(
     machine: StoreMachine,
 ) -> None:
     store = machine.store
@@ -80,7 +80,7 @@ def test_save_after_a_failed_save_still_preserves_an_overwritten_value(
 
 
 @pytest.mark.parametrize("is_saved", [False, True])
-def test_save_keeps_a_deleted_large_value_in_memory_only_if_it_is_unsaved(
+def test_running_save_keeps_no_copy_of_a_large_value_already_on_disk(
     machine: StoreMachine, is_saved: bool
 ) -> None:
     store = machine.store
@@ -95,7 +95,7 @@ def test_save_keeps_a_deleted_large_value_in_memory_only_if_it_is_unsaved(
     assert copied_bytes(flush) // 200_000 == (not is_saved)
 
 
-def test_save_batches_have_few_rows_when_values_are_large(machine: StoreMachine) -> None:
+def test_large_values_are_saved_in_small_batches(machine: StoreMachine) -> None:
     set_all(machine.store, 200, bytes(50_000))
 
     batches = coalesce_slices(machine.store.begin_flush().slices(LOCK))
@@ -103,7 +103,7 @@ def test_save_batches_have_few_rows_when_values_are_large(machine: StoreMachine)
     assert max(len(batch.rows) for batch in batches) * 50_000 < 4 * SLICE_BYTES_MAX
 
 
-def test_log_apply_is_throttled_while_a_save_holds_too_many_old_values(
+def test_writes_are_throttled_while_a_running_save_uses_too_much_memory(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.saves.memory_bytes_max = 100_000
@@ -124,7 +124,7 @@ def test_log_apply_is_throttled_while_a_save_holds_too_many_old_values(
     assert not machine.is_busy(0)
 
 
-def test_save_is_due_early_when_many_rows_are_dirty(machine: StoreMachine) -> None:
+def test_many_changed_keys_trigger_an_early_save(machine: StoreMachine) -> None:
     machine.saves.memory_bytes_max = (machine.store.dirty_count + 10) * saves.DIRTY_ROW_BYTES
     disk = mock.Mock(size_bytes=0, bytes_free=lambda: 1 << 40)
     host = mock.Mock(is_disk_almost_full=False)
@@ -140,7 +140,7 @@ def test_save_is_due_early_when_many_rows_are_dirty(machine: StoreMachine) -> No
 @pytest.mark.parametrize(
     ("writes_count", "pauses_count"), [(FLUSH_ROWS_MAX // 3, 3), (2 * FLUSH_ROWS_MAX // 3, 0)]
 )
-def test_save_pauses_only_while_it_is_ahead_of_the_writes(
+def test_running_save_pauses_only_while_it_keeps_up_with_new_writes(
     machine: StoreMachine, writes_count: int, pauses_count: int
 ) -> None:
     store, steps = machine.store, []
@@ -183,7 +183,7 @@ def test_compaction_waits_for_another_nodes_compaction_unless_overdue(
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["compaction", "snapshot"])
 @pytest.mark.parametrize("situation", ["writes", "idle", "disk fills up", "memory fills up"])
-def test_state_file_copy_yields_to_writes_unless_the_next_save_is_urgent(
+def test_copying_the_state_file_pauses_for_writes_unless_a_save_is_urgent(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch, work: str, situation: str
 ) -> None:
     """Full syncs, backups by hand and BGSAVE all begin with a snapshot."""
@@ -227,7 +227,7 @@ def test_state_file_copy_yields_to_writes_unless_the_next_save_is_urgent(
     assert len(machine._file.load()[1]) == 1000
 
 
-def test_snapshot_is_copied_with_a_cache_in_proportion_to_the_state(machine: StoreMachine) -> None:
+def test_cache_for_copying_a_snapshot_grows_with_the_data_size(machine: StoreMachine) -> None:
     machine._file.used_bytes = 160 << 20
 
     with mock.patch.object(

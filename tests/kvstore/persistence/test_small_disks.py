@@ -58,7 +58,7 @@ def size_that_is_enough(text: str) -> int:
     [8, pytest.param(300, marks=pytest.mark.exhaustive)],
 )
 @simulated
-def test_backups_continue_on_small_disks_across_failovers_without_refusing_writes(count) -> None:
+def test_scheduled_backups_continue_on_small_disks_across_failovers(count) -> None:
     cluster, made = found(12, "--backup-every=5s", count=3), set()
     keys_count = fill(cluster.primary(), 1.5)
 
@@ -82,7 +82,7 @@ def test_backups_continue_on_small_disks_across_failovers_without_refusing_write
 
 
 @simulated
-def test_backups_few_warning_names_a_disk_size_that_fits_all_backups() -> None:
+def test_warning_about_too_few_backups_suggests_a_sufficient_disk_size() -> None:
     (node,) = found(24, "--backup-every=5s", "--backup-keep=6", "--backup-log=no").nodes
     own = node.disk.path / "backups" / "kv-by-hand.backup"
     fill(node, 3)
@@ -127,7 +127,7 @@ def test_truncated_log_archive_is_reported_before_and_after_a_restart() -> None:
 
 
 @simulated
-def test_former_backup_node_drops_its_backups_and_log_archive_after_a_failover() -> None:
+def test_node_deletes_its_backups_after_another_node_takes_over_making_them() -> None:
     cluster = found(1024, "--backup-every=5s", "--backup-keep=2", count=3)
     former = eventually(lambda: next(filter(backups, cluster.nodes), None), "a backup is made")
     assert cluster.run_tool("failover", former.name).status == 0
@@ -160,7 +160,7 @@ def assert_deletion_cures(node: Node, count: int) -> None:
 
 
 @simulated
-def test_del_still_frees_a_full_disk_after_pipelined_expire_of_all_keys() -> None:
+def test_del_command_frees_a_full_disk_even_after_many_expire_commands() -> None:
     (node,) = found(16).nodes
     count = fill_up(node)
 
@@ -176,7 +176,7 @@ EXPIRE_ALL = "for key = 0, ARGV[1] - 1 do redis.call('EXPIRE', key, 9999) end"
 
 @pytest.mark.parametrize("way", ["SWAPDB", "pipelined SWAPDB", "MULTI", "queued MULTI", "EVAL"])
 @simulated
-def test_atomic_write_too_large_to_save_on_the_free_disk_space_is_refused(way) -> None:
+def test_transaction_is_refused_if_its_changes_would_not_fit_on_disk(way) -> None:
     """The disk is not full, but has less free space than data."""
     (node,) = found(16).nodes
     count = fill(node, 7)

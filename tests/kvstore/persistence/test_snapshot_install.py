@@ -145,7 +145,7 @@ def test_snapshot_install_reads_each_row_once(
         assert machine.snapshot_progress is None
 
 
-def test_backup_restore_and_next_startup_together_read_each_row_once(
+def test_restored_backup_is_not_read_a_second_time_at_startup(
     tmp_path: Path, passes: list[object]
 ) -> None:
     old = saved(tmp_path / "old", one_key)
@@ -180,7 +180,7 @@ def test_damaged_snapshot_leaves_the_old_keys_in_memory_and_on_disk(
         assert state(db.load()[1]) == state(on_disk)
 
 
-def test_second_damaged_snapshot_is_refused_without_dropping_the_keys(tmp_path: Path) -> None:
+def test_node_keeps_its_data_in_memory_when_a_damaged_snapshot_is_resent(tmp_path: Path) -> None:
     saved(tmp_path / "node", one_key)
     new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
     damaged = sealed_after(tmp_path / "leader", DAMAGE)
@@ -210,7 +210,7 @@ def test_snapshot_install_repairs_a_state_file_with_a_damaged_header(tmp_path: P
         assert state(machine.store) == state(db.load()[1]) == state(new)
 
 
-def test_node_with_unsaved_writes_installs_an_intact_snapshot(tmp_path: Path) -> None:
+def test_installed_snapshot_replaces_writes_that_were_not_yet_saved(tmp_path: Path) -> None:
     saved(tmp_path / "node", one_key)
     new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
     with open_db(tmp_path / "leader") as leader, open_db(tmp_path / "node") as db:
@@ -240,7 +240,7 @@ def test_snapshot_install_without_free_file_descriptors_keeps_the_old_keys(tmp_p
 
 @pytest.mark.proof
 @pytest.mark.usefixtures("traced")
-def test_rollback_from_a_damaged_snapshot_never_holds_the_data_twice_in_memory(
+def test_rejecting_a_damaged_snapshot_does_not_double_the_memory_use(
     tmp_path: Path,
 ) -> None:
     saved(tmp_path / "node", small_strings)

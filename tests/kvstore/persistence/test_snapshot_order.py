@@ -35,7 +35,7 @@ from tests.raft.support.raft_servers import member
 from tests.support.states import TERM, flush, open_db, snapshot, state, write, write_lines
 
 
-def test_restore_of_an_older_backup_after_an_interrupted_restore_reuses_no_term(
+def test_raft_term_does_not_go_back_when_an_interrupted_restore_is_repeated(
     tmp_path: Path,
 ) -> None:
     """No term may be reused, and the bootstrap entry has the term that was reached."""
@@ -160,7 +160,7 @@ def test_log_is_not_compacted_while_the_state_cannot_be_saved(
 
 
 @pytest.mark.parametrize("wants_retry", [False, True])
-def test_failed_state_save_is_retried_at_once_only_on_request(
+def test_failed_save_is_retried_early_only_if_the_state_machine_asks(
     tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch, wants_retry: bool
 ) -> None:
     """``wants_save`` stays true while saves fail, and must not make them come twice a second."""

@@ -81,7 +81,7 @@ def test_closed_snapshot_reader_refuses_to_read(kept: KeptStore, tmp_path: Path)
     reader.close()
 
 
-def test_backup_is_refused_on_a_full_disk_or_with_too_many_in_flight(
+def test_backup_is_refused_while_too_many_backups_are_running(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each holds a copy of the state on the disk, however slowly its client reads.

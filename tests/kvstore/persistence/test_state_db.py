@@ -98,7 +98,9 @@ Failpoints = list[Callable[[str], object]]
 # ---- Keeping -----------------------------------------------------------------------------------
 
 
-def test_load_returns_the_last_saved_state(tmp_path: Path, store: KeyValueStore) -> None:
+def test_reopened_state_file_holds_the_last_saved_state(
+    tmp_path: Path, store: KeyValueStore
+) -> None:
     """Rows, index, term, membership and the time survive a restart, and only changes are saved."""
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -129,7 +131,7 @@ def test_empty_binary_and_long_keys_and_values_survive_save_and_load(tmp_path: P
 
 
 @pytest.mark.proof
-def test_save_keeps_all_rows_that_span_several_sql_statements(
+def test_large_save_loses_no_keys_between_its_sql_statements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Groups by count and by size, for rows and for deletions, have no seams."""
@@ -199,7 +201,7 @@ class _BrokenOffError(Exception):
 @pytest.mark.proof
 @settings(max_examples=150, deadline=None)
 @given(_HISTORIES, st.randoms(use_true_random=False))
-def test_save_stores_the_state_as_of_its_start_despite_concurrent_writes(
+def test_saved_state_excludes_writes_made_while_the_save_was_running(
     tmp_path_factory: pytest.TempPathFactory,
     history: list[tuple[list[bytes], int] | str],
     rng: random.Random,
@@ -273,7 +275,7 @@ def test_rewriting_large_values_needs_no_compaction_of_the_state_file(
     assert state(load(tmp_path)) == state(store)
 
 
-def test_save_appends_small_values_but_writes_a_large_one_in_place(
+def test_small_values_are_saved_by_appending_and_large_values_in_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In place, each would take a page. And a long ``change`` is not searched for one value."""
@@ -296,7 +298,7 @@ def test_save_appends_small_values_but_writes_a_large_one_in_place(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_load_returns_the_newest_value_of_keys_that_alternate_small_and_large(
+def test_state_file_keeps_the_newest_value_of_a_key_that_changes_size(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No older change overrides a row in place, and shadowed rows do not pile up."""
@@ -318,7 +320,7 @@ def test_load_returns_the_newest_value_of_keys_that_alternate_small_and_large(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [4, PROGRAM.level], ids=["inline", "in blocks"])
-def test_save_keeps_no_copies_in_memory_of_values_it_has_already_written(
+def test_running_save_frees_the_values_that_it_has_already_written(
     tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
     """Otherwise all that has changed since the last save would be in memory twice."""
@@ -353,7 +355,7 @@ def test_save_keeps_no_copies_in_memory_of_values_it_has_already_written(
 
 
 @pytest.mark.parametrize("blocks_max", [0, 256], ids=["kept whole", "block by block"])
-def test_save_includes_a_large_value_that_is_deleted_while_the_save_runs(
+def test_large_value_is_still_saved_if_deleted_after_the_save_began(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks_max: int
 ) -> None:
     monkeypatch.setattr(dirty_rows, "_CHECKED_ROWS_MAX", blocks_max)
@@ -508,7 +510,7 @@ def test_state_file_compaction_syncs_the_copy_before_renaming_it(
     ]
 
 
-def test_state_file_stays_small_without_disk_space_for_a_compaction(
+def test_state_file_stays_small_even_if_there_is_no_room_to_compact(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a small disk would fill up with values that nobody reads any more."""
@@ -525,7 +527,7 @@ def test_state_file_stays_small_without_disk_space_for_a_compaction(
     assert state(load(tmp_path)) == state(store)
 
 
-def test_load_after_a_crash_checkpoints_the_sqlite_wal(
+def test_sqlite_wal_is_checkpointed_at_startup_after_a_crash(
     tmp_path: Path, store: KeyValueStore, failpoints: Failpoints
 ) -> None:
     """A state that ``load`` has returned is in state.db, so the log behind it may go (rule 2)."""
@@ -580,7 +582,7 @@ def test_crash_at_any_step_of_a_snapshot_install_leaves_the_old_or_the_new_state
         assert [path.name for path in copy.iterdir()] == ["state.db"]
 
 
-def test_new_state_file_is_fsynced_before_its_rename_and_the_directory_after(
+def test_state_file_is_replaced_durably_by_fsync_and_rename(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or a power loss could leave the name of a file that is not there."""
@@ -631,7 +633,7 @@ def test_incoming_snapshot_goes_to_the_disk_as_it_arrives(
     assert written_back == [n * large_files.WRITE_STEP_BYTES for n in (1, 2, 3)]
 
 
-def test_opening_a_snapshot_leaves_later_saves_fsynced(
+def test_opening_a_snapshot_does_not_turn_off_fsync_for_later_saves(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy is not synced, for it does not outlive the process; the state is, also if that fails."""
@@ -684,7 +686,7 @@ def test_snapshot_install_completes_without_free_file_descriptors(
         ("query_only = ON", "query_only = OFF", errno.EROFS),
     ],
 )
-def test_save_refused_by_the_disk_can_be_retried_without_data_loss(
+def test_retrying_a_save_after_a_disk_error_loses_no_data(
     tmp_path: Path, store: KeyValueStore, pragma: str, undo: str, number: int
 ) -> None:
     """A full disk costs nothing but time: the old state stays, and the next flush has it all."""
@@ -789,7 +791,7 @@ print(process.memory_info().rss - before)
 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="others have no malloc_trim")
-def test_save_returns_its_memory_to_the_operating_system(tmp_path: Path) -> None:
+def test_memory_is_returned_to_the_operating_system_after_a_save(tmp_path: Path) -> None:
     """It took 29 MB here. With a million keys a node kept 150 MB that it did not use."""
     run = subprocess.run(
         [sys.executable, "-c", SAVING_PROGRAM, str(tmp_path)],
@@ -824,7 +826,7 @@ print(peak_kib() - before_kib)
 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.system() != "Linux", reason="reads /proc")
-def test_save_needs_little_memory_for_any_amount_of_data(tmp_path: Path) -> None:
+def test_saving_large_values_needs_little_extra_memory(tmp_path: Path) -> None:
     """Neither sqlite's cache nor its cached statements keep copies of the values."""
     command = [sys.executable, "-c", LARGE_VALUES_PROGRAM, str(tmp_path)]
     run = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
@@ -876,9 +878,7 @@ def test_snapshot_is_a_database_that_any_sqlite_reads(tmp_path: Path, store: Key
     assert rows == [*of_database_0, *((key, b"9") for key in (b"a", b"z") if len(rows) > 3)]
 
 
-def test_verify_backup_returns_the_header_without_changing_the_file(
-    tmp_path: Path, store: KeyValueStore
-) -> None:
+def test_verifying_a_backup_does_not_change_the_file(tmp_path: Path, store: KeyValueStore) -> None:
     """Checked without a node, and without changing the file."""
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -910,7 +910,7 @@ def test_restarted_snapshot_transfer_discards_the_partial_data(
         assert not (tmp_path / "incoming.db").exists()
 
 
-def test_replaced_store_is_freed_without_the_garbage_collector(
+def test_replaced_dataset_is_freed_without_the_garbage_collector(
     tmp_path: Path,
 ) -> None:
     """The garbage collector never looks at what was there when the server started."""
@@ -953,9 +953,7 @@ def test_snapshots_taken_during_concurrent_saves_pass_verification(tmp_path: Pat
     assert state(load(tmp_path)) == state(store)
 
 
-def test_save_in_progress_does_not_lower_the_reported_free_disk_space(
-    tmp_path, monkeypatch
-) -> None:
+def test_free_space_estimate_does_not_count_a_running_save_twice(tmp_path, monkeypatch) -> None:
     """They still count as unsaved. Counted twice, they would make Raft refuse writes meanwhile."""
     store, measured = KeyValueStore(), {}
     for number in range(100):

@@ -195,7 +195,7 @@ def killed(
 @pytest.mark.proof
 @at_each_level
 @in_parts
-def test_flipped_byte_in_the_sqlite_wal_never_loads_a_partial_save(
+def test_corrupt_sqlite_wal_never_yields_a_partly_saved_state(
     tmp_path: Path, killed: tuple[Path, State, State], part: int
 ) -> None:
     """A save that has not returned may be lost, but only as a whole; the log still has it."""
@@ -232,7 +232,7 @@ def test_truncated_or_missing_sqlite_wal_loads_the_old_or_the_new_state(
     assert found_in(copy) == old
 
 
-def test_half_checkpointed_state_file_without_its_wal_is_refused(
+def test_partly_updated_state_file_is_refused_if_its_sqlite_wal_is_missing(
     tmp_path: Path, killed: tuple[Path, State, State]
 ) -> None:
     """Some pages of the old state and some of the new: whichever they are, it is noticed."""

@@ -55,7 +55,7 @@ def pad(store, rng):
 
 
 @pytest.mark.slow
-def test_unsaved_bytes_match_the_save_size_after_every_write_command():
+def test_predicted_size_of_the_next_save_is_exact_for_every_write_command():
     rng, changing = random.Random(1), set()
     for has_blocks in (False, True):
         with small_blocks() if has_blocks else nullcontext():
@@ -77,7 +77,7 @@ def test_unsaved_bytes_match_the_save_size_after_every_write_command():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_unsaved_bytes_never_undercount_during_or_after_a_failed_save(seed):
+def test_size_of_a_save_is_never_underestimated_after_failed_saves(seed):
     rng = random.Random(seed)
     writes = random_writes(rng, seed)
 
@@ -95,7 +95,7 @@ def test_unsaved_bytes_never_undercount_during_or_after_a_failed_save(seed):
 
 
 @pytest.mark.parametrize("old", [(bytes(900),), (bytes(9000),), (bytes(900), b"EX", b"99")])
-def test_unsaved_bytes_count_pipelined_sets_of_one_key_once(old):
+def test_pipelined_writes_to_one_key_count_once_toward_the_next_save(old):
     store = new_store()
     write(store, b"MSET", b"other", bytes(50_000), b"k", b"")
     write(store, b"SET", b"k", *old)
@@ -109,7 +109,7 @@ def test_unsaved_bytes_count_pipelined_sets_of_one_key_once(old):
     assert_is_exact(store, old)
 
 
-def test_unsaved_bytes_count_a_repeatedly_overwritten_long_value_once():
+def test_repeatedly_overwritten_long_value_counts_once_toward_the_next_save():
     store = new_store()
     write(store, b"SET", b"other", bytes(5_000_000))
     save(store)
@@ -120,7 +120,7 @@ def test_unsaved_bytes_count_a_repeatedly_overwritten_long_value_once():
     assert_is_exact(store, "")
 
 
-def test_unsaved_bytes_include_replies_cached_by_sessions():
+def test_predicted_size_of_the_next_save_includes_cached_replies():
     store = new_store()
     write(store, b"SET", b"k", bytes(900))
     write(store, b"SESSION", b"OPEN", b"7")
@@ -137,7 +137,7 @@ def test_unsaved_bytes_include_replies_cached_by_sessions():
 
 @pytest.mark.parametrize("value_bytes", [10, 2100, 30_000])
 @pytest.mark.parametrize("change", ["EXPIRE", "SWAPDB", "DEL"])
-def test_disk_budget_for_unsaved_bytes_covers_what_sqlite_writes(
+def test_disk_space_reserved_for_a_save_covers_what_sqlite_writes(
     tmp_path, monkeypatch, value_bytes, change
 ):
     """The state was loaded, so all its rows were clean."""

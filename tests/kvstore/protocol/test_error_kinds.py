@@ -25,7 +25,7 @@ from kvstore.protocol.error_kinds import ErrorKind, error_kind
         (None, ErrorKind.OTHER),
     ],
 )
-def test_error_kind_classifies_the_error_messages_of_a_node(error, kind):
+def test_each_error_message_of_a_node_is_classified_correctly(error, kind):
     assert error_kind(error) is kind
 
 

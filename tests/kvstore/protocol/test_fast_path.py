@@ -74,7 +74,7 @@ def test_fast_path_scanner_agrees_with_the_request_parser(
         assert [*scan_complete_requests(received)] in ([], parsed(received))
 
 
-def test_set_value_that_looks_like_resp_injects_no_command_on_the_fast_path() -> None:
+def test_value_that_looks_like_resp_cannot_inject_a_command() -> None:
     """Else whoever may choose a value could write to any key."""
     inner = encode_request([b"SET", b"admin", b"me"])
     data = encode_request([b"SET", b"k", b"v\r\n" + inner.removesuffix(b"\r\n")])
@@ -89,7 +89,7 @@ def sets_of(pairs: Sequence[tuple[bytes, bytes]]) -> FastPathSets:
     return sets
 
 
-def test_fast_path_sets_are_merged_into_log_entries_of_limited_size() -> None:
+def test_pipelined_set_commands_are_merged_into_log_entries_of_limited_size() -> None:
     """The commands of a few clients fit into one entry, and no client's commands are split."""
     runs = [sets_of([(b"%d" % n, b"x" * 1000)] * n) for n in (1, 10, 30, 30, 60, 1)]
 
@@ -226,7 +226,7 @@ def test_batched_gets_return_the_same_replies_as_single_gets(seed: int) -> None:
             assert together == alone
 
 
-def test_batched_gets_stop_after_one_chunk_once_their_time_slice_is_used_up() -> None:
+def test_batch_of_get_commands_stops_early_when_its_time_is_up() -> None:
     requests = [gets_of([b"k"] * 1000) for _ in range(9)]
 
     reads._read_fast_path_gets(new_store(), requests, NOW, is_late=lambda: True)
@@ -234,11 +234,11 @@ def test_batched_gets_stop_after_one_chunk_once_their_time_slice_is_used_up() ->
     assert [request.is_fast_path for request in requests] == [True] * 5 + [False] * 4
 
 
-def test_fast_path_leaves_long_string_replies_to_the_slow_path() -> None:
+def test_fast_path_does_not_encode_long_string_replies() -> None:
     assert encode_strings([bytes(70_000)], 2) == encode_strings([bytes(40_000)] * 2, 2) == b""
 
 
-def test_cached_decoding_of_sets_gives_the_leader_the_same_state_as_followers() -> None:
+def test_cached_and_freshly_decoded_set_commands_produce_the_same_state() -> None:
     runs = [sets_of([(b"a", b"1")]), sets_of([(b"b", b"2"), (b"a", b"3")])]
     (sets,), stores = merge_fast_path_sets(runs), (new_store(), new_store())
     data = encode_set_commands(NOW, sets)
@@ -252,7 +252,7 @@ def test_cached_decoding_of_sets_gives_the_leader_the_same_state_as_followers() 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
-def test_batched_sets_have_the_same_effects_as_single_sets(seed: int) -> None:
+def test_set_commands_have_the_same_effect_batched_or_one_by_one(seed: int) -> None:
     """The replies, the state, its hash, what a flush saves, and the notifications of the changes."""
     rng = random.Random(seed)
     nodes = [Node(has_events=seed % 4 == 0, is_copied=seed % 4 == 1) for _ in range(2)]

@@ -73,7 +73,7 @@ def test_stored_number_prints_exactly_as_it_was_spelled(
     assert str(found) == text
 
 
-def test_decimal_with_a_trailing_zero_is_read_as_a_float_that_keeps_its_spelling() -> None:
+def test_decoded_float_keeps_its_trailing_zero_when_printed() -> None:
     """Programs compute with 19.90 as with 19.95, and a version 1.10 does not become 1.1."""
     price = json_or_text(b"19.90")
 
@@ -108,7 +108,7 @@ def test_decimal_inside_a_json_document_is_read_as_a_plain_float() -> None:
 
 
 @pytest.mark.parametrize("text", ["nan", "inf", "1_0.5", " 1.5", "1e999", "\u0661.5", ".5"])
-def test_float_with_source_text_rejects_numbers_that_are_not_json(text: str) -> None:
+def test_float_wrapper_rejects_numbers_that_are_not_valid_json(text: str) -> None:
     """``float`` takes all of these."""
     with pytest.raises(ValueError):
         FloatWithSourceText(text)

@@ -160,7 +160,7 @@ def test_batch_encoding_of_short_replies_equals_encoding_each_alone(
     assert encoded in (b"", b"".join(encode_reply(reply, protocol) for reply in replies))
 
 
-def test_fast_reply_encoder_takes_short_arrays_but_not_long_ones() -> None:
+def test_fast_path_encodes_small_array_replies_but_not_large_ones() -> None:
     entries: Reply = [[b"stream", [[b"1-0", [b"field", b"value"]]]]]
 
     assert encode_short_replies([(entries, 0)], 2) == encode_reply(entries)
@@ -275,7 +275,7 @@ def test_reply_parser_reads_a_large_array_in_linear_time() -> None:
     assert is_linear(receive, 20_000)
 
 
-def test_reply_size_includes_nested_and_replayed_values() -> None:
+def test_reply_size_includes_nested_arrays_and_cached_replies() -> None:
     """A repeated answer has the size of the first one."""
     values: Reply = [b"12345", 7, None, [b"678"]]
 

@@ -153,7 +153,7 @@ def test_bulk_encoder_matches_the_reference_for_every_reply_shape(element: str) 
 
 
 @pytest.mark.parametrize("element", ["strings", "integers", "doubles", "scores"])
-def test_bulk_encoder_matches_the_reference_for_arrays_with_one_odd_element(element: str) -> None:
+def test_optimized_encoder_handles_an_array_with_one_element_of_another_type(element: str) -> None:
     rng = random.Random(element)
     for odd_one in ODD_ONES:
         for at in (0, 3, -1):
@@ -164,7 +164,7 @@ def test_bulk_encoder_matches_the_reference_for_arrays_with_one_odd_element(elem
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(len(ELEMENTS) * len(AGGREGATES)), every=16))
-def test_bulk_encoder_matches_the_reference_for_long_replies(seed: int) -> None:
+def test_optimized_and_simple_encoders_agree_on_long_replies(seed: int) -> None:
     rng = random.Random(seed)
     element = [*ELEMENTS.values()][seed % len(ELEMENTS)]
     aggregate = [*AGGREGATES.values()][seed // len(ELEMENTS)]
@@ -191,7 +191,7 @@ def count_python_calls(function: Callable[[], object]) -> int:
 @pytest.mark.parametrize(
     "element", ["strings", "integers", "strings and nulls", "scores", "stream entries"]
 )
-def test_uniform_reply_is_encoded_without_a_python_call_per_element(
+def test_reply_of_same_type_elements_needs_no_python_call_per_element(
     element: str, aggregate: str, protocol: int
 ) -> None:
     rng = random.Random(1)

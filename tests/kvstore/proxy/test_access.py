@@ -93,13 +93,11 @@ def test_proxy_accepts_a_long_request_only_after_authentication(proxy, connect):
     assert [app.read(), app.read()] == [b"OK", b"OK"]
 
 
-def test_proxy_without_a_ca_for_a_tls_cluster_asks_for_the_tls_ca_flag(
-    cluster, start_proxy, connect
-):
+def test_proxy_suggests_the_tls_ca_flag_if_the_cluster_requires_tls(cluster, start_proxy, connect):
     assert connect(start_proxy(cluster.nodes)).ask("PING").endswith("start kv-proxy with --tls-ca")
 
 
-def test_proxy_uses_tls_with_only_certificate_environment_variables(
+def test_certificate_in_environment_variables_makes_the_proxy_use_tls(
     cluster, files, start_proxy, connect, monkeypatch
 ):
     monkeypatch.setenv("SSL_CERT_FILE", str(files.authority))  # as if the system trusted it
@@ -171,7 +169,7 @@ def node():
         yield running.nodes[0]
 
 
-def test_client_cannot_gain_trust_by_claiming_a_proxied_address(node, connect):
+def test_address_claimed_by_a_client_is_logged_beside_its_real_address(node, connect):
     client = connect(node)
 
     assert client.ask("ONCE PROXY 127.0.0.1:1\x1b").startswith("ERR give the client's address")
@@ -191,7 +189,7 @@ def test_idle_timeout_of_a_node_closes_the_proxied_client_too(node, start_proxy,
         connect(node).ask("CONFIG SET timeout 0")
 
 
-def test_unauthenticated_proxy_client_evicted_at_maxclients_stays_closed(start_proxy, connect):
+def test_proxy_disconnects_an_unauthenticated_client_that_the_node_evicted(start_proxy, connect):
     with Cluster(1, args=["--max-clients=4"]) as full:
         assert connect(full.nodes[0]).ask("ACL SETUSER default >secret") == b"OK"
         anonymous = connect(start_proxy(full.nodes))
@@ -203,7 +201,9 @@ def test_unauthenticated_proxy_client_evicted_at_maxclients_stays_closed(start_p
         assert anonymous.read() == CLOSED
 
 
-def test_proxy_client_killed_at_a_node_at_maxclients_stays_closed(node, start_proxy, connect):
+def test_proxy_disconnects_a_killed_client_even_if_the_node_is_at_maxclients(
+    node, start_proxy, connect
+):
     proxy = start_proxy([node])
     operator, victim = connect(proxy), connect(proxy)
     victim_id = victim.ask("CLIENT ID")
@@ -218,7 +218,7 @@ def test_proxy_client_killed_at_a_node_at_maxclients_stays_closed(node, start_pr
         operator.ask("CONFIG SET maxclients 8")
 
 
-def test_unauthenticated_connection_probe_reveals_nothing_without_the_token(node, connect):
+def test_unauthenticated_client_cannot_inspect_a_connection_by_guessing_its_id(node, connect):
     token, anonymous = connect(node).ask("ONCE PROXY")[0].decode(), connect(node)
     anonymous.ask("ONCE PROXY 192.0.2.1:1")
 
@@ -237,7 +237,7 @@ def test_proxy_passes_on_the_maxclients_refusal_of_a_node(node, start_proxy, con
 
 
 @pytest.mark.proof
-def test_proxy_writes_exactly_once_to_a_node_of_version_0_8_0(tmp_path):
+def test_proxy_keeps_writes_exactly_once_with_a_server_of_version_0_8_0(tmp_path):
     with ProgramCluster(server_script=older_program(tmp_path, "0.8.0"), nodes=1) as older:
         link = FaultyLink(older.address("node1").port)
         with closing(link), ProxyProcess([link.address]) as proxy, Application(proxy.port) as app:

@@ -102,9 +102,7 @@ def test_proxy_preserves_connection_state_when_a_node_dies(start_proxy, connect,
 
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
-def test_proxy_closes_a_client_that_needs_an_evicted_script_after_a_reconnect(
-    app, link, direct, is_in_flight
-):
+def test_proxy_disconnects_a_client_whose_script_it_cannot_reload(app, link, direct, is_in_flight):
     app.ask_all(f"EVAL {CODE} 0", *[f"EVAL return({n}.5) 0" for n in range(CONNECTION_SCRIPTS_MAX)])
     direct.ask("SCRIPT FLUSH")  # as if the next node were another
     transaction = "MULTI", "INCR n", f"EVALSHA {SHA} 0", "EXEC"
@@ -135,7 +133,7 @@ def test_proxy_does_not_reload_a_script_that_the_client_has_flushed(app, link, d
 @pytest.mark.parametrize(
     "lines", [["{}"], ["INCR n", "MULTI", "{}", "EXEC"]], ids=["alone", "MULTI"]
 )
-def test_proxy_keeps_a_clients_script_while_another_client_floods_the_script_cache(
+def test_one_client_cannot_evict_the_scripts_of_another_from_the_proxy(
     app, proxy, connect, direct, lines
 ):
     code, neighbor = f"return({len(lines)}+redis.call('INCR','calls'))", connect(proxy)
@@ -155,7 +153,7 @@ def test_proxy_keeps_a_clients_script_while_another_client_floods_the_script_cac
 
 
 @pytest.mark.parametrize("behind_count", [0, 5000], ids=["alone", "in a long pipeline"])
-def test_proxy_fences_the_in_flight_write_of_a_disconnected_client(
+def test_delayed_write_of_a_disconnected_client_does_not_overwrite_a_later_write(
     app, link, proxy, direct, connect, behind_count
 ):
     app.ask_all("CLIENT SETINFO LIB-NAME hasty", "CLIENT SETNAME shop")
@@ -228,7 +226,7 @@ def test_long_reply_pipelined_with_a_write_survives_a_proxy_reconnect(app, link,
     assert (len(replies["GET long"]), replies["INCR n"]) == (3_000_001, 1)
 
 
-def test_lost_long_reply_becomes_an_error_if_a_pipelined_write_changed_its_key(app, link, direct):
+def test_lost_read_is_not_retried_after_a_pipelined_write_changed_the_key(app, link, direct):
     direct.ask("SETRANGE long 3000000 x")
     app.ask("PING")
     link.lose_reply(b"APPEND", meanwhile=lambda: eventually(is_appended, "it is executed"))
@@ -271,7 +269,7 @@ def test_stopping_proxy_finishes_a_partly_received_write_pipeline(app, proxy, co
 
 
 @pytest.mark.exhaustive  # it waits for DRAIN_S
-def test_stopping_proxy_answers_unknown_to_a_write_that_it_cannot_finish(app, proxy, direct):
+def test_unfinished_write_gets_the_unknown_error_when_the_proxy_stops(app, proxy, direct):
     direct.ask("CLIENT PAUSE 600000 WRITE")
     app.send("INCR n")
     direct.await_blocked()

@@ -82,9 +82,7 @@ def test_kv_proxy_explains_an_unusable_listen_address(capsys, monkeypatch, tmp_p
 
 
 @pytest.mark.cluster
-def test_kv_proxy_serves_on_a_unix_socket_that_replaces_a_stale_one(
-    start_proxy, tmp_path, monkeypatch
-):
+def test_proxy_replaces_a_stale_unix_socket_at_startup(start_proxy, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # a socket's path must be short
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind("s")

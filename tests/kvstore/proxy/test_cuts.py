@@ -148,7 +148,7 @@ def _uncut(node: DrivenNode, scenario: Scenario) -> Outcome:
 @pytest.mark.parametrize("kind", WAIT_S_MAX)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_proxy_hides_a_node_link_cut_at_any_byte_from_the_client(
+def test_client_notices_nothing_when_the_link_from_proxy_to_node_breaks(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """It gets the same bytes in time, stays connected, and each write or pop takes effect once."""
@@ -202,7 +202,7 @@ def test_proxy_hides_a_second_link_cut_during_failover_from_the_client(
 @pytest.mark.parametrize("kind", WAIT_S_MAX)
 @pytest.mark.parametrize("scenario", [SUBSCRIBER], ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_proxy_closes_a_subscriber_at_a_frame_boundary_after_a_node_link_cut(
+def test_subscriber_gets_no_partial_message_when_the_link_to_the_node_breaks(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """Only a SUBSCRIBE that was not confirmed yet is sent again."""
@@ -248,7 +248,7 @@ def _check_order(scenario: Scenario, outcome: Outcome, impatience: Impatience) -
 @pytest.mark.parametrize("kind", WAIT_S_MAX)
 @pytest.mark.parametrize("scenario", WRITERS, ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_abandoned_write_never_lands_after_a_later_write_at_any_link_cut(
+def test_timed_out_write_never_takes_effect_after_a_later_write(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """The bytes that were cut off reach the node after the later write was answered."""
@@ -263,7 +263,7 @@ def test_abandoned_write_never_lands_after_a_later_write_at_any_link_cut(
 
 
 @pytest.mark.parametrize("timeout_s", TIMEOUTS_S)
-def test_abandoned_write_never_lands_after_the_write_of_a_half_closed_client(
+def test_half_closed_client_is_also_protected_from_an_earlier_delayed_write(
     nodes: Nodes, timeout_s: float
 ) -> None:
     impatience = Impatience(timeout_s, "fin", resends=False, half_closes=True)
@@ -275,7 +275,7 @@ def test_abandoned_write_never_lands_after_the_write_of_a_half_closed_client(
 
 @pytest.mark.parametrize("close", ["fin", "reset"])
 @pytest.mark.parametrize("step", STEPS)
-def test_abandoned_write_keeps_its_order_despite_faults_during_fencing(
+def test_timed_out_write_stays_in_order_despite_a_second_link_failure(
     nodes: Nodes, close: str, step: int
 ) -> None:
     node, rng = nodes[False], random.Random(close)
@@ -343,7 +343,7 @@ def _check_client_cut(scenario: Scenario, outcome: Outcome, cut: Cut) -> None:
 @pytest.mark.parametrize("kind", CLIENT_KINDS)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_only_complete_requests_take_effect_after_a_client_link_cut_at_any_byte(
+def test_only_complete_requests_take_effect_when_a_client_connection_breaks(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
     """Each at most once. An element is back in its list unless it has reached the client's host."""
@@ -353,7 +353,7 @@ def test_only_complete_requests_take_effect_after_a_client_link_cut_at_any_byte(
             _check_client_cut(scenario, run(node, scenario, client_cuts=[cut]), cut)
 
 
-def test_proxy_drops_a_client_that_stalls_mid_request_without_a_tcp_timeout(nodes: Nodes) -> None:
+def test_proxy_drops_a_client_that_stalls_in_the_middle_of_a_request(nodes: Nodes) -> None:
     """A process that hangs on the same host causes no timeout of TCP."""
     cuts = [Cut(len(_APPEND.request) - 1, "silence")]
 

@@ -81,7 +81,7 @@ def proxy(link, start_proxy):
 
 
 @simulated
-def test_proxy_restores_user_database_name_and_transaction_after_a_reconnect(app, link, direct):
+def test_proxy_restores_the_connection_state_after_a_reconnect(app, link, direct):
     direct.ask("ACL SETUSER ann on >secret ~* +@all")
     app.ask_all("HELLO 3 AUTH ann secret SETNAME worker", "SELECT 2", "WATCH n", "MULTI", "INCR n")
 
@@ -114,7 +114,7 @@ def test_client_id_stays_valid_after_a_proxy_reconnect(app, link, direct, proxy,
 
 
 @simulated
-def test_proxy_reconnects_an_idle_client_so_that_client_kill_can_reach_it(app, link, direct):
+def test_idle_client_can_still_be_killed_after_the_proxy_reconnects(app, link, direct):
     first_id = app.ask_all("CLIENT SETNAME idle", "CLIENT ID")[1]
     link.break_connections()
 
@@ -154,7 +154,7 @@ def test_proxy_sends_pending_replies_before_closing_a_resp3_subscriber(app, link
 
 
 @simulated
-def test_proxy_answers_unknown_if_a_lost_write_reply_is_too_large_to_replay(app, link, direct):
+def test_write_gets_the_unknown_error_if_its_large_reply_is_lost(app, link, direct):
     direct.ask("SETRANGE long 3000000 x")
     app.ask("PING")
     link.lose_reply(b"GETDEL")

@@ -102,7 +102,7 @@ def test_overload_alone_causes_no_proxy_failover(processes):
 
 @pytest.mark.parametrize("has_older_nodes", [False, True])
 @pytest.mark.parametrize("fault", ["freeze", "cut off"])
-def test_proxy_leaves_an_unresponsive_node_after_two_silence_timeouts(fault, has_older_nodes):
+def test_proxy_moves_clients_away_from_an_unresponsive_node(fault, has_older_nodes):
     async def story():
         site = Site(1, 10, has_older_nodes=has_older_nodes)
         await site.start()
@@ -117,7 +117,7 @@ def test_proxy_leaves_an_unresponsive_node_after_two_silence_timeouts(fault, has
     simulate(story)
 
 
-def test_proxy_fails_requests_over_in_arrival_order():
+def test_proxy_retries_requests_in_arrival_order_after_a_failover():
     async def story():
         site = Site(1, 200)
         await site.start()
@@ -134,7 +134,7 @@ def test_proxy_fails_requests_over_in_arrival_order():
     simulate(story)
 
 
-def test_proxy_stays_at_a_secondary_that_waits_for_an_election():
+def test_proxy_does_not_switch_nodes_while_its_secondary_awaits_an_election():
     async def story():
         site = Site(1, 10)
         await site.start()
@@ -149,7 +149,7 @@ def test_proxy_stays_at_a_secondary_that_waits_for_an_election():
     simulate(story)
 
 
-def test_proxy_keeps_working_connections_if_only_its_failure_detector_cannot_connect():
+def test_proxy_keeps_healthy_connections_to_a_node_that_accepts_no_new_ones():
     async def story():
         site = Site(1, 10)
         await site.start()

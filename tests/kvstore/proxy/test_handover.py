@@ -289,7 +289,7 @@ def test_hundreds_of_proxied_subscribers_survive_a_graceful_node_stop_over_tls(
 
 
 @pytest.mark.exhaustive
-def test_lagging_subscriber_gets_each_message_once_across_a_graceful_node_stop(
+def test_lagging_subscriber_gets_each_message_once_when_its_node_shuts_down(
     stack, start_proxy, connect
 ):
     """It lags by more than the sockets hold, so the stopping node still has some of its messages."""
@@ -308,7 +308,7 @@ def test_lagging_subscriber_gets_each_message_once_across_a_graceful_node_stop(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["lost reply", "refused once", "restarted", "revoked"])
-def test_subscriber_misses_no_message_or_is_closed_if_its_handover_fails(
+def test_subscriber_never_silently_misses_a_message_while_moving_to_another_node(
     stack, start_proxy, connect, make_link, fault
 ):
     cluster = stack.enter_context(Cluster(3))
@@ -344,7 +344,7 @@ def test_subscriber_misses_no_message_or_is_closed_if_its_handover_fails(
 
 
 @pytest.mark.exhaustive
-def test_proxy_closes_monitors_on_a_node_stop_and_subscribers_on_a_node_crash(
+def test_proxy_disconnects_a_client_whose_subscription_cannot_move_to_another_node(
     stack, start_proxy, connect
 ):
     cluster = stack.enter_context(Cluster(3))

@@ -86,7 +86,7 @@ def moves() -> list[str]:
 
 @pytest.mark.parametrize("driver", ["proxy", "library"])
 @simulated
-def test_write_waits_under_a_second_each_time_a_primary_hangs(driver) -> None:
+def test_hung_primary_delays_a_write_by_less_than_a_second(driver) -> None:
     """The application is at the primary, so both failure detectors have to be quick."""
     cluster = Cluster.found()
     client = connect(cluster, driver)
@@ -160,9 +160,7 @@ def test_short_node_stall_neither_drops_a_subscriber_nor_repeats_a_message(pool_
 
 @pytest.mark.parametrize("cause", ["noise", "option"])
 @simulated
-def test_proxy_tolerates_a_stall_after_jitter_or_with_a_longer_silence_timeout(
-    pool_flags, cause
-) -> None:
+def test_proxy_tolerates_a_short_stall_if_its_timeout_has_been_raised(pool_flags, cause) -> None:
     cluster = Cluster.found("--early-failover=no")
     start_proxy(cluster, *pool_flags, *["--silence-timeout=0.5"] * (cause == "option"))
     client = Connection(PROXY_ADDRESS)
@@ -178,7 +176,7 @@ def test_proxy_tolerates_a_stall_after_jitter_or_with_a_longer_silence_timeout(
 
 
 @simulated
-def test_proxy_behind_a_load_balancer_leaves_a_node_that_hangs(pool_flags) -> None:
+def test_proxy_fails_over_from_a_hung_node_behind_a_load_balancer(pool_flags) -> None:
     cluster = Cluster.found()
     nodes, balancer = cycle(cluster.nodes), ("127.0.1.200", PORT)
     network.balancers[balancer] = lambda: next(nodes).address
@@ -215,7 +213,7 @@ def test_proxy_redials_if_a_load_balancer_routes_it_to_a_dead_machine(
 
 @pytest.mark.parametrize("is_redirected", [False, True])
 @simulated
-def test_proxy_starts_client_tracking_away_from_a_secondary_that_refuses_reads(
+def test_client_tracking_works_through_the_proxy_when_secondaries_refuse_reads(
     pool_flags, is_redirected
 ) -> None:
     cluster = Cluster.found("--secondaries=refuse")
@@ -249,7 +247,7 @@ def test_proxy_keeps_a_readonly_tracking_client_at_its_secondary(pool_flags) -> 
 
 
 @simulated
-def test_tracking_redirect_target_stays_at_its_node_or_is_closed(
+def test_proxy_never_moves_a_client_that_receives_redirected_invalidations(
     pool_flags,
 ) -> None:
     cluster = Cluster.found("--early-failover=no")
@@ -271,7 +269,7 @@ def test_tracking_redirect_target_stays_at_its_node_or_is_closed(
 
 
 @simulated
-def test_proxy_orders_a_write_after_an_abandoned_write_even_after_a_fenced_read(
+def test_intervening_read_does_not_let_a_delayed_write_land_last(
     pool_flags,
 ) -> None:
     cluster = Cluster.found()
@@ -311,7 +309,7 @@ def test_timed_out_write_is_visible_to_the_next_read_or_never_happens() -> None:
 
 
 @simulated
-def test_fence_between_client_caching_yes_and_get_leaves_the_key_tracked() -> None:
+def test_once_fence_command_does_not_cancel_a_preceding_client_caching_command() -> None:
     (node,) = Cluster.found(count=1).nodes
     cache = Connection(node.address, timeout_s=5)
     cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON", "OPTIN")])

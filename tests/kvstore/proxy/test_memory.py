@@ -66,13 +66,13 @@ def test_proxy_bounds_the_memory_of_a_client_that_never_reads(proxy, direct, con
     assert peak_mib(proxy) < idle_mib + 64 + 24
 
 
-def test_pipeline_that_is_sent_before_any_reply_is_read_does_not_deadlock(proxy, connect):
+def test_huge_pipeline_does_not_deadlock_the_proxy(proxy, connect):
     app, value = connect(proxy), "x" * 10_000
 
     assert app.ask_all(*[f"ECHO {value}"] * 4000) == [value.encode()] * 4000
 
 
-def test_proxy_streams_a_huge_get_and_makes_few_copies_of_a_huge_set(proxy, direct, connect):
+def test_proxy_uses_bounded_memory_for_a_huge_value(proxy, direct, connect):
     idle_mib, app, value = peak_mib(proxy), connect(proxy), "x" * (64 * MIB - 100)
     direct.ask(f"SETRANGE long {len(value)} x")
 

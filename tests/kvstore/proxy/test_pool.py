@@ -177,7 +177,7 @@ def test_proxy_pool_reconnects_only_a_few_connections_in_a_failover(site, fault)
 
 
 @simulated
-def test_waiting_clients_get_an_error_after_the_failover_timeout(stack):
+def test_pooled_clients_get_an_error_if_no_node_returns_within_the_timeout(stack):
     site = Site(stack, proxy_flags=["--failover-timeout=3"])
     apps = [site.connect("PING") for _ in range(8)]
     for node in site.cluster.nodes:
@@ -210,7 +210,7 @@ def test_proxy_pool_never_gives_a_disconnected_clients_reply_to_another_client(s
 
 
 @simulated
-def test_proxy_pool_never_gives_a_disconnected_clients_blpop_element_to_another(site):
+def test_blpop_of_a_disconnected_client_leaks_no_element_to_another_client(site):
     leaver, other = site.connect("PING"), site.connect("SET yours public")
     leaver.send("BLPOP mine 0")
     site.admin.await_blocked(1)
@@ -234,7 +234,7 @@ def test_hello_does_not_reveal_the_id_of_a_pooled_connection(site):
 
 
 @simulated
-def test_pooled_clients_keep_their_own_user_database_and_protocol(site):
+def test_each_pooled_client_keeps_its_own_connection_settings(site):
     profiles = [
         (login, database, protocol)
         for login in ("AUTH default any", ANN, BOB)
@@ -286,7 +286,7 @@ def test_select_in_a_pipeline_or_transaction_affects_no_other_pooled_client(site
 
 @pytest.mark.parametrize(("key", "outcome"), [("n", None), ("other", [1])])
 @simulated
-def test_watch_works_while_other_clients_share_the_proxy_pool(site, key, outcome):
+def test_watch_command_works_for_clients_that_share_pooled_connections(site, key, outcome):
     watcher, other = site.connect("WATCH n"), site.connect()
 
     assert other.ask_all("MULTI", f"SET {key} 5", "EXEC") == [b"OK", b"QUEUED", [b"OK"]]
@@ -338,7 +338,7 @@ def test_proxy_pool_pins_a_connection_to_a_stateful_client(site, line, reason):
 
 
 @simulated
-def test_removed_password_rejects_new_pooled_clients_but_keeps_existing_ones(site):
+def test_new_pooled_client_cannot_log_in_with_a_removed_password(site):
     apps = [site.connect(ANN, "PING") for _ in range(6)]
     site.admin.ask("ACL SETUSER ann <secret >new")
     time.sleep(IDLE_S + 1)
@@ -354,7 +354,7 @@ def test_removed_password_rejects_new_pooled_clients_but_keeps_existing_ones(sit
 
 
 @simulated
-def test_new_default_password_rejects_new_pooled_clients_but_keeps_existing_ones(site):
+def test_password_added_to_the_default_user_affects_only_new_pooled_clients(site):
     apps = [site.connect("PING") for _ in range(3)]
     site.admin.ask("ACL SETUSER default >secret")
     time.sleep(0.5)
@@ -367,7 +367,7 @@ def test_new_default_password_rejects_new_pooled_clients_but_keeps_existing_ones
 
 
 @simulated
-def test_wrong_password_through_the_proxy_pool_counts_once_in_the_acl_log(site):
+def test_acl_log_counts_one_failed_login_of_a_pooled_client_once(site):
     site.connect(ANN)
 
     assert site.connect().ask("AUTH ann wrong").startswith("WRONGPASS")
@@ -379,9 +379,7 @@ def test_wrong_password_through_the_proxy_pool_counts_once_in_the_acl_log(site):
 @pytest.mark.parametrize("line", ["CLIENT KILL USER ann", "ACL DELUSER ann"])
 @pytest.mark.parametrize("is_after_failover", [False, True])
 @simulated
-def test_client_kill_user_closes_pooled_clients_without_a_node_connection(
-    site, line, is_after_failover
-):
+def test_killing_a_user_disconnects_all_pooled_clients_of_that_user(site, line, is_after_failover):
     anns = [site.connect(ANN, f"SELECT {number % 2}") for number in range(6)]
     bobs = [site.connect(BOB, "PING") for _ in range(2)]
     if is_after_failover:
@@ -395,7 +393,7 @@ def test_client_kill_user_closes_pooled_clients_without_a_node_connection(
 
 
 @simulated
-def test_client_kill_user_closes_pooled_clients_after_a_long_outage(stack):
+def test_pooled_client_can_still_be_killed_after_a_long_outage(stack):
     site = Site(stack, proxy_flags=["--failover-timeout=3"])
     app = site.connect(ANN, "PING")
     time.sleep(1)
@@ -411,7 +409,7 @@ def test_client_kill_user_closes_pooled_clients_after_a_long_outage(stack):
 
 
 @simulated
-def test_idle_timeout_spares_an_active_pooled_client_with_a_watch(site):
+def test_idle_timeout_spares_an_active_pooled_client_that_watches_a_key(site):
     worker, idler = site.connect(ANN, "PING"), site.connect(ANN, "PING")
     site.admin.ask("CONFIG SET timeout 2")
     worker.ask("WATCH k")
@@ -447,7 +445,7 @@ def test_pooled_clients_wait_for_a_free_connection_if_the_pool_cannot_grow(stack
 
 
 @simulated
-def test_idle_timeout_closes_pooled_clients_only_if_all_of_that_user_are_idle(site):
+def test_idle_timeout_closes_the_pooled_clients_of_an_idle_user_only(site):
     anns, bobs = ([site.connect(login, "PING") for _ in range(3)] for login in (ANN, BOB))
     site.admin.ask("CONFIG SET timeout 2")
 
@@ -492,7 +490,7 @@ def test_evalsha_of_a_pooled_client_works_after_a_failover(site):
 
 @pytest.mark.parametrize("is_in_transaction", [False, True])
 @simulated
-def test_wait_covers_a_write_sent_on_another_pooled_connection(site, is_in_transaction):
+def test_wait_command_covers_a_write_sent_on_another_pooled_connection(site, is_in_transaction):
     app = site.connect("PING")
     with site.cluster.secondaries()[1].frozen():
         assert app.ask("SET k v") == b"OK"
@@ -517,7 +515,7 @@ def test_pooled_client_reads_its_own_writes_with_asynchronous_replication(stack)
 
 
 @simulated
-def test_new_pooled_client_can_exceed_the_unauthenticated_request_size_limit(site):
+def test_first_request_of_a_pooled_client_may_be_large(site):
     site.connect("PING")
     value = "x" * 200_000
 

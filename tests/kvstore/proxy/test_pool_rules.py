@@ -15,7 +15,7 @@ def request(line: str) -> tuple[bytes, bytes]:
     return words[0].upper(), pack(*words)
 
 
-def test_key_commands_other_than_queue_pops_do_not_pin_a_pooled_connection():
+def test_only_queue_pops_among_key_commands_need_a_dedicated_connection():
     """Add a new command to ``STATELESS``. Otherwise its clients would keep their connections."""
     for name, spec in registry.COMMANDS.items():
         if spec.is_for_store and name not in ("ONCE", "SESSION"):
@@ -23,16 +23,16 @@ def test_key_commands_other_than_queue_pops_do_not_pin_a_pooled_connection():
             assert reason is (KeepReason.WORKER if "takes" in spec.flags else None), name
 
 
-def test_proxy_lists_no_command_that_the_node_lacks():
+def test_every_command_that_the_proxy_treats_as_stateless_exists_on_the_node():
     assert {name.decode() for name in STATELESS} <= registry.COMMANDS.keys()
 
 
 @pytest.mark.parametrize("line", ["SELECT", "SELECT x", "HELLO 3 AUTH ann", "CLIENT", "GET k"])
-def test_proxy_predicts_no_connection_state_from_a_malformed_select_or_hello(line):
+def test_proxy_infers_no_settings_from_a_malformed_select_or_hello_command(line):
     assert predict_state(ConnectionState(0), request(line)) is None
 
 
-def test_predicting_the_connection_state_does_not_mutate_the_current_one():
+def test_pending_hello_command_does_not_change_the_recorded_connection_settings():
     state = ConnectionState(0)
 
     predicted = predict_state(state, request("hello 3 auth ann secret"))

@@ -50,7 +50,7 @@ def test_proxy_presents_a_secondary_as_a_master_without_replicas(app):
 
 
 @pytest.mark.parametrize("line", ["once hello", "PSYNC ? -1", "SYNC", "REPLCONF ACK 1", "BACKUP"])
-def test_command_refused_by_the_proxy_gets_an_in_order_error_that_aborts_multi(app, line):
+def test_command_that_the_proxy_refuses_aborts_the_transaction(app, line):
     first, refusal, last = app.ask_all("INCR n", line, "INCR n")
     *_, queued, aborted = app.ask_all("MULTI", "INCR n", line, "EXEC")
 
@@ -59,7 +59,7 @@ def test_command_refused_by_the_proxy_gets_an_in_order_error_that_aborts_multi(a
     assert (queued, aborted.split()[0]) == (refusal, "EXECABORT")
 
 
-def test_cluster_manager_pointed_at_the_proxy_asks_for_a_node_address(app):
+def test_cluster_manager_explains_that_a_proxy_address_is_not_a_node_address(app):
     app.sock.sendall(b"STATUS\n")
 
     with pytest.raises(ValueError, match="kv-proxy or Redis: give the address of a node"):
@@ -123,7 +123,7 @@ def test_half_closed_client_gets_the_same_replies_from_the_proxy_as_from_a_node(
     assert outcome(proxy) == outcome(cluster.nodes[0])
 
 
-def test_subscriber_in_resp3_writes_and_pops_between_its_messages(app, direct):
+def test_resp3_client_can_run_commands_while_it_is_subscribed(app, direct):
     app.ask("HELLO 3")
     assert app.ask("SUBSCRIBE news") == [b"subscribe", b"news", 1]
     app.send("INCR n", "BLPOP queue 0", "INCR n")
@@ -137,9 +137,7 @@ def test_subscriber_in_resp3_writes_and_pops_between_its_messages(app, direct):
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_blocking_xread_from_dollar_returns_only_new_entries_through_the_proxy(
-    app, direct, protocol
-):
+def test_blocking_xread_for_new_entries_works_through_the_proxy(app, direct, protocol):
     direct.ask_all("XADD old 5-1 f old", "XADD $ 1-1 f old", "SET text x")
     app.ask(f"HELLO {protocol}")
     assert app.ask("XREAD BLOCK 0 STREAMS old text $ $").startswith("WRONGTYPE")
@@ -216,7 +214,7 @@ def test_proxy_does_not_reconnect_a_client_that_an_operator_has_killed(app, dire
     assert app.read() == CLOSED
 
 
-def test_client_kill_closes_all_proxy_clients_beyond_the_probe_batch_size(
+def test_killing_a_user_disconnects_all_its_proxy_clients_however_many(
     proxy, direct, connect, pool_flags
 ):
     direct.ask("ACL SETUSER many on >secret +ping")

@@ -152,7 +152,7 @@ def test_proxy_restart_with_inherited_sockets_loses_no_request(manager, node, re
         assert [int(direct.ask(f"GET {key}")) for key in names] == [*counts.values()]
 
 
-def test_proxy_uses_inherited_sockets_for_matching_listen_flags(manager, tmp_path):
+def test_proxy_uses_an_inherited_socket_instead_of_binding_the_same_address(manager, tmp_path):
     port, http_port, path = manager.hold(), manager.hold(), manager.hold("s")
     with Application(port) as queued:
         queued.send("PING")
@@ -167,7 +167,7 @@ def test_proxy_uses_inherited_sockets_for_matching_listen_flags(manager, tmp_pat
     assert (tmp_path / path).is_socket()
 
 
-def test_proxy_opens_listen_addresses_that_no_inherited_socket_covers(manager, tmp_path):
+def test_proxy_binds_an_address_itself_if_it_inherited_no_matching_socket(manager, tmp_path):
     held, (port,) = manager.hold(), find_free_ports(1)
     process = manager.start(f"--port={port}", "--unix-socket=own")
 
@@ -202,7 +202,7 @@ def test_proxy_exits_with_advice_if_an_inherited_socket_is_not_listening(manager
 
 
 @pytest.mark.parametrize("iterations", range(6))
-def test_stopping_proxy_serves_a_new_connection_or_leaves_it_in_the_accept_queue(
+def test_connection_that_arrives_during_proxy_shutdown_is_served_or_left_queued(
     node, monkeypatch, iterations
 ):
     """The stop comes so many iterations of the loop after the connection, and before its requests."""

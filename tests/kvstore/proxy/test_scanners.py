@@ -177,7 +177,7 @@ def test_reply_scanner_returns_only_the_rest_of_a_partly_consumed_frame() -> Non
     assert scanner.feed(b"cd\r\n:1\r\n") == [b"cd\r\n", b":1\r\n"]
 
 
-def test_decode_leaves_frames_below_the_depth_limit_undecoded() -> None:
+def test_decoder_skips_arrays_nested_deeper_than_the_requested_depth() -> None:
     frame = b"*5\r\n:-1\r\n$1\r\na\r\n_\r\n*1\r\n+b\r\n-ERR c\r\n"
 
     *values, error = decode(frame, depth=1)

@@ -37,7 +37,7 @@ CONSTRUCTORS = {
 
 
 @pytest.mark.parametrize("name", CONSTRUCTORS)
-def test_client_and_a_copy_of_its_pool_know_all_node_addresses(connect, name):
+def test_copied_connection_pool_keeps_all_node_addresses(connect, name):
     """RQ copies a client in this way."""
     client = CONSTRUCTORS[name](connect.module, connect.library)
     pool = client.connection_pool
@@ -87,7 +87,7 @@ def test_client_rejects_options_that_are_invalid_or_defeat_failover(connect, mes
         REFUSED[message](connect.module, connect.library)
 
 
-def test_url_may_have_ipv6_addresses_and_commas_in_the_password():
+def test_url_parser_accepts_a_comma_in_the_password_and_ipv6_hosts():
     url = "redis://user:a,b@c@[::1]:1,[fe80::2],c:3/4?client_name=x,y"
     client = kvstore.redis.from_url(url)
 
@@ -96,7 +96,7 @@ def test_url_may_have_ipv6_addresses_and_commas_in_the_password():
     assert client.connection_pool.connection_kwargs["password"] == "a,b@c"
 
 
-def test_client_is_an_instance_of_the_redis_py_client():
+def test_client_class_is_a_subclass_of_the_redis_py_class():
     assert isinstance(kvstore.redis.Redis(), redis.Redis)
 
 
@@ -114,14 +114,14 @@ def test_importing_the_client_library_loads_no_server_code():
 
 
 @pytest.mark.slow
-def test_import_without_redis_py_names_the_pip_extra_to_install():
+def test_import_error_says_what_to_install_if_redis_py_is_missing():
     command = [sys.executable, "-S", "-E", "-c", "import kvstore.redis"]
     result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
 
     assert "pip install 'kv-store-server[redis]'" in result.stderr
 
 
-def test_retry_on_error_extends_the_errors_of_a_given_retry_policy() -> None:
+def test_retry_on_error_option_also_applies_to_a_custom_retry_policy() -> None:
     connection = kvstore.redis.Connection(
         retry=Retry(NoBackoff(), 2), retry_on_error=[redis.ReadOnlyError]
     )

@@ -79,7 +79,7 @@ def test_semicolon_separated_urls_list_several_nodes(url):
         "redis://:secret@a/0 redis://:secret@b/0",
     ],
 )
-def test_url_list_with_mismatched_urls_or_wrong_separators_is_refused(url):
+def test_malformed_or_inconsistent_list_of_urls_is_refused(url):
     with pytest.raises(ValueError, match="name all nodes in one URL") as refusal:
         kvstore.redis.from_url(url)
 
@@ -103,7 +103,7 @@ def test_discovery_refuses_a_connection_class_with_a_custom_transport():
         Tunnel(discover=True)
 
 
-def test_discovery_reuses_tls_and_async_credentials_for_its_blocking_connection(connect):
+def test_node_discovery_uses_the_tls_settings_and_credentials_of_the_client(connect):
     class OnlyAsync(redis.CredentialProvider):
         async def get_credentials_async(self):
             return "app", "secret"
@@ -129,7 +129,7 @@ def test_discovery_lists_current_members_after_the_configured_nodes():
     assert addresses(cluster) == ["a:1", "b:1", "c:1", "e:1"]
 
 
-def test_discovered_alias_of_a_configured_node_is_tried_last():
+def test_second_address_of_an_already_known_node_is_tried_last():
     cluster = unconnected("redis://name:1")
 
     cluster.learn(cluster.given[0], ["id", "a:1", "b:1", "c:1"])
@@ -219,7 +219,7 @@ def single():
 
 
 @pytest.mark.cluster
-def test_discovery_gives_a_single_node_url_failover_after_the_first_connect(
+def test_client_given_one_address_fails_over_to_a_discovered_node(
     connect, three, make_proxy, monkeypatch
 ):
     monkeypatch.setattr(discovery.RefreshedCluster, "start_refresher", lambda self: None)
@@ -256,7 +256,7 @@ def test_discovered_address_is_not_used_until_it_has_answered(three, caplog):
 
 
 @pytest.mark.cluster
-def test_discovery_thread_ends_when_its_clients_are_gone(single):
+def test_node_discovery_thread_ends_when_the_client_is_garbage_collected(single):
     client = kvstore.redis.from_url(single.url, discover=True)
     client.ping()
     cluster = cluster_of(client)
@@ -272,7 +272,9 @@ def test_discovery_thread_ends_when_its_clients_are_gone(single):
 
 
 @pytest.mark.cluster
-def test_node_without_discovery_support_works_with_one_warning(connect, single, monkeypatch):
+def test_client_warns_once_if_the_server_does_not_support_node_discovery(
+    connect, single, monkeypatch
+):
     unknown = discovery.NODES.replace(b"NODES", b"NOSES")
     for name, module in list(sys.modules.items()):
         if name.startswith(("kvstore.redis.", "kvstore.failover.")) and hasattr(module, "NODES"):
@@ -323,7 +325,7 @@ def stranger():
 
 
 @pytest.mark.cluster
-def test_discovered_address_of_another_cluster_gets_no_request(
+def test_client_sends_no_request_to_a_discovered_node_of_another_cluster(
     connect, single, stranger, make_proxy
 ):
     with (
@@ -334,7 +336,7 @@ def test_discovered_address_of_another_cluster_gets_no_request(
 
 
 @pytest.mark.cluster
-def test_configured_address_of_another_cluster_is_used_only_as_a_last_resort(
+def test_client_switches_to_another_cluster_only_if_its_own_is_unreachable(
     connect, single, stranger, make_proxy
 ):
     """The cluster may have been rebuilt at the same addresses."""
@@ -355,7 +357,7 @@ def test_configured_address_of_another_cluster_is_used_only_as_a_last_resort(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("discover", [False, True])
-def test_client_sends_no_request_to_one_of_three_addresses_reused_by_another_cluster(
+def test_client_does_not_write_to_another_cluster_at_a_reused_address(
     connect, single, stranger, make_proxy, discover
 ):
     links = [make_proxy(single.port) for _ in range(3)]

@@ -176,21 +176,21 @@ def test_retried_write_returns_its_original_error_reply(r, proxy, direct):
 
 
 @pytest.mark.parametrize("code", ["EXPIRED", "RESUME", "BUSY", "UNKNOWN"])
-def test_script_error_is_not_mistaken_for_a_failover_protocol_error(connect, url, direct, code):
+def test_script_error_that_looks_like_a_failover_error_causes_no_retry(connect, url, direct, code):
     with pytest.raises(redis.ResponseError, match=f"^{code} token"):
         connect(url).eval(f"redis.call('INCR', 'n') return redis.error_reply('{code} token')", 0)
 
     assert direct.get("n") == b"1"
 
 
-def test_loading_error_of_a_script_reaches_the_caller(connect, url, direct):
+def test_busy_loading_error_returned_by_a_script_reaches_the_caller(connect, url, direct):
     with pytest.raises(redis.BusyLoadingError):
         connect(url).eval("redis.call('INCR', 'n') return redis.error_reply('LOADING x')", 0)
 
     assert direct.get("n") == b"1"
 
 
-def test_lost_reply_of_function_load_is_an_unknown_outcome(connect, url, proxy, direct):
+def test_function_load_command_raises_an_error_if_its_reply_is_lost(connect, url, proxy, direct):
     direct.function_flush()
     proxy.lose_reply(b"FUNCTION")
 
@@ -198,9 +198,7 @@ def test_lost_reply_of_function_load_is_an_unknown_outcome(connect, url, proxy, 
         connect(url).function_load("#!lua name=l\nredis.register_function('f', function() end)")
 
 
-def test_blocking_xread_pipelined_before_a_write_returns_its_entries_after_a_retry(
-    r, proxy, direct
-):
+def test_retried_pipeline_still_returns_the_entries_of_its_blocking_xread(r, proxy, direct):
     direct.xadd("s", {"f": "v"}, id="1-1")
     proxy.lose_reply(b"INCRBY")
 
@@ -208,7 +206,7 @@ def test_blocking_xread_pipelined_before_a_write_returns_its_entries_after_a_ret
     assert entries and count == 1
 
 
-def test_lost_write_reply_too_large_to_replay_raises_reply_lost_error(connect, url, proxy, direct):
+def test_write_raises_an_error_if_its_large_reply_is_lost(connect, url, proxy, direct):
     direct.set("large", b"x" * 2**21)
     proxy.lose_reply(b"GETDEL")
 
@@ -217,13 +215,13 @@ def test_lost_write_reply_too_large_to_replay_raises_reply_lost_error(connect, u
     assert not direct.exists("large")
 
 
-def test_write_batch_refused_as_expired_is_resent_as_a_new_batch(connect, url, proxy):
+def test_client_resends_a_write_that_was_refused_with_an_expired_error(connect, url, proxy):
     proxy.hold_request(b"INCRBY", reply=EXPIRED_BATCH)
 
     assert connect(url).incr("n") == 1
 
 
-def test_retry_in_an_expired_session_raises_outcome_unknown(connect, proxy):
+def test_retry_after_session_expiry_reports_that_the_outcome_is_unknown(connect, proxy):
     r = connect(f"redis://{proxy.address}", retry=connect.retry(3))
     proxy.lose_reply(b"INCRBY")
     proxy.hold_request(b"RESUME", reply=EXPIRED_BATCH)
@@ -260,7 +258,7 @@ def test_exec_with_a_lost_reply_returns_its_result_instead_of_a_watch_error(r, p
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-def test_watch_survives_a_failover(r, proxy, direct, is_changed):
+def test_keys_stay_watched_across_a_failover(r, proxy, direct, is_changed):
     direct.set("n", 5)
     proxy.hold_request(b"EXEC", meanwhile=lambda: is_changed and direct.set("n", 5))
 
@@ -270,7 +268,9 @@ def test_watch_survives_a_failover(r, proxy, direct, is_changed):
     assert direct.get("n") == (b"5" if is_changed else b"6")
 
 
-def test_failover_aborts_a_watched_transaction_if_keep_watches_is_off(connect, url, proxy, direct):
+def test_client_can_be_configured_to_abort_watched_transactions_on_failover(
+    connect, url, proxy, direct
+):
     proxy.hold_request(b"EXEC")
 
     with pytest.raises(redis.WatchError):
@@ -279,7 +279,7 @@ def test_failover_aborts_a_watched_transaction_if_keep_watches_is_off(connect, u
     assert direct.get("n") is None
 
 
-def test_failover_restores_a_watch_in_its_original_database(connect, url, proxy, direct):
+def test_watched_key_stays_in_its_original_database_after_a_failover(connect, url, proxy, direct):
     r = connect(url, single_connection_client=True)
     assert r.execute_command("WATCH", "n") is True
     r.select(2)
@@ -392,7 +392,7 @@ def test_retry_repeats_a_read_after_socket_timeout(connect, url, proxy):
     assert r.get("n") == b"1"
 
 
-def test_retry_does_not_repeat_a_pipeline_after_an_error_reply(connect, url, direct):
+def test_pipeline_is_not_retried_after_an_error_reply(connect, url, direct):
     r = connect(url, retry=connect.retry(3), retry_on_error=[redis.ConnectionError])
 
     with pytest.raises(redis.AuthenticationError):
@@ -410,7 +410,7 @@ def test_connection_errors_say_whether_a_write_was_in_flight(connect, proxy):
         r.incr("n")
 
 
-def test_socket_connect_timeout_ends_the_search_for_a_node(connect, proxy):
+def test_client_stops_trying_nodes_after_its_connect_timeout(connect, proxy):
     proxy.close()
     r = connect(f"redis://{proxy.address}", socket_connect_timeout=0.1, failover_timeout=1e6)
 
@@ -418,7 +418,7 @@ def test_socket_connect_timeout_ends_the_search_for_a_node(connect, proxy):
         r.incr("n")
 
 
-def test_read_response_timeout_leaves_the_request_in_flight(connect, url, direct):
+def test_reply_can_still_be_read_after_a_read_timeout(connect, url, direct):
     r = connect(url, single_connection_client=True)
     r.ping()
     r.connection.send_command("BLPOP", "queue", 0)
@@ -455,7 +455,7 @@ def test_subscriber_resubscribes_after_its_connection_fails(connect, url, proxy,
     assert next_message(pubsub) == ("message", b"hello")
 
 
-def test_finalizer_that_unsubscribes_during_a_failover_does_not_break_resubscribing(
+def test_client_resubscribes_even_if_unsubscribe_is_called_during_the_reconnect(
     url, proxy, direct, monkeypatch
 ):
     """The garbage collector runs that of Celery's results at any line."""
@@ -479,7 +479,7 @@ def test_finalizer_that_unsubscribes_during_a_failover_does_not_break_resubscrib
 
 
 @pytest.mark.parametrize("lines", [["client reply off"], ["INCR n", "SUBSCRIBE news"]])
-def test_client_refuses_client_reply_off_and_subscribe_in_a_pipeline(url, lines):
+def test_pipeline_refuses_commands_that_subscribe_or_turn_replies_off(url, lines):
     with Redis.from_url(url, silence_timeout=20) as r, r.pipeline(transaction=False) as pipeline:
         for line in lines:
             pipeline.execute_command(*line.split())

@@ -19,7 +19,7 @@ CLOSE_COUNT = 2  # redis-py's pool connects again after the first
 
 @pytest.mark.parametrize("kind", ["sync", "asyncio"])
 @simulated
-def test_write_takes_effect_once_after_the_node_closes_two_new_connections(kind: str) -> None:
+def test_write_runs_exactly_once_even_if_the_node_drops_fresh_connections(kind: str) -> None:
     cluster = Cluster.found()
     url, closes = f"redis://{cluster.endpoints}/0", []
 

@@ -41,7 +41,7 @@ def raised_in(module, error):
         ("gevent.hub", ValueError("stop"), True),
     ],
 )
-def test_client_tells_application_exceptions_from_socket_errors(module, error, is_own):
+def test_client_distinguishes_application_exceptions_from_socket_errors(module, error, is_own):
     assert (find_interruption(raised_in(module, error)) is error) is is_own
 
 
@@ -72,7 +72,7 @@ def test_timeout_in_a_wrapped_socket_is_not_mistaken_for_an_application_exceptio
 
 
 @pytest.mark.cluster
-def test_call_inside_an_exception_handler_is_not_treated_as_interrupted(url):
+def test_blocking_command_works_while_the_application_handles_an_exception(url):
     replies = []
 
     class CleanUp(contextlib.ContextDecorator, contextlib.AbstractContextManager):
@@ -102,7 +102,7 @@ def test_error_reply_does_not_undo_a_blmove_in_the_same_pipeline(url):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("replies_before", [0, 1], ids=["pop", "ack"])
-def test_blpop_element_is_requeued_if_the_pool_closes_as_the_reply_arrives(
+def test_popped_element_is_put_back_if_the_client_disconnects_while_reading_it(
     url, replies_before, monkeypatch
 ):
     async def pop():

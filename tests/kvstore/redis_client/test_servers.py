@@ -72,7 +72,7 @@ class Credentials(redis.CredentialProvider):
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("login", [f":{PASSWORD}@", "app:secret@", ""])
-def test_client_skips_the_witness_and_fails_over_with_its_credentials(
+def test_client_logs_in_again_after_a_failover(
     connect, cluster, addresses, tls, make_proxy, login, protocol
 ):
     proxy = make_proxy(cluster.nodes[0].port)
@@ -126,12 +126,12 @@ def test_wrong_password_fails_at_once(connect, addresses, tls, login):
         connect(f"rediss://{login}{addresses}", failover_timeout=FOREVER_S, **tls).get("n")
 
 
-def test_invalid_database_fails_at_once(connect, addresses, tls):
+def test_client_does_not_retry_after_selecting_an_invalid_database(connect, addresses, tls):
     with pytest.raises(redis.ResponseError, match="out of range"):
         connect(f"rediss://:{PASSWORD}@{addresses}/99999", failover_timeout=FOREVER_S, **tls).ping()
 
 
-def test_unknown_certificate_fails_at_once(connect, addresses):
+def test_client_does_not_retry_if_the_server_certificate_is_untrusted(connect, addresses):
     with pytest.raises(redis.ConnectionError, match=r"(?i)certificate.verify.failed"):
         connect(f"rediss://:{PASSWORD}@{addresses}", failover_timeout=FOREVER_S).ping()
 
@@ -179,7 +179,7 @@ def single_node():
         yield running.nodes[0]
 
 
-def test_client_works_with_plain_redis_after_one_warning(connect, plain_port):
+def test_client_warns_once_that_plain_redis_cannot_deduplicate_writes(connect, plain_port):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         for _ in range(2):
@@ -193,7 +193,7 @@ def test_client_works_with_plain_redis_after_one_warning(connect, plain_port):
 
 
 @pytest.mark.filterwarnings("ignore::kvstore.redis.NotExactlyOnceWarning")
-def test_client_keeps_redis_py_timeouts_and_retries_with_plain_redis(
+def test_client_behaves_like_redis_py_when_connected_to_plain_redis(
     connect, plain_port, make_proxy
 ):
     proxy = make_proxy(plain_port)
@@ -211,7 +211,7 @@ def test_client_keeps_redis_py_timeouts_and_retries_with_plain_redis(
         r.ping()
 
 
-def test_in_flight_write_is_never_resent_to_a_server_without_sessions(
+def test_unanswered_write_is_never_resent_to_a_plain_redis_server(
     connect, single_node, plain_port, make_proxy
 ):
     proxy = make_proxy(single_node.port)

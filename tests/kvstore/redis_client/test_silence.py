@@ -62,7 +62,7 @@ def proxy(node):
 
 @pytest.mark.parametrize("login", ["", "minimal:secret@"])
 @simulated
-def test_dead_connection_is_replaced(connect, proxy, direct, login):
+def test_client_replaces_a_connection_that_was_silently_dropped(connect, proxy, direct, login):
     direct.execute_command("ACL", "SETUSER", "minimal", "on", ">secret", "~n", "+incrby", "+get")
     r = connect(f"redis://{login}{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
     assert r.incr("n") == 1
@@ -96,7 +96,7 @@ def test_failure_detector_flags_a_silent_node_after_the_caller_has_timed_out(con
 
 @pytest.mark.parametrize("is_connected", [False, True])
 @simulated
-def test_failure_detector_flags_a_silent_node_after_the_call_is_cancelled(proxy, is_connected):
+def test_silent_node_is_detected_even_if_the_waiting_request_is_cancelled(proxy, is_connected):
     async def call():
         url = f"redis://{proxy.address}"
         async with kvstore.redis.asyncio.Redis.from_url(url, silence_timeout=1) as r:
@@ -128,7 +128,7 @@ def test_broken_connection_or_expired_session_does_not_mark_the_node_as_failed(
 
 
 @simulated
-def test_blocked_threads_share_one_probe_connection(proxy, direct):
+def test_blocked_threads_share_one_connection_for_health_checks(proxy, direct):
     count = 2 * HANDSHAKES_MAX
     with Redis.from_url(f"redis://{proxy.address}", silence_timeout=1) as r:
         pool = r.connection_pool
@@ -168,7 +168,7 @@ def test_client_limits_concurrent_handshakes_across_threads(proxy):
 
 
 @simulated
-def test_blocked_pop_gets_the_element_that_went_to_a_dead_connection(connect, proxy, direct):
+def test_blpop_gets_its_element_even_if_the_connection_was_silently_dropped(connect, proxy, direct):
     r = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
 
     def push():
@@ -182,7 +182,7 @@ def test_blocked_pop_gets_the_element_that_went_to_a_dead_connection(connect, pr
 
 
 @simulated
-def test_subscriber_notices_that_messages_go_to_a_dead_connection(connect, proxy, direct):
+def test_subscriber_resubscribes_after_its_connection_is_silently_dropped(connect, proxy, direct):
     pubsub = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S).pubsub()
     pubsub.subscribe("news")
     assert pubsub.get_message(timeout=WAIT_TIMEOUT_S)["type"] == "subscribe"
@@ -197,7 +197,7 @@ def test_subscriber_notices_that_messages_go_to_a_dead_connection(connect, proxy
 
 
 @simulated
-def test_long_reply_that_keeps_arriving_is_not_asked_for_again(connect, proxy, direct):
+def test_client_does_not_retry_while_a_slow_reply_is_still_arriving(connect, proxy, direct):
     direct.rpush("list", *range(1000))
     r = connect(f"redis://{proxy.address}", silence_timeout=1)
     r.ping()
@@ -231,7 +231,7 @@ def test_blocked_event_loop_does_not_mark_the_node_as_failed(proxy):
 
 
 @simulated
-def test_blpop_works_in_a_task_that_has_caught_its_cancellation(proxy):
+def test_blpop_works_in_an_asyncio_task_that_ignored_an_earlier_cancellation(proxy):
     async def call():
         url = f"redis://{proxy.address}"
         async with kvstore.redis.asyncio.Redis.from_url(url, silence_timeout=SILENCE_S) as r:

@@ -49,7 +49,7 @@ def clock(monkeypatch):
         (False, [GONE, GONE], True),
     ],
 )
-def test_silent_connection_is_dead_if_two_probes_show_lost_traffic(
+def test_connection_is_declared_dead_after_two_health_checks_show_lost_bytes(
     clock, awaits_reply, reports, is_dead
 ):
     watched = Silence(0, timeout_s=2, awaits_reply=awaits_reply)
@@ -73,7 +73,7 @@ def begun(turns):
     return [number for number, turn in enumerate(turns) if turn.began_s is not None]
 
 
-def test_handshake_queue_ramps_up_and_prefers_connections_with_a_request():
+def test_connections_with_a_waiting_request_get_their_handshake_first():
     queue = handshakes.Handshakes()
     turns = [handshakes.Turn(queue) for _ in range(200)]
     for number, turn in enumerate(turns):
@@ -91,7 +91,7 @@ def test_handshake_queue_ramps_up_and_prefers_connections_with_a_request():
     assert begun(turns)[:6] == [0, 1, 2, 3, 7, 10]
 
 
-def test_handshake_queue_never_makes_a_thread_wait_for_itself():
+def test_thread_never_waits_in_line_behind_its_own_handshakes():
     cluster = nodes.KnownCluster([])
     queue = cluster.handshakes(is_blocking=True)
     turns = [handshakes.Turn(queue) for _ in range(2 * HANDSHAKES_MIN)]
@@ -104,7 +104,7 @@ def test_handshake_queue_never_makes_a_thread_wait_for_itself():
         assert cluster.handshakes(is_blocking=True) is not queue
 
 
-def test_overdue_handshake_frees_its_slot_for_the_next_one(clock, monkeypatch):
+def test_stuck_handshake_does_not_hold_up_other_connections_forever(clock, monkeypatch):
     monkeypatch.setattr(handshakes, "now_s", clock)
     queue = handshakes.Handshakes()
     turns = [handshakes.Turn(queue) for _ in range(HANDSHAKES_MIN + 1)]

@@ -23,7 +23,7 @@ def through_the_pipe(notes: CallRecorder) -> CallReport:
     return decode_call_report(decode_argvs(encode_argvs(0, [*notes.encode_rows(3, 4)]))[1])
 
 
-def test_script_worker_reports_only_call_counts_without_a_monitor() -> None:
+def test_script_worker_reports_only_call_counts_if_no_client_is_monitoring() -> None:
     """Also for a script batch that called nothing: the pipe can't carry an empty list."""
     notes = CallRecorder()
     assert through_the_pipe(notes) == CallReport(3, 4, [])
@@ -32,7 +32,7 @@ def test_script_worker_reports_only_call_counts_without_a_monitor() -> None:
     assert through_the_pipe(notes) == CallReport(3, 4, [("SET", 2)])
 
 
-def test_script_worker_reports_which_errors_a_script_passed_on_to_its_client() -> None:
+def test_script_worker_reports_which_errors_a_script_did_not_catch() -> None:
     """It would count twice. One that the script has caught counts once in any case."""
     notes = CallRecorder()
     error = WrongTypeError()
@@ -48,7 +48,7 @@ def test_script_worker_reports_which_errors_a_script_passed_on_to_its_client() -
     assert found.propagated == [("WRONGTYPE", 1)]
 
 
-def test_script_worker_omits_oversized_calls_from_its_monitor_report(
+def test_oversized_calls_in_a_script_are_left_out_of_monitor_output(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """MONITOR and the eviction of keys may not make a script fail, or fill the memory."""
@@ -82,7 +82,7 @@ def test_script_worker_omits_oversized_calls_from_its_monitor_report(
         [b"CALL", b"0"],
     ],
 )
-def test_malformed_call_report_from_the_script_worker_is_refused(row: Argv) -> None:
+def test_server_refuses_malformed_statistics_from_the_script_worker(row: Argv) -> None:
     """A script that broke out of Lua could say anything."""
     rows = [row] if row[0] == b"CALLS" else [[b"CALLS", b"0 0"], row]
     with pytest.raises(MALFORMED_MESSAGE_ERRORS):

@@ -44,7 +44,7 @@ def store() -> KeyValueStore:
 
 
 @pytest.mark.slow
-def test_rerun_of_a_completed_forwarded_script_is_invisible_to_its_batch(
+def test_rerunning_a_finished_script_does_not_affect_the_next_script(
     server: TCPServer, node: PromptNode
 ) -> None:
     """It is run again if the next primary sees it before its answer."""
@@ -69,7 +69,9 @@ def test_rerun_of_a_completed_forwarded_script_is_invisible_to_its_batch(
     assert ends.get(timeout=WAIT_TIMEOUT_S) == [EncodedReply(b":1\r\n")]
 
 
-def test_duplicate_result_of_a_forwarded_script_is_applied_once(store: KeyValueStore) -> None:
+def test_forwarded_script_takes_effect_once_even_if_its_result_is_logged_twice(
+    store: KeyValueStore,
+) -> None:
     """Two primaries may run the same script request."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
     assert store.forwarded_scripts == {b"name": b"text"}
@@ -84,7 +86,7 @@ def test_duplicate_result_of_a_forwarded_script_is_applied_once(store: KeyValueS
     ]
 
 
-def test_result_of_a_forwarded_script_carries_its_calls_to_the_forwarding_node(
+def test_result_of_a_forwarded_script_includes_the_commands_that_it_called(
     store: KeyValueStore,
 ) -> None:
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
@@ -99,7 +101,7 @@ def test_result_of_a_forwarded_script_carries_its_calls_to_the_forwarding_node(
     ]
 
 
-def test_pending_forwarded_scripts_are_dropped_when_the_data_starts_a_new_cluster(
+def test_restoring_a_backup_drops_pending_forwarded_scripts(
     store: KeyValueStore,
 ) -> None:
     """Their clients belong to another cluster."""
@@ -151,7 +153,7 @@ def at_a_primary(
     )
 
 
-def test_primary_tolerates_forwarded_scripts_finishing_while_it_scans_them() -> None:
+def test_forwarded_scripts_may_finish_while_the_primary_iterates_over_them() -> None:
     """The timer scans them too, concurrently with the thread that applies the answers."""
     jobs = {b"a": encode_script_request(9), b"b": encode_script_request(9)}
 
@@ -240,7 +242,7 @@ def test_forwarded_get_of_a_key_named_kill_is_not_mistaken_for_script_kill() -> 
     assert [job.name for job in begun] == [b"a"]
 
 
-def test_forwarded_transaction_carries_a_repeated_script_body_once() -> None:
+def test_forwarded_transaction_sends_each_script_body_only_once() -> None:
     """Else a transaction of short requests could be too long for a message."""
     logged: list[Argv] = []
     jobs = at_a_primary(
@@ -257,7 +259,7 @@ def test_forwarded_transaction_carries_a_repeated_script_body_once() -> None:
 
 
 @pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
-def test_forwarded_script_tells_the_primary_that_its_node_has_a_monitor(level: int) -> None:
+def test_secondary_tells_the_primary_when_a_forwarded_script_is_being_monitored(level: int) -> None:
     """A primary that runs an older version would not understand the script request."""
     logged: list[Argv] = []
     begun: list[ScriptRequest] = []
@@ -290,7 +292,7 @@ def test_forwarded_script_tells_the_primary_that_its_node_has_a_monitor(level: i
     ]
 
 
-def test_logged_forwarded_script_fails_as_unknown_on_a_snapshot_install(
+def test_installing_a_snapshot_fails_pending_scripts_with_an_unknown_outcome(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody will ever say what came of it."""

@@ -126,7 +126,7 @@ def entry_of(request):
     return result_commands(request, ONE, INCR, (), has_other_effects=False)
 
 
-def test_forwarded_script_that_writes_is_answered_through_its_log_entry_alone(
+def test_secondary_gets_the_reply_of_a_writing_script_from_the_raft_log(
     primary, secondary, running
 ):
     secondary.apply(entry_of(running))
@@ -145,7 +145,7 @@ def published(index):
 
 
 @pytest.mark.parametrize("then", ["published", "new term", "timeout"])
-def test_reply_of_a_script_that_published_waits_for_its_messages(secondary, running, then):
+def test_script_reply_is_held_until_the_published_messages_arrive(secondary, running, then):
     secondary.apply()
     secondary.apply(publishing_entry_of(running))
     index = secondary.store.applied_index
@@ -163,7 +163,7 @@ def test_reply_of_a_script_that_published_waits_for_its_messages(secondary, runn
     assert secondary.outcomes == [ONE]
 
 
-def test_script_reply_does_not_wait_if_its_published_messages_arrived_first(secondary, running):
+def test_script_reply_is_not_held_if_the_published_messages_already_arrived(secondary, running):
     secondary.apply()
     secondary.receive(published(secondary.store.applied_index + 1))
 
@@ -207,7 +207,7 @@ def test_primary_forgets_completed_forwarded_scripts(primary, secondary):
     [{"term": 2}, {"is_leader": False}, {"membership.get": lambda _: None}],
     ids=["term", "role", "member"],
 )
-def test_forwarded_script_is_ignored_for_a_wrong_term_role_or_sender(primary, secondary, change):
+def test_node_ignores_a_misaddressed_or_unauthorized_forwarded_script(primary, secondary, change):
     secondary.forward(EVAL)
     primary.node.configure_mock(**change)
 
@@ -240,7 +240,7 @@ def test_secondary_answers_a_forwarded_read_only_script_only_after_catching_up(
     assert secondary.outcomes == [ONE]
 
 
-def test_forwarded_script_with_a_lost_reply_gets_a_retry_error_instead_of_a_rerun(
+def test_primary_does_not_rerun_a_forwarded_script_whose_reply_was_lost(
     primary, secondary, running
 ):
     """The lost answer may yet arrive, and a second run may write."""
@@ -263,7 +263,7 @@ def test_forwarded_script_with_a_lost_reply_gets_a_retry_error_instead_of_a_reru
     ],
     ids=["published", "monitored", "long"],
 )
-def test_forwarded_script_needs_a_log_entry_for_publish_monitor_or_a_long_reply(
+def test_long_reply_of_a_forwarded_script_travels_through_the_raft_log(
     secondary, running, replies, monitored, has_other_effects
 ):
     running.wants_argv = True
@@ -283,7 +283,7 @@ def test_forwarded_script_needs_a_log_entry_for_publish_monitor_or_a_long_reply(
         (errors.OutcomeUnknownError("its entry may be committed"), []),
     ],
 )
-def test_forwarded_script_failure_is_reported_only_if_it_certainly_had_no_effect(
+def test_primary_reports_a_script_failure_only_if_nothing_was_written(
     primary, secondary, running, error, expected
 ):
     running.on_done(error, 0)
@@ -305,9 +305,7 @@ def test_error_of_a_forwarded_script_keeps_its_code_and_text(primary, secondary,
     assert (error.resp_code, str(error)) == (NoSpaceError.resp_code, "the disk is full")
 
 
-def test_forwarded_script_is_retryable_only_after_an_entry_of_a_later_term_applies(
-    secondary, running
-):
+def test_forwarded_script_may_be_retried_only_after_the_new_leader_commits(secondary, running):
     secondary.leader, secondary.node.term = WritableLeader("other", 2), 2
     secondary.wait(1)
     secondary.apply(term=1)
@@ -319,7 +317,7 @@ def test_forwarded_script_is_retryable_only_after_an_entry_of_a_later_term_appli
     assert types_of(secondary.outcomes) == [errors.AskAgainError]
 
 
-def test_forwarded_script_is_answered_if_its_entry_applies_with_a_term_change(secondary, running):
+def test_forwarded_script_is_answered_even_if_the_next_leader_commits_it(secondary, running):
     secondary.apply(entry_of(running), term=2)
 
     assert secondary.outcomes == [ONE]
@@ -359,7 +357,7 @@ def test_forwarded_script_that_arrives_after_its_deadline_does_not_start(primary
     ("leader", "expected"),
     [(WritableLeader("other", 2), errors.AskAgainError), (None, errors.NoLeaderError)],
 )
-def test_secondary_without_a_primary_holds_a_script_before_failing_it(secondary, leader, expected):
+def test_secondary_waits_for_a_primary_before_it_fails_a_script(secondary, leader, expected):
     secondary.leader = None
     secondary.forward(EVAL)
     secondary.wait(1)
@@ -402,7 +400,7 @@ def test_secondary_resends_a_script_body_that_the_primary_has_evicted(primary, s
 
 
 @pytest.mark.parametrize("long_part", ["argument", "code"])
-def test_large_script_request_is_forwarded_through_the_log(secondary, long_part):
+def test_large_script_is_sent_to_the_primary_as_a_raft_log_entry(secondary, long_part):
     long = b"x" * MESSAGE_BYTES_MAX
     by_sha = [b"EVALSHA", secondary.cache.add_local(long), b"0"]
 
@@ -412,7 +410,7 @@ def test_large_script_request_is_forwarded_through_the_log(secondary, long_part)
     assert not secondary.messages
 
 
-def test_scripts_are_forwarded_through_the_log_while_too_many_bytes_are_in_flight(secondary):
+def test_secondary_forwards_scripts_as_log_entries_when_messages_pile_up(secondary):
     """Their messages would fill the queue that they share with PUBLISH."""
     argv = [*EVAL, b"x" * (MESSAGE_BYTES_MAX - 10_000)]
     for _ in range(5):
@@ -434,13 +432,13 @@ def test_forwarded_script_is_not_resent_while_the_peer_link_has_a_backlog(second
     assert len(secondary.messages) == 1
 
 
-def test_primary_that_cannot_serve_yet_triggers_no_immediate_script_retry(primary, running):
+def test_primary_that_is_not_ready_does_not_ask_for_a_script_retry(primary, running):
     running.on_done(errors.NoLeaderError("the last leader's lease has not run out"), 0)
 
     assert not primary.messages
 
 
-def test_long_running_forwarded_script_keeps_its_outcome_across_a_short_outage(
+def test_result_of_a_long_script_reaches_the_secondary_despite_a_short_outage(
     primary, secondary, running
 ):
     """Else a script that an operator has killed would start again."""
@@ -471,7 +469,7 @@ def test_forwarded_scripts_are_resent_in_messages_of_bounded_size(primary, secon
 
 
 @pytest.mark.slow
-def test_forwarded_script_logs_only_its_writes_in_one_entry(server, node, monkeypatch):
+def test_only_the_writes_of_a_forwarded_script_enter_the_raft_log(server, node, monkeypatch):
     agree_on(node.store, PROGRAM.level)
     forward_scripts_to_itself(server, monkeypatch)
 
@@ -485,9 +483,7 @@ def test_forwarded_script_logs_only_its_writes_in_one_entry(server, node, monkey
 
 
 @pytest.mark.slow
-def test_entry_of_a_forwarded_script_is_proposed_only_for_the_current_term(
-    server, node, monkeypatch
-):
+def test_forwarded_script_may_write_only_in_the_current_term(server, node, monkeypatch):
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(node, "propose_later", propose := Mock(wraps=node.propose_later))
 

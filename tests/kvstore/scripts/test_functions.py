@@ -58,7 +58,7 @@ def test_fcall_appends_to_the_log_only_if_the_function_writes(
     assert len(node.entries) == entries
 
 
-def test_function_list_shows_what_a_library_has_registered(client: redis.Redis) -> None:
+def test_function_list_command_shows_the_functions_of_a_library(client: redis.Redis) -> None:
     client.function_load(COUNT)
 
     shown = ["library_name", "counting", "engine", "LUA", "functions"]
@@ -174,7 +174,7 @@ def test_read_only_user_can_call_read_only_functions_but_not_load_libraries(
             hers.function_load(COUNT, replace=True)
 
 
-def test_client_pause_write_does_not_block_a_no_writes_function(
+def test_pausing_writes_does_not_block_a_read_only_function(
     client: redis.Redis, server: TCPServer
 ) -> None:
     client.function_load(COUNT)
@@ -187,7 +187,7 @@ def test_client_pause_write_does_not_block_a_no_writes_function(
         assert writing.result() == 1
 
 
-def test_function_stats_shows_an_endless_function_until_function_kill(
+def test_function_stats_command_shows_an_endless_function_until_it_is_killed(
     client: redis.Redis, server: TCPServer
 ) -> None:
     client.function_load(

@@ -324,7 +324,7 @@ def test_script_sees_no_python_object_in_an_error(sandbox: Sandbox) -> None:
         ("pairs(print)", "string"),
     ],
 )
-def test_script_sees_no_python_object_when_it_passes_odd_values(
+def test_script_cannot_obtain_a_python_object_by_passing_unusual_values(
     sandbox: Sandbox, call: str, kind: str
 ) -> None:
     """All clients share what it could change there: the way to every command."""

@@ -100,7 +100,7 @@ def some_calls(rng: random.Random) -> list[Argv]:
         Conditions(level=6),
     ],
 )
-def test_script_calls_that_skip_checks_behave_like_fully_checked_calls(
+def test_fast_path_for_commands_in_scripts_behaves_like_the_normal_path(
     conditions: Conditions,
 ) -> None:
     calls = some_calls(random.Random(repr(conditions)))

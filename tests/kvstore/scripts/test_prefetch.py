@@ -88,7 +88,7 @@ class Script:
     ],
 )
 @pytest.mark.parametrize("name", [b"bull:queue1:%b", b"{q}/%b:logs", b"%b", b"%b.v2"])
-def test_prefetcher_batches_keys_named_after_the_elements_of_a_reply(
+def test_script_prefetches_keys_whose_names_contain_ids_from_an_earlier_reply(
     reply: Reply, elements: Sequence[bytes], name: bytes
 ) -> None:
     script = Script(reply)
@@ -100,7 +100,7 @@ def test_prefetcher_batches_keys_named_after_the_elements_of_a_reply(
 
 
 @pytest.mark.parametrize("elements", [IDS, UUIDS], ids=["numbers", "uuids"])
-def test_prefetcher_matches_a_key_prefix_without_a_separator(elements: Sequence[bytes]) -> None:
+def test_prefetching_works_for_key_names_without_a_separator(elements: Sequence[bytes]) -> None:
     script = Script(elements).go(b"job%b" % element for element in elements)
 
     assert script.questions_count < 30
@@ -117,7 +117,7 @@ def test_prefetcher_batches_sequentially_numbered_keys(numbers: Iterable[int]) -
     assert len(script.came) <= 256
 
 
-def test_prefetcher_batches_the_related_keys_of_multi_key_commands() -> None:
+def test_prefetching_covers_several_keys_that_share_one_id() -> None:
     """As those that BullMQ deletes with each job."""
     script = Script(UUIDS)
 
@@ -129,7 +129,7 @@ def test_prefetcher_batches_the_related_keys_of_multi_key_commands() -> None:
     assert not script.came
 
 
-def test_prefetcher_follows_two_interleaved_lists() -> None:
+def test_prefetching_works_when_a_script_alternates_between_two_lists_of_ids() -> None:
     others = [b"mail-" + each for each in UUIDS]
     script = Script(UUIDS, others)
 
@@ -139,7 +139,7 @@ def test_prefetcher_follows_two_interleaved_lists() -> None:
     assert not script.came
 
 
-def test_prefetcher_keeps_following_a_list_despite_replies_in_between() -> None:
+def test_unrelated_replies_do_not_interrupt_prefetching() -> None:
     script = Script(UUIDS)
 
     for element in UUIDS:
@@ -149,7 +149,7 @@ def test_prefetcher_keeps_following_a_list_despite_replies_in_between() -> None:
     assert script.questions_count < 30
 
 
-def test_prefetch_window_carries_over_to_the_next_script() -> None:
+def test_next_script_starts_with_the_prefetch_size_that_the_last_script_reached() -> None:
     first = Script(UUIDS).go(b"job:" + each for each in UUIDS[:100])
     first.ahead.end_script()
 
@@ -158,7 +158,7 @@ def test_prefetch_window_carries_over_to_the_next_script() -> None:
     assert second.questions_count < 4
 
 
-def test_prefetching_for_queue_pops_resumes_after_wrong_guesses() -> None:
+def test_prefetching_recovers_after_a_series_of_wrong_guesses() -> None:
     ahead = Prefetcher()
     for at in range(0, 500, 50):  # others have taken those between
         Script(ahead=ahead).take(UUIDS, at)
@@ -182,7 +182,7 @@ def test_random_key_access_prefetches_almost_nothing(elements: Sequence[bytes]) 
     assert len(script.came) < 30
 
 
-def test_prefetcher_stops_for_scripts_that_use_one_key_per_list() -> None:
+def test_prefetching_stops_if_scripts_never_use_the_prefetched_keys() -> None:
     ahead = Prefetcher()
     for at in range(0, 3000, 10):
         script = Script(UUIDS[at : at + 10], ahead=ahead).go([b"job:" + UUIDS[at]])
@@ -192,7 +192,7 @@ def test_prefetcher_stops_for_scripts_that_use_one_key_per_list() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_wasted_prefetches_stay_below_twice_the_keys_used(seed: int) -> None:
+def test_scripts_waste_at_most_about_two_prefetches_per_key_they_use(seed: int) -> None:
     """Whatever scripts do, but for a few keys at the start."""
     rng = random.Random(seed)
     script = Script(UUIDS, IDS)
@@ -228,7 +228,7 @@ def test_prefetcher_scans_a_long_reply_lazily() -> None:
 @pytest.mark.parametrize(
     "name", [b":" * 60_000, b"1a" * 30_000, b"", b"\xff:\x00", b"::1::"], ids=len
 )
-def test_odd_key_names_trigger_few_prefetches(name: bytes) -> None:
+def test_unusual_key_names_cause_little_prefetching(name: bytes) -> None:
     script = Script(UUIDS, [b"", b":", b"1", b"\x00"])
 
     script.go([name, name + b"1", b"1" + name])
@@ -236,7 +236,7 @@ def test_odd_key_names_trigger_few_prefetches(name: bytes) -> None:
     assert len(script.came) < 20
 
 
-def test_prefetcher_predicts_numbered_jobs_even_if_the_queue_runs_empty() -> None:
+def test_sequentially_numbered_keys_are_prefetched_even_if_popped_one_at_a_time() -> None:
     script = Script()
 
     for number in range(1, 200):

@@ -70,12 +70,12 @@ def connect(server: TCPServer, node: PromptNode) -> Iterator[Connect]:
         client.close()
 
 
-def test_script_that_calls_a_module_command_is_pointed_to_the_manual(connect: Connect) -> None:
+def test_error_for_a_module_command_in_a_script_refers_to_the_manual(connect: Connect) -> None:
     with pytest.raises(redis.exceptions.ResponseError, match=r"Unknown Redis .*What is missing"):
         connect().eval("return redis.call('JSON.GET', 'k')", 0)
 
 
-def test_write_of_a_script_is_parsed_once_at_the_primary(
+def test_primary_parses_a_write_command_from_a_script_only_once(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, parse_int = connect(), Mock(wraps=lists.parse_int)
@@ -133,7 +133,7 @@ def test_script_sees_correct_xpending_idle_times_after_a_clock_adjustment(
     assert int(pending["time_since_delivered"]) < 600_000
 
 
-def test_client_pause_write_does_not_block_a_no_writes_script(
+def test_pausing_writes_does_not_block_a_read_only_script(
     connect: Connect,
 ) -> None:
     """As in Redis, by its first line."""
@@ -151,7 +151,7 @@ def test_client_pause_write_does_not_block_a_no_writes_script(
 
 @pytest.mark.parametrize("is_forwarded", [False, True])
 @pytest.mark.parametrize("call", ["'GET', 'a'", "'HGET', 'h', 'f'", "'SORT_RO', 'a'"])
-def test_script_reads_an_expired_key_as_missing_without_deleting_it_during_client_pause(
+def test_script_sees_an_expired_key_as_missing_while_writes_are_paused(
     server, node, clock, monkeypatch, call: str, is_forwarded: bool
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -307,7 +307,7 @@ def test_queued_scripts_share_a_log_entry(
     assert len(node.entries) - entries < 9
 
 
-def test_endless_script_blocks_no_plain_write(
+def test_endless_script_does_not_block_writes_from_other_clients(
     clock: SteppedClock, connect: Connect, server: TCPServer
 ) -> None:
     """SCRIPT KILL ends it, and nothing of it is done, not even what it wrote before."""
@@ -409,7 +409,7 @@ def test_script_time_limit_excludes_time_without_cpu(connect: Connect, server: T
 
 
 @pytest.mark.parametrize(("threshold_ms", "seconds"), [(10, 5), (60_000, 60), (0, math.inf)])
-def test_busy_reply_threshold_can_raise_but_not_lower_the_script_time_limit(
+def test_configuration_can_raise_the_script_time_limit_but_not_lower_it(
     connect: Connect, server: TCPServer, threshold_ms: int, seconds: float
 ) -> None:
     """Applications that expect BUSY lower it, which must not kill their scripts sooner."""
@@ -479,7 +479,7 @@ def test_endless_scripts_do_not_starve_a_short_script(
 
 
 @pytest.mark.usefixtures("real_time")
-def test_slow_script_is_restarted_after_waiting_scripts_have_run(
+def test_slow_script_is_restarted_to_let_other_scripts_go_first(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It begins again, and nothing of its first attempt is left."""
@@ -514,7 +514,7 @@ def fill_cache(client: redis.Redis, count: int = 2000) -> None:
 
 
 @pytest.mark.parametrize("code", FLUSHES.values(), ids=FLUSHES)
-def test_script_that_deletes_many_keys_is_not_restarted_by_concurrent_writes(
+def test_concurrent_writes_wait_for_a_script_that_deletes_many_keys(
     clock: SteppedClock,
     connect: Connect,
     server: TCPServer,
@@ -556,7 +556,7 @@ def test_script_that_deletes_many_keys_is_not_restarted_by_concurrent_writes(
     ["redis.call('KEYS', 'none')", "redis.call('DBSIZE')", DELETE_EACH],
     ids=["keys", "dbsize", "deletions"],
 )
-def test_script_that_loops_after_making_progress_blocks_no_other_client(
+def test_script_that_hangs_after_some_work_does_not_block_other_clients(
     clock: SteppedClock, connect: Connect, server: TCPServer, start: str
 ) -> None:
     client, is_looping = connect(), threading.Event()
@@ -580,7 +580,7 @@ def test_script_that_loops_after_making_progress_blocks_no_other_client(
     [("'KEYS', 'none'", [True, True, False]), ("'SCAN', 0", [False, False, False])],
     ids=["keys", "scan"],
 )
-def test_keys_command_extends_how_long_a_script_may_block_writes_but_scan_does_not(
+def test_script_may_block_writes_for_longer_while_it_runs_the_keys_command(
     clock: SteppedClock,
     connect: Connect,
     server: TCPServer,
@@ -611,7 +611,7 @@ def test_keys_command_extends_how_long_a_script_may_block_writes_but_scan_does_n
     assert [seen[b"NAMES"], seen[b"PROGRESS"], seen[b"CALL"]] == closed
 
 
-def test_script_progress_report_is_handled_before_the_next_timeout_check(
+def test_script_is_not_checked_for_timeout_while_its_progress_report_is_unread(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the gate could open just as the first deletion is reported."""
@@ -639,7 +639,7 @@ def test_script_progress_report_is_handled_before_the_next_timeout_check(
     assert set(checks) == {0}
 
 
-def test_script_that_deletes_all_keys_reruns_after_a_concurrent_write(
+def test_script_that_deletes_all_keys_also_deletes_a_concurrently_added_key(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has fetched no values, and still conflicts with a change of any key."""
@@ -745,7 +745,9 @@ def test_script_worker_that_sends_malformed_messages_is_killed(
 
 
 @pytest.mark.parametrize("line", ["'EVAL', 'return 1', 0", "'SESSION', 'OPEN'", "'MULTI'"])
-def test_script_cannot_call_eval_session_or_multi(connect: Connect, line: str) -> None:
+def test_script_cannot_call_commands_that_are_forbidden_in_scripts(
+    connect: Connect, line: str
+) -> None:
     with pytest.raises(redis.ResponseError, match="This Redis command is not allowed from script"):
         connect().eval(f"return redis.call({line})", 0)
 
@@ -770,7 +772,7 @@ def test_eval_in_multi_is_part_of_the_transaction(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("session", ["OPEN", "CLOSE 1", "DO 1 1 1 SET k v"])
-def test_session_command_beside_a_script_in_multi_fails_without_aborting_exec(
+def test_session_command_fails_in_a_transaction_that_contains_a_script(
     connect: Connect, session: str
 ) -> None:
     pipe = connect().pipeline()
@@ -782,7 +784,7 @@ def test_session_command_beside_a_script_in_multi_fails_without_aborting_exec(
 
 
 @pytest.mark.usefixtures("real_time")
-def test_scripts_of_one_batch_get_distinct_time_replies(
+def test_time_command_gives_each_script_of_a_transaction_a_different_time(
     connect: Connect,
 ) -> None:
     """Rate limiters name requests by time. The clock is frozen in a script; TIME counts on from it."""
@@ -846,7 +848,7 @@ def test_eval_without_the_lupa_package_says_what_to_install(
     assert client.set("a", 1)
 
 
-def test_eval_explains_a_lupa_package_without_lua_5_1(
+def test_eval_error_says_what_to_install_if_lua_5_1_is_missing(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """As the package of Debian."""
@@ -880,7 +882,7 @@ def test_script_worker_of_another_version_asks_for_a_node_restart(
         script_process.main()
 
 
-def test_script_over_maxmemory_runs_only_with_no_writes_or_allow_oom(
+def test_script_needs_a_shebang_flag_that_lets_it_run_above_maxmemory(
     connect: Connect, server: TCPServer
 ) -> None:
     """Whoever says allow-oom may go beyond the limit, as in Redis."""
@@ -966,7 +968,7 @@ def test_internal_error_in_one_script_does_not_fail_the_rest_of_its_batch(
     assert ends.empty()
 
 
-def test_scan_keys_and_dbsize_in_a_script_see_its_own_writes(connect: Connect) -> None:
+def test_commands_that_list_keys_see_earlier_writes_of_the_same_script(connect: Connect) -> None:
     client = connect()
     client.mset({"a": 1, "b": 2})
     code = """redis.call('SET', 'c', 3)
@@ -997,7 +999,7 @@ def test_script_sees_the_swapped_keys_after_swapdb(
     assert client.eval("return redis.call('GET', 'a')", 0) == b"a1"
 
 
-def test_scan_in_a_script_records_key_expiry_in_the_log(
+def test_key_expiry_seen_by_a_script_is_recorded_in_the_raft_log(
     clock: SteppedClock, connect: Connect, node: PromptNode
 ) -> None:
     """Another primary's clock may be behind. So the log has to say that the key has expired."""
@@ -1149,7 +1151,7 @@ def test_new_primary_does_not_apply_a_forwarded_script_twice(
 
 
 @pytest.mark.parametrize("serves", [True, False])
-def test_script_writes_may_be_forwarded_to_a_new_leader_only_if_secondaries_serve(
+def test_script_writes_follow_a_new_leader_only_if_secondaries_accept_clients(
     connect: Connect,
     node: PromptNode,
     server: TCPServer,
@@ -1168,7 +1170,7 @@ def test_script_writes_may_be_forwarded_to_a_new_leader_only_if_secondaries_serv
 
 
 @pytest.mark.usefixtures("connect")
-def test_each_script_of_a_split_batch_is_answered_once_after_leadership_loss(
+def test_each_script_is_answered_once_if_leadership_is_lost_mid_batch(
     node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those that fit into the first entry fail with it. The last one runs again."""
@@ -1217,7 +1219,7 @@ def test_script_batch_with_large_writes_is_split_into_several_log_entries(
     assert max(map(len, node.entries)) < 11_000
 
 
-def test_script_reads_and_writes_small_and_large_hashes(connect: Connect) -> None:
+def test_script_can_update_a_hash_of_any_size(connect: Connect) -> None:
     """Small ones, and those in blocks. They come back as what they were."""
     client = connect()
     code = "redis.call('HSET', KEYS[1], 'n', redis.call('HLEN', KEYS[1])) return redis.call('HGET', KEYS[1], 'n')"
@@ -1228,7 +1230,7 @@ def test_script_reads_and_writes_small_and_large_hashes(connect: Connect) -> Non
         assert client.hlen(key) == count + 1
 
 
-def test_script_reads_a_long_value_as_one_string(connect: Connect) -> None:
+def test_script_reads_a_large_value_intact(connect: Connect) -> None:
     """The store keeps and sends it in chunks."""
     client, value = connect(), b"x" * 100_000
     client.set("k", value)
@@ -1237,7 +1239,7 @@ def test_script_reads_a_long_value_as_one_string(connect: Connect) -> None:
     assert client.eval(script, 1, "k") == [value, [value]]
 
 
-def test_restore_of_a_new_dump_format_is_refused_until_all_members_support_it(
+def test_restore_command_refuses_a_new_dump_format_until_all_nodes_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
     """That member would halt. Once it is upgraded too, all request paths work."""

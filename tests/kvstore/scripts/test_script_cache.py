@@ -30,7 +30,7 @@ def script(text: str) -> tuple[str, str]:
 
 
 @pytest.mark.slow
-def test_script_load_survives_clearing_the_local_script_cache(
+def test_explicitly_loaded_script_survives_clearing_the_local_cache(
     server: TCPServer, node: PromptNode
 ) -> None:
     """What came with EVAL does not, as in Redis."""
@@ -82,7 +82,7 @@ def test_script_load_evicts_the_oldest_scripts_at_the_limit(
         assert client.script_exists(*names) == [False] * 4
 
 
-def test_script_load_order_survives_a_restart(tmp_path: Path) -> None:
+def test_order_of_loaded_scripts_survives_a_restart(tmp_path: Path) -> None:
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     for name in (b"c", b"a", b"b"):
@@ -178,7 +178,7 @@ def test_loaded_script_survives_a_rolling_restart(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_script_commands_work_in_a_cluster_with_a_member_of_version_0_5_0(tmp_path: Path) -> None:
+def test_script_cache_works_in_a_cluster_that_includes_a_0_5_0_node(tmp_path: Path) -> None:
     """Each node knows its own, and the log names none: members of version 0.5.0 know nothing of them.
 
     Nor are they sent cluster queries.

@@ -29,7 +29,9 @@ def node(cluster: LocalCluster, request: pytest.FixtureRequest) -> Node:
 
 
 @pytest.mark.parametrize("script", [READS, WRITES], ids=["reads", "writes"])
-def test_pubsub_in_a_script_covers_all_nodes(node: Node, script: str) -> None:
+def test_pubsub_command_in_a_script_counts_subscribers_on_all_nodes(
+    node: Node, script: str
+) -> None:
     for args, expected in {
         "PUBSUB NUMSUB room hall": [b"room", 3, b"hall", 0],
         "pubsub numsub": [],

@@ -168,7 +168,7 @@ def test_secondary_answers_a_read_only_script_locally(tried: SpeculativeRuns) ->
 
 
 @pytest.mark.parametrize("result", [writes, publishes, takes_long])
-def test_secondary_forwards_a_writing_or_slow_script_directly_for_a_while(
+def test_secondary_remembers_for_a_while_which_scripts_must_go_to_the_primary(
     tried: SpeculativeRuns, result: Result
 ) -> None:
     tried.results = [result, reads]
@@ -185,7 +185,7 @@ def test_secondary_forwards_a_writing_or_slow_script_directly_for_a_while(
 
 
 @pytest.mark.parametrize("result", [meets_an_expired_key, lacks_the_script])
-def test_script_forwarded_for_an_expired_key_or_noscript_runs_locally_next_time(
+def test_secondary_tries_a_script_locally_again_after_a_one_off_failure(
     tried: SpeculativeRuns, result: Result
 ) -> None:
     tried.results = [result, reads]
@@ -196,7 +196,7 @@ def test_script_forwarded_for_an_expired_key_or_noscript_runs_locally_next_time(
     assert (tried.runs_count, len(tried.forwarded), tried.answered) == (2, 1, [DONE])
 
 
-def test_secondary_retries_a_conflicting_script_a_few_times_before_forwarding(
+def test_secondary_forwards_a_script_that_keeps_conflicting_with_writes(
     tried: SpeculativeRuns,
 ) -> None:
     tried.results = [is_torn, reads, *[is_torn] * TRIES_MAX, reads]
@@ -211,7 +211,7 @@ def test_secondary_retries_a_conflicting_script_a_few_times_before_forwarding(
     assert tried.answered == [DONE, DONE]
 
 
-def test_read_only_script_once_pipelined_with_a_writing_one_still_runs_locally(
+def test_read_only_script_is_not_blamed_for_writes_in_its_pipeline(
     tried: SpeculativeRuns,
 ) -> None:
     """In one pipeline nobody can tell which of them has written."""
@@ -225,7 +225,7 @@ def test_read_only_script_once_pipelined_with_a_writing_one_still_runs_locally(
     assert tried.answered == [DONE]
 
 
-def test_secondary_forwards_only_the_writing_script_of_a_batch(
+def test_secondary_forwards_only_those_scripts_that_write(
     tried: SpeculativeRuns,
 ) -> None:
     def second_writes(attempt: SpeculativeRun) -> None:
@@ -257,7 +257,7 @@ def test_secondary_forwards_a_request_that_needs_the_primary_without_running_it(
     assert (tried.runs_count, len(tried.forwarded)) == (0, 1)
 
 
-def test_secondary_forwards_a_script_with_watched_keys_without_running_it(
+def test_secondary_always_forwards_a_script_if_the_client_watches_keys(
     tried: SpeculativeRuns,
 ) -> None:
     tried.ask([call(READ)], watched=True)
@@ -265,7 +265,7 @@ def test_secondary_forwards_a_script_with_watched_keys_without_running_it(
     assert (tried.runs_count, len(tried.forwarded)) == (0, 1)
 
 
-def test_secondary_runs_eval_locally_once_the_primary_knows_the_script(
+def test_secondary_runs_an_already_cached_read_only_script_locally(
     tried: SpeculativeRuns,
 ) -> None:
     tried.reported.add(sha_of(READ))
@@ -335,7 +335,7 @@ def script_request_of(server: TCPServer, code: bytes, ends: SimpleQueue[Outcome]
 
 
 @pytest.mark.slow
-def test_secondary_forwards_a_mass_deletion_script_at_its_first_progress_report(
+def test_secondary_gives_up_early_on_a_script_that_deletes_many_keys(
     server: TCPServer,
     node: PromptNode,
     forwarded: SimpleQueue[ScriptRequest],
@@ -364,7 +364,7 @@ def test_secondary_forwards_a_mass_deletion_script_at_its_first_progress_report(
         b"while true do end",
     ],
 )
-def test_secondary_discards_the_local_run_of_a_script_that_needs_the_primary(
+def test_secondary_writes_nothing_when_it_passes_a_script_on_to_the_primary(
     server: TCPServer, node: PromptNode, forwarded: SimpleQueue[ScriptRequest], code: bytes
 ) -> None:
     write(node.store, b"SET", b"expired", b"v", b"PX", b"1", stamp_ms=0)
@@ -378,7 +378,7 @@ def test_secondary_discards_the_local_run_of_a_script_that_needs_the_primary(
 
 
 @pytest.mark.slow
-def test_scripts_that_wait_at_a_secondary_share_a_batch(
+def test_secondary_runs_queued_scripts_in_one_batch(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each has come with a barrier of its own."""
@@ -424,7 +424,7 @@ def test_secondary_splits_scripts_with_large_replies_into_several_batches(
 
 
 @pytest.mark.slow
-def test_scripts_at_a_secondary_get_distinct_time_replies(
+def test_time_command_gives_each_script_at_a_secondary_a_different_time(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
 ) -> None:
     """The timestamps come from the node, which also answers TIME."""
@@ -481,7 +481,7 @@ def test_script_kill_at_another_node_ends_a_script_at_a_secondary(trio: Cluster)
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_time_in_scripts_is_unique_across_nodes_and_a_failover(
+def test_time_command_in_scripts_never_repeats_a_value_across_the_cluster(
     trio: Cluster,
 ) -> None:
     code = "local time = redis.call('TIME') return time[1] .. ' ' .. time[2]"

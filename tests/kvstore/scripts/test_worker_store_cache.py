@@ -159,7 +159,7 @@ class StoreAndWorker:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_worker_cache_matches_the_store_despite_other_writes_and_lost_entries(
+def test_data_cached_for_scripts_stays_correct_when_other_clients_write(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy has the store's rows, and gives scripts the replies that the store would."""
@@ -181,7 +181,7 @@ def test_worker_cache_matches_the_store_despite_other_writes_and_lost_entries(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_worker_cache_matches_the_store_after_its_own_script_writes(seed: int) -> None:
+def test_data_cached_for_scripts_stays_correct_after_scripts_write(seed: int) -> None:
     """Later scripts of a batch rely on it: down to the last version, expiry and block."""
     rng, turns = random.Random(seed), StoreAndWorker()
     turns.begin()
@@ -201,7 +201,7 @@ def test_worker_cache_matches_the_store_after_its_own_script_writes(seed: int) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(8), 8))
-def test_memory_usage_and_dbsize_in_scripts_match_the_store_after_each_write(
+def test_scripts_see_the_correct_key_sizes_and_key_count_after_each_write(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy knows the size of a value, and the number of keys, without having all of them."""
@@ -223,7 +223,7 @@ def test_memory_usage_and_dbsize_in_scripts_match_the_store_after_each_write(
             assert replies == [*map(encode_reply, wanted)]
 
 
-def test_memory_usage_in_a_script_is_correct_after_ltrim_of_unfetched_elements() -> None:
+def test_script_sees_the_correct_size_of_a_long_list_after_ltrim() -> None:
     turns = StoreAndWorker()
     write(turns.store, b"RPUSH", b"list", *(b"%099d" % number for number in range(500)))
     turns.begin()
@@ -286,7 +286,7 @@ def test_cheap_command_on_large_data_is_cheap_in_a_script_too(
 
 
 @pytest.mark.slow
-def test_full_scan_in_a_script_sees_its_own_writes() -> None:
+def test_scan_command_sees_earlier_writes_of_the_same_script() -> None:
     turns, cursor = large_store_and_worker(), b"0"
     stored = read_one(turns.store, [b"KEYS", b"*"], NOW)
     assert isinstance(stored, list)
@@ -308,7 +308,7 @@ def test_full_scan_in_a_script_sees_its_own_writes() -> None:
 
 
 @pytest.mark.parametrize(("applied", "stored_count"), [(b"ours", 0), (b"another", 1)])
-def test_worker_cache_skips_a_resent_row_that_is_unchanged(
+def test_script_worker_does_not_store_an_unchanged_key_again(
     applied: bytes, stored_count: int
 ) -> None:
     turns = StoreAndWorker()
@@ -325,7 +325,7 @@ def test_worker_cache_skips_a_resent_row_that_is_unchanged(
     assert (turns.call(b"GET", b"key"), turns.questions_count) == (applied, 0)
 
 
-def test_list_created_after_dbsize_in_a_script_exists() -> None:
+def test_script_sees_a_list_that_it_created_after_calling_dbsize() -> None:
     turns = StoreAndWorker()
     turns.begin()
 
@@ -335,7 +335,7 @@ def test_list_created_after_dbsize_in_a_script_exists() -> None:
     assert turns.call(b"EXISTS", b"list") == 1
 
 
-def test_worker_cache_handles_reuse_of_a_value_id_from_an_uncommitted_write() -> None:
+def test_uncommitted_script_write_does_not_corrupt_a_later_value_in_the_cache() -> None:
     turns = StoreAndWorker()
     turns.begin()
     # The entry does not get into the log.
@@ -373,7 +373,7 @@ def test_script_that_walks_many_keys_or_elements_needs_few_round_trips(
     "pop",
     ["LPOP {}", "RPOP {}", "RPOPLPUSH {} x", "LMOVE {} x LEFT RIGHT", "ZPOPMIN {}", "ZPOPMAX {}"],
 )
-def test_worker_prefetches_the_keys_of_jobs_popped_one_by_one(pop: str) -> None:
+def test_script_that_pops_job_ids_gets_the_job_keys_prefetched(pop: str) -> None:
     turns, ids = StoreAndWorker(), [b"%x-" % (at * 7919**3) for at in range(1, 1000)]
     if pop.startswith("Z"):
         write(turns.store, b"ZADD", b"queue", *(arg for each in ids for arg in (b"1", each)))
@@ -403,7 +403,9 @@ def cache_of(count: int, value: bytes) -> tuple[StoreAndWorker, list[bytes]]:
 
 @pytest.mark.parametrize("names_from", ["KEYS c*", "SCAN 0 MATCH c* COUNT 999", "SMEMBERS tag"])
 @pytest.mark.parametrize("keys_per_call", [1, 100])
-def test_del_in_a_script_fetches_no_values(names_from: str, keys_per_call: int) -> None:
+def test_script_deletes_keys_without_fetching_their_values_from_the_server(
+    names_from: str, keys_per_call: int
+) -> None:
     turns, names = cache_of(300, 5000 * b"x")
     write(turns.store, b"SADD", b"tag", *names)
     turns.begin()
@@ -417,7 +419,7 @@ def test_del_in_a_script_fetches_no_values(names_from: str, keys_per_call: int) 
     assert turns.questions_count < 30
 
 
-def test_worker_fetches_the_values_of_listed_keys_in_one_round_trip() -> None:
+def test_script_fetches_all_values_in_one_round_trip_after_the_keys_command() -> None:
     turns, names = cache_of(300, b"value")
     random.Random(1).shuffle(names)
     turns.call(b"KEYS", b"*")
@@ -427,7 +429,7 @@ def test_worker_fetches_the_values_of_listed_keys_in_one_round_trip() -> None:
     assert turns.questions_count == 1
 
 
-def test_key_that_scripts_delete_again_and_again_stays_cached() -> None:
+def test_script_worker_fetches_a_repeatedly_deleted_key_only_once() -> None:
     turns = StoreAndWorker()
     for _ in range(5):
         write(turns.store, b"SET", b"lock", b"1")
@@ -438,7 +440,7 @@ def test_key_that_scripts_delete_again_and_again_stays_cached() -> None:
     assert turns.questions_count == 1
 
 
-def test_only_deletions_of_preexisting_keys_count_as_script_progress() -> None:
+def test_script_gains_no_extra_time_by_deleting_keys_that_it_created() -> None:
     turns, names = cache_of(2 * DELETIONS_PER_REPORT, b"x")
     for name in names:
         turns.run([[b"SET", b"own", b"x"], [b"DEL", b"own", b"missing" + name[-1:]]])
@@ -450,7 +452,7 @@ def test_only_deletions_of_preexisting_keys_count_as_script_progress() -> None:
 
 
 @pytest.mark.parametrize("listing", ["KEYS c*", "SCAN 0"])
-def test_first_del_after_keys_or_scan_reports_script_progress_at_once(listing: str) -> None:
+def test_script_reports_progress_as_soon_as_it_deletes_a_scanned_key(listing: str) -> None:
     turns, names = cache_of(300, b"x")
     turns.call(b"DEL", names[0])
     turns.call(*listing.encode().split())
@@ -463,7 +465,7 @@ def test_first_del_after_keys_or_scan_reports_script_progress_at_once(listing: s
 
 
 @pytest.mark.parametrize("has_names", [False, True], ids=["pages of the server", "cached names"])
-def test_only_the_first_scan_pass_after_a_del_counts_as_script_progress(has_names: bool) -> None:
+def test_script_gains_no_extra_time_by_scanning_the_keyspace_repeatedly(has_names: bool) -> None:
     turns, names = cache_of(8 * DELETIONS_PER_REPORT, b"x")
 
     def count_reports_of_pass() -> int:
@@ -524,7 +526,7 @@ def test_generic_key_commands_in_scripts_reply_as_the_store_does(
                 assert sorted(reply.split()) == sorted(encode_reply(want).split()), argv
 
 
-def test_worker_limits_the_prefetching_of_large_values() -> None:
+def test_script_worker_prefetches_only_a_few_large_values_at_a_time() -> None:
     """They would take long, and maybe nobody needs them."""
     turns = StoreAndWorker()
     for number in range(200):
@@ -545,7 +547,7 @@ def test_worker_limits_the_prefetching_of_large_values() -> None:
         *("redis.call('KEYS', 'job-*')", "redis.call('SCAN', 0, 'COUNT', 9999)[2]"),
     ],
 )
-def test_script_that_deletes_many_listed_keys_needs_few_round_trips(
+def test_script_deletes_many_keys_with_few_round_trips_to_the_server(
     names: str, server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -592,7 +594,7 @@ def test_commands_run_through_eval_give_the_same_state_hash_as_direct_commands(
 
 
 @pytest.mark.parametrize("kind", ["list", "zset"])
-def test_worker_cache_syncs_lrem_and_zrem_without_a_linear_search(kind: str) -> None:
+def test_script_worker_removes_cached_elements_without_a_linear_search(kind: str) -> None:
     rng, turns = random.Random(1), StoreAndWorker()
     jobs = [b"%0100d" % number for number in range(300)]
     add, remove = [b"RPUSH", b"q"], [b"LREM", b"q", b"1"]
@@ -608,7 +610,7 @@ def test_worker_cache_syncs_lrem_and_zrem_without_a_linear_search(kind: str) -> 
             turns.begin(b"q")
 
 
-def test_worker_cache_keeps_a_decoded_list_after_its_own_write_is_applied() -> None:
+def test_script_worker_does_not_decode_a_list_again_after_pushing_to_it() -> None:
     turns, push = StoreAndWorker(), [b"RPUSH", b"q", b"job"]
     write(turns.store, *push, *[b"x" * 100] * 55)
     turns.begin(b"q")
@@ -622,7 +624,7 @@ def test_worker_cache_keeps_a_decoded_list_after_its_own_write_is_applied() -> N
     assert turns._copy._blocks.open_keys[b"q"] is opened
 
 
-def test_worker_cache_undoes_an_uncommitted_pop_of_the_last_element() -> None:
+def test_script_worker_restores_a_popped_element_if_the_pop_never_commits() -> None:
     turns = StoreAndWorker()
     write(turns.store, b"RPUSH", b"q", b"job")
     turns.begin(b"q")
@@ -633,7 +635,7 @@ def test_worker_cache_undoes_an_uncommitted_pop_of_the_last_element() -> None:
     assert turns.call(b"LPOP", b"q") == b"job"
 
 
-def test_rotating_a_queue_does_not_fill_the_worker_cache(
+def test_repeated_rpoplpush_does_not_overflow_the_cache_of_the_script_worker(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 30_000)
@@ -647,7 +649,7 @@ def test_rotating_a_queue_does_not_fill_the_worker_cache(
         assert turns.is_good()
 
 
-def test_worker_cache_forgets_the_ids_of_deleted_lists(
+def test_script_worker_eventually_forgets_deleted_lists(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 30_000)

@@ -68,7 +68,7 @@ def test_all_nodes_report_the_advertised_master_instead_of_the_raft_leader(
     assert (advertised.role is Role.LEADER) == (me == 2)
 
 
-def test_no_master_is_advertised_without_a_serving_leader() -> None:
+def test_clients_are_told_of_no_master_while_no_leader_can_serve() -> None:
     """What it could name would answer nobody."""
     unsure = replace(status_of(me=1, leads=1), is_serving=False)
     leaderless = replace(status_of(me=3), leader=None)
@@ -77,19 +77,19 @@ def test_no_master_is_advertised_without_a_serving_leader() -> None:
 
 
 @pytest.mark.parametrize("advertised", ["m1", "m2"])
-def test_stalled_or_partitioned_secondary_reports_no_master(advertised: str) -> None:
+def test_isolated_secondary_tells_clients_that_it_knows_no_master(advertised: str) -> None:
     """Not itself either: the others may have chosen another one."""
     reported = with_advertised_leader(replace(status_of(me=2), is_serving=False), advertised)
     assert (known_primary(reported), reported.role) == (None, Role.FOLLOWER)
 
 
-def test_raft_leader_is_the_master_if_no_member_is_advertised() -> None:
+def test_clients_see_the_raft_leader_as_master_by_default() -> None:
     """So it is in a new cluster, and after a restore."""
     status = status_of()
     assert with_advertised_leader(status, "") == with_advertised_leader(status, "gone") == status
 
 
-def test_permanent_learner_is_advertised_only_to_its_own_clients() -> None:
+def test_permanent_learner_is_hidden_from_the_clients_of_other_nodes() -> None:
     """Its machine may be hidden by a firewall. Its own clients do see it."""
     learner = as_learner(member(2))
 
@@ -149,7 +149,7 @@ def scene(tmp_path: Path, clock: SteppedClock) -> Iterator[Scene]:
 # ---- What its clients see ------------------------------------------------------------------------
 
 
-def test_info_role_hello_sentinel_and_cluster_slots_agree_on_the_master(
+def test_all_topology_commands_name_the_same_master(
     scene: Scene,
 ) -> None:
     """ioredis compares INFO with SENTINEL; StackExchange.Redis writes to no read-only replica."""
@@ -177,7 +177,7 @@ def test_info_role_hello_sentinel_and_cluster_slots_agree_on_the_master(
             }
 
 
-def test_sentinel_reports_only_the_primary_if_secondaries_refuse_clients(tmp_path: Path) -> None:
+def test_sentinel_command_lists_no_replicas_if_secondaries_refuse_clients(tmp_path: Path) -> None:
     """There are no replicas then: Sentinel's clients would read from them without READONLY."""
     node = LeadingNode()
     with serving(node, tmp_path, "--secondaries=refuse") as server, client_of(server) as client:
@@ -191,7 +191,7 @@ def test_sentinel_reports_only_the_primary_if_secondaries_refuse_clients(tmp_pat
 
 
 @pytest.mark.slow
-def test_new_advertised_master_is_published_as_switch_master_and_slave_events(
+def test_change_of_master_is_published_as_sentinel_events(
     clock: SteppedClock, tmp_path: Path
 ) -> None:
     """node-redis heeds +slave alone."""
@@ -228,11 +228,11 @@ def test_sentinel_master_query_waits_for_the_successor_of_a_dead_master(scene: S
 # ---- When the leader advertises itself -----------------------------------------------------------
 
 
-def test_advertised_master_stays_after_a_leader_change(scene: Scene) -> None:
+def test_clients_see_the_same_master_after_the_raft_leader_changes(scene: Scene) -> None:
     assert scene.announcer.due_master() is None
 
 
-def test_leader_advertises_itself_if_no_master_is_advertised(tmp_path: Path) -> None:
+def test_leader_names_itself_as_master_if_clients_have_none(tmp_path: Path) -> None:
     """But not as long as a member does not know that level."""
     node = LeadingNode()
     with serving(node, tmp_path) as server:
@@ -247,9 +247,7 @@ def test_leader_advertises_itself_if_no_master_is_advertised(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("second", [member(2, voter=False), member(4)], ids=["learner", "gone"])
-def test_advertised_master_that_is_no_longer_a_voter_is_replaced(
-    scene: Scene, second: MemberStatus
-) -> None:
+def test_master_is_replaced_when_it_stops_being_a_voter(scene: Scene, second: MemberStatus) -> None:
     scene.node.seen = status_of(second=second)
     assert scene.announcer.due_master() == "m1"
 
@@ -289,7 +287,7 @@ def test_advertised_master_that_is_receiving_a_snapshot_is_replaced(scene: Scene
     assert scene.announcer.due_master() == "m1"
 
 
-def test_stale_proposal_to_change_the_advertised_master_has_no_effect(scene: Scene) -> None:
+def test_stale_proposal_does_not_change_which_master_clients_see(scene: Scene) -> None:
     """Two leaders may propose at the same time."""
     late = advertise_master_request(scene.node.store, "m3")
     scene.advertise("m1")
@@ -303,7 +301,7 @@ def test_stale_proposal_to_change_the_advertised_master_has_no_effect(scene: Sce
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True])
-def test_advertised_master_changes_only_when_its_node_stops(leads: bool) -> None:
+def test_clients_see_a_new_master_only_when_the_old_master_stops(leads: bool) -> None:
     """Silence causes no election here, so the others can only learn it from its exit."""
     with Cluster(*NO_ELECTIONS) as cluster:
 

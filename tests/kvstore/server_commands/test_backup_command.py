@@ -13,7 +13,7 @@ from kvstore.server_commands.admin_commands import open_backup, stream_backup
 from raft.core.errors import NoLeaderError
 
 
-def test_backup_at_a_secondary_waits_for_all_acknowledged_writes() -> None:
+def test_secondary_catches_up_with_the_primary_before_taking_a_backup() -> None:
     """It may be behind the primary, which has answered the writes."""
     node, machine = Mock(), Mock()
     node.attach_mock(machine, "machine")
@@ -24,7 +24,7 @@ def test_backup_at_a_secondary_waits_for_all_acknowledged_writes() -> None:
     assert node.mock_calls == [read, call.save_state(), call.machine.open_snapshot()]
 
 
-def test_backup_without_a_quorum_is_refused_unless_from_node_is_given() -> None:
+def test_backup_without_a_quorum_requires_the_from_node_flag() -> None:
     """A file without the last writes looks like any other."""
     node = Mock(read_barrier=Mock(side_effect=NoLeaderError()))
     machine = Mock()

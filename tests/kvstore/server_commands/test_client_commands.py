@@ -73,7 +73,7 @@ def test_client_list_shows_the_clients_of_all_nodes(trio: Cluster, clients: Clie
     assert [row["name"] for row in rows(clients.near, "TYPE", "pubsub")] == ["node3"]
 
 
-def test_client_commands_never_guess_about_the_clients_of_a_hung_node(
+def test_commands_aimed_at_a_client_of_a_hung_node_return_an_error(
     trio: Cluster, clients: Clients
 ) -> None:
     number = id_of(clients.other)
@@ -166,7 +166,7 @@ def test_client_tracking_redirects_invalidations_to_a_client_at_another_node(
     assert next(clients.far.replies()) == [b"message", b"__redis__:invalidate", None]
 
 
-def test_tracking_redirect_target_is_closed_when_the_readers_node_dies(
+def test_receiver_of_invalidations_is_disconnected_when_the_tracking_node_dies(
     trio: Cluster, clients: Clients
 ) -> None:
     """Else it would trust for ever what was read there."""
@@ -177,7 +177,7 @@ def test_tracking_redirect_target_is_closed_when_the_readers_node_dies(
     assert is_cut_off(clients.far)
 
 
-def test_tracking_client_gets_redir_broken_when_its_remote_target_disconnects(
+def test_tracking_client_is_notified_when_its_redirect_target_disconnects(
     clients: Clients,
 ) -> None:
     clients.near.ask("HELLO", "3")

@@ -62,7 +62,7 @@ def test_slowlog_at_any_node_shows_each_command_once_with_its_client(
                 assert row[4] == address_of(client), args
 
 
-def test_slowlog_get_len_and_reset_cover_the_whole_cluster(
+def test_slowlog_commands_cover_the_whole_cluster(
     clients: dict[str, RespConnection],
 ) -> None:
     log_everything(clients)
@@ -103,7 +103,7 @@ def test_slowlog_omits_only_the_entries_of_a_hung_node(
     assert shown == [1, 1, 0]
 
 
-def test_function_stats_and_kill_work_from_any_node(
+def test_running_function_can_be_seen_and_killed_from_any_node(
     trio: Cluster, clients: dict[str, RespConnection]
 ) -> None:
     """The primary runs it, whoever has called it."""

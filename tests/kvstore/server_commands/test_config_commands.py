@@ -139,7 +139,7 @@ def test_config_set_treats_an_empty_size_as_0(server: TCPServer) -> None:
         assert client.config_get("maxmemory") == {"maxmemory": "0"}
 
 
-def test_config_get_reports_the_unused_repl_backlog_size_in_bytes(
+def test_config_get_command_reports_the_backlog_size_in_bytes(
     server: TCPServer,
 ) -> None:
     """Tools compare it with what they wanted."""
@@ -164,7 +164,7 @@ def test_config_set_accepts_but_ignores_weaker_durability_settings(server: TCPSe
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux has it")
-def test_short_tcp_keepalive_sets_no_timeout_for_slow_readers(
+def test_low_tcp_keepalive_setting_puts_no_time_limit_on_slow_readers(
     server: TCPServer,
 ) -> None:
     """Firewalls forget silent connections, so people set it low."""
@@ -184,7 +184,7 @@ def test_short_tcp_keepalive_sets_no_timeout_for_slow_readers(
         assert read_ms == 0  # no limit
 
 
-def test_config_set_timeout_closes_idle_clients_but_not_subscribers(
+def test_idle_timeout_closes_ordinary_clients_but_not_subscribers(
     clock: SteppedClock, server: TCPServer
 ) -> None:
     idle, listener = RawClient(server), RawClient(server)
@@ -210,7 +210,7 @@ def test_config_set_timeout_closes_idle_clients_but_not_subscribers(
         ("slave-serve-stale-data", "yes"),
     ],
 )
-def test_config_set_accepts_but_ignores_disabling_a_safeguard(
+def test_config_set_command_accepts_but_ignores_changes_to_safety_settings(
     server: TCPServer, name: str, value: str
 ) -> None:
     with client_of(server) as client:
@@ -219,7 +219,7 @@ def test_config_set_accepts_but_ignores_disabling_a_safeguard(
         assert client.config_get("*") == before
 
 
-def test_client_output_buffer_limit_classes_set_one_by_one_are_merged_cluster_wide(
+def test_setting_one_class_of_output_buffer_limits_keeps_the_other_classes(
     server: TCPServer,
 ) -> None:
     name, both = "client-output-buffer-limit", "normal 0 0 0 slave 1 2 3 pubsub 1048576 1000 60"

@@ -111,7 +111,7 @@ def test_client_kill_filters_by_user_maxage_and_laddr(server: TCPServer) -> None
         (["PUBLISH a b"], "", ":0"),
     ],
 )
-def test_client_pause_write_blocks_writes_but_not_reads(
+def test_pausing_writes_does_not_block_reads(
     server: TCPServer, node: PromptNode, lines: list[str], at_once: str, later: str
 ) -> None:
     """A write waits on every request path. The longer of two pauses counts."""
@@ -132,14 +132,14 @@ def test_client_pause_write_blocks_writes_but_not_reads(
         writer.expect(later)
 
 
-def test_admin_request_without_a_repair_handshake_cannot_run_acl_setuser(server):
+def test_ordinary_admin_request_on_the_peer_port_cannot_create_a_user(server):
     """Whoever has a member's address could relay the handshake of a node."""
     assert b'"commands"' in answer_admin_request(server.service, b"ACL SETUSER eve on nopass +@all")
 
     assert server.service.access.find_user("eve") is None
 
 
-def test_client_pause_all_still_allows_status_and_unpause(server: TCPServer) -> None:
+def test_status_and_unpause_commands_work_while_all_clients_are_paused(server: TCPServer) -> None:
     """STATUS is what operators and other nodes ask. And the one who paused can take it back."""
     with client_of(server) as operator:
         operator.execute_command("CLIENT PAUSE 100000")
@@ -172,7 +172,7 @@ def test_paused_write_of_a_killed_client_is_not_executed(
         assert operator.get("n") is None
 
 
-def test_paused_writes_are_refused_when_the_node_closes_its_clients(
+def test_paused_writes_are_refused_when_the_node_shuts_down(
     server: TCPServer, node: PromptNode
 ) -> None:
     """The pause holds at the other nodes too, so their writes must not execute here."""
@@ -201,7 +201,7 @@ def test_client_unblock_ends_a_blocked_wait_command(server: TCPServer) -> None:
             assert waiter.file.readline().decode().startswith(answer)
 
 
-def test_client_reply_off_executes_requests_without_replies(server: TCPServer) -> None:
+def test_requests_still_run_while_replies_are_turned_off(server: TCPServer) -> None:
     """Also those that came with the one that turns replies on again."""
     client = RawClient(server)
     client.send_lines(
@@ -217,7 +217,7 @@ def test_client_reply_off_executes_requests_without_replies(server: TCPServer) -
     client.expect("$1 3")
 
 
-def test_client_reply_skip_suppresses_the_next_reply(server: TCPServer) -> None:
+def test_client_can_skip_the_reply_to_its_next_request(server: TCPServer) -> None:
     """Nor has CLIENT REPLY SKIP itself."""
     client = RawClient(server)
     client.send_lines("CLIENT REPLY SKIP", "INCR n", "INCR n")
@@ -228,7 +228,7 @@ def test_client_reply_skip_suppresses_the_next_reply(server: TCPServer) -> None:
     client.expect(":4")
 
 
-def test_client_reply_skip_does_not_end_client_reply_off(
+def test_skipping_a_reply_does_not_turn_replies_back_on(
     server: TCPServer, node: PromptNode
 ) -> None:
     client = RawClient(server)
@@ -253,7 +253,7 @@ def test_expired_client_pause_does_not_affect_a_new_one() -> None:
 
 
 @pytest.mark.parametrize("mode", ["SKIP", "OFF"])
-def test_client_reply_inside_multi_suppresses_no_reply(server: TCPServer, mode: str) -> None:
+def test_replies_cannot_be_turned_off_inside_a_transaction(server: TCPServer, mode: str) -> None:
     agree_on(server.service.store, PROGRAM.level)
     client = RawClient(server)
 

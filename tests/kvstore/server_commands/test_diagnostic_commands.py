@@ -41,7 +41,9 @@ def test_monitor_quotes_arguments_as_redis_does(arg: bytes, shown: str) -> None:
     assert quoted(arg).decode() == shown
 
 
-def test_monitor_shows_commands_until_reset(server: TCPServer, node: PromptNode) -> None:
+def test_monitor_command_streams_requests_until_the_connection_is_reset(
+    server: TCPServer, node: PromptNode
+) -> None:
     """Requests of all clients, on every request path."""
     agree_on(node.store, PROGRAM.level)
     watcher, other = RawClient(server), RawClient(server)
@@ -124,7 +126,7 @@ def test_monitor_client_cannot_access_the_keyspace(server: TCPServer) -> None:
     assert seen_by(watcher, 1) == ['0 "PING"']
 
 
-def test_monitor_quotes_a_long_argument_in_chunks(
+def test_long_argument_is_escaped_piece_by_piece_for_the_monitor_command(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a whole, one of 60 MB would stop all threads for seconds, and the primary would be replaced."""
@@ -254,7 +256,7 @@ def test_slowlog_redacts_the_payload_of_internal_commands() -> None:
     assert shown == [b"JOB id (redacted)", b"CALLED id (redacted)", b"UNREAD id (redacted)"]
 
 
-def test_slowlog_accepts_new_entries_while_it_attributes_writes_to_clients() -> None:
+def test_slowlog_accepts_new_entries_while_it_fills_in_client_addresses() -> None:
     """The thread that applies entries writes into it."""
     log, long_key = SlowLog(), b"k" * 500
     log.record(1.0, [[b"SET", long_key, b"1"]], index=1)
@@ -272,7 +274,7 @@ def test_slowlog_accepts_new_entries_while_it_attributes_writes_to_clients() -> 
     assert [entry.address for entry in log.entries] == ["host:1", "", "host:1", ""]
 
 
-def test_slowlog_keeps_the_newest_slow_commands_until_reset(server: TCPServer) -> None:
+def test_slowlog_keeps_only_the_newest_slow_commands(server: TCPServer) -> None:
     """With the newest first, for as many as were asked for, until they are forgotten."""
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0, "slowlog-max-len", 3)

@@ -30,7 +30,7 @@ class FollowingNode(PromptNode):
 
 
 @pytest.mark.slow
-def test_leader_change_publishes_switch_master_as_sentinel_does(
+def test_leader_change_is_published_as_a_sentinel_failover_event(
     clock: SteppedClock, tmp_path: Path
 ) -> None:
     """Also those of a secondary, and those who know no channel by its name."""
@@ -64,7 +64,7 @@ def test_leader_change_publishes_switch_master_as_sentinel_does(
         expect("accounts 10.0.0.3 6379 10.0.0.3 6379")
 
 
-def test_client_cannot_publish_to_the_switch_master_channel(tmp_path: Path) -> None:
+def test_client_cannot_publish_a_fake_sentinel_failover_event(tmp_path: Path) -> None:
     """It could lead all of Sentinel's clients to another server."""
     claim = ("+switch-master", "mymaster 10.0.0.1 6379 10.0.0.9 6379")
     with (

@@ -134,7 +134,7 @@ def test_memory_report_shows_the_length_of_each_large_collection(admin: Any, cou
     assert lengths == collections | {"empty": 0, "string": None}
 
 
-def test_memory_report_shows_a_null_length_for_an_older_node(admin: Any) -> None:
+def test_memory_report_works_with_an_older_node_that_omits_value_lengths(admin: Any) -> None:
     admin.rpush("list", "a")
 
     def ask(argv: Argv) -> Any:
@@ -148,7 +148,7 @@ def test_memory_report_shows_a_null_length_for_an_older_node(admin: Any) -> None
     assert report["largest_keys"][0]["length"] is None
 
 
-def test_sampled_memory_report_finds_all_large_values_without_skew(filled: Any) -> None:
+def test_sampled_memory_report_comes_close_to_a_full_scan(filled: Any) -> None:
     exact, report = report_of(filled, scans_all=True), report_of(filled)
 
     assert report["is_sample"]
@@ -162,7 +162,7 @@ def test_sampled_memory_report_finds_all_large_values_without_skew(filled: Any) 
     )
 
 
-def test_sampled_memory_report_stops_at_a_tenth_of_the_sample_when_time_is_up(
+def test_memory_report_uses_a_smaller_sample_when_time_runs_out(
     filled: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memory_report, "SAMPLE_KEYS", 15_000)
@@ -186,14 +186,14 @@ def test_memory_report_scans_a_small_data_set_completely(admin: Any) -> None:
     progress.assert_called_with(SAMPLE_KEYS, SAMPLE_KEYS)
 
 
-def test_memory_report_lists_a_large_key_without_a_prefix_separately(admin: Any) -> None:
+def test_memory_report_gives_a_large_unprefixed_key_its_own_row(admin: Any) -> None:
     admin.rpush("celery", *["x" * 1000] * 40)
     admin.set("counter", "x" * 1000)
 
     assert column(report_of(admin), "prefixes") == {"celery": 1, "": 1}
 
 
-def test_memory_scan_counts_each_stable_key_once_despite_concurrent_writes(admin: Any) -> None:
+def test_memory_report_counts_each_unchanged_key_once_despite_concurrent_writes(admin: Any) -> None:
     """The table is split into shards meanwhile."""
     set_all(admin, (f"stays:{n}" for n in range(5000)))
     set_all(admin, (f"goes:{n}" for n in range(2000)))
@@ -213,7 +213,7 @@ def test_sampled_memory_report_terminates_after_a_concurrent_flushall(admin: Any
     assert report_of(admin, progress=lambda *_: admin.flushall())["total"]["keys"] == 0
 
 
-def test_memory_overview_shows_maxmemory_and_the_hit_rate(admin: Any) -> None:
+def test_memory_report_shows_maxmemory_and_the_hit_rate(admin: Any) -> None:
     empty = report_of(admin)
     admin.config_set("maxmemory", "1gb")
     run(admin, ["SET k v", "GET k", "GET k", "GET k", "GET missing"])
@@ -230,7 +230,7 @@ def test_memory_overview_shows_maxmemory_and_the_hit_rate(admin: Any) -> None:
 
 
 @pytest.mark.parametrize("scans_all", [False, True])
-def test_memory_scan_examines_one_page_of_keys_per_step(
+def test_memory_report_examines_a_limited_number_of_keys_at_a_time(
     filled: Any, scans_all: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Under the store lock."""
@@ -243,7 +243,7 @@ def test_memory_scan_examines_one_page_of_keys_per_step(
 
 
 @pytest.mark.parametrize("small_count", [0, 9000], ids=["one dict", "shards"])
-def test_paged_search_for_large_values_finds_each_once(
+def test_search_for_large_values_returns_each_key_exactly_once(
     server: TCPServer, admin: Any, small_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(key_sizes, "PAGE_KEYS", 7)
@@ -263,7 +263,7 @@ def test_paged_search_for_large_values_finds_each_once(
     assert len(pages) > small_count // 200  # a step probes few keys, even if it finds none
 
 
-def test_memory_report_bounds_its_prefix_table_for_random_key_names(
+def test_memory_report_tracks_a_limited_number_of_key_prefixes(
     admin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A hundred young collections lead to a full one, which visits every block of every list."""
@@ -291,7 +291,7 @@ def test_memory_report_bounds_its_prefix_table_for_random_key_names(
     assert collections[-1] - collections[0] <= 2  # of more than twenty pages
 
 
-def test_memory_report_counts_as_no_keyspace_hit_or_key_access(
+def test_memory_report_does_not_affect_key_access_statistics(
     server: TCPServer, admin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run(admin, ["SET 0 v", "SETRANGE large 100000 x"])
@@ -337,7 +337,7 @@ def test_memory_report_names_only_keys_that_the_user_may_read(
 
 
 @pytest.mark.parametrize("transaction", [False, True])
-def test_memory_scan_in_a_pipeline_or_transaction_sees_earlier_writes(
+def test_memory_scan_command_sees_earlier_writes_of_the_same_pipeline(
     admin: Any, transaction: bool
 ) -> None:
     pipeline = admin.pipeline(transaction=transaction).set("a:1", "v")
@@ -368,7 +368,9 @@ def test_memory_scan_in_a_script_is_refused(admin: Any) -> None:
         ("0 0 SMALL 5", "at least 32768 bytes"),
     ],
 )
-def test_memory_scan_rejects_invalid_arguments(filled: Any, args: str, message: str) -> None:
+def test_memory_scan_command_rejects_invalid_arguments(
+    filled: Any, args: str, message: str
+) -> None:
     with pytest.raises(redis.ResponseError, match=message):
         filled.execute_command("MEMORY", "SCAN", *args.split())
 

@@ -43,7 +43,7 @@ def test_info_reports_loading_while_a_node_is_cut_off_from_the_cluster(tmp_path:
         ({"replica_reads": "stale"}, "it differs", 1),
     ],
 )
-def test_info_omits_loading_on_witnesses_and_nodes_that_serve_stale_reads(
+def test_witness_or_node_serving_stale_reads_is_not_reported_as_loading(
     server: TCPServer,
     node: PromptNode,
     settings: dict[str, object],
@@ -57,7 +57,7 @@ def test_info_omits_loading_on_witnesses_and_nodes_that_serve_stale_reads(
     assert info._persistence_section(server.service, node.status())["loading"] == loading
 
 
-def test_reported_state_hash_matches_the_applied_index_while_an_entry_is_half_applied(
+def test_reported_state_hash_excludes_a_half_applied_entry(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -78,7 +78,7 @@ def test_reported_state_hash_matches_the_applied_index_while_an_entry_is_half_ap
 
 
 @pytest.mark.parametrize(("section", "count"), [(b"everything", 1), (b"server", 0)])
-def test_info_collects_the_raft_status_once_and_only_for_sections_that_need_it(
+def test_info_command_collects_the_raft_status_at_most_once(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, section: bytes, count: int
 ) -> None:
     callers, status = [], PromptNode.status

@@ -57,7 +57,7 @@ class Probed:
 
 
 @pytest.mark.parametrize("lines", [["SET k v"], ["GET k"], ["PING"], ["INFO"]], ids=" ".join)
-def test_once_probe_reports_the_bytes_a_connection_received_and_sent(connect, lines):
+def test_connection_probe_reports_the_bytes_received_and_sent(connect, lines):
     probed = Probed(connect)
     before = probed.until(lambda is_executing, *_: not is_executing)
 
@@ -68,7 +68,7 @@ def test_once_probe_reports_the_bytes_a_connection_received_and_sent(connect, li
 
 
 @pytest.mark.parametrize("line", ["BLPOP q 0", "WAIT 9 0"])
-def test_once_probe_reports_a_blocked_connection_as_executing(connect, line):
+def test_connection_probe_reports_a_blocked_client_as_busy(connect, line):
     probed = Probed(connect)
     before = probed.until(lambda is_executing, *_: not is_executing)
 
@@ -85,7 +85,7 @@ def test_once_probe_reports_a_blocked_connection_as_executing(connect, line):
     ],
     ids=["short request", "long request", "batch"],
 )
-def test_once_probe_reports_a_connection_with_a_partial_request_as_not_executing(connect, data):
+def test_connection_probe_reports_a_client_with_a_partial_request_as_idle(connect, data):
     probed = Probed(connect)
     before = probed.until(lambda is_executing, *_: not is_executing)
 
@@ -93,7 +93,7 @@ def test_once_probe_reports_a_connection_with_a_partial_request_as_not_executing
     probed.until(lambda busy, received, _: not busy and received == before[1] + len(data))
 
 
-def test_once_probe_reports_a_connection_with_unread_replies_as_not_executing(connect):
+def test_connection_probe_reports_a_client_with_unread_replies_as_idle(connect):
     probed = Probed(connect)
     Batch(probed.wire, "SETRANGE k 1000000 x").run(probed.wire)
 
@@ -101,7 +101,9 @@ def test_once_probe_reports_a_connection_with_unread_replies_as_not_executing(co
     probed.until(lambda is_executing, _, sent: not is_executing and sent > 1_000_000)
 
 
-def test_once_probe_distinguishes_a_closed_connection_from_one_on_another_node(cluster, connect):
+def test_probe_distinguishes_a_closed_connection_from_a_connection_to_another_node(
+    cluster, connect
+):
     probed = Probed(connect)
     port = next(n.port for n in cluster.nodes if n.port != probed.wire.sock.getpeername()[1])
     guessed = probed.token[:-1] + "x"
@@ -113,7 +115,7 @@ def test_once_probe_distinguishes_a_closed_connection_from_one_on_another_node(c
     eventually(lambda: probed.prober.ask(line) == [[[]]] or None, "the end of the connection")
 
 
-def test_once_probe_read_fails_without_a_quorum(cluster):
+def test_probe_for_read_availability_fails_without_a_quorum(cluster):
     cluster.reset()
     node = next(each for each in cluster.nodes if each is not cluster.primary())
     wire = Wire(node.port)
@@ -123,7 +125,7 @@ def test_once_probe_read_fails_without_a_quorum(cluster):
         assert wire.ask("ONCE PROBE READ") == ["-RESUME"]
 
 
-def test_once_probe_answers_while_a_script_runs(connect):
+def test_connection_probe_is_answered_while_a_script_runs(connect):
     probed = Probed(connect)
     Batch(probed.wire, ["EVAL", "while true do end", "0"]).send(probed.wire)
 
@@ -132,7 +134,7 @@ def test_once_probe_answers_while_a_script_runs(connect):
     eventually(lambda: connect().ask("SCRIPT KILL") == ["OK"] or None, "the script to be killed")
 
 
-def test_client_pause_does_not_block_once_id_probe_or_nodes(connect):
+def test_connection_probes_are_answered_while_all_clients_are_paused(connect):
     operator = connect()
     assert operator.ask("CLIENT PAUSE 600000 ALL") == ["OK"]
     try:
@@ -144,7 +146,7 @@ def test_client_pause_does_not_block_once_id_probe_or_nodes(connect):
         operator.ask("CLIENT UNPAUSE")
 
 
-def test_acl_restricted_user_may_send_every_once_subcommand(cluster, connect):
+def test_acl_rules_do_not_block_the_exactly_once_commands(cluster, connect):
     operator = connect()
     operator.ask("ACL SETUSER app on >secret -@all +get +blpop ~app:*", "ACL LOG RESET")
     Batch(operator, "RPUSH app:q a").run(operator)
@@ -163,7 +165,7 @@ def test_acl_restricted_user_may_send_every_once_subcommand(cluster, connect):
     assert operator.ask("ACL LOG") == [[]]
 
 
-def test_once_subcommands_reject_invalid_arguments(connect):
+def test_exactly_once_commands_reject_invalid_arguments(connect):
     wire = connect()
     (token,) = wire.ask("ONCE ID")
     lines = ["ONCE ID 1", "ONCE NODES 1", "ONCE PROBE", "ONCE PROBE ALL", "ONCE PROBE READ a:b:c:d"]

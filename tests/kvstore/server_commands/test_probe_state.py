@@ -94,7 +94,7 @@ def test_health_probe_reports_unavailable_until_a_partition_heals(cluster, is_pr
 
 
 @pytest.mark.cluster
-def test_follower_of_a_frozen_leader_reports_electing_and_then_serving(cluster):
+def test_follower_reports_an_election_while_its_frozen_leader_is_replaced(cluster):
     cluster.reset()
     primary = cluster.primary()
     wire = Wire(next(each for each in cluster.nodes if each is not primary).port)

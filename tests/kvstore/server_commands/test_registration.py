@@ -37,6 +37,6 @@ def test_every_declared_subcommand_has_a_handler():
         ("CONFIG GET", "has a handler already"),
     ],
 )
-def test_registering_a_handler_for_an_undeclared_or_handled_command_fails(name: str, says: str):
+def test_handler_cannot_be_registered_twice_or_for_an_unknown_command(name: str, says: str):
     with pytest.raises(AssertionError, match=says):
         handles(name)(lambda client, argv: None)

@@ -42,7 +42,7 @@ def value(client: redis.Redis, name: str) -> str:
     return str(client.config_get(name)[name])
 
 
-def test_config_set_to_default_restores_the_nodes_startup_value(
+def test_resetting_a_setting_to_default_restores_its_startup_value(
     node: PromptNode, tmp_path: Path
 ) -> None:
     with serving(node, tmp_path, "--max-memory=1gb", "--max-clients=70") as server:
@@ -65,7 +65,7 @@ def test_config_set_to_default_restores_the_nodes_startup_value(
             assert node.store.system_value(SETTINGS) is None
 
 
-def test_empty_notify_keyspace_events_disables_events_despite_the_startup_flag(
+def test_keyspace_events_can_be_turned_off_despite_the_startup_flag(
     node: PromptNode, tmp_path: Path
 ) -> None:
     """As in Redis. It is not the same as the default, which may be a flag."""
@@ -80,7 +80,7 @@ def test_empty_notify_keyspace_events_disables_events_despite_the_startup_flag(
             assert value(client, "notify-keyspace-events") == "AKE"
 
 
-def test_config_set_takes_the_word_default_literally_for_free_text_settings(
+def test_free_text_setting_stores_the_word_default_as_its_value(
     client: redis.Redis,
 ) -> None:
     """All other settings refuse "default" as a value, so there it can mean something else."""
@@ -101,7 +101,7 @@ def _is_text(name: str) -> bool:
     return True
 
 
-def test_config_set_requirepass_default_is_rejected(
+def test_requirepass_setting_rejects_the_word_default(
     client: redis.Redis,
 ) -> None:
     """To answer OK would make somebody believe that the node has one."""
@@ -153,7 +153,7 @@ def test_config_set_to_the_current_value_appends_no_log_entry(
     assert len(node.entries) == count
 
 
-def test_info_waits_until_a_pending_config_set_is_answered(
+def test_info_command_waits_for_a_pending_configuration_change(
     node: PromptNode, server: TCPServer, client: redis.Redis
 ) -> None:
     """ioBroker connects again while it waits for CONFIG SET, and misses a connection that is ready before."""
@@ -182,7 +182,7 @@ def test_info_waits_until_a_pending_config_set_is_answered(
     wait.assert_called_once()
 
 
-def test_config_set_stays_local_while_a_member_runs_an_older_version(
+def test_configuration_change_is_not_replicated_while_a_member_runs_an_older_version(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, SETTINGS_LEVEL - 1)
@@ -200,7 +200,7 @@ def test_config_set_stays_local_while_a_member_runs_an_older_version(
         assert value(client, "maxmemory") == "0"
 
 
-def test_keyspace_events_fire_for_writes_applied_in_the_batch_that_enables_them(
+def test_enabling_keyspace_events_takes_effect_from_the_very_next_log_entry(
     node: PromptNode, server: TCPServer
 ) -> None:
     """A node that was behind gets many entries at once, and clients elsewhere know that events are on."""
@@ -238,7 +238,7 @@ def test_node_ignores_replicated_config_values_that_its_version_does_not_know(
     assert "of-tomorrow has no effect here" in caplog.text
 
 
-def test_node_warns_once_that_config_set_overrides_a_startup_flag(
+def test_node_warns_once_when_a_runtime_setting_overrides_a_startup_flag(
     node: PromptNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise somebody would edit a unit file in vain."""
@@ -257,7 +257,7 @@ def test_node_warns_once_that_config_set_overrides_a_startup_flag(
     assert caplog.text.count(text) == 1
 
 
-def test_node_logs_that_a_flag_applies_again_after_config_set_is_undone(
+def test_node_logs_when_a_startup_flag_is_no_longer_overridden(
     node: PromptNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A node that starts reads old entries again, and warns of settings that were undone since."""
@@ -279,7 +279,7 @@ def test_status_lists_only_the_replicated_settings_that_have_an_effect(
     assert ask(server.socket.getsockname(), "STATUS")["config_set"] == {"maxmemory": "2gb"}
 
 
-def test_config_rewrite_succeeds_only_if_every_changed_setting_is_persistent(
+def test_config_rewrite_command_fails_if_a_change_would_not_survive_a_restart(
     client: redis.Redis,
 ) -> None:
     client.config_set("maxmemory", "2gb", "maxclients", 7)
@@ -392,7 +392,7 @@ def test_config_set_works_on_a_follower_that_redirects_clients(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_config_set_overrides_the_flags_of_restarted_and_new_nodes() -> None:
+def test_runtime_settings_override_startup_flags_on_restarted_and_new_nodes() -> None:
     """And their logs say so."""
     with Cluster(*STEADY_TIMERS, "--max-memory=1gb") as cluster:
         await_level(cluster)
@@ -414,7 +414,7 @@ def test_config_set_overrides_the_flags_of_restarted_and_new_nodes() -> None:
 
 
 @pytest.mark.cluster
-def test_without_a_leader_config_get_works_and_config_set_fails_with_advice(
+def test_cluster_settings_can_be_read_but_not_changed_without_a_leader(
     trio: Cluster,
 ) -> None:
     """Some libraries send CONFIG GET whenever they connect."""
@@ -442,7 +442,7 @@ def test_without_a_leader_config_get_works_and_config_set_fails_with_advice(
         ("", "Ex", "*", False),
     ],
 )
-def test_snapshot_install_disconnects_only_subscribers_that_may_miss_keyspace_events(
+def test_installing_a_snapshot_disconnects_subscribers_of_keyspace_events(
     client: redis.Redis,
     server: TCPServer,
     node: PromptNode,

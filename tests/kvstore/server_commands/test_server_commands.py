@@ -19,7 +19,9 @@ from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 
 @pytest.mark.parametrize("name", ["SAVE", "BGSAVE", "BGREWRITEAOF", "LASTSAVE"])
-def test_in_memory_node_rejects_save_commands(node: PromptNode, tmp_path: Path, name: str) -> None:
+def test_node_without_persistence_rejects_commands_that_save_to_disk(
+    node: PromptNode, tmp_path: Path, name: str
+) -> None:
     """The error says what saves the data instead."""
     with serving(node, tmp_path, "--in-memory") as server, client_of(server) as client:
         with pytest.raises(redis.ResponseError, match=r"cluster_manager\.py backup"):
@@ -38,7 +40,7 @@ def test_bgrewriteaof_syncs_the_disk_if_fsync_is_off(
     assert sync.called
 
 
-def test_info_and_role_list_only_connected_replicas(
+def test_info_and_role_commands_list_only_connected_replicas(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """INFO and ROLE are what monitoring of Redis looks at."""
@@ -74,15 +76,13 @@ def test_command_list_filters_by_acl_category(server: TCPServer) -> None:
         assert {"config|set", "acl|log"} < {*client.command_list(category="admin")}
 
 
-def test_command_list_includes_subcommands(server: TCPServer) -> None:
+def test_list_of_all_commands_includes_subcommands(server: TCPServer) -> None:
     with client_of(server) as client:
         assert {"set", "client", "client|list"} < {*client.command_list()}
         assert client.command_list(pattern="config|re*") == ["config|resetstat", "config|rewrite"]
 
 
-def test_followers_answer_memory_stats_purge_and_doctor_locally(
-    server: TCPServer, node: PromptNode
-) -> None:
+def test_follower_answers_memory_commands_locally(server: TCPServer, node: PromptNode) -> None:
     """It is about the node, so a secondary does not send the client away."""
     with client_of(server) as client:
         client.set("a", "x" * 100)
@@ -158,7 +158,7 @@ def test_config_resetstat_resets_all_stats_that_redis_does(
         assert service.statistics.commands_rate.per_second == 0
 
 
-def test_command_reports_movablekeys_for_eval(
+def test_eval_command_is_listed_with_the_movablekeys_flag(
     server: TCPServer,
 ) -> None:
     """Where they are depends on the request: clients then send COMMAND GETKEYS."""
@@ -167,7 +167,7 @@ def test_command_reports_movablekeys_for_eval(
         assert client.command_getkeys("EVAL", "return 1", 1, "k") == ["k"]
 
 
-def test_command_info_rejects_too_many_command_names(server: TCPServer) -> None:
+def test_request_for_info_about_too_many_commands_is_rejected(server: TCPServer) -> None:
     """Each name adds to the reply, however often it is repeated."""
     with client_of(server) as client, pytest.raises(redis.ResponseError, match="may name"):
         client.execute_command("COMMAND INFO", *["get"] * 1000)

@@ -72,7 +72,7 @@ def test_waitaof_at_any_node_counts_the_disks_that_have_the_write(trio: Cluster)
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("release", ["", pytest.param("0.9.0", marks=pytest.mark.exhaustive)])
-def test_wait_on_a_follower_counts_all_replicas_while_the_leader_is_at_maxclients(
+def test_wait_command_on_a_follower_works_while_the_leader_is_at_maxclients(
     tmp_path: Path, release: str
 ) -> None:
     """The password keeps other nodes out of the primary's reserved connections."""
@@ -110,7 +110,7 @@ def test_wait_on_a_follower_counts_all_replicas_while_the_leader_is_at_maxclient
         ("syncs syncs unsynced down", {}, [1, 0]),
     ],
 )
-def test_waitaof_without_the_leaders_answer_counts_only_the_fsyncs_a_commit_implies(
+def test_waitaof_counts_only_provable_fsyncs_if_the_leader_does_not_answer(
     server: TCPServer,
     node: PromptNode,
     monkeypatch: pytest.MonkeyPatch,
@@ -156,7 +156,7 @@ def test_waitaof_without_the_leaders_answer_counts_only_the_fsyncs_a_commit_impl
 
 
 @pytest.mark.cluster
-def test_wait_does_not_count_a_dead_replica_even_for_a_client_without_writes(
+def test_wait_command_does_not_count_a_dead_replica(
     trio: Cluster,
 ) -> None:
     dead = trio.secondaries()[0]
@@ -191,7 +191,7 @@ def test_waitaof_stops_counting_a_node_restarted_with_fsync_off(
 
 
 @pytest.mark.parametrize(("term", "is_counted"), [(0, True), (-1, False)])
-def test_waitaof_counts_no_disk_for_an_async_write_that_a_failover_may_have_lost(
+def test_waitaof_does_not_confirm_a_write_that_a_failover_may_have_lost(
     server: TCPServer,
     node: PromptNode,
     monkeypatch: pytest.MonkeyPatch,
@@ -213,7 +213,7 @@ def test_waitaof_counts_no_disk_for_an_async_write_that_a_failover_may_have_lost
         assert connection.ask("WAITAOF", "0", "0", "0") == [is_counted, 0]
 
 
-def test_outcome_of_an_async_write_is_known_after_its_entry_was_compacted() -> None:
+def test_node_knows_whether_an_async_write_committed_even_after_log_compaction() -> None:
     log = RaftLog(4, [(1, 1), (3, 2)])
     core = SimpleNamespace(term=1, log=log)
     terms = CommittedTerms(
@@ -233,7 +233,7 @@ def test_outcome_of_an_async_write_is_known_after_its_entry_was_compacted() -> N
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_wait_after_failovers_confirms_only_if_every_write_has_survived() -> None:
+def test_wait_command_counts_no_replicas_if_a_failover_lost_an_earlier_write() -> None:
     # The old primary answers early until it notices the partition.
     with testing.Cluster(3, args=["--replication=async", "--election-timeout=4-5"]) as cluster:
         old = cluster.primary()
@@ -258,7 +258,7 @@ def test_wait_after_failovers_confirms_only_if_every_write_has_survived() -> Non
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_wait_on_a_resumed_connection_covers_the_writes_of_the_old_connection() -> None:
+def test_wait_command_covers_writes_made_before_a_reconnect() -> None:
     with testing.Cluster(3, args=["--replication=async"]) as cluster, ExitStack() as stack:
         primary = cluster.primary()
         old, resumed, moved, restored = wires = [Wire(primary.port) for _ in range(4)]

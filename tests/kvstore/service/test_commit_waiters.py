@@ -33,7 +33,7 @@ def expect_commits(server: TCPServer, node: PromptNode, monkeypatch: pytest.Monk
         "FOLLOW k",
     ],
 )
-def test_node_requests_commit_notifications_while_a_client_waits_for_changes(
+def test_node_asks_for_prompt_commit_updates_while_a_client_waits_for_changes(
     server: TCPServer, clock: SteppedClock, expect_commits: Mock, request_line: str
 ) -> None:
     def is_renewed() -> bool:
@@ -62,7 +62,7 @@ def test_node_requests_commit_notifications_while_a_client_waits_for_changes(
         ("", "PSUBSCRIBE *"),
     ],
 )
-def test_node_requests_no_commit_notifications_for_plain_pubsub_or_monitor(
+def test_pubsub_and_monitor_clients_do_not_need_prompt_commit_updates(
     server: TCPServer, clock: SteppedClock, expect_commits: Mock, events: str, request_line: str
 ) -> None:
     server.service.feeds.set_keyspace_events(events)

@@ -56,7 +56,7 @@ def run_cron(
 @pytest.mark.parametrize("kind", ["expiry", "eviction"])
 @pytest.mark.parametrize("clients", ["none", "here", "elsewhere"])
 @pytest.mark.slow
-def test_expiry_and_eviction_stop_after_one_batch_only_if_clients_are_active(
+def test_expiry_and_eviction_yield_to_active_clients_after_each_batch(
     node: PromptNode,
     server: TCPServer,
     client: redis.Redis,
@@ -91,7 +91,7 @@ def test_expiry_batch_size_scales_with_the_background_work_budget(
         assert run_cron(node, server, meanwhile) == [share * EXPIRY_BACKLOG_KEYS_MAX]
 
 
-def test_write_after_lowering_maxmemory_evicts_only_as_much_as_it_adds(
+def test_each_write_evicts_only_a_few_keys_after_maxmemory_is_lowered(
     node: PromptNode, client: redis.Redis, clock: SteppedClock
 ) -> None:
     make_backlog("eviction", client, clock)
@@ -119,7 +119,7 @@ def test_eviction_keeps_up_with_forwarded_writes_while_clients_are_active(
     assert node.store.memory_bytes <= 100_000
 
 
-def test_databases_share_one_batch_of_expired_keys(
+def test_limit_on_keys_expired_per_batch_applies_across_all_databases(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
     with client.pipeline(transaction=False) as pipeline:

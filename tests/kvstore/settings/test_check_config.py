@@ -147,7 +147,7 @@ def test_check_config_fails_for_a_certificate_that_peers_would_reject(
     assert (status, "refuse this node's" in output) == ((0, False) if is_own_ca else (2, True))
 
 
-def test_check_config_reports_a_busy_port_before_a_damaged_rdb_file(check) -> None:
+def test_config_check_reports_a_busy_port_despite_a_damaged_rdb_file(check) -> None:
     [port] = find_free_ports(1)
     with listen("127.0.0.1", port):
         assert "the port is in use" in check(f"damaged.conf --port {port}")[1]
@@ -161,7 +161,7 @@ def test_check_config_does_not_hash_rdb_or_backup_files(check, monkeypatch) -> N
 
 
 @pytest.mark.cluster
-def test_check_config_on_a_running_node_rejects_an_unknown_preferred_primary(
+def test_config_check_rejects_a_preferred_primary_that_is_not_a_member(
     tmp_path: Path,
 ) -> None:
     manager = ClusterManager(2, None, tmp_path)
@@ -190,7 +190,9 @@ def test_check_config_accepts_a_busy_port_only_if_the_node_itself_holds_it(check
         running.close()
 
 
-def test_ports_of_the_running_node_are_found_with_psutil_5(tmp_path, monkeypatch) -> None:
+def test_config_check_finds_the_ports_of_a_running_node_using_psutil_5(
+    tmp_path, monkeypatch
+) -> None:
     if psutil.version_info >= (6,):
         monkeypatch.setattr(psutil, "version_info", (5, 9, 0))
         monkeypatch.setattr(psutil.Process, "connections", psutil.Process.net_connections)

@@ -60,7 +60,7 @@ def test_default_settings_match_the_quick_start_guide():
     assert node.join == (("127.0.0.1", 6380), ("127.0.0.1", 6381))
 
 
-def test_default_peer_port_and_data_dir_follow_the_port_and_node_id():
+def test_peer_port_and_data_directory_are_derived_from_other_settings():
     """The peer port follows the port, the directory the name, the advertised host the host."""
     node = settings("--node-id", "b", "--port", "7000", "--host", "10.0.0.2")
 
@@ -79,7 +79,7 @@ def test_join_list_drops_duplicates_and_the_nodes_own_address():
     assert node.join == (("127.0.0.1", 6379), ("::1", 1))
 
 
-def test_join_list_recognizes_the_node_by_its_advertised_port():
+def test_node_removes_its_own_advertised_address_from_the_join_list():
     """A node's own entry in --join is the address that others use."""
     node = settings(
         "--port",
@@ -99,7 +99,7 @@ def test_join_list_recognizes_the_node_by_its_advertised_port():
     assert node.join == (("10.0.0.2", 7001),)
 
 
-def test_node_with_bootstrap_expect_derives_its_address_and_name_from_the_join_list():
+def test_bootstrapping_node_finds_its_own_address_in_the_join_list():
     """A node finds out by itself which of the addresses is its own, and takes its name from it."""
     node = settings(
         "--host",
@@ -166,7 +166,7 @@ def test_learner_joining_remote_hosts_detects_its_own_address(
         ("--join=10.0.0.1:6379",),
     ],
 )
-def test_address_detection_is_skipped_for_voters_local_clusters_and_an_explicit_host(
+def test_node_does_not_guess_its_address_unless_it_is_a_remote_learner(
     ways: dict[str, str], flags: tuple[str, ...]
 ):
     """So it was before learners found their address."""
@@ -187,7 +187,7 @@ def test_learner_without_a_route_to_the_cluster_fails_with_a_retryable_error(
         settings("--learner", f"--join={first},10.0.0.3:1")
 
 
-def test_learner_keeps_an_explicit_node_id(ways: dict[str, str]):
+def test_learner_with_an_explicit_node_id_is_not_renamed(ways: dict[str, str]):
     node = settings("--learner", "--join=10.0.0.1:6379", "--node-id=app")
 
     assert (node.node_id, node.data_dir) == ("app", Path("data/app"))
@@ -202,9 +202,7 @@ def test_learner_keeps_an_explicit_node_id(ways: dict[str, str]):
         ("127.0.0.1:1", False),
     ],
 )
-def test_wildcard_host_needs_advertise_host_if_the_join_list_does_not_identify_the_node(
-    join: str, may_come: bool
-):
+def test_node_must_be_told_its_address_if_that_address_is_ambiguous(join: str, may_come: bool):
     """That is so if none of the addresses is this machine's (yet), or several, or none at this port."""
     with pytest.raises(ConfigError, match="--advertise-host") as caught:
         settings("--host", "0.0.0.0", "--join", join)
@@ -212,7 +210,7 @@ def test_wildcard_host_needs_advertise_host_if_the_join_list_does_not_identify_t
     assert isinstance(caught.value, OwnAddressUnknownError) == may_come
 
 
-def test_apply_method_of_every_setting_exists_on_the_service():
+def test_every_method_named_in_the_settings_table_exists():
     assert [row.name for row in ROWS if row.apply and not hasattr(Service, row.apply)] == []
 
 
@@ -223,7 +221,7 @@ def test_every_default_round_trips_through_config_get_and_config_set():
         assert row.parse(str(row.type.from_redis(row.type.show(value).encode()))) == value
 
 
-def test_passing_a_flags_documented_default_changes_nothing():
+def test_passing_the_documented_default_of_a_flag_changes_nothing():
     """The defaults that --help shows can be typed as values."""
     for row in SETTINGS:
         if row.default and row.metavar:
@@ -289,7 +287,7 @@ def test_kv_config_variable_selects_the_config_file(toml):
     assert settings(KV_CONFIG=path).config == Path(path)
 
 
-def test_settings_record_which_flag_variable_or_file_they_came_from(
+def test_each_setting_records_where_its_value_came_from(
     toml: Callable[[str], str],
 ) -> None:
     """A node that can't follow a setting names its source."""
@@ -373,11 +371,11 @@ def test_toml_syntax_error_names_the_line_the_cause_and_the_fix(toml, line, caus
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
-def test_unquoted_toml_value_is_explained_for_every_setting(toml, setting):
+def test_error_for_an_unquoted_toml_value_mentions_the_missing_quotes(toml, setting):
     assert "line 1: without quotes" in refusal(toml(f"{setting.name} = ?"))
 
 
-def test_unrecognized_toml_error_shows_the_parsers_message(toml):
+def test_toml_syntax_error_falls_back_to_the_message_of_the_parser(toml):
     assert "Unclosed inline table (at line 1" in refusal(toml('port = {a = "1"\n'))
 
 
@@ -506,14 +504,14 @@ def test_ipv6_address_with_a_port_needs_brackets():
         (["--access-optional=", "--http-port=1"], ["--http-port=1"]),
     ],
 )
-def test_merging_new_flags_keeps_the_other_existing_flags(given, merged):
+def test_changing_one_stored_flag_keeps_the_other_flags(given, merged):
     """A password must not go because somebody wants another port."""
     assert sorted(merged_flags(["--http-port", "8379", "--access-optional"], given)) == sorted(
         merged
     )
 
 
-def test_merging_flags_makes_relative_paths_absolute(tmp_path, monkeypatch):
+def test_relative_paths_in_stored_flags_are_made_absolute(tmp_path, monkeypatch):
     """The flags are used again in other directories."""
     monkeypatch.chdir(tmp_path)
 
@@ -553,14 +551,14 @@ def test_error_for_a_broken_tls_certificate_names_the_file(tmp_path: Path) -> No
         (["--backup-every", "6h", "--backup-log", "no"], 0.0),
     ],
 )
-def test_log_is_retained_between_scheduled_backups_unless_disabled_or_in_memory(
+def test_scheduled_backups_turn_on_log_archiving_by_default(
     flags: list[str], seconds: float | None
 ) -> None:
     """None: as long as the backups, if there is free disk space."""
     assert parse_settings(flags, {}).backup_log_s == seconds
 
 
-def test_in_memory_flag_is_rejected_without_a_memory_file_system(
+def test_running_without_persistence_requires_a_ram_file_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """macOS has none."""

@@ -61,7 +61,7 @@ def test_redis_server_in_the_docker_image_runs_the_entrypoint():
         ("--requirepass s3cret", {"REDIS_PASSWORD": "s3cret", "ALLOW_EMPTY_PASSWORD": "no"}),
     ],
 )
-def test_redis_style_container_command_configures_a_single_node_on_all_interfaces(command, environ):
+def test_container_started_like_redis_runs_a_single_node_on_all_interfaces(command, environ):
     Path("redis.conf").write_text("requirepass s3cret\ndir ./\n")
 
     settings = run(command, **environ)
@@ -79,7 +79,7 @@ def test_container_refuses_to_start_without_a_password(command):
     assert str(caught.value) == NO_PASSWORD
 
 
-def test_container_allows_no_password_after_an_explicit_opt_out():
+def test_container_can_be_told_to_run_without_a_password():
     assert not run("", ALLOW_EMPTY_PASSWORD="yes").redis.is_protected
     assert not run("--protected-mode no").redis.is_protected
 
@@ -163,7 +163,7 @@ def test_bitnami_variables_become_settings_that_the_command_line_overrides():
     assert run("--port 7002", REDIS_PASSWORD="x", REDIS_PORT_NUMBER="7001").port == 7002
 
 
-def test_bitnamis_variables_turn_on_tls():
+def test_bitnami_environment_variables_turn_on_tls():
     files = {f"REDIS_TLS_{name}_FILE": f"/{name}" for name in ("CERT", "KEY", "CA")}
 
     settings = run("", REDIS_TLS_ENABLED="yes", **files)
@@ -186,7 +186,7 @@ def test_container_warns_of_bitnami_variables_that_have_no_effect():
 
 
 @pytest.mark.parametrize(("name", "port"), [("redis.conf", 6379), ("overrides.conf", 7001)])
-def test_mounted_bitnami_config_file_replaces_or_extends_the_variables(name, port):
+def test_container_reads_a_mounted_bitnami_config_file(name, port):
     (mounted := Path("opt/bitnami/redis/mounted-etc")).mkdir(parents=True)
     (mounted / name).write_text("maxmemory 1gb\n")
 
@@ -197,7 +197,9 @@ def test_mounted_bitnami_config_file_replaces_or_extends_the_variables(name, por
 
 
 @pytest.mark.parametrize("mount", ["bitnami", "bitnami/valkey", "bitnami/valkey/data"])
-def test_bitnamis_volume_is_used_unless_the_node_has_data_already(tmp_path, monkeypatch, mount):
+def test_container_uses_a_mounted_bitnami_volume_unless_it_has_data_elsewhere(
+    tmp_path, monkeypatch, mount
+):
     for each in ("own", "bitnami/redis/data", "bitnami/valkey/data/appendonlydir"):
         Path(each).mkdir(parents=True)
     argv, environ = [f"--data-dir={tmp_path}/own", *IMAGE[1:]], {"REDIS_PASSWORD": "s3cret"}
@@ -231,7 +233,9 @@ def test_bitnamis_volume_is_used_unless_the_node_has_data_already(tmp_path, monk
         (("named/identity.json", "own/dump.rdb"), "named", "does not load Redis' files"),
     ],
 )
-def test_redis_data_dir_variable_never_silently_hides_existing_data(tmp_path, files, used, warning):
+def test_container_warns_if_a_new_data_directory_would_hide_existing_data(
+    tmp_path, files, used, warning
+):
     for each in files:
         Path(each).parent.mkdir(parents=True, exist_ok=True)
         Path(each).touch()
@@ -243,7 +247,7 @@ def test_redis_data_dir_variable_never_silently_hides_existing_data(tmp_path, fi
     assert [warning in each for each in settings.redis.warnings] == [True] * bool(warning)
 
 
-def test_unsupported_line_in_bitnami_overrides_stops_only_a_node_without_data(tmp_path):
+def test_unsupported_bitnami_directive_is_fatal_only_on_the_first_start(tmp_path):
     Path("overrides.conf").write_text("rename-command CONFIG other\nmaxmemory 1gb\n")
     argv = [f"--data-dir={tmp_path}", *IMAGE[1:]]
     environ = {"REDIS_PASSWORD": "s3cret", "REDIS_OVERRIDES_FILE": "overrides.conf"}

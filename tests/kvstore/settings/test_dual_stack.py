@@ -13,7 +13,7 @@ from raft.transport.sockets import listen
 
 
 @pytest.mark.parametrize(("has_ipv6", "host"), [(True, "::"), (False, "0.0.0.0")])
-def test_host_star_means_dual_stack_or_ipv4_if_ipv6_is_missing(monkeypatch, has_ipv6, host):
+def test_asterisk_as_host_listens_on_ipv6_too_if_available(monkeypatch, has_ipv6, host):
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: has_ipv6)
 
     settings = parse_settings(["--host=*", "--join=127.0.0.1:6379,127.0.0.1:6380"], {})
@@ -21,14 +21,14 @@ def test_host_star_means_dual_stack_or_ipv4_if_ipv6_is_missing(monkeypatch, has_
     assert (settings.host, settings.advertise_host) == (host, "127.0.0.1")
 
 
-def test_later_ipv4_host_flag_overrides_host_star():
+def test_later_host_flag_overrides_an_earlier_asterisk():
     flags = ["--host=*", "--host=0.0.0.0", "--advertise-host=kv"]
 
     assert parse_settings(flags, {}).host == "0.0.0.0"
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
-def test_ipv4_client_of_a_dual_stack_socket_gets_unmapped_ipv4_addresses():
+def test_ipv4_client_of_a_dual_stack_socket_keeps_its_plain_ipv4_address():
     with listen("::ffff:127.0.0.1", 0) as listening:
         port = listening.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)) as client:

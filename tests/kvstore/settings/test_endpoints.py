@@ -129,7 +129,7 @@ def test_every_tool_still_parses_the_endpoint_lists_that_0_9_0_accepted(
 @pytest.mark.parametrize("reader", "TCHV")
 @pytest.mark.parametrize("scheme", ["redis", "rediss"])
 @pytest.mark.parametrize("names", ["", "CA", "CA CERT", "CA CERT KEY", "CA KEY", "CERT KEY", "KEY"])
-def test_only_a_ca_variable_or_a_rediss_url_enables_client_tls(monkeypatch, reader, scheme, names):
+def test_only_a_ca_file_or_a_rediss_url_enables_client_tls(monkeypatch, reader, scheme, names):
     monkeypatch.setenv("KV_ENDPOINTS", f"{scheme}://a:1")
     for name in ("CA", "CERT", "KEY"):
         monkeypatch.setenv(f"KV_TLS_{name}", name * (name in names))

@@ -50,7 +50,7 @@ def test_redis_conf_configures_a_standalone_node():
     assert parse_settings(["--config", "redis.conf"], {}) == settings
 
 
-def test_redis_conf_with_a_join_flag_does_not_bootstrap_a_new_cluster():
+def test_node_with_a_redis_conf_file_can_join_an_existing_cluster():
     settings = read("bind 127.0.0.1", "--join", "127.0.0.1:7000")
 
     assert (settings.primary, settings.join) == (False, (("127.0.0.1", 7000),))
@@ -83,7 +83,7 @@ def test_debians_default_redis_conf_is_accepted():
 
 
 @pytest.mark.parametrize("path", sorted(DEFAULTS.glob("*.conf")), ids=lambda path: path.stem)
-def test_default_redis_conf_directives_of_newer_servers_are_accepted(path):
+def test_default_config_files_of_newer_redis_versions_are_accepted(path):
     warned = {each.split(": ")[2] for each in read(path.read_bytes()).redis.warnings}
 
     assert warned <= {"proto-max-bulk-len", "log-timestamp-format"}
@@ -157,7 +157,7 @@ def test_error_for_another_users_data_directory_suggests_chown(monkeypatch):
         check_files(settings)
 
 
-def test_every_parameter_of_config_get_is_a_directive_or_a_flag():
+def test_every_config_parameter_is_also_accepted_at_startup():
     assert {name for name in PARAMETERS if not is_directive(name)} <= {s.name for s in SETTINGS}
 
 
@@ -216,7 +216,7 @@ def test_flags_override_the_environment_which_overrides_redis_conf():
     assert (settings.port, settings.max_clients, settings.http_port) == (3, 2, 4)
 
 
-def test_command_line_directives_are_split_as_by_redis_server():
+def test_command_line_is_parsed_the_same_way_as_in_redis():
     settings = read("", "--save", "--requirepass", "--x", "--maxmemory 1kb", "--save", "")
 
     assert (settings.redis.password, settings.memory_bytes_max) == ("--x", 1024)

@@ -88,7 +88,9 @@ def followed(tmp_path: Path) -> ObservedStore:
     return ObservedStore(tmp_path)
 
 
-def test_apply_observer_gets_each_command_with_its_modified_keys(followed: ObservedStore) -> None:
+def test_observer_is_told_each_applied_command_and_the_keys_it_changed(
+    followed: ObservedStore,
+) -> None:
     assert followed.apply(b"MSET", b"a", b"1", b"b", b"2") == [
         (2, b"MSET", [(0, b"a"), (0, b"b")], []),
         "end",
@@ -101,14 +103,14 @@ def test_apply_observer_gets_each_command_with_its_modified_keys(followed: Obser
     ]
 
 
-def test_apply_observer_gets_no_command_event_for_a_no_op_write(followed: ObservedStore) -> None:
+def test_observer_is_not_told_of_a_write_that_changed_nothing(followed: ObservedStore) -> None:
     followed.apply(b"SET", b"a", b"1")
 
     assert followed.apply(b"SET", b"a", b"2", b"NX") == ["end", "applied"]
     assert followed.apply(b"LPUSH", b"a", b"x") == ["end", "applied"]
 
 
-def test_apply_observer_gets_batched_fast_path_sets_in_one_call(followed: ObservedStore) -> None:
+def test_observer_gets_a_batch_of_set_commands_in_one_call(followed: ObservedStore) -> None:
     data = b"".join(b"*3\r\n$3\r\nSET\r\n$1\r\n%b\r\n$1\r\n1\r\n" % key for key in (b"a", b"b"))
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     assert sets is not None
@@ -118,7 +120,7 @@ def test_apply_observer_gets_batched_fast_path_sets_in_one_call(followed: Observ
     assert followed.apply_entry(entry) == [(2, [b"a", b"b"], before + 2), "applied"]
 
 
-def test_apply_observer_is_told_of_lazily_expired_keys(followed: ObservedStore) -> None:
+def test_observer_is_told_of_lazily_expired_keys(followed: ObservedStore) -> None:
     followed.apply(b"SET", b"n", b"5", b"PX", b"10")
 
     assert followed.apply(b"INCR", b"n", now_ms=100) == [
@@ -128,7 +130,7 @@ def test_apply_observer_is_told_of_lazily_expired_keys(followed: ObservedStore) 
     ]
 
 
-def test_apply_observer_sees_a_transaction_as_one_write(
+def test_observer_sees_a_transaction_as_one_write(
     followed: ObservedStore,
 ) -> None:
     args = encode_exec([(NO_ENVELOPE, [b"SET", b"a", b"1"]), (NO_ENVELOPE, [b"INCR", b"a"])])
@@ -141,7 +143,7 @@ def test_apply_observer_sees_a_transaction_as_one_write(
     ]
 
 
-def test_apply_observer_sees_an_undone_blmove_as_one_write(followed: ObservedStore) -> None:
+def test_observer_sees_the_rollback_of_a_blmove_as_one_write(followed: ObservedStore) -> None:
     """It leaves one list for the other at one revision."""
     followed.apply(b"RPUSH", b"a", b"x", b"y")
     name = delivery_name(DeliveryOwner("member", "boot"), 1)
@@ -163,7 +165,7 @@ def test_apply_observer_gets_the_names_of_the_keys_that_flushdb_deleted(
     assert followed.apply(b"FLUSHDB") == [(3, b"FLUSHDB", [], []), {0: [b"a"]}, "end", "applied"]
 
 
-def test_apply_observer_is_told_which_system_keys_changed(followed):
+def test_observer_is_told_which_internal_keys_changed(followed):
     assert followed.apply(b"SYSTEM", USER + b"ann", b"0", b"on") == ["end", [USER + b"ann"]]
     assert followed.apply(b"SYSTEM", USER + b"ann", b"0", b"off") == ["end", "applied"]
 
@@ -186,7 +188,7 @@ def test_read_only_transaction_never_notifies_apply_observers(followed):
     assert followed.listener.heard == []
 
 
-def test_apply_observers_and_statistics_survive_a_snapshot_install(followed):
+def test_observers_are_still_notified_after_a_snapshot_is_installed(followed):
     machine = followed.machine
     machine.store.read_commands([[b"GET", b"a"]], 1, [])
 
@@ -199,7 +201,7 @@ def test_apply_observers_and_statistics_survive_a_snapshot_install(followed):
     assert machine.store.context.local.misses == 1
 
 
-def test_apply_observer_with_the_0_7_0_interface_still_gets_transaction_boundaries():
+def test_observer_written_for_version_0_7_0_still_sees_transaction_boundaries():
     store, heard = KeyValueStore(), []
 
     class OldObserver:
@@ -230,7 +232,7 @@ class NamedObserver(ApplyObserver):
         self.heard.append(self.name)
 
 
-def test_apply_observers_are_notified_in_a_fixed_order_whenever_they_subscribed(followed):
+def test_notification_order_of_observers_does_not_depend_on_subscription_order(followed):
     machine, heard = followed.machine, []
     observers = [NamedObserver(machine, name, heard) for name in ("answer", "a", "gone", "b")]
     for each in reversed(observers):
@@ -242,7 +244,7 @@ def test_apply_observers_are_notified_in_a_fixed_order_whenever_they_subscribed(
     assert heard == ["a", "b", "answer"]
 
 
-def test_unsubscribed_apply_observer_gets_system_events_but_no_ordinary_writes(followed):
+def test_unsubscribed_observer_is_told_only_of_internal_changes(followed):
     machine, heard = followed.machine, []
     NamedObserver(machine, "a", heard)
 
@@ -256,7 +258,7 @@ def test_unsubscribed_apply_observer_gets_system_events_but_no_ordinary_writes(f
     assert len(heard) == 4
 
 
-def test_system_key_hooks_run_before_apply_observers_even_if_a_hook_fails(followed):
+def test_failing_hook_does_not_stop_later_hooks_or_observers(followed):
     hooks, heard = followed.machine.local.system_key_hooks, []
     NamedObserver(followed.machine, "observer", heard)
     hooks.add(Mock(side_effect=AssertionError), USER)
@@ -268,7 +270,7 @@ def test_system_key_hooks_run_before_apply_observers_even_if_a_hook_fails(follow
     assert heard == ["hook", "observer"]
 
 
-def test_apply_observers_are_subscribed_only_while_their_feature_is_in_use(server, node):
+def test_observer_is_subscribed_only_while_its_feature_is_in_use(server, node):
     agree_on(node.store, PROGRAM.level)
     client, local = client_of(server), node.machine.local
     assert not local.subscribers

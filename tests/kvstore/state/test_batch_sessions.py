@@ -68,7 +68,7 @@ def numbers(*values: int) -> list[bytes]:
     return [b"%d" % value for value in values]
 
 
-def test_session_rejects_a_command_at_or_before_its_last_applied_position():
+def test_session_rejects_a_repeated_or_out_of_order_command():
     node = Node()
     assert node.do("INCR n", batch=1, position=3) == 1
 
@@ -78,7 +78,7 @@ def test_session_rejects_a_command_at_or_before_its_last_applied_position():
     assert node.do("INCR n", batch=1, position=4) == 2
 
 
-def test_fencing_a_batch_rejects_earlier_attempts_but_keeps_their_cached_replies():
+def test_retrying_a_batch_blocks_late_commands_from_its_earlier_attempts():
     node = Node()
     node.do("INCR n")
     assert node.fence(attempt=2) == "OK"
@@ -89,7 +89,7 @@ def test_fencing_a_batch_rejects_earlier_attempts_but_keeps_their_cached_replies
     assert node.replies() == {0: (b":1\r\n",)}
 
 
-def test_expired_session_rejects_its_old_batch_but_accepts_a_newer_batch():
+def test_expired_session_rejects_a_retry_but_accepts_new_requests():
     node = Node()
     node.do("INCR n")
     node.now_ms += BATCH_SESSION_TTL_MS
@@ -107,7 +107,7 @@ def test_least_recently_used_session_is_dropped_at_the_limit(monkeypatch):
     assert (node.fence(2, 2), node.fence(1, 3), node.fence(3, 4)) == ("EXPIRED", "OK", "OK")
 
 
-def test_batch_with_a_far_future_timestamp_opens_no_session():
+def test_request_with_a_timestamp_far_in_the_future_is_rejected():
     node = Node()
 
     assert node.do("INCR n", batch=2 * BATCH_SESSION_TTL_MS * 10**6) == "RESUME"
@@ -129,7 +129,9 @@ def test_cached_session_replies_do_not_affect_the_state_hash(monkeypatch):
     assert large.store.sessions.batches.memory_bytes < 10_000
 
 
-def test_live_and_expired_batch_sessions_stay_so_after_a_restart(tmp_path: Path, monkeypatch):
+def test_restart_preserves_which_sessions_are_live_and_which_have_expired(
+    tmp_path: Path, monkeypatch
+):
     monkeypatch.setattr(batch_sessions, "BATCH_SESSIONS_MAX", 2)
     node = Node()
     for session, batch in ((1, 1), (2, 2), (3, 3), (2, 4)):
@@ -156,7 +158,7 @@ def test_cached_session_replies_stay_within_their_share_of_maxmemory():
 
 
 @pytest.mark.parametrize("has_resumed", [False, True])
-def test_undelivered_pop_is_requeued_once_unless_the_client_has_resumed(has_resumed):
+def test_popped_element_is_put_back_unless_its_client_has_reconnected(has_resumed):
     node = Node()
     node.write(b"RPUSH q a".split())
     node.do(f"DELIVER 0:1:{FIRST} BLPOP q 0")
@@ -170,7 +172,7 @@ def test_undelivered_pop_is_requeued_once_unless_the_client_has_resumed(has_resu
     assert node.replies()[0] == (b":%d\r\n" % has_resumed,)
 
 
-def test_undelivered_pop_is_requeued_even_if_its_ack_was_never_applied():
+def test_popped_element_is_put_back_if_the_client_never_received_it():
     node = Node()
     node.write(b"RPUSH q a b".split())
     name = f"0:1:{FIRST}"
@@ -183,7 +185,7 @@ def test_undelivered_pop_is_requeued_even_if_its_ack_was_never_applied():
     assert node.write([b"REQUEUE", name.encode()]) == 0
 
 
-def test_restore_from_backup_drops_batch_sessions():
+def test_restoring_a_backup_expires_client_sessions():
     node = Node()
     node.do("INCR n")
     node.write([b"RENEW", b"1000"])
@@ -191,7 +193,7 @@ def test_restore_from_backup_drops_batch_sessions():
     assert node.fence() == "EXPIRED"
 
 
-def test_script_entry_is_skipped_whole_if_one_of_its_sessions_was_fenced():
+def test_outdated_attempt_of_a_script_applies_none_of_its_writes():
     node = Node()
     node.fence()
     keep = Envelope(batch_tag=BatchTag(1, FIRST, 0, 0, 0)), [b"KEEP", b":1\r\n"]
@@ -202,7 +204,7 @@ def test_script_entry_is_skipped_whole_if_one_of_its_sessions_was_fenced():
 
 
 @pytest.mark.parametrize("is_fenced", [False, True])
-def test_fencing_rejects_only_the_fenced_sessions_sets_in_a_shared_entry(is_fenced):
+def test_rejected_write_does_not_affect_other_sessions_in_the_same_entry(is_fenced):
     node = Node()
     if is_fenced:
         node.fence()
@@ -217,7 +219,7 @@ def test_fencing_rejects_only_the_fenced_sessions_sets_in_a_shared_entry(is_fenc
     assert node.replies(2) == dict.fromkeys((0, 1), (b"+OK\r\n",))
 
 
-def test_write_metadata_round_trips_through_batch_and_inline_encodings():
+def test_metadata_of_a_write_survives_both_log_entry_encodings():
     tag = BatchTag(2**62 - 1, 2**63 - 1, 999, 999, 7)
     envelopes = [Envelope(3, (1, 2, 1), tag), NO_ENVELOPE, Envelope(batch_tag=tag)]
     writes = [(envelope, [b"INCR", b"n"]) for envelope in envelopes]
@@ -240,7 +242,7 @@ def nack(node: Node, session: int = 1) -> int:
 
 @pytest.mark.parametrize("is_acked", [False, True])
 @pytest.mark.parametrize("pop", TAKES)
-def test_once_nack_undoes_a_pop_exactly_once(pop, is_acked):
+def test_repeated_nack_command_undoes_a_pop_only_once(pop, is_acked):
     node = Node()
     for line in BEFORE:
         node.write(line.encode().split())
@@ -256,7 +258,7 @@ def test_once_nack_undoes_a_pop_exactly_once(pop, is_acked):
 
 
 @pytest.mark.parametrize("nack_is_first", [False, True])
-def test_pop_undone_by_both_client_and_server_is_requeued_once(nack_is_first):
+def test_pop_is_undone_only_once_if_client_and_server_both_try(nack_is_first):
     node = Node()
     node.write(b"RPUSH q a".split())
     pop_and_ack(node)
@@ -268,7 +270,7 @@ def test_pop_undone_by_both_client_and_server_is_requeued_once(nack_is_first):
 
 
 @pytest.mark.parametrize("event", ["resumed ACK", "next batch", "expiry"])
-def test_acknowledged_pop_can_be_undone_until_the_next_batch_or_session_expiry(event):
+def test_acknowledged_pop_cannot_be_undone_after_the_session_moves_on(event):
     node = Node()
     node.write([b"RPUSH", b"q", b"x" * 100_000])
     pop_and_ack(node)
@@ -281,7 +283,9 @@ def test_acknowledged_pop_can_be_undone_until_the_next_batch_or_session_expiry(e
     assert node.store.sessions.batches.memory_bytes < 10_000
 
 
-def test_restarted_node_evicts_the_same_pop_undo_records_as_its_peers(tmp_path: Path, monkeypatch):
+def test_restarted_node_agrees_with_its_peers_on_which_pops_can_be_undone(
+    tmp_path: Path, monkeypatch
+):
     monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 3500)
     node, again = Node(), Node()
     node.store.local.kept_replies_bytes_max = 0
@@ -299,7 +303,7 @@ def test_restarted_node_evicts_the_same_pop_undo_records_as_its_peers(tmp_path: 
     assert again.store.state_hash == node.store.state_hash
 
 
-def test_pop_undo_records_stay_within_their_share_of_the_memory_limit():
+def test_elements_kept_for_undoing_pops_use_limited_memory():
     node, limit = Node(), 32 << 20
     node.store.local.kept_replies_bytes_max = 0
     for session, size_bytes in enumerate([900_000] * 4 + [3_000_000], 1):
@@ -311,7 +315,7 @@ def test_pop_undo_records_stay_within_their_share_of_the_memory_limit():
     assert [nack(node, session) for session in range(1, 6)] == [0, 0, 1, 1, 0]
 
 
-def test_pop_ack_in_a_cluster_with_0_7_nodes_keeps_their_state_hash():
+def test_acknowledging_a_pop_gives_the_same_state_hash_as_in_version_0_7():
     node = Node()
     node.store = KeyValueStore()
     node.write(b"LEVEL 8 0.7.0".split())
@@ -326,7 +330,7 @@ def test_pop_ack_in_a_cluster_with_0_7_nodes_keeps_their_state_hash():
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_snapshot_holds_batch_sessions_as_of_its_start_despite_concurrent_writes(seed, monkeypatch):
+def test_sessions_are_saved_consistently_despite_concurrent_writes(seed, monkeypatch):
     """Every change of a session must be announced before it is made, or a restart finds damage."""
     monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 200)
     node, stored, random = Node(), StoredRows(), Random(seed)

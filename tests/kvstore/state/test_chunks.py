@@ -72,7 +72,7 @@ def test_snapshot_with_damaged_command_chunks_is_rejected(halfway: Path, damage:
         load(halfway)
 
 
-def test_log_replay_onto_a_backup_completes_a_partly_stored_chunked_command(
+def test_log_replay_completes_a_long_command_that_a_backup_holds_in_part(
     halfway: Path,
 ) -> None:
     for entry in log()[7:]:
@@ -81,7 +81,7 @@ def test_log_replay_onto_a_backup_completes_a_partly_stored_chunked_command(
     assert load_state_from_db_file(halfway / "backup")[1].keys.get(b"k") == VALUE
 
 
-def test_restore_from_backup_drops_incomplete_chunked_commands(halfway: Path) -> None:
+def test_restoring_a_backup_drops_partly_replicated_long_commands(halfway: Path) -> None:
     """Their ends would never come."""
     (halfway / "new").mkdir()
     with open_db(halfway / "new") as db:
@@ -93,7 +93,7 @@ def test_restore_from_backup_drops_incomplete_chunked_commands(halfway: Path) ->
 @pytest.mark.parametrize(
     ("unix_ms", "value", "next_ms"), [(second(9) - 1, b"5", second(9)), (second(9), VALUE, None)]
 )
-def test_point_in_time_restore_dates_a_chunked_command_by_its_final_entry(
+def test_point_in_time_restore_includes_a_long_command_only_once_complete(
     tmp_path: Path, unix_ms: int, value: bytes, next_ms: int | None
 ) -> None:
     for name in "ab":

@@ -14,7 +14,7 @@ def test_mean_command_time_recovers_from_one_slow_call_within_thirty_fast_calls(
     assert times.means_s[b"EVAL"] < LONG_MEAN_S
 
 
-def test_mean_time_of_an_idle_command_expires_later_if_the_command_is_slow():
+def test_average_duration_is_remembered_longer_for_a_slow_command():
     times = CommandTimes()
     for name, took_s in (b"SET", 0.001), (b"ZADD", 0.001), (b"EVAL", 3 * MEAN_AGE_S):
         times.update_mean(name, took_s)

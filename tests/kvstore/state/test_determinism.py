@@ -85,7 +85,7 @@ def _apply(store: KeyValueStore, now_ms: int, writes: Sequence[Write]) -> list[t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_frequent_restarts_do_not_change_the_state_or_replies_of_random_commands(seed: int) -> None:
+def test_frequent_restarts_change_neither_the_state_nor_the_replies(seed: int) -> None:
     """And gives the same replies, and the same commands to replicas of Redis. What it reads meanwhile
     changes nothing.
     """

@@ -97,7 +97,7 @@ def test_transaction_under_a_memory_limit_applies_fully_or_not_at_all(seed, monk
 
 
 @pytest.mark.slow
-def test_every_command_that_reserves_memory_has_the_amplifies_flag(monkeypatch):
+def test_every_command_that_reserves_memory_is_flagged_in_the_command_table(monkeypatch):
     """One without it could be refused in the middle of a transaction."""
     asking, store = set(), new_store()
 
@@ -159,7 +159,7 @@ def test_transaction_arguments_do_not_count_against_the_hard_memory_limit(store)
     assert apply_within(store, MB // 10, command) == [1, OK, 0]
 
 
-def test_transaction_skips_the_memory_dry_run_if_only_its_first_write_can_fail(store, monkeypatch):
+def test_transaction_skips_the_memory_precheck_if_nothing_would_need_a_rollback(store, monkeypatch):
     monkeypatch.setattr(dry_run, "DryRun", None)
 
     assert apply_within(store, 2 * MB, transaction("GET small", "COPY big copy", "DEL big")) == [
@@ -167,7 +167,7 @@ def test_transaction_skips_the_memory_dry_run_if_only_its_first_write_can_fail(s
     ]
 
 
-def test_oom_rejects_single_commands_of_a_transaction_while_a_member_is_older():
+def test_oom_error_does_not_abort_a_whole_transaction_before_an_upgrade():
     store = new_store(ATOMIC_REFUSALS_LEVEL - 1)
 
     refused, stored = apply_within(store, 0, transaction(f"SETRANGE a {MB} x", "SET b 1"))
@@ -179,7 +179,7 @@ def test_oom_rejects_single_commands_of_a_transaction_while_a_member_is_older():
 
 
 @pytest.mark.parametrize("is_queued", [False, True])
-def test_oom_rejected_session_write_can_be_retried_and_is_still_deduplicated(store, is_queued):
+def test_write_retried_after_an_oom_error_runs_exactly_once(store, is_queued):
     write(store, b"SESSION", b"OPEN", b"7")
     line = "SESSION DO 7 1 1 COPY big copy REPLACE"
     command = transaction("DEL none", line) if is_queued else split_envelope(line.encode().split())
@@ -204,7 +204,7 @@ def test_oom_rejected_session_write_can_be_retried_and_is_still_deduplicated(sto
     ],
     ids=["window moves", "copy", "serial twice", "serial forgotten", "closed"],
 )
-def test_oom_rejects_a_whole_transaction_that_modifies_its_own_session(store, lines):
+def test_oom_error_also_rolls_back_the_session_changes_of_a_transaction(store, lines):
     write(store, b"SESSION", b"OPEN", b"7")
     before = store.state_hash
 
@@ -212,7 +212,7 @@ def test_oom_rejects_a_whole_transaction_that_modifies_its_own_session(store, li
     assert store.state_hash == before
 
 
-def test_session_caches_no_reply_for_an_oom_rejected_transaction(store):
+def test_oom_error_of_a_transaction_is_not_cached_for_retries(store):
     """A kept reply says that it was executed."""
     tag = BatchTag(session=1, batch=NOW * 10**6, attempt=0, position=0, flags=0)
     _, argv = transaction("DEL small", "COPY big copy")
@@ -253,7 +253,7 @@ def test_oom_rejected_transaction_gets_execabort_with_the_cause(limited):
         "redis.call('SETRANGE', 'a', 2e7, 'x') redis.call('DEL', 'a')",
     ],
 )
-def test_script_over_the_hard_memory_limit_changes_nothing(limited, node, body):
+def test_script_that_needs_too_much_memory_changes_nothing(limited, node, body):
     before = node.store.state_hash
 
     with pytest.raises(redis.exceptions.OutOfMemoryError, match="it needs about"):
@@ -262,7 +262,7 @@ def test_script_over_the_hard_memory_limit_changes_nothing(limited, node, body):
 
 
 @pytest.mark.slow
-def test_script_may_reuse_freed_memory_and_store_its_arguments_above_the_limit(limited):
+def test_script_may_reuse_the_memory_that_it_has_freed(limited):
     limited.eval("for i = 1, 6 do redis.call('SETRANGE', i, 5e6, 'x') redis.call('DEL', i) end", 0)
     limited.eval("redis.call('SET', 'a', ARGV[1])", 0, "x" * 18 * MIB)
     limited.config_set("maxmemory", MIB + 1)

@@ -47,9 +47,7 @@ def test_batch_of_writes_round_trips_through_a_log_entry(
 
 @pytest.mark.slow
 @given(TIMESTAMPS, st.tuples(ENVELOPES, ARGVS))
-def test_single_write_in_argv_form_round_trips_through_a_log_entry(
-    now_ms: int, write: Write
-) -> None:
+def test_single_write_survives_encoding_as_a_plain_argument_list(now_ms: int, write: Write) -> None:
     """So servers write their own entries, and all of them at level 1."""
     assert decode_payload(encode_payload(now_ms, inline_envelope(write))) == (now_ms, [write])
 

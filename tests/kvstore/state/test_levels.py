@@ -89,7 +89,9 @@ def test_revision_grows_by_one_with_each_write_that_changes_something(
     assert store.state_hash == store.recompute_state_hash()
 
 
-def test_cas_rejects_a_version_read_before_a_restore(store: KeyValueStore) -> None:
+def test_cas_command_rejects_a_key_version_from_before_a_backup_was_restored(
+    store: KeyValueStore,
+) -> None:
     """A client that read before a disaster must not overwrite what it never saw."""
     write(store, b"SET", b"stock", b"28 pieces")
     seen = version(store, b"stock")
@@ -104,7 +106,7 @@ def test_cas_rejects_a_version_read_before_a_restore(store: KeyValueStore) -> No
         assert isinstance(reply, KVError)
 
 
-def test_revisions_keep_growing_after_a_restore_with_a_slow_clock(store: KeyValueStore) -> None:
+def test_key_versions_never_go_back_when_a_backup_is_restored(store: KeyValueStore) -> None:
     """The larger of the last known number and the time: neither alone is enough."""
     write(store, b"RENEW", b"5")
     write(store, b"SET", b"k", b"1")
@@ -144,7 +146,7 @@ def test_deduplication_distinguishes_commands_that_differ_in_argument_boundaries
     assert isinstance(do(store, 1, *other), SerialReusedError)
 
 
-def test_session_open_without_an_id_works_only_at_feature_level_1(store: KeyValueStore) -> None:
+def test_upgraded_cluster_refuses_to_open_a_session_without_an_id(store: KeyValueStore) -> None:
     """A primary that has just started may not know the level yet. Its log index is no id: a
     restored cluster comes to the same one again.
     """
@@ -183,7 +185,7 @@ def test_duplicate_session_writes_within_one_log_entry_apply_once(
 
 
 @pytest.mark.parametrize("level", [USERS_LEVEL, PROGRAM.level])
-def test_lru_order_of_sessions_used_in_one_log_entry_survives_a_restart(
+def test_eviction_order_of_sessions_survives_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
     """The one unused for longest goes. So the place in the entry counts, and has to be saved."""
@@ -235,7 +237,7 @@ def test_restore_from_backup_ends_all_sessions(store: KeyValueStore) -> None:
 
 
 @pytest.mark.parametrize("level", [UNIX_EXPIRY_LEVEL - 1, UNIX_EXPIRY_LEVEL])
-def test_absolute_expiry_is_converted_with_the_replicated_clock_offset(level: int) -> None:
+def test_absolute_expiry_time_is_converted_from_unix_time_to_cluster_time(level: int) -> None:
     """Keys expire by cluster time, of which Unix time may be an hour ahead by now."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % level, b"test")
@@ -278,7 +280,7 @@ def test_clock_correction_preserves_absolute_expiry_times_and_relative_ttls(
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_px_and_pxat_keys_expire_on_time_across_random_clock_jumps(seed: int) -> None:
+def test_keys_expire_on_time_despite_random_clock_jumps(seed: int) -> None:
     """Against a dict. What has expired never comes back, though Unix time may go back."""
     rng = random.Random(seed)
     store, now_ms, offset_ms = KeyValueStore(), NOW, 0
@@ -318,7 +320,7 @@ def test_px_and_pxat_keys_expire_on_time_across_random_clock_jumps(seed: int) ->
 # ---- Levels ------------------------------------------------------------------------------------
 
 
-def test_key_versions_continue_from_the_log_index_after_leaving_feature_level_1() -> None:
+def test_key_versions_keep_growing_after_an_upgrade_from_the_first_release() -> None:
     """Until then log indexes are versions and session ids; none of either may come again."""
     store = KeyValueStore()
     session = write(store, b"SESSION", b"OPEN")
@@ -333,7 +335,7 @@ def test_key_versions_continue_from_the_log_index_after_leaving_feature_level_1(
     assert (store.cluster_level.level, store.cluster_level.version) == (2, "0.2.0")
 
 
-def test_state_hash_covers_existing_keys_after_a_feature_level_upgrade(tmp_path: Path) -> None:
+def test_state_hash_stays_correct_after_a_cluster_upgrade(tmp_path: Path) -> None:
     """A node that loads the state afterwards rehashes all keys. Members compare their hashes."""
     store = KeyValueStore()
     write(store, b"SET", b"k", b"before")
@@ -349,7 +351,7 @@ def test_state_hash_covers_existing_keys_after_a_feature_level_upgrade(tmp_path:
     assert loaded.state_hash == store.state_hash
 
 
-def test_hash_of_the_cluster_feature_level_is_stable_across_releases() -> None:
+def test_cluster_version_has_the_same_hash_in_every_release() -> None:
     """Members of the next version compare it with theirs, whatever Agreement looks like there."""
     assert ClusterLevel(2, "0.2.0", -5).hash == 0x9E8EBE22
     assert LEVEL_1.hash == 0
@@ -374,7 +376,7 @@ def test_cluster_feature_level_never_decreases(store: KeyValueStore) -> None:
         (b"SESSION", b"DO", b"%d" % SESSION, b"1", b"1", b"SET", b"k", b"v", b"IFNEWER"),
     ],
 )
-def test_entry_that_only_a_newer_version_knows_is_not_applied(
+def test_node_refuses_to_apply_an_entry_from_a_newer_version(
     store: KeyValueStore, argv: tuple[bytes, ...]
 ) -> None:
     """An error for an answer would be another state than the primary's."""
@@ -390,7 +392,7 @@ def test_entry_that_only_a_newer_version_knows_is_not_applied(
 # ---- On disk -----------------------------------------------------------------------------------
 
 
-def test_snapshot_at_feature_level_1_uses_the_file_format_of_0_1_0(tmp_path: Path) -> None:
+def test_snapshot_keeps_the_old_file_format_until_the_cluster_is_upgraded(tmp_path: Path) -> None:
     """It may be sent to a follower that is not upgraded yet, or the node may be downgraded."""
     store = KeyValueStore()
     write(store, b"SET", b"k", b"1")
@@ -454,7 +456,7 @@ def test_first_write_after_startup_waits_until_the_feature_level_is_known(
     assert len(waits) == 1
 
 
-def test_session_open_sent_before_an_election_returns_a_session_id(
+def test_session_requested_during_an_election_is_opened_afterwards(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Meanwhile the node learns what was agreed on: another id is due then than at level 1."""
@@ -475,7 +477,7 @@ def test_session_open_sent_before_an_election_returns_a_session_id(
     assert client.file.readline().startswith(b":")
 
 
-def test_newly_started_follower_redirects_writes_instead_of_reporting_an_upgrade(
+def test_newly_started_follower_redirects_a_write_with_a_moved_error(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A secondary that has just started must not report an upgrade when there is none."""

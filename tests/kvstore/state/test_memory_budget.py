@@ -35,7 +35,7 @@ def test_data_limit_is_maxmemory_minus_the_process_overhead(limit_mib: int, data
     assert data_bytes_max(limit_mib * MIB) == data_mib * MIB
 
 
-def test_data_limit_grows_with_maxmemory_and_is_no_lower_than_in_0_8_0() -> None:
+def test_memory_available_for_data_grows_with_maxmemory() -> None:
     def released(limit: int) -> int:
         left = limit - 56 * MIB - min(64 * MIB, limit // 16)
         return left if left >= limit // 4 else limit
@@ -142,7 +142,7 @@ def test_process_memory_stays_within_125_percent_of_maxmemory_across_a_restart(
 
 
 @pytest.mark.cluster
-def test_maxmemory_bounds_every_nodes_process_under_concurrent_large_writes() -> None:
+def test_every_node_stays_near_maxmemory_under_concurrent_large_writes() -> None:
     """Sessions at the primary and at a secondary, then values of 2 MiB, from 32 connections."""
     limit_mib, largest_mib = 160, 2
     values = random.Random(1).randbytes(largest_mib * MIB)

@@ -62,7 +62,7 @@ def log() -> Log:
     return Log()
 
 
-def test_migration_pause_rejects_writes_until_its_deadline(log: Log) -> None:
+def test_writes_are_rejected_while_paused_for_a_migration(log: Log) -> None:
     assert log.migrate(MigrationState(100).encode()) == 1
 
     assert isinstance(log.do(b"INCR", b"k", now_ms=99), WritesPausedError)
@@ -70,7 +70,7 @@ def test_migration_pause_rejects_writes_until_its_deadline(log: Log) -> None:
     assert log.do(b"INCR", b"k", now_ms=100) == 2
 
 
-def test_migration_pause_entry_is_flagged_as_able_to_reject_later_async_writes() -> None:
+def test_raft_is_told_that_pausing_for_a_migration_may_reject_later_writes() -> None:
     """Raft asks for this with ``--replication async``. The version is as long as any."""
     stop = encode_payload(
         2**60, [b"SYSTEM", MIGRATION_KEY, b"%d" % 2**64, MigrationState(2**60).encode()]
@@ -88,7 +88,7 @@ def test_migration_cannot_finish_after_its_write_pause_has_expired(log: Log) -> 
     assert log.do(b"INCR", b"k", now_ms=100) == 2
 
 
-def test_migrated_store_rejects_reads_and_writes_until_the_migration_is_undone(log: Log) -> None:
+def test_source_of_a_finished_migration_rejects_reads_and_writes(log: Log) -> None:
     log.migrate(MOVED)
 
     assert isinstance(log.do(b"INCR", b"k", now_ms=10**9), MovedAwayError)
@@ -107,7 +107,7 @@ def test_expired_keys_are_purged_during_a_migration_pause(log: Log) -> None:
     assert len(log.store) == 1
 
 
-def test_script_write_during_a_migration_pause_gets_a_retry_instead_of_an_error(log: Log) -> None:
+def test_script_is_told_to_retry_while_writes_are_paused_for_a_migration(log: Log) -> None:
     """No reply reports that to them. An error would look as if they had written."""
     log.migrate(MigrationState(100).encode())
     write = [(NO_ENVELOPE, [b"INCR", b"k"])]
@@ -126,7 +126,7 @@ def test_function_libraries_cannot_change_during_a_migration_pause(log: Log) -> 
     assert log.do(b"SYSTEM", LIBRARIES, b"0", b"x", now_ms=100) == 1
 
 
-def test_cluster_restored_from_a_migrated_store_serves_its_keys_again(log: Log) -> None:
+def test_restoring_a_backup_clears_the_redirect_left_by_a_migration(log: Log) -> None:
     """As in a cluster that was restored from a backup."""
     log.migrate(MOVED)
 
@@ -135,7 +135,7 @@ def test_cluster_restored_from_a_migrated_store_serves_its_keys_again(log: Log) 
     assert log.get() == b"1"
 
 
-def test_migrated_status_survives_a_snapshot_load(log: Log) -> None:
+def test_redirect_left_by_a_migration_survives_loading_a_snapshot(log: Log) -> None:
     log.migrate(MOVED)
     flush = log.store.begin_flush()
     rows = {
@@ -172,7 +172,7 @@ def migrate(client: Any) -> None:
     client.execute_command("HANDOVER", "FINISH", stop, json.dumps(SHARDS))
 
 
-def test_migrated_cluster_redirects_clients_to_the_target_with_moved(client: Any) -> None:
+def test_clients_are_redirected_to_the_new_cluster_after_a_migration(client: Any) -> None:
     migrate(client)
 
     for request in (["GET", "k1"], ["SET", "k1", 2], ["EVAL", "return 1", 1, "k1"]):
@@ -186,7 +186,7 @@ def test_migrated_cluster_redirects_clients_to_the_target_with_moved(client: Any
 
 
 @pytest.mark.parametrize("name", ["GET", "STRLEN", "INCR"])
-def test_migrated_node_answers_moved_without_a_quorum(
+def test_old_node_redirects_clients_after_a_migration_even_without_a_quorum(
     node: PromptNode, client: Any, name: str
 ) -> None:
     """The old nodes are shut down one by one, and the last one has no majority."""
@@ -199,7 +199,7 @@ def test_migrated_node_answers_moved_without_a_quorum(
     assert not read.called
 
 
-def test_exec_after_a_migration_fails_with_a_top_level_moved(client: Any) -> None:
+def test_whole_transaction_gets_one_moved_error_after_a_migration(client: Any) -> None:
     """Clients follow a redirect only if it is not nested in another reply."""
     migrate(client)
 
@@ -210,7 +210,7 @@ def test_exec_after_a_migration_fails_with_a_top_level_moved(client: Any) -> Non
             pipeline.execute(raise_on_error=False)
 
 
-def test_cluster_nodes_shards_and_info_describe_the_target_after_a_migration(client: Any) -> None:
+def test_topology_commands_describe_the_new_cluster_after_a_migration(client: Any) -> None:
     """Also if a master has several ranges, as after any resharding. Lettuce looks for "myself"."""
     one, other, replica = (["10.0.0.1", 7000 + n, f"{n}" * 40] for n in range(3))
     shards = [[0, 99, [one]], [100, 100, [other, replica]], [101, SLOTS - 1, [one]]]
@@ -233,7 +233,7 @@ def test_cluster_nodes_shards_and_info_describe_the_target_after_a_migration(cli
         client.cluster("REPLICAS", replica[2])
 
 
-def test_handover_return_serves_migrated_keys_again_unchanged(client: Any) -> None:
+def test_undoing_a_migration_makes_the_old_keys_available_again(client: Any) -> None:
     migrate(client)
 
     assert client.execute_command("HANDOVER", "READ", "k", "none")[1:] == [
@@ -246,7 +246,7 @@ def test_handover_return_serves_migrated_keys_again_unchanged(client: Any) -> No
     assert client.incr("k") == 2
 
 
-def test_handover_end_does_not_undo_a_finished_migration(client: Any) -> None:
+def test_ending_the_write_pause_does_not_undo_a_finished_migration(client: Any) -> None:
     """The target may have been written by then."""
     migrate(client)
 
@@ -256,7 +256,7 @@ def test_handover_end_does_not_undo_a_finished_migration(client: Any) -> None:
         client.get("k")
 
 
-def test_handover_finish_is_rejected_after_writes_have_resumed(client: Any) -> None:
+def test_migration_cannot_finish_after_writes_have_resumed(client: Any) -> None:
     stop = client.execute_command("HANDOVER", "STOP", 10_000)
     client.execute_command("HANDOVER", "END")
     with pytest.raises(redis.ResponseError, match="more writes in the meantime"):
@@ -265,7 +265,7 @@ def test_handover_finish_is_rejected_after_writes_have_resumed(client: Any) -> N
     assert client.incr("k") == 2
 
 
-def test_handover_finish_is_rejected_with_the_id_of_an_earlier_write_pause(client: Any) -> None:
+def test_migration_cannot_finish_if_writes_resumed_between_two_pauses(client: Any) -> None:
     """Writes went on between the two."""
     stop = client.execute_command("HANDOVER", "STOP", 9_000)
     client.execute_command("HANDOVER", "END")
@@ -276,7 +276,7 @@ def test_handover_finish_is_rejected_with_the_id_of_an_earlier_write_pause(clien
         client.execute_command("HANDOVER", "FINISH", stop, json.dumps(SHARDS))
 
 
-def test_handover_stop_succeeds_after_an_earlier_write_pause_has_expired(
+def test_migration_can_pause_writes_again_after_an_earlier_pause_expired(
     clock: SteppedClock, client: Any
 ) -> None:
     """As after a command that was killed."""
@@ -286,14 +286,14 @@ def test_handover_stop_succeeds_after_an_earlier_write_pause_has_expired(
     assert client.execute_command("HANDOVER", "STOP", 10_000) > first
 
 
-def test_handover_stop_is_rejected_after_a_finished_migration(client: Any) -> None:
+def test_finished_migration_cannot_pause_writes_again(client: Any) -> None:
     migrate(client)
 
     with pytest.raises(redis.ResponseError, match="moved already"):
         client.execute_command("HANDOVER", "STOP", 10_000)
 
 
-def test_handover_is_rejected_until_every_member_supports_migration(
+def test_migration_is_refused_until_every_member_supports_it(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, MIGRATION_LEVEL - 1)
@@ -301,7 +301,7 @@ def test_handover_is_rejected_until_every_member_supports_migration(
         client.execute_command("HANDOVER", "SHOW")
 
 
-def test_handover_changed_lists_each_key_modified_since_a_revision_once(client: Any) -> None:
+def test_migration_lists_each_changed_key_only_once(client: Any) -> None:
     def changed(since: int) -> tuple[int, int, list[str]]:
         known, revision, keys = client.execute_command("HANDOVER", "CHANGED", since)
         return known, revision, sorted(keys)
@@ -319,7 +319,7 @@ def test_handover_changed_lists_each_key_modified_since_a_revision_once(client: 
     assert changed(0)[0] == begin, "what was before is not known"
 
 
-def test_large_flushall_resets_the_changed_key_history_of_a_migration(
+def test_flushing_many_keys_resets_the_change_tracking_of_a_migration(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migration_changes, "EMPTIED_NAMES_MAX", 1)
@@ -331,7 +331,7 @@ def test_large_flushall_resets_the_changed_key_history_of_a_migration(
     assert client.execute_command("HANDOVER", "CHANGED", begin) == [begin + 1, begin + 1, []]
 
 
-def test_changed_key_history_of_a_migration_keeps_the_newest_keys_on_overflow(
+def test_migration_forgets_the_oldest_changes_when_too_many_keys_change(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a long migration would restart again and again: the caller has the older ones."""

@@ -89,7 +89,7 @@ def test_node_downgraded_below_the_clusters_feature_level_does_not_campaign(
     assert trio.leader().status.trouble == ""
 
 
-def test_slow_log_entry_neither_blocks_reads_nor_causes_an_election(
+def test_slowly_applied_entry_does_not_block_reads(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One entry may hold many commands, and each of them may be slow."""
@@ -195,7 +195,7 @@ def test_join_is_rejected_if_the_name_or_address_belongs_to_another_member(
         (6, b"x"),
     ],
 )
-def test_join_with_a_malformed_name_id_or_address_is_rejected(
+def test_join_request_with_a_malformed_field_is_rejected(
     shared_trio: StoreTrio, position: int, arg: bytes
 ) -> None:
     """Every node dials the addresses in the log, for ever. So they are checked before (promise G8)."""

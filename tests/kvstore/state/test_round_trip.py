@@ -110,7 +110,7 @@ def test_loaded_store_equals_the_saved_one_in_every_field(stores):
     assert [*differences(*stores, "store", set())] == []
 
 
-def test_save_and_load_fixture_sets_every_field_of_the_store(stores):
+def test_fixture_fills_every_field_of_the_store(stores):
     """A field that keeps its initial value in ``fill`` would be equal even if it were lost."""
     saved, new = fields_of(stores[0]), fields_of(KeyValueStore())
 
@@ -125,13 +125,13 @@ def test_save_and_load_fixture_sets_every_field_of_the_store(stores):
     assert unchanged == ["parts", "_unloaded_count"]
 
 
-def test_save_and_load_comparison_detects_a_lost_field(stores):
+def test_helper_that_compares_two_stores_detects_a_lost_field(stores):
     stores[0].sessions.batches.new_field = 1
 
     assert [*differences(*stores, "store", set())] == ["store.sessions.batches.new_field"]
 
 
-def test_loaded_store_uses_the_watches_and_blocked_keys_of_the_node_it_is_attached_to(stores):
+def test_loaded_store_takes_over_the_watched_and_blocked_keys_of_its_node(stores):
     store, local = stores[1], LocalState()
 
     store.attach(local)

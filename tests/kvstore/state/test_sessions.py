@@ -122,7 +122,7 @@ def test_retried_cas_returns_its_original_result(node: Node) -> None:
     assert node.get(b"k") is None
 
 
-def test_retried_cas_mismatch_reports_the_originally_found_version(
+def test_retry_of_a_failed_cas_command_gets_the_original_error(
     node: Node,
 ) -> None:
     """The answer is kept whole, not just its text."""
@@ -140,7 +140,7 @@ def test_retried_cas_mismatch_reports_the_originally_found_version(
 # ---- What is forgotten ---------------------------------------------------------------------------
 
 
-def test_session_frees_acknowledged_replies_and_rejects_late_duplicates(
+def test_late_duplicate_of_an_acknowledged_write_is_rejected(
     node: Node,
 ) -> None:
     """first-unanswered frees the answers before it; a late copy of those is refused, not done."""
@@ -229,7 +229,7 @@ def test_cached_array_reply_is_encoded_exactly_like_the_original(line: str) -> N
         assert encode_reply(again) == encode_reply(first)
 
 
-def test_session_write_too_far_ahead_of_the_acknowledged_ones_gets_busy(node: Node) -> None:
+def test_session_with_too_many_unacknowledged_writes_gets_a_busy_error(node: Node) -> None:
     """BUSY is definite: not done, and the same serial may come again once others are answered."""
     assert node.do(SERIALS_MAX, "INCR n") == 1
 
@@ -253,7 +253,7 @@ def test_write_in_a_closed_or_unknown_session_is_rejected(node: Node) -> None:
     assert node.get(b"n") == b"1"
 
 
-def test_idle_session_expires_by_log_timestamps(node: Node) -> None:
+def test_idle_session_expires_an_hour_after_its_last_write(node: Node) -> None:
     """An hour after its last new write, by log timestamps; a retry does not count as use."""
     node.now_ms += 1000
     node.do(1, "INCR n")
@@ -356,7 +356,7 @@ def test_lru_order_of_sessions_used_in_one_transaction_survives_a_restart(
         ),
     ],
 )
-def test_malformed_session_command_in_the_log_is_not_applied(node: Node, line: str) -> None:
+def test_log_entry_with_a_malformed_session_command_is_not_applied(node: Node, line: str) -> None:
     """Such requests are refused earlier: a primary that logged one runs a newer version."""
     with pytest.raises(NewerProgramNeededError):
         node.write(*to_argv(line))

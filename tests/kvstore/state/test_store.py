@@ -541,7 +541,7 @@ def test_state_hash_covers_key_value_version_and_expiry(level: int) -> None:
 # ---- Expiry -------------------------------------------------------------------------------------
 
 
-def test_store_time_does_not_go_back_with_an_older_entry_timestamp(node: Node) -> None:
+def test_entry_with_an_older_timestamp_does_not_turn_back_the_clock(node: Node) -> None:
     """A primary with a slower clock resurrects nothing and gives no shorter lives (promise G5)."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 100
@@ -603,7 +603,7 @@ def test_write_does_not_delete_unrelated_expired_keys(node: Node) -> None:
     assert len(node.store) == 2
 
 
-def test_purge_deletes_a_key_only_if_its_expiry_matches_and_has_passed(node: Node) -> None:
+def test_active_expiry_deletes_a_key_only_after_its_exact_deadline(node: Node) -> None:
     """The stored expiry must equal the named one and have passed."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
 
@@ -620,7 +620,7 @@ def test_purge_deletes_a_key_only_if_its_expiry_matches_and_has_passed(node: Nod
 @pytest.mark.parametrize(
     "line", ["SET a 2", "SET a 2 EX 100", "PERSIST a", "EXPIRE a 100", "DEL a"]
 )
-def test_stale_purge_does_not_delete_a_rewritten_key(node: Node, line: str) -> None:
+def test_delayed_expiry_does_not_delete_a_key_that_was_rewritten(node: Node, line: str) -> None:
     """A purge that a former primary proposed can't take what was written since."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.do(line)
@@ -650,7 +650,7 @@ def test_stale_purge_does_not_delete_a_rewritten_key(node: Node, line: str) -> N
         ("OBJECT ENCODING a", None),
     ],
 )
-def test_read_of_an_expired_key_needs_a_logged_timestamp_unless_stale_reads_are_on(
+def test_key_reads_as_expired_only_after_the_raft_log_confirms_the_time(
     node: Node, line: str, seen: object
 ) -> None:
     """No answer rests on a reader's own clock, except those that may be stale. The log alone deletes."""
@@ -687,7 +687,7 @@ def test_read_is_not_delayed_by_unrelated_expired_keys(node: Node, line: str, re
     assert node.do(line) == reply
 
 
-def test_batch_of_expired_keys_is_bounded_by_total_key_size(node: Node) -> None:
+def test_log_entry_that_deletes_expired_keys_has_a_size_limit(node: Node) -> None:
     """A PURGE is an entry of the log, which has to fit into a frame; a key alone always does."""
     part = EXPIRED_KEYS_BYTES_MAX // 4
     large = [b"%d" % number + bytes(part) for number in range(9)]
@@ -736,7 +736,7 @@ def test_expiry_index_keeps_no_replaced_ttls(node: Node, line: str) -> None:
 
 
 @pytest.mark.slow
-def test_expiry_index_keeps_the_remaining_key_after_most_ttls_are_removed(node: Node) -> None:
+def test_key_still_expires_after_all_other_ttls_are_removed(node: Node) -> None:
     """The index joins its chunks as they empty: what is in them must be purged all the same (G5)."""
     for number in range(3000):
         node.write(b"SET", b"k%d" % number, b"1", b"PX", b"%d" % (number + 1))

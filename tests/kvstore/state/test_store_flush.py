@@ -132,7 +132,7 @@ def test_changes_of_a_failed_incremental_save_are_included_in_the_next(
     assert sorted(part.rows) == [(b"a", 3, 0, b"3"), (b"b", 5, 0, b"5"), (b"c", 6, 0, b"6")]
 
 
-def test_incremental_save_treats_session_rows_like_key_rows(store: KeyValueStore) -> None:
+def test_incremental_save_writes_only_the_sessions_that_changed(store: KeyValueStore) -> None:
     """It has the rows that changed, as they were, with the deleted ones and those not saved before."""
     write_lines(store, "SESSION OPEN", "SESSION OPEN", "SESSION DO 1 1 1 DEL a")
     rows = sorted(state(store)[4].values())
@@ -149,7 +149,7 @@ def test_incremental_save_treats_session_rows_like_key_rows(store: KeyValueStore
     assert flushed(store) == []
 
 
-def test_incremental_save_frees_copy_on_write_values_once_all_rows_are_read(
+def test_running_save_keeps_no_old_values_after_reading_all_keys(
     store: KeyValueStore,
 ) -> None:
     """To write the file may take much longer, and clients may change all of the data meanwhile."""

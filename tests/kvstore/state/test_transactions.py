@@ -115,7 +115,7 @@ def test_exec_aborts_if_a_watched_key_has_expired(store: KeyValueStore) -> None:
     assert write(store, *transaction, stamp_ms=NOW + 100) is None
 
 
-def test_optimistic_transaction_aborts_if_the_store_changed_since_its_reads(
+def test_transaction_aborts_if_it_was_computed_from_outdated_data(
     store: KeyValueStore,
 ) -> None:
     """What was computed from one state must not be written to another."""
@@ -138,7 +138,7 @@ def test_optimistic_transaction_aborts_if_a_key_expired_since_its_reads(
     assert write(store, *transaction, stamp_ms=NOW + 99) is None
 
 
-def test_nested_transactions_in_a_log_entry_get_separate_versions(store: KeyValueStore) -> None:
+def test_two_transactions_in_one_log_entry_get_different_key_versions(store: KeyValueStore) -> None:
     """Clients see their versions one after the other, so each has to differ."""
     write(
         store, *encode_exec([(NO_ENVELOPE, encode_exec(to_writes(f"SET {key} 1"))) for key in "ab"])
@@ -189,7 +189,7 @@ def ask(server: TCPServer, node: PromptNode) -> Callable[[], Ask]:
     return make
 
 
-def test_session_open_inside_multi_returns_a_usable_id(ask: Callable[[], Ask]) -> None:
+def test_session_opened_inside_a_transaction_gets_a_usable_id(ask: Callable[[], Ask]) -> None:
     one = ask()
     one("MULTI")
     one("SESSION OPEN")
@@ -198,7 +198,7 @@ def test_session_open_inside_multi_returns_a_usable_id(ask: Callable[[], Ask]) -
     assert one(f"SESSION CLOSE {found[0]}") == 1
 
 
-def test_session_write_inside_multi_applies_once_despite_an_internal_retry(
+def test_transaction_in_a_session_runs_once_even_if_the_server_retries_it(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Its own thread does it again as the client has sent it, not without the session."""
@@ -264,7 +264,7 @@ def test_exec_returns_null_after_another_client_writes_a_watched_key(
     assert one("EXEC") == ["OK"]
 
 
-def test_watch_registers_its_keys_under_the_store_lock(
+def test_watch_command_registers_its_keys_while_holding_the_store_lock(
     ask: Callable[[], Ask], node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a key could come and go unnoticed, just after WATCH has found none."""
@@ -281,7 +281,7 @@ def test_watch_registers_its_keys_under_the_store_lock(
     assert was_locked == [True, True]
 
 
-def test_purging_a_key_that_expired_before_watch_does_not_abort_exec(
+def test_watching_an_already_expired_key_does_not_abort_the_transaction(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
     """An expired key is deleted when the server comes to it, which changes nothing for clients."""
@@ -349,7 +349,7 @@ def test_oversized_transaction_is_rejected_while_queueing(
         ("GET a", "[None]"),
     ],
 )
-def test_exec_after_another_client_lowers_maxmemory_allows_only_reads_and_deletes(
+def test_queued_transaction_may_only_read_or_delete_once_memory_is_full(
     ask: Callable[[], Ask], line: str, reply: str
 ) -> None:
     one, other = ask(), ask()
@@ -361,7 +361,7 @@ def test_exec_after_another_client_lowers_maxmemory_allows_only_reads_and_delete
     assert str(one("EXEC")).startswith(reply)
 
 
-def test_watch_limits_the_total_size_of_watched_key_names(
+def test_total_size_of_watched_key_names_is_limited(
     ask: Callable[[], Ask], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.execution.multi.WATCHED_BYTES_MAX", 200)

@@ -53,7 +53,7 @@ def store() -> KeyValueStore:
 
 
 @pytest.mark.parametrize(("old", "new"), [*itertools.permutations(TEXTS, 2)])
-def test_unlocked_read_during_a_system_key_update_sees_the_old_or_new_value(store, old, new):
+def test_lock_free_read_sees_either_the_old_or_the_new_value(store, old, new):
     set_text(store, TEXTS[old])
     texts, versions, old_version = set(), set(), store.system_version(NAME)
 
@@ -68,7 +68,7 @@ def test_unlocked_read_during_a_system_key_update_sees_the_old_or_new_value(stor
 
 
 @pytest.mark.parametrize("first", range(len(TEXTS)))
-def test_system_key_updates_during_an_unlocked_read_cause_no_torn_value(store, first):
+def test_repeated_updates_never_give_a_lock_free_reader_a_torn_value(store, first):
     texts, found = itertools.islice(itertools.cycle(TEXTS.values()), first, None), []
 
     interleave(

@@ -22,7 +22,7 @@ with in_background(os.getppid()):
 @pytest.mark.slow
 @pytest.mark.skipif(not os.access(AUTOGROUP, os.W_OK), reason="needs Linux with autogroups")
 @pytest.mark.skipif(os.geteuid() != 0, reason="other users share one write in 0.1 s")
-def test_background_process_lowers_its_own_cpu_priority_but_not_the_nodes() -> None:
+def test_background_process_lowers_only_its_own_cpu_priority() -> None:
     before = AUTOGROUP.read_text()  # empty in the session of init, which has no autogroup
 
     output = subprocess.check_output([sys.executable, "-c", CHILD], text=True)

@@ -179,7 +179,7 @@ def test_running_as_root_in_another_users_directory_gives_a_chown_warning(
 
 
 @pytest.mark.cluster
-def test_cluster_manager_error_for_another_users_files_suggests_chown(
+def test_cluster_manager_suggests_chown_for_files_of_another_user(
     tmp_path: Path,
 ) -> None:
     """As a node does. "Permission denied" alone does not tell what to do."""
@@ -205,7 +205,7 @@ def test_cluster_manager_error_for_another_users_files_suggests_chown(
 SMALL_MEMORY = "mount -t tmpfs -o size=64m tmpfs /dev/shm"
 
 
-def test_port_owner_lookup_gives_a_generic_answer_without_psutil(
+def test_process_holding_a_port_is_described_vaguely_if_psutil_is_missing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "psutil", None)
@@ -223,7 +223,7 @@ def test_user_is_warned_if_systemd_would_clear_in_memory_data_at_logout(tmp_path
     assert logout_data_loss_warning(nobody.pw_uid, tmp_path) == ""
 
 
-def test_data_dir_lookup_by_port_returns_none_without_a_visible_process() -> None:
+def test_no_data_directory_is_found_for_an_unused_port() -> None:
     """So it is for an ordinary user, if another one has started the node."""
     assert data_dir_of_port_owner(find_free_ports(1)[0]) is None
 

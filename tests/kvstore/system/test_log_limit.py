@@ -43,7 +43,7 @@ def test_log_rate_limit_drops_repeated_lines_but_not_other_lines(log):
     assert log.take_lines() == [f"refused key=0 similar_lines_omitted={1000 - BURST_LINES}"]
 
 
-def test_log_rate_limit_emits_the_last_suppressed_line_once_after_a_flood(log):
+def test_last_suppressed_log_line_is_printed_when_a_flood_ends(log):
     log.refuse(BURST_LINES + 5)
     log.take_lines()
     log.limit.flush(log.handler)

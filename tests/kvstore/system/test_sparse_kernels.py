@@ -64,7 +64,7 @@ def test_nodes_and_proxy_serve_on_kernels_with_missing_features(kernel: None, co
         assert logs and "Traceback" not in logs
 
 
-def test_reply_counts_as_delivered_if_the_send_queue_ioctl_fails(monkeypatch) -> None:
+def test_reply_is_assumed_delivered_if_the_kernel_cannot_tell(monkeypatch) -> None:
     monkeypatch.setattr(client_sockets.fcntl, "ioctl", refuse)
     with socket.socket() as sock:
         assert client_sockets.has_arrived(sock, 0)
@@ -97,7 +97,7 @@ def test_cgroup_parser_skips_a_truncated_line(tmp_path: Path) -> None:
     assert [*cgroup_directories("memory", membership, tmp_path)] == [tmp_path]
 
 
-def test_allocator_pool_trimming_is_skipped_if_page_faults_are_not_counted(monkeypatch) -> None:
+def test_memory_trimming_is_skipped_if_the_kernel_does_not_count_page_faults(monkeypatch) -> None:
     monkeypatch.setattr(free_pools, "_has_calls", free_pools._has_calls.__wrapped__)
     monkeypatch.setattr(free_pools, "_watch_for_new_arena", refuse)
     assert not free_pools.FreePools().take_batch()

@@ -61,7 +61,7 @@ def limit_in(
         ),
     ],
 )
-def test_new_thread_is_allowed_only_while_every_cgroup_has_pids_in_reserve(
+def test_new_thread_is_refused_near_the_pid_limit_of_any_cgroup(
     tmp_path: Path, membership: str, files: dict[str, object], allows: bool
 ) -> None:
     assert limit_in(tmp_path, files, membership).allows_thread() == allows
@@ -81,7 +81,7 @@ def test_raised_cgroup_pid_limit_takes_effect_without_a_restart(
 
 
 @pytest.mark.parametrize(("used", "is_read_again"), [(100, False), (3500, True)])
-def test_cgroup_pid_count_is_reread_per_thread_only_near_the_limit(
+def test_cgroup_pid_count_is_cached_unless_it_is_near_the_limit(
     tmp_path: Path, clock: SteppedClock, used: int, is_read_again: bool
 ) -> None:
     limit = limit_in(tmp_path, {"pids.max": 4096, "pids.current": used}, clock=clock)
@@ -121,7 +121,7 @@ def test_new_client_at_the_thread_limit_is_rejected_while_existing_ones_are_serv
     assert server._task_limit.allows_thread(HttpServer.task_reserve_share)
 
 
-def test_reserved_threads_serve_status_but_not_application_commands(
+def test_only_status_requests_are_served_near_the_thread_limit(
     server: TCPServer, tmp_path: Path
 ) -> None:
     def ask(line: bytes) -> bytes:

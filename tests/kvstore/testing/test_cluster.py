@@ -134,7 +134,7 @@ def test_cluster_fixture_supports_tls_a_password_and_a_witness(
 # ---- Starting ----------------------------------------------------------------------------------
 
 
-def test_cluster_fixture_starts_on_macos_and_ignores_kv_environment_variables(
+def test_cluster_fixture_starts_on_simulated_macos(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/mac"))
@@ -266,7 +266,7 @@ def test_cluster_fixture_cleans_up_after_the_test_process_is_killed() -> None:
         assert not Path(directory).exists()
 
 
-def test_supervisor_call_skips_the_stale_reply_of_an_interrupted_call() -> None:
+def test_reply_to_an_interrupted_call_is_not_mistaken_for_the_next_reply() -> None:
     supervisor = SupervisorProcess()
     try:
         supervisor._process.stdin.write(b'[0, "directory"]\n')

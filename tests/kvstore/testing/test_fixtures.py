@@ -25,7 +25,7 @@ def run_pytest(directory: Path, tests: str) -> str:
     ).stdout
 
 
-def test_unused_pytest_plugin_imports_neither_server_nor_client(tmp_path: Path) -> None:
+def test_loading_the_pytest_plugin_does_not_import_the_server_or_client(tmp_path: Path) -> None:
     tests = """
 import sys
 
@@ -39,7 +39,7 @@ def test_modules():
     assert "1 passed" in output, output
 
 
-def test_kv_node_fixture_is_empty_for_each_test_and_shows_its_log_on_failure(
+def test_node_fixture_shows_the_server_log_when_a_test_fails(
     tmp_path: Path,
 ) -> None:
     pytest.importorskip("lupa")

@@ -11,18 +11,18 @@ def _cells(seconds: dict[str, list[float | None]]) -> list[str]:
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 
-def test_benchmark_table_shows_the_median_time_and_the_per_round_ratio() -> None:
+def test_benchmark_table_shows_the_median_time_and_its_ratio_to_redis() -> None:
     """In the second round the machine was slow: that changes no ratio."""
     seconds: dict[str, list[float | None]] = {"redis": [1, 5, 1.2], "primary": [2, 10, 2.4]}
 
     assert _cells(seconds) == ["add", "1.20 s", "2.40 s (2.00)"]
 
 
-def test_benchmark_table_compares_the_old_version_with_the_same_node_role() -> None:
+def test_benchmark_table_compares_a_secondary_with_a_secondary_of_the_old_version() -> None:
     seconds: dict[str, list[float | None]] = {"secondary": [2, 2], "before: secondary": [8, 8]}
 
     assert _cells(seconds) == ["add", "2.00 s", "8.00 s (4.00)"]
 
 
-def test_benchmark_table_shows_no_time_for_a_job_that_failed_once() -> None:
+def test_benchmark_table_marks_a_job_as_failed_if_any_run_failed() -> None:
     assert _cells({"redis": [1, 1], "primary": [None, 2]}) == ["add", "1.00 s", "fails"]

@@ -30,7 +30,7 @@ def test_failover_benchmark_counts_a_missing_acknowledged_increment_as_lost() ->
     assert (second.errors, second.lost, second.twice) == (1, 1, 0)
 
 
-def test_failover_benchmark_does_not_count_pauses_between_calls_as_waiting() -> None:
+def test_failover_benchmark_does_not_count_idle_time_as_downtime() -> None:
     reported, values = calls("10 10.5 k:0:0 "), {"k:0:0": 1}
 
     resting, _ = impact_per_round(reported, ROUNDS, values, end_s=14, pause_s=3)
@@ -48,7 +48,7 @@ def test_failover_benchmark_counts_a_double_increment_as_a_duplicate() -> None:
     assert first.twice == 2
 
 
-def test_failover_benchmark_counts_an_unanswered_caller_as_waiting_until_the_end() -> None:
+def test_failover_benchmark_counts_downtime_until_the_end_if_a_client_never_recovers() -> None:
     """Its calls fail, or the last one never ends. The other callers of the program don't matter."""
     reported = calls(
         "10 11 k:0:0 Error: gone away", "19 20 k:1:0 ", "20.5 21 k:2:0 ", "28 29 k:2:1 "

@@ -39,9 +39,7 @@ def readings(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def test_capacity_estimator_prints_call_rates_between_two_commandstats_dumps(
-    readings, capsys
-) -> None:
+def test_capacity_estimator_computes_call_rates_from_commandstats(readings, capsys) -> None:
     main(["first", "second"])
 
     rows = capsys.readouterr().out.splitlines()[2:-2]
@@ -79,9 +77,7 @@ def test_capacity_estimator_rejects_invalid_input(
         ("evalsha", "script: rate limit", 300),
     ],
 )
-def test_estimated_command_cost_is_a_measured_base_plus_its_scaled_redis_time(
-    name, row, added_us
-) -> None:
+def test_estimated_cost_of_a_command_grows_with_its_time_in_redis(name, row, added_us) -> None:
     """Its own work is the time in Redis, multiplied by the median factor of long commands."""
     figures = costs(100)
     figures["rows"][row] = {**figures["rows"][row], "kv_unpipelined": 7}
@@ -93,14 +89,14 @@ def test_estimated_command_cost_is_a_measured_base_plus_its_scaled_redis_time(
 @pytest.mark.parametrize(
     ("percent", "verdict"), [(50, "It fits"), (51, "It leaves too little"), (101, "It does not")]
 )
-def test_capacity_verdict_uses_the_documented_cpu_limit(percent: int, verdict: str) -> None:
+def test_capacity_estimator_uses_the_documented_cpu_limit(percent: int, verdict: str) -> None:
     used = {"get": Usage(calls=4000), "set": Usage(calls=6000)}
 
     assert f"Plan for {ROOMY_PERCENT_MAX} % of a core" in PAGE
     assert f"{percent} % of a core (Z80). {verdict}" in report(costs(10 * percent), used, 10)
 
 
-def test_table_of_the_largest_size_has_only_what_was_measured() -> None:
+def test_table_for_the_largest_dataset_shows_only_measured_operations() -> None:
     start = {"keys": 2_000_000, "rate": 300, "took_s": 40, "memory_mib": 512, "disk_mib": 1024}
     rows = [
         {"system": "kv", "operation": "start", **start},
@@ -115,14 +111,14 @@ def test_table_of_the_largest_size_has_only_what_was_measured() -> None:
     assert "backup" not in text
 
 
-def test_cost_summary_gives_the_range_and_median_of_the_ratios_to_redis() -> None:
+def test_benchmark_summary_says_how_many_times_slower_than_redis_commands_are() -> None:
     summary = cost_ratios_summary(costs(100))
 
     assert "takes 2 to 45 times" in summary
     assert "the median is 8 times" in summary
 
 
-def test_rates_on_the_slow_disk_are_compared_with_redis_on_the_same_disk() -> None:
+def test_slow_disk_benchmark_compares_with_redis_on_the_same_disk() -> None:
     seconds = {"redis": [0.1], "kv": [1], "slow-redis": [0.5, 9, 0.4], "slow-kv": [2]}
     run = {"job": "BullMQ 6.9.0: a worker does 1,100 jobs, 50 at once", "seconds": seconds}
 

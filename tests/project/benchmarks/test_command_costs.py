@@ -21,7 +21,7 @@ FIGURES = {
 }
 
 
-def test_command_cost_table_shows_the_old_version_only_if_measured() -> None:
+def test_benchmark_table_has_no_column_for_an_unmeasured_old_version() -> None:
     assert command_costs(FIGURES)[1][0] == ["GET", "2.0", "10", "5", "0.5"]
 
     heads, rows = command_costs({"rows": {"GET": {"redis": 2, "kv": 10}}})
@@ -29,12 +29,12 @@ def test_command_cost_table_shows_the_old_version_only_if_measured() -> None:
     assert (len(heads), rows) == (4, [["GET", "2.0", "10", "5"]])
 
 
-def test_capacity_table_lists_only_commands_also_measured_without_pipelining() -> None:
+def test_benchmark_table_omits_commands_that_were_only_measured_pipelined() -> None:
     assert command_capacity(FIGURES)[1] == [["B", "4.5", "15", "1,200", "80"]]
 
 
 @pytest.mark.slow
-def test_each_multi_element_benchmark_request_returns_at_least_40_elements() -> None:
+def test_benchmarks_of_long_replies_really_return_at_least_40_elements() -> None:
     store = new_store()
     for argv in fill_commands():
         if argv[0] != "EVAL":

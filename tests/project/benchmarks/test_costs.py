@@ -26,7 +26,7 @@ def test_in_process_benchmark_runs_against_the_current_source() -> None:
     run_work(ROOT, in_process_work.OPERATIONS)
 
 
-def test_instruction_and_syscall_counts_exclude_the_baseline() -> None:
+def test_benchmark_subtracts_its_own_overhead_from_instruction_and_syscall_counts() -> None:
     count = in_process_work.COUNT
     totals = (999_999, 1000, 1000 + 7 * count)
     dumps = [b"events: Ir\nfn=(1) main\n0 3\n\ntotals: %d\n" % total for total in totals]
@@ -38,7 +38,7 @@ def test_instruction_and_syscall_counts_exclude_the_baseline() -> None:
     assert found == 2 * [{"instructions": 7, "system_calls": 1}]
 
 
-def test_cost_benchmark_fails_if_repeated_counts_differ_by_over_one_percent() -> None:
+def test_benchmark_fails_if_two_runs_differ_by_more_than_one_percent() -> None:
     def rows(instructions: int) -> costs.Rows:
         return {"HSET": {"before": {"instructions": 9}, "after": {"instructions": instructions}}}
 
@@ -47,7 +47,7 @@ def test_cost_benchmark_fails_if_repeated_counts_differ_by_over_one_percent() ->
         costs.check_repeats(rows(1000), rows(989))
 
 
-def test_cost_table_shows_before_and_after_counts_with_their_ratio() -> None:
+def test_benchmark_table_shows_old_and_new_figures_with_their_ratio() -> None:
     sides = {"before": {"sleeps": 8, "commits": 0}, "after": {"sleeps": 4, "commits": 0}}
 
     row = costs_table({"rows": {"GET": sides}}).splitlines()[-1]
@@ -66,12 +66,12 @@ def test_cost_benchmark_says_how_to_install_missing_valgrind_and_strace(
     assert capsys.readouterr().err.endswith("apt-get install valgrind strace\n")
 
 
-def test_benchmark_checkout_rejects_an_unknown_git_revision(tmp_path: Path) -> None:
+def test_benchmark_rejects_an_unknown_git_revision(tmp_path: Path) -> None:
     with pytest.raises(LoadError, match="nor a revision"):
         checkout("no-such-revision", tmp_path / "export")
 
 
-def test_bytecodes_of_all_threads_are_counted(tmp_path: Path) -> None:
+def test_bytecode_counter_covers_all_threads(tmp_path: Path) -> None:
     """Each turn of an empty loop takes three: FOR_ITER, STORE_FAST and JUMP_BACKWARD."""
     program = (
         "import pathlib, sys, threading\n"
@@ -90,7 +90,7 @@ def test_bytecodes_of_all_threads_are_counted(tmp_path: Path) -> None:
     assert int(output) == pytest.approx(2 * 3 * 30_000, rel=0.02)
 
 
-def test_traffic_recording_holds_whole_jobs_and_round_trips_through_json() -> None:
+def test_recorded_traffic_survives_conversion_to_json_and_back() -> None:
     job = [Step(0, [[b"LPUSH", b"\xff\x00"]], [(0, ":1")]), Step(1, [[b"BRPOP"]], [(1, "[$$]")])]
 
     recording = cut_recording("queue", iter(job * 100), b"LPUSH")
@@ -103,7 +103,7 @@ def test_traffic_recording_holds_whole_jobs_and_round_trips_through_json() -> No
 
 
 @pytest.mark.cluster
-def test_replayed_library_traffic_gets_the_replies_that_redis_gave(tmp_path: Path) -> None:
+def test_traffic_recorded_from_redis_gets_the_same_replies_when_replayed(tmp_path: Path) -> None:
     cluster = KVCluster(nodes=1)
     cluster.flags = ("--fsync", "no")
     try:

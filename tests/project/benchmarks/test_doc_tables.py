@@ -16,7 +16,7 @@ def _cells(table: str, title: str) -> list[str]:
     return [cell.strip() for cell in row.strip("|").split("|")][1:]
 
 
-def test_job_rate_is_the_job_count_divided_by_the_median_time() -> None:
+def test_benchmark_table_computes_jobs_per_second_from_the_median_run() -> None:
     seconds = {"redis": [0.5, 9, 0.4], "primary": [2]}
     runs = [
         {"application": name, "job": f"{name} 6.9.0: {job}", "seconds": seconds}
@@ -26,7 +26,7 @@ def test_job_rate_is_the_job_count_divided_by_the_median_time() -> None:
     assert _cells(job_rates_table({"runs": runs}), "BullMQ, 50") == ["2,200", "550"]
 
 
-def test_web_site_benchmark_summary_shows_the_worst_round_per_tls_group() -> None:
+def test_website_benchmark_shows_the_worst_wait_for_each_tls_key_exchange() -> None:
     run = {"client": "kv-proxy", "fault": "kill", "tree": "", "errors": 1200, "lost": 2, "twice": 3}
     figures = {
         "load": {"processes": 3, "threads": 20, "rate": 90},

@@ -30,7 +30,7 @@ NO_HARM = {"errors": 0, "lost": 0, "twice": 0, "overwritten": 0}
         ("k=paid timeout", b"unpaid", {"errors": 1}),
     ],
 )
-def test_library_benchmark_classifies_a_call_by_its_reply_and_the_stored_value(call, stored, harm):
+def test_benchmark_detects_lost_and_duplicate_writes_from_the_stored_values(call, stored, harm):
     rounds = [FaultRound("kill", 10.0, None), FaultRound("primary", 20.0, None)]
 
     found = count_outcomes([Call.parse(f"5 21 {call}\n")], rounds, {"k": stored} if stored else {})
@@ -55,7 +55,7 @@ def run(library: str, settings: str, fault: str, **harm: int) -> dict[str, objec
     return names | NO_HARM | harm
 
 
-def test_library_benchmark_tables_sum_matching_runs_and_mark_unmeasured_cells() -> None:
+def test_benchmark_table_adds_up_the_errors_of_runs_with_the_same_setup() -> None:
     runs = [
         run("redis-rb", "default", "primary", errors=1, twice=1),
         run("redis-rb", "default", "behind", errors=2),
@@ -80,7 +80,7 @@ def test_library_benchmark_table_omits_unmeasured_libraries() -> None:
     assert [row[0] for row in rows] == ["ioredis 5.3"]
 
 
-def test_library_benchmark_tables_cover_every_fault_and_advise_only_measured_settings() -> None:
+def test_benchmark_table_recommends_only_client_settings_that_were_measured() -> None:
     programs = "".join(path.read_text() for path in libraries.CLIENTS.glob("shop.*"))
 
     assert [*library_tables.FAULTS] == [*library_defaults.FAULTS]

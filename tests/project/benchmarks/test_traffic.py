@@ -90,7 +90,7 @@ def test_every_benchmark_workload_passes_its_result_check(load: Load, port: int)
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("name", ["set", "script-50c", "watch", "queue-stream", "session", "page"])
-def test_workload_result_check_fails_if_nothing_was_sent(name: str, port: int) -> None:
+def test_benchmark_fails_if_its_workload_sent_nothing(name: str, port: int) -> None:
     (load,) = (load for load in LOADS if load.name == name)
 
     with pytest.raises(LoadError), load.run(port, 100):
@@ -98,7 +98,7 @@ def test_workload_result_check_fails_if_nothing_was_sent(name: str, port: int) -
 
 
 @pytest.mark.cluster
-def test_session_workload_stores_its_set_values(port: int) -> None:
+def test_benchmark_writes_sent_in_sessions_are_really_stored(port: int) -> None:
     set_in_sessions(port, connections=5, requests=50, keys=1, value=b"in a session")
 
     check_by_resp(port, 1, b"in a session", 50)
@@ -121,7 +121,7 @@ def _load(own_generator_us: float, redis_generator_us: float) -> Figures:
         ((250, 250), ["≥ 1,000 (300)", "≥ 4,000 (30.0)", "unknown"]),
     ],
 )
-def test_rate_limited_by_the_load_generator_is_shown_as_a_lower_bound(
+def test_throughput_is_a_lower_bound_if_the_load_generator_was_saturated(
     generator_us: tuple[float, float], cells: list[str]
 ) -> None:
     row = traffic_table({"loads": {"jobs": _load(*generator_us)}}).splitlines()[-1]
@@ -129,7 +129,7 @@ def test_rate_limited_by_the_load_generator_is_shown_as_a_lower_bound(
     assert [cell.strip() for cell in row.strip("|").split("|")] == ["jobs", *cells, "10.00"]
 
 
-def test_ratio_to_redis_is_shown_as_an_upper_bound_if_redis_outran_the_load_generator() -> None:
+def test_relative_throughput_is_an_upper_bound_if_redis_was_not_saturated() -> None:
     loads = {"queue-list": _load(10, 10), "queue-stream": _load(50, 50)}
 
     for load in loads.values():

@@ -55,7 +55,7 @@ def needs(program: str) -> pytest.MarkDecorator:
         pytest.param("promtool check config prometheus.yml", marks=needs("promtool")),
     ],
 )
-def test_each_deployment_file_passes_its_tools_validator(command: str):
+def test_each_deployment_file_passes_validation(command: str):
     done = subprocess.run(command.split(), cwd=DEPLOY, capture_output=True, text=True, check=False)
 
     assert done.returncode == 0, done.stdout + done.stderr
@@ -98,7 +98,7 @@ def test_systemd_does_not_restart_a_node_after_a_permanent_failure():
     ]
 
 
-def test_systemd_unit_flags_parse_with_the_production_guides_config(tmp_path: Path):
+def test_systemd_unit_of_the_server_fits_the_documented_configuration(tmp_path: Path):
     """This machine is the first of the three."""
     page = (ROOT / "docs/PRODUCTION.md").read_text()
     (toml,) = re.findall(r"^host = .+?(?=^END)", page, re.MULTILINE | re.DOTALL)
@@ -128,7 +128,7 @@ def test_systemd_restarts_the_proxy_except_after_a_usage_error():
     assert (service["Restart"], service["RestartPreventExitStatus"]) == ("always", str(EXIT_USAGE))
 
 
-def test_proxy_systemd_unit_flags_parse_with_the_production_guides_settings(
+def test_systemd_unit_of_the_proxy_fits_the_documented_configuration(
     monkeypatch: pytest.MonkeyPatch,
 ):
     service, page = proxy_service(), (ROOT / "docs/PRODUCTION.md").read_text()

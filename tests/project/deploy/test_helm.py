@@ -109,7 +109,7 @@ def test_helm_chart_passes_lint(values):
     assert done.returncode == 0, done.stdout
 
 
-def test_helm_chart_has_the_program_version_and_a_schema_for_each_value():
+def test_helm_chart_has_a_schema_for_every_value():
     chart, values = (
         yaml.safe_load((CHART / name).read_text()) for name in ("Chart.yaml", "values.yaml")
     )
@@ -168,7 +168,7 @@ def test_helm_chart_lowers_the_default_cpu_request_to_the_cpu_limit(limit, reque
 
 
 @BOTH
-def test_each_container_is_restricted_and_mounts_only_volumes_that_exist(values):
+def test_every_container_runs_without_privileges(values):
     for pod in pod_specs(render(values)):
         volumes = {"data", *(each["name"] for each in pod["volumes"])}
         assert pod["securityContext"]["runAsNonRoot"]
@@ -234,13 +234,13 @@ def test_network_policy_lets_helm_hook_jobs_reach_the_nodes():
         ({"restore": {"file": "", "volume": CLAIM}}, []),
     ],
 )
-def test_helm_chart_uses_a_shared_backup_and_restore_pvc_in_one_volume_at_most(values, expected):
+def test_helm_chart_does_not_declare_the_same_volume_claim_twice(values, expected):
     volumes = render(values)["StatefulSet", "kv"]["spec"]["template"]["spec"]["volumes"]
 
     assert [each["name"] for each in volumes if "persistentVolumeClaim" in each] == expected
 
 
-def test_helm_values_reach_the_node_and_hook_pods():
+def test_helm_values_are_passed_on_to_server_pods_and_hook_pods():
     objects = render(EVERYTHING | CONTAINERS)
 
     nodes, job = (

@@ -20,7 +20,7 @@ PANELS = ROOT / "deploy/grafana.json"
 STATES = ROOT / "tests/project/deploy/alert_states.yml"
 
 
-def test_some_alerts_fire_without_any_metrics_from_the_nodes() -> None:
+def test_alert_rules_cover_nodes_that_send_no_metrics() -> None:
     """Whatever else is compared with a figure that nobody sends any more is never true."""
     rules = re.findall(r"expr: (.+)", RULES.read_text())
 
@@ -44,7 +44,7 @@ def test_alerts_and_dashboards_use_only_metrics_that_nodes_export() -> None:
             assert name.removesuffix("_total").removesuffix("_bucket") in metrics, name
 
 
-def test_grafana_panels_use_rate_interval_for_every_range() -> None:
+def test_grafana_panels_have_no_hard_coded_time_ranges() -> None:
     """By default it asks once a minute, and then no rate can be told from the last minute."""
     assert set(re.findall(r"\[([^\]\s]+)\]", PANELS.read_text())) == {"$__rate_interval"}
 

@@ -59,7 +59,9 @@ def test_guide_steps_still_work_if_interrupted_and_repeated(reader: Reader, stor
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("story", ["majority", "survivor_alone"])
-def test_operations_guides_of_0_11_0_still_work(reader: Reader, tmp_path: Path, story: str):
+def test_commands_in_the_guides_of_release_0_11_0_still_work(
+    reader: Reader, tmp_path: Path, story: str
+):
     """Their shell blocks did what deploy/nodes.sh does, and operators may have kept them."""
     guides = [tmp_path / page.name for page in GUIDES]
     for page in guides:

@@ -56,7 +56,7 @@ def run(admin: Path, arguments: str, failing: str = "no call") -> subprocess.Com
 @pytest.mark.parametrize(
     "arguments", ["", "start one", "upgrade HEAD", "restore-alone a.kv one two", "configure one -n"]
 )
-def test_nodes_sh_only_prints_its_usage_for_invalid_arguments(admin: Path, arguments: str):
+def test_deploy_script_rejects_invalid_arguments_with_a_usage_message(admin: Path, arguments: str):
     done = run(admin, arguments)
 
     assert (done.returncode, done.stderr) == (2, run(admin, "restore --help").stdout)
@@ -103,7 +103,7 @@ def test_nodes_sh_stops_at_the_first_failed_step(
 @pytest.mark.parametrize(
     ("entry", "files"), [(9, {"a.kv": 10, "a.kv.survivor": 9}), (11, {"a.kv": 11})]
 )
-def test_nodes_sh_keep_newer_picks_the_backup_with_the_higher_log_index(
+def test_deploy_script_picks_the_newer_of_two_backups(
     admin: Path, entry: int, files: dict[str, int]
 ):
     (admin / "a.kv").write_text(str(entry))
@@ -113,9 +113,7 @@ def test_nodes_sh_keep_newer_picks_the_backup_with_the_higher_log_index(
 
 
 @pytest.mark.parametrize("command", ["configure", "upgrade HEAD"])
-def test_nodes_sh_restarts_no_running_node_if_the_cluster_tolerates_no_failure(
-    admin: Path, command: str
-):
+def test_deploy_script_refuses_a_restart_that_would_break_the_quorum(admin: Path, command: str):
     (admin / "tolerated").write_text("0")
 
     assert "nothing was changed" in run(admin, f"{command} one").stderr
@@ -123,7 +121,7 @@ def test_nodes_sh_restarts_no_running_node_if_the_cluster_tolerates_no_failure(
     assert run(admin, f"{command} one", failing="is-active").returncode == 0
 
 
-def test_nodes_sh_restore_resumes_an_interrupted_move_of_the_old_data(admin: Path):
+def test_deploy_script_resumes_an_interrupted_restore(admin: Path):
     for path in (admin / "kv-store.before-unfinished/log", admin / "kv-store/state.db"):
         path.parent.mkdir()
         path.touch()
@@ -134,7 +132,7 @@ def test_nodes_sh_restore_resumes_an_interrupted_move_of_the_old_data(admin: Pat
 
 
 @pytest.mark.parametrize("command", ["configure", "upgrade HEAD", "restore a.kv"])
-def test_nodes_sh_says_once_which_node_it_waits_for_and_why(admin: Path, command: str):
+def test_deploy_script_says_which_node_it_is_waiting_for(admin: Path, command: str):
     said = run(admin, f"{command} one", failing="--wait --timeout").stdout
 
     assert "Waiting until one has loaded its data" in said

@@ -83,7 +83,7 @@ def test_pod_at_maxmemory_installs_a_snapshot_without_being_oom_killed(store, re
         assert int(cli(store, away, "DBSIZE")) == client.dbsize()
 
 
-def test_node_on_a_dead_kubernetes_machine_is_replaced_on_another(store, release, application):
+def test_pod_on_a_dead_machine_is_replaced_on_another_machine(store, release, application):
     lost = store.pod(release.status()["primary"])
     machine = lost.spec["nodeName"]
 
@@ -139,9 +139,7 @@ def test_nodes_serve_and_fail_over_during_a_dns_outage(store, shop, release, dns
     assert exits_of(release) == {name: [137] * (name == primary) for name in release.nodes()}
 
 
-def test_kubernetes_hooks_stop_no_node_needed_for_quorum_during_a_dns_outage(
-    store, release, application
-):
+def test_kubernetes_hooks_protect_the_quorum_during_a_dns_outage(store, release, application):
     take_down(store, "kv-0")
     before = release.nodes()
     store.kubelet.network.dns = Dns.FAILS

@@ -38,7 +38,7 @@ def await_ready(docker):
         "sh -c 'echo requirepass secret | redis-server -'",
     ],
 )
-def test_redis_and_valkey_container_commands_start_a_password_protected_node(docker, command):
+def test_image_accepts_the_command_lines_of_redis_and_valkey_containers(docker, command):
     docker.start(*shlex.split(command))
     await_ready(docker)
 

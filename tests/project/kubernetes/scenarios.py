@@ -183,7 +183,7 @@ def test_helm_release_of_0_9_0_upgrades_in_place(store, shop, release, tmp_path)
     application.finish()
 
 
-def test_chart_works_as_a_subchart_with_an_assigned_uid_and_a_sidecar(store, release, tmp_path):
+def test_helm_chart_works_as_a_subchart(store, release, tmp_path):
     """The parent has a service with the release's name. The user is one as OpenShift assigns it."""
     user = 1000650000
     sidecar = {
@@ -250,7 +250,7 @@ def test_rolling_update_waits_while_a_node_is_down(store, release, application):
     release.assert_voters(3)
 
 
-def test_mistyped_image_stops_at_most_one_node(store, release, application):
+def test_helm_upgrade_with_a_wrong_image_name_stops_at_most_one_node(store, release, application):
     before = release.nodes()
 
     release.upgrade("--set image=kv-stroe --timeout=20s", fails=True)
@@ -269,7 +269,7 @@ def test_mistyped_image_stops_at_most_one_node(store, release, application):
     release.assert_voters(3)
 
 
-def test_helm_scales_between_3_and_5_voters_and_rolls_back(store, release, application):
+def test_helm_scales_the_cluster_between_three_and_five_voters(store, release, application):
     for size in (5, 3, 5):
         release.upgrade(f"--set size={size}")
         release.await_rollout()
@@ -286,9 +286,7 @@ def test_helm_scales_between_3_and_5_voters_and_rolls_back(store, release, appli
     release.assert_voters(3)
 
 
-def test_kubectl_scale_adds_no_voter_and_allows_no_drain_that_breaks_quorum(
-    store, release, application
-):
+def test_scaling_with_kubectl_does_not_change_the_number_of_voters(store, release, application):
     store.kubectl("scale statefulset kv --replicas=5")
     for pod in ("kv-3", "kv-4"):
         wait_until(lambda pod=pod: "does not join" in store.log(pod, "before-start"), "it refuses")
@@ -314,9 +312,7 @@ def test_kubectl_scale_adds_no_voter_and_allows_no_drain_that_breaks_quorum(
     release.assert_voters(3)
 
 
-def test_kubectl_drain_evicts_one_node_at_a_time_and_a_lost_volume_is_resynced(
-    store, release, application
-):
+def test_draining_machines_evicts_only_one_pod_at_a_time(store, release, application):
     first, second = (store.pod(name).spec["nodeName"] for name in ("kv-0", "kv-1"))
     store.kubelet.held.add("kv-0")
     try:
@@ -467,7 +463,7 @@ def test_kubernetes_manifest_upgrades_a_0_8_0_deployment(store, shop, release):
     application.finish()
 
 
-def test_plain_sentinel_and_cluster_clients_work_from_another_namespace(store, shop, release):
+def test_all_kinds_of_redis_clients_work_from_another_kubernetes_namespace(store, shop, release):
     """Also: users, the NetworkPolicy (which nothing enforces here), and the sidecar's example."""
     rule = "user app on >{} ~app:* +@all"
     release.install({"users": {"rules": [rule.format("one")]}, "networkPolicy": {"enabled": True}})
@@ -488,9 +484,7 @@ def test_plain_sentinel_and_cluster_clients_work_from_another_namespace(store, s
     application.finish()
 
 
-def test_backup_after_many_deletions_works_on_a_read_only_root_file_system(
-    store, release, application
-):
+def test_backup_needs_no_writable_root_file_system(store, release, application):
     batches = [[f"visitor:{uuid.uuid4()}" for _ in range(1000)] for _ in range(80)]
     with redis.Redis(store.pod("kv-0").sandbox.address, password=release.password) as client:
         for keys in batches:

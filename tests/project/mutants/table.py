@@ -96,7 +96,7 @@ MUTANTS: Final = (
         "kvstore/scripts/runner.py",
         "                if self._limit_error:\n",
         "                if False:\n",
-        "tests/kvstore/memory/test_consumer_reserve.py::test_out_of_space_node_refuses_a_script_that_writes_before_it_pops",
+        "tests/kvstore/memory/test_consumer_reserve.py::test_full_node_refuses_a_script_that_adds_data_before_popping_a_job",
     ),
     Mutant(
         "deleting-script-is-overtaken",
@@ -104,7 +104,7 @@ MUTANTS: Final = (
         "kvstore/scripts/scheduler.py",
         "        if batch_s < batch.spared_s:\n",
         "        if False:\n",
-        "tests/kvstore/scripts/test_scheduler.py::test_script_that_deletes_many_keys_is_not_restarted_by_concurrent_writes",
+        "tests/kvstore/scripts/test_scheduler.py::test_concurrent_writes_wait_for_a_script_that_deletes_many_keys",
     ),
     Mutant(
         "expired-key-counts-as-deleted",
@@ -137,7 +137,7 @@ MUTANTS: Final = (
         "kvstore/scripts/forwarded.py",
         "each.term < changes.term",
         "each.term < self._node.term",
-        "tests/kvstore/scripts/test_forwarded.py::test_forwarded_script_is_retryable_only_after_an_entry_of_a_later_term_applies",
+        "tests/kvstore/scripts/test_forwarded.py::test_forwarded_script_may_be_retried_only_after_the_new_leader_commits",
     ),
     Mutant(
         "script-outlasts-its-term",
@@ -145,7 +145,7 @@ MUTANTS: Final = (
         "kvstore/scripts/scheduler.py",
         "only_in_term=max((request.term for request in batch.requests), default=0)",
         "only_in_term=0",
-        "tests/kvstore/scripts/test_forwarded.py::test_entry_of_a_forwarded_script_is_proposed_only_for_the_current_term",
+        "tests/kvstore/scripts/test_forwarded.py::test_forwarded_script_may_write_only_in_the_current_term",
     ),
     # ---- The proxy ----
     Mutant(
@@ -154,7 +154,7 @@ MUTANTS: Final = (
         "kvstore/failover/session.py",
         "        if not (self.in_flight and self._has_header):\n",
         "        if True:\n",
-        "tests/kvstore/proxy/test_cuts.py::test_proxy_hides_a_node_link_cut_at_any_byte_from_the_client",
+        "tests/kvstore/proxy/test_cuts.py::test_client_notices_nothing_when_the_link_from_proxy_to_node_breaks",
     ),
     Mutant(
         "requeued-element-passed-on",
@@ -162,7 +162,7 @@ MUTANTS: Final = (
         "kvstore/failover/session.py",
         "        if is_ours:\n",
         "        if True:\n",
-        "tests/kvstore/proxy/test_cuts.py::test_proxy_hides_a_node_link_cut_at_any_byte_from_the_client",
+        "tests/kvstore/proxy/test_cuts.py::test_client_notices_nothing_when_the_link_from_proxy_to_node_breaks",
     ),
     Mutant(
         "undelivered-element-dropped",
@@ -170,7 +170,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pops.py",
         "        return [each.pop for each in pops]\n",
         "        return []\n",
-        "tests/kvstore/proxy/test_cuts.py::test_only_complete_requests_take_effect_after_a_client_link_cut_at_any_byte",
+        "tests/kvstore/proxy/test_cuts.py::test_only_complete_requests_take_effect_when_a_client_connection_breaks",
     ),
     # ---- The proxy's pool ----
     Mutant(
@@ -179,7 +179,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "        return not (session.in_flight or has_state or self.relay.long_frame_head)\n",
         "        return not (has_state or self.relay.long_frame_head)\n",
-        "tests/kvstore/proxy/test_pool.py::test_proxy_pool_never_gives_a_disconnected_clients_blpop_element_to_another",
+        "tests/kvstore/proxy/test_pool.py::test_blpop_of_a_disconnected_client_leaks_no_element_to_another_client",
     ),
     Mutant(
         "pool-mixes-logins",
@@ -187,7 +187,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pool_rules.py",
         "        return cls(host, (*state.logins,), (*state.settings,), state.database)\n",
         "        return cls(host, (), (*state.settings[len(state.logins) :],), state.database)\n",
-        "tests/kvstore/proxy/test_pool.py::test_pooled_clients_keep_their_own_user_database_and_protocol",
+        "tests/kvstore/proxy/test_pool.py::test_each_pooled_client_keeps_its_own_connection_settings",
     ),
     Mutant(
         "pool-mixes-databases",
@@ -195,7 +195,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pool_rules.py",
         "(*state.settings,), state.database)\n",
         "(*state.settings,), 0)\n",
-        "tests/kvstore/proxy/test_pool.py::test_pooled_clients_keep_their_own_user_database_and_protocol",
+        "tests/kvstore/proxy/test_pool.py::test_each_pooled_client_keeps_its_own_connection_settings",
     ),
     Mutant(
         "pool-trusts-a-failed-login",
@@ -211,7 +211,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "            if greeting is None or not greeting.admits_newcomers:\n",
         "            if greeting is None:\n",
-        "tests/kvstore/proxy/test_pool.py::test_new_default_password_rejects_new_pooled_clients_but_keeps_existing_ones",
+        "tests/kvstore/proxy/test_pool.py::test_password_added_to_the_default_user_affects_only_new_pooled_clients",
     ),
     Mutant(
         "pool-loses-a-watch",
@@ -219,7 +219,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "        has_state = state.transaction or state.watches or has_element\n",
         "        has_state = state.transaction or has_element\n",
-        "tests/kvstore/proxy/test_pool.py::test_watch_works_while_other_clients_share_the_proxy_pool",
+        "tests/kvstore/proxy/test_pool.py::test_watch_command_works_for_clients_that_share_pooled_connections",
     ),
     Mutant(
         "pool-leaves-scripts-behind",
@@ -235,7 +235,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "False, not session.writer_token\n",
         "False, True\n",
-        "tests/kvstore/proxy/test_pool.py::test_wait_covers_a_write_sent_on_another_pooled_connection",
+        "tests/kvstore/proxy/test_pool.py::test_wait_command_covers_a_write_sent_on_another_pooled_connection",
     ),
     Mutant(
         "pool-hides-clients-from-a-kill",
@@ -243,7 +243,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pool_connections.py",
         "            member.end_as_killed()\n",
         "            pass\n",
-        "tests/kvstore/proxy/test_pool.py::test_client_kill_user_closes_pooled_clients_without_a_node_connection",
+        "tests/kvstore/proxy/test_pool.py::test_killing_a_user_disconnects_all_pooled_clients_of_that_user",
     ),
     # ---- Restores to a moment ----
     Mutant(
@@ -268,7 +268,7 @@ MUTANTS: Final = (
         "kvstore/backups/point_in_time.py",
         "        if index > self._history.committed_index and not self._has_quorum(header):\n",
         "        if index < 0:\n",
-        "tests/kvstore/backups/test_point_in_time.py::test_point_in_time_restore_from_a_minority_uses_only_entries_known_as_committed",
+        "tests/kvstore/backups/test_point_in_time.py::test_restore_from_a_minority_of_nodes_uses_only_committed_entries",
     ),
     Mutant(
         "gap-filled-with-replaced-entries",
@@ -286,7 +286,7 @@ MUTANTS: Final = (
         "*self._index.segment_span(number))",
         "segment.first_index, self.last_index)",
         "tests/raft/storage/test_log_archive.py::"
-        "test_log_archive_does_not_revive_overwritten_entries_after_a_log_reset",
+        "test_log_archive_never_returns_entries_that_were_overwritten",
     ),
     # ---- Batch sessions ----
     Mutant(
@@ -295,7 +295,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "(session.batch, session.attempt, session.done_count):",
         "(session.batch, session.attempt, session.done_count - 1):",
-        "tests/kvstore/state/test_batch_sessions.py::test_session_rejects_a_command_at_or_before_its_last_applied_position",
+        "tests/kvstore/state/test_batch_sessions.py::test_session_rejects_a_repeated_or_out_of_order_command",
     ),
     Mutant(
         "fence-ends-nothing",
@@ -303,7 +303,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "        if (batch, attempt, position) < (session.batch, session.attempt, session.done_count):\n",
         "        if (batch, position) < (session.batch, session.done_count):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_fencing_a_batch_rejects_earlier_attempts_but_keeps_their_cached_replies",
+        "tests/kvstore/state/test_batch_sessions.py::test_retrying_a_batch_blocks_late_commands_from_its_earlier_attempts",
         seed=9,
     ),
     Mutant(
@@ -312,7 +312,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "        if session.batch > self.floor:\n",
         "        if session.batch < self.floor:\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_expired_session_rejects_its_old_batch_but_accepts_a_newer_batch",
+        "tests/kvstore/state/test_batch_sessions.py::test_expired_session_rejects_a_retry_but_accepts_new_requests",
     ),
     Mutant(
         "kept-replies-drop-a-session",
@@ -329,7 +329,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "            self._dirty.touch(FLOOR_ROW)\n",
         "",
-        "tests/kvstore/state/test_batch_sessions.py::test_live_and_expired_batch_sessions_stay_so_after_a_restart",
+        "tests/kvstore/state/test_batch_sessions.py::test_restart_preserves_which_sessions_are_live_and_which_have_expired",
         seed=9,
     ),
     Mutant(
@@ -338,7 +338,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        if any(batches.refusal(tag, now_ms) for tag, _ in runs):\n",
         "        if all(batches.refusal(tag, now_ms) for tag, _ in runs):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_fencing_rejects_only_the_fenced_sessions_sets_in_a_shared_entry",
+        "tests/kvstore/state/test_batch_sessions.py::test_rejected_write_does_not_affect_other_sessions_in_the_same_entry",
     ),
     Mutant(
         "fenced-script-applied",
@@ -346,7 +346,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        if transaction.read_version and self._has_refused_tag(transaction.commands):\n",
         "        if transaction.read_version and self._has_refused_tag(()):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_script_entry_is_skipped_whole_if_one_of_its_sessions_was_fenced",
+        "tests/kvstore/state/test_batch_sessions.py::test_outdated_attempt_of_a_script_applies_none_of_its_writes",
     ),
     Mutant(
         "read-before-a-write-not-kept",
@@ -354,7 +354,7 @@ MUTANTS: Final = (
         "kvstore/execution/admission.py",
         "        return spec.logged_spec\n",
         "        return spec.read_only_spec\n",
-        "tests/kvstore/execution/test_resume.py::test_resuming_an_executed_batch_returns_its_original_replies",
+        "tests/kvstore/execution/test_resume.py::test_retry_of_an_executed_batch_returns_the_original_replies",
     ),
     Mutant(
         "requeued-pop-acknowledged",
@@ -362,7 +362,7 @@ MUTANTS: Final = (
         "kvstore/state/unacked_pops.py",
         "            return int(batches.is_pop_settled(session, batch))\n",
         "            return 1\n",
-        "tests/kvstore/execution/test_resume.py::test_late_ack_reports_that_the_popped_element_was_requeued",
+        "tests/kvstore/execution/test_resume.py::test_client_that_confirms_a_pop_too_late_learns_that_the_element_was_put_back",
     ),
     Mutant(
         "nack-requeues-twice",
@@ -370,7 +370,7 @@ MUTANTS: Final = (
         "kvstore/state/unacked_pops.py",
         "        self._batches.set_settled_pop(session, 0 if is_undone else batch)\n",
         "",
-        "tests/kvstore/state/test_batch_sessions.py::test_pop_undone_by_both_client_and_server_is_requeued_once",
+        "tests/kvstore/state/test_batch_sessions.py::test_pop_is_undone_only_once_if_client_and_server_both_try",
     ),
     # ---- A witness ----
     Mutant(
@@ -414,7 +414,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if not able or self.now_ticks",
         "        if not able or self.log.commit_index < last_index or self.now_ticks",
-        "tests/raft/core/test_witness.py::test_witness_hands_over_leadership_even_if_nothing_is_committed",
+        "tests/raft/core/test_witness.py::test_witness_hands_over_leadership_without_waiting_for_a_commit",
     ),
     Mutant(
         "witness-asks-only-one",
@@ -448,7 +448,7 @@ MUTANTS: Final = (
         "raft/core/membership.py",
         "member.witness and newcomer.witness:",
         "False:",
-        "tests/raft/core/test_witness.py::test_membership_allows_at_most_one_witness_and_needs_a_voter_with_data",
+        "tests/raft/core/test_witness.py::test_cluster_may_have_at_most_one_witness",
     ),
     Mutant(
         "data-leaves-with-the-leader",
@@ -498,7 +498,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self.is_keeping_up(member_id) and not (",
         "        return not (",
-        "tests/raft/core/test_witness.py::test_witness_cluster_tolerates_no_failure_while_the_follower_needs_a_snapshot",
+        "tests/raft/core/test_witness.py::test_witness_gives_no_fault_tolerance_while_the_follower_needs_a_snapshot",
     ),
     Mutant(
         "witness-named-as-leader",
@@ -585,7 +585,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):\n",
         "        if False:\n",
-        "tests/raft/core/test_thesis_rules.py::test_majority_that_has_just_started_does_not_depose_a_leader_that_lives",
+        "tests/raft/core/test_thesis_rules.py::test_freshly_restarted_majority_does_not_depose_a_live_leader",
     ),
     Mutant(
         "start-never-over",
@@ -593,7 +593,7 @@ MUTANTS: Final = (
         "raft/core/election_timer.py",
         "        self.elapsed_ticks = 0\n        self._start_ticks = 0\n",
         "        self.elapsed_ticks = 0\n",
-        "tests/raft/core/test_thesis_rules.py::test_starting_server_uses_the_normal_election_timeout_once_it_hears_a_leader",
+        "tests/raft/core/test_thesis_rules.py::test_freshly_started_server_stops_campaigning_once_it_hears_a_leader",
     ),
     Mutant(
         "all-asked-only-once",
@@ -601,7 +601,7 @@ MUTANTS: Final = (
         "raft/core/election_timer.py",
         "        self._pause_ticks = self._random_startup_ticks()\n",
         "        self._start_ticks = 0\n",
-        "tests/raft/core/test_thesis_rules.py::test_starting_server_retries_pre_votes_quickly_until_the_election_timeout",
+        "tests/raft/core/test_thesis_rules.py::test_freshly_started_server_repeats_its_pre_vote_at_short_intervals",
     ),
     Mutant(
         "all-stand-at-once",
@@ -775,7 +775,7 @@ MUTANTS: Final = (
         "raft/requests/read_index.py",
         "            self._valid_until_s = 0.0\n",
         "",
-        "tests/raft/requests/test_read_index.py::test_lease_ends_with_the_leadership",
+        "tests/raft/requests/test_read_index.py::test_read_lease_becomes_invalid_when_the_leader_steps_down",
     ),
     # ---- Members and transfer of the leadership ----
     Mutant(
@@ -884,7 +884,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        elif progress.match_index == self.log.last_index:\n",
         "        elif target:\n",
-        "tests/raft/core/test_leadership_transfer.py::test_timeout_now_waits_until_all_entries_are_committed_and_on_the_target",
+        "tests/raft/core/test_leadership_transfer.py::test_leadership_transfer_waits_until_the_target_has_all_entries",
     ),
     Mutant(
         "transfer-accepts-writes",
@@ -900,7 +900,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "                self._continue_leader_transfer()\n",
         "",
-        "tests/raft/core/test_leadership_transfer.py::test_timeout_now_is_sent_when_the_leaders_own_disk_write_completes_the_commit",
+        "tests/raft/core/test_leadership_transfer.py::test_leadership_transfer_proceeds_once_the_leader_finishes_its_disk_write",
     ),
     Mutant(
         "transfer-never-given-up",
@@ -965,7 +965,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if report is not None and report.is_in_long_work:\n",
         "        if report is not None and False:\n",
-        "tests/raft/core/test_early_failover.py::test_announced_long_running_work_causes_no_election",
+        "tests/raft/core/test_early_failover.py::test_pause_that_a_node_announced_in_advance_causes_no_election",
     ),
     Mutant(
         "committing-leader-suspected",
@@ -989,7 +989,7 @@ MUTANTS: Final = (
         "raft/core/peer_health.py",
         "            self._noise_ms = max(self._noise_ms * NOISE_DECAY, now_ms - sent_ms)\n",
         "            self._noise_ms = now_ms - sent_ms\n",
-        "tests/raft/core/test_early_failover.py::test_failure_detector_timeout_adapts_to_recent_leader_delays_but_not_to_hangs",
+        "tests/raft/core/test_early_failover.py::test_failure_detector_waits_longer_for_a_leader_that_was_recently_slow",
     ),
     Mutant(
         "hang-is-noise",
@@ -997,7 +997,7 @@ MUTANTS: Final = (
         "raft/core/peer_health.py",
         "            self._hang_ended_ms = now_ms\n",
         "            self._hang_ended_ms = 0\n",
-        "tests/raft/core/test_early_failover.py::test_failure_detector_timeout_adapts_to_recent_leader_delays_but_not_to_hangs",
+        "tests/raft/core/test_early_failover.py::test_failure_detector_waits_longer_for_a_leader_that_was_recently_slow",
     ),
     Mutant(
         "old-leader-suspected",
@@ -1005,7 +1005,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        return [each for each in self._core.membership.voters if each != me and each not in old]\n",
         "        return [each for each in self._core.membership.voters if each != me or each in old]\n",
-        "tests/raft/core/test_early_failover.py::test_without_early_failover_pings_a_silent_leader_lasts_until_the_election_timeout",
+        "tests/raft/core/test_early_failover.py::test_leader_that_supports_no_pings_is_replaced_only_after_the_election_timeout",
     ),
     Mutant(
         "early-failover-always-on",
@@ -1013,7 +1013,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if leader is None or has_committed or not core.config.early_failover:\n",
         "        if leader is None or has_committed:\n",
-        "tests/raft/core/test_early_failover.py::test_without_early_failover_pings_a_silent_leader_lasts_until_the_election_timeout",
+        "tests/raft/core/test_early_failover.py::test_leader_that_supports_no_pings_is_replaced_only_after_the_election_timeout",
     ),
     Mutant(
         "stalled-log-unnoticed",
@@ -1021,7 +1021,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        self.lagging_ticks = self.lagging_ticks + ticks if is_stuck or cannot_follow else 0\n",
         "        self.lagging_ticks = self.lagging_ticks + ticks if cannot_follow else 0\n",
-        "tests/raft/core/test_early_failover.py::test_follower_reports_a_stalled_log_while_it_receives_no_entries",
+        "tests/raft/core/test_early_failover.py::test_follower_with_a_hung_disk_notices_that_its_log_is_stuck",
     ),
     Mutant(
         "timeout-now-behind-the-disk",
@@ -1037,7 +1037,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if self.leadership.steps_down_after_transfer and self.leadership.transferee is None:\n",
         "        if False and self.leadership.transferee is None:\n",
-        "tests/raft/core/test_automatic_transfers.py::test_resigning_leader_steps_down_after_a_second_if_nobody_takes_over",
+        "tests/raft/core/test_automatic_transfers.py::test_leader_steps_down_if_nobody_takes_over_within_a_second",
     ),
     Mutant(
         "distant-leader-slow",
@@ -1077,7 +1077,7 @@ MUTANTS: Final = (
         "raft/core/transfer_policy.py",
         "        connected = [report.sender for report in reports if report.reaches_all]\n",
         "        connected = [report.sender for report in reports]\n",
-        "tests/raft/core/test_automatic_transfers.py::test_cut_link_causes_no_leadership_transfer_if_useless_or_disabled",
+        "tests/raft/core/test_automatic_transfers.py::test_broken_link_causes_no_needless_leadership_transfer",
     ),
     Mutant(
         "pause-not-adopted",
@@ -1109,7 +1109,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            and not self.detector.is_overdue(member_id)\n",
         "",
-        "tests/raft/core/test_automatic_transfers.py::test_stall_restarts_the_preferred_leaders_one_minute_probation",
+        "tests/raft/core/test_automatic_transfers.py::test_preferred_leader_does_not_take_over_soon_after_a_stall",
     ),
     Mutant(
         "pipeline-unbounded",
@@ -1117,7 +1117,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "            and self._inflight_bytes < PIPELINED_BYTES_MAX\n",
         "            and self._inflight_bytes >= 0\n",
-        "tests/raft/core/test_pipelining.py::test_full_append_pipeline_resumes_when_the_follower_acknowledges",
+        "tests/raft/core/test_pipelining.py::test_leader_limits_how_many_appends_are_unacknowledged",
     ),
     Mutant(
         "early-ok-while-cut-off",
@@ -1133,7 +1133,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        return core.is_term_durable and not (is_behind or is_lagging)\n",
         "        return core.is_term_durable and not is_behind\n",
-        "tests/raft/driver/test_sick_nodes.py::test_follower_with_a_stalled_log_can_refuse_writes_before_forwarding_them",
+        "tests/raft/driver/test_sick_nodes.py::test_stuck_follower_can_be_configured_to_refuse_writes",
     ),
     # ---- The log on disk ----
     Mutant(
@@ -1151,7 +1151,7 @@ MUTANTS: Final = (
         "raft/storage/disk.py",
         "os.pwritev(fd, [data], offset, os.RWF_DSYNC)",
         "os.pwritev(fd, [data], offset, 0)",
-        "tests/raft/storage/test_wal.py::test_wal_passes_rwf_dsync_on_every_write_where_supported",
+        "tests/raft/storage/test_wal.py::test_wal_uses_synchronous_writes_where_supported",
     ),
     Mutant(
         "log-used-after-a-failed-sync",
@@ -1218,7 +1218,7 @@ MUTANTS: Final = (
         "            with self._disk_lock:\n",
         "            self._on_durable.__self__.links.put(ready.messages)\n"
         "            with self._disk_lock:\n",
-        "tests/raft/driver/test_step_order.py::test_terms_votes_and_entries_are_on_disk_before_a_message_confirms_them",
+        "tests/raft/driver/test_step_order.py::test_raft_state_is_on_disk_before_any_message_depends_on_it",
     ),
     Mutant(
         "replaced-entry-applied",
@@ -1226,7 +1226,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "                last = min(self._core.log.commit_index, self._core.log.stable_index)\n",
         "                last = self._core.log.commit_index\n",
-        "tests/raft/driver/test_disk_faults.py::test_follower_never_reads_unwritten_entries_from_disk_to_apply_them",
+        "tests/raft/driver/test_disk_faults.py::test_follower_never_reads_past_the_durable_end_of_its_log",
     ),
     Mutant(
         "unknown-told-as-not-done",
@@ -1292,7 +1292,7 @@ MUTANTS: Final = (
         "raft/driver/inbox.py",
         "        if report.term != core.term:\n            return\n",
         "",
-        "tests/raft/test_node.py::test_snapshot_chunk_and_hash_report_of_an_old_term_are_ignored",
+        "tests/raft/test_node.py::test_snapshot_or_state_hash_from_a_deposed_leader_is_ignored",
     ),
     Mutant(
         "frame-checksum-unchecked",
@@ -1327,7 +1327,7 @@ MUTANTS: Final = (
         "kvstore/persistence/snapshots.py",
         "            self._sync(file.fileno())\n",
         "",
-        "tests/kvstore/persistence/test_state_db.py::test_new_state_file_is_fsynced_before_its_rename_and_the_directory_after",
+        "tests/kvstore/persistence/test_state_db.py::test_state_file_is_replaced_durably_by_fsync_and_rename",
     ),
     Mutant(
         "state-with-later-members",
@@ -1429,7 +1429,7 @@ MUTANTS: Final = (
         "        snapshotter = self._driver.snapshotter\n"
         "        match message:\n"
         "            case SnapshotChunk():\n",
-        "tests/raft/test_node.py::test_snapshot_chunk_and_hash_report_of_an_old_term_are_ignored",
+        "tests/raft/test_node.py::test_snapshot_or_state_hash_from_a_deposed_leader_is_ignored",
     ),
     Mutant(
         "sending-outlives-leadership",
@@ -1456,7 +1456,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        yield from self.sessions.slices(lock, min(rows_max, FLUSH_SESSIONS_MAX))\n",
         "",
-        "tests/kvstore/persistence/test_state_db.py::test_load_returns_the_last_saved_state",
+        "tests/kvstore/persistence/test_state_db.py::test_reopened_state_file_holds_the_last_saved_state",
         seed=2,
     ),
     Mutant(
@@ -1465,7 +1465,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        for answer in self.answers.values():\n",
         "        for answer in ():\n",
-        "tests/kvstore/state/test_store_flush.py::test_incremental_save_treats_session_rows_like_key_rows",
+        "tests/kvstore/state/test_store_flush.py::test_incremental_save_writes_only_the_sessions_that_changed",
         seed=2,
     ),
     Mutant(
@@ -1514,7 +1514,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        if serial < self.first_unanswered:\n",
         "        if serial < 0:\n",
-        "tests/kvstore/state/test_sessions.py::test_session_frees_acknowledged_replies_and_rejects_late_duplicates",
+        "tests/kvstore/state/test_sessions.py::test_late_duplicate_of_an_acknowledged_write_is_rejected",
     ),
     Mutant(
         "session-error-not-kept",
@@ -1538,7 +1538,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "index if is_level_1 else context.revision + 1\n",
         "index\n",
-        "tests/kvstore/state/test_levels.py::test_cas_rejects_a_version_read_before_a_restore",
+        "tests/kvstore/state/test_levels.py::test_cas_command_rejects_a_key_version_from_before_a_backup_was_restored",
         seed=1,
     ),
     Mutant(
@@ -1547,7 +1547,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        self.context.revision = max(self.context.revision, int(argv[1]))\n",
         "",
-        "tests/kvstore/state/test_levels.py::test_cas_rejects_a_version_read_before_a_restore",
+        "tests/kvstore/state/test_levels.py::test_cas_command_rejects_a_key_version_from_before_a_backup_was_restored",
         seed=3,
     ),
     Mutant(
@@ -1581,7 +1581,7 @@ MUTANTS: Final = (
         "kvstore/protocol/fast_path.py",
         "        and parts[5::SET_PARTS] == [*map(header_of, map(len, values))]\n",
         "",
-        "tests/kvstore/protocol/test_fast_path.py::test_set_value_that_looks_like_resp_injects_no_command_on_the_fast_path",
+        "tests/kvstore/protocol/test_fast_path.py::test_value_that_looks_like_resp_cannot_inject_a_command",
     ),
     Mutant(
         "flush-forgets-sets",
@@ -1589,7 +1589,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "self.dirty.touch_all(names), self.overheads.key_bytes\n",
         "{}, self.overheads.key_bytes\n",
-        "tests/kvstore/protocol/test_fast_path.py::test_batched_sets_have_the_same_effects_as_single_sets",
+        "tests/kvstore/protocol/test_fast_path.py::test_set_commands_have_the_same_effect_batched_or_one_by_one",
     ),
     # ---- Collections ----
     Mutant(
@@ -1606,7 +1606,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "        if directory.keys[goes] > directory.keys[stays]:\n",
         "        if directory.keys[goes] < directory.keys[stays]:\n",
-        "tests/kvstore/data/engine/test_blocks.py::test_block_map_scan_misses_no_stable_key_during_splits_and_merges",
+        "tests/kvstore/data/engine/test_blocks.py::test_scanning_a_map_misses_no_key_while_its_storage_blocks_split_and_merge",
     ),
     Mutant(
         "merged-beside-the-place",
@@ -1622,7 +1622,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "    return found if len(found) == len(texts) else [*map(convert, texts)]\n",
         "    return found\n",
-        "tests/kvstore/data/test_large_collections.py::test_bulk_string_escaping_matches_escaping_one_by_one",
+        "tests/kvstore/data/test_large_collections.py::test_escaping_many_strings_at_once_matches_escaping_them_one_by_one",
     ),
     Mutant(
         "chance-of-another-revision",
@@ -1631,7 +1631,7 @@ MUTANTS: Final = (
         'b"%d %d %b" % (context.next_revision,',
         'b"%d %d %b" % (context.revision,',
         "tests/kvstore/scripts/test_script_replies.py"
-        "::test_replies_seen_by_scripts_match_the_replay_of_their_logged_writes",
+        "::test_replaying_the_raft_log_gives_the_same_replies_that_scripts_saw",
     ),
     Mutant(
         "removed-member-keeps-its-rank",
@@ -1656,7 +1656,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "            yield reply, context.revision\n            self._log_position += 1\n",
         "            yield reply, context.revision\n",
-        "tests/kvstore/state/test_levels.py::test_lru_order_of_sessions_used_in_one_log_entry_survives_a_restart",
+        "tests/kvstore/state/test_levels.py::test_eviction_order_of_sessions_survives_a_restart",
     ),
     Mutant(
         "results-of-another-client",
@@ -1802,7 +1802,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])",
         "entries[1:]",
-        "tests/raft/core/test_chunks.py::test_chunk_reassembly_does_not_depend_on_batching_or_restarts",
+        "tests/raft/core/test_chunks.py::test_long_commands_are_reassembled_the_same_way_despite_restarts",
     ),
     Mutant(
         "parts-not-saved",
@@ -1851,7 +1851,7 @@ MUTANTS: Final = (
         "kvstore/backups/log_replay.py",
         "    store.parts.apply([entry], partial(_apply, store), with_timestamp)\n",
         "    _apply(store, [entry])\n",
-        "tests/kvstore/state/test_chunks.py::test_log_replay_onto_a_backup_completes_a_partly_stored_chunked_command",
+        "tests/kvstore/state/test_chunks.py::test_log_replay_completes_a_long_command_that_a_backup_holds_in_part",
     ),
     # ---- The library ----
     Mutant(
@@ -1933,7 +1933,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "                if entry.data.startswith(boot):\n",
         "                if entry.data:\n",
-        "tests/raft/requests/test_pending_writes.py::test_forwarded_batch_is_not_completed_by_the_marker_of_another_batch",
+        "tests/raft/requests/test_pending_writes.py::test_forwarded_write_is_not_completed_by_the_entries_of_another_batch",
         seed=3,
     ),
     Mutant(
@@ -1950,7 +1950,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
-        "tests/raft/requests/test_pending_writes.py::test_partly_committed_write_resends_only_its_remaining_commands",
+        "tests/raft/requests/test_pending_writes.py::test_only_the_uncommitted_commands_of_a_batch_are_resent",
         seed=25,
     ),
     Mutant(
@@ -2001,7 +2001,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "(entry.term, entry.index) == (placed[0].term, placed[0].next_index)",
         "entry.index == placed[0].next_index",
-        "tests/raft/requests/test_pending_writes.py::test_write_does_not_take_the_result_of_another_leaders_entry_at_its_index",
+        "tests/raft/requests/test_pending_writes.py::test_overwritten_write_does_not_get_the_result_of_its_replacement",
     ),
     # ---- Clients that wait for an element ----
     Mutant(
@@ -2028,7 +2028,7 @@ MUTANTS: Final = (
         "kvstore/feeds/blocking/in_flight_pops.py",
         "                if batch.conflicts_with(reads):\n",
         "                if False:\n",
-        "tests/kvstore/feeds/blocking/test_blocked_clients.py::test_readers_do_not_see_an_element_whose_blocked_pop_is_in_flight",
+        "tests/kvstore/feeds/blocking/test_blocked_clients.py::test_readers_do_not_see_an_element_that_is_on_its_way_to_a_blocked_client",
     ),
     Mutant(
         "unread-element-lost",
@@ -2046,7 +2046,7 @@ MUTANTS: Final = (
         " and self.is_in_doubt(delivery) and ",
         " and False and ",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
-        "test_node_that_hung_sends_a_popped_element_only_if_it_was_not_requeued",
+        "test_node_that_hung_does_not_deliver_an_element_that_may_have_been_put_back",
     ),
     Mutant(
         "unknown-delivery-kept",
@@ -2055,7 +2055,7 @@ MUTANTS: Final = (
         "            return name not in self._known\n",
         "            return False\n",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
-        "test_node_requeues_its_own_unacknowledged_pops_that_it_does_not_track",
+        "test_node_puts_back_popped_elements_whose_delivery_it_has_lost_track_of",
     ),
     # ---- Clients that keep what they read ----
     Mutant(
@@ -2083,7 +2083,7 @@ MUTANTS: Final = (
         "                if redirection is not None and redirection.count >= int(count):\n",
         "                if redirection is not None:\n",
         "tests/kvstore/feeds/tracking/test_redirects.py::"
-        "test_lost_invalidation_disconnects_the_redirect_target",
+        "test_receiver_of_redirected_invalidations_is_disconnected_if_a_message_is_lost",
     ),
     # ---- Time ----
     Mutant(
@@ -2092,7 +2092,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/execution_context.py",
         "            raise ExpiredKeysError\n",
         "            return True\n",
-        "tests/kvstore/state/test_store.py::test_read_of_an_expired_key_needs_a_logged_timestamp_unless_stale_reads_are_on",
+        "tests/kvstore/state/test_store.py::test_key_reads_as_expired_only_after_the_raft_log_confirms_the_time",
         seed=0,
     ),
     Mutant(
@@ -2117,7 +2117,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        now_ms = self.last_stamp_ms = max(self.last_stamp_ms, timestamp_ms)\n",
         "        self.last_stamp_ms = max(self.last_stamp_ms, now_ms := timestamp_ms)\n",
-        "tests/kvstore/state/test_store.py::test_store_time_does_not_go_back_with_an_older_entry_timestamp",
+        "tests/kvstore/state/test_store.py::test_entry_with_an_older_timestamp_does_not_turn_back_the_clock",
     ),
     Mutant(
         "purge-of-another-deadline",
@@ -2125,7 +2125,7 @@ MUTANTS: Final = (
         "kvstore/data/keys.py",
         "        if keys.expiry_of(key) == int(expires_at) and not keys.is_alive(key):\n",
         "        if int(expires_at) <= keys.context.now_ms and keys.expiry_of(key) is not None:\n",
-        "tests/kvstore/state/test_store.py::test_purge_deletes_a_key_only_if_its_expiry_matches_and_has_passed",
+        "tests/kvstore/state/test_store.py::test_active_expiry_deletes_a_key_only_after_its_exact_deadline",
     ),
     Mutant(
         "moments-come-back",
@@ -2133,7 +2133,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "                database.purge_unix_expiries()",
         "                pass",
-        "tests/kvstore/state/test_levels.py::test_px_and_pxat_keys_expire_on_time_across_random_clock_jumps",
+        "tests/kvstore/state/test_levels.py::test_keys_expire_on_time_despite_random_clock_jumps",
     ),
     Mutant(
         "deadlines-forgotten",
@@ -2141,7 +2141,7 @@ MUTANTS: Final = (
         "kvstore/data/table/expiry_index.py",
         "        self._names[chunk] += self._names.pop(chunk + 1)\n",
         "        self._names.pop(chunk + 1)\n",
-        "tests/kvstore/state/test_store.py::test_expiry_index_keeps_the_remaining_key_after_most_ttls_are_removed",
+        "tests/kvstore/state/test_store.py::test_key_still_expires_after_all_other_ttls_are_removed",
     ),
     Mutant(
         "clock-of-the-primary",
@@ -2199,7 +2199,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "        self._record_hash = record_hash\n        self.hash = self.recompute_hash()\n",
         "        self._record_hash = record_hash\n",
-        "tests/kvstore/state/test_levels.py::test_state_hash_covers_existing_keys_after_a_feature_level_upgrade",
+        "tests/kvstore/state/test_levels.py::test_state_hash_stays_correct_after_a_cluster_upgrade",
         seed=17,
     ),
     # ---- Replicas of other makers ----
@@ -2209,7 +2209,7 @@ MUTANTS: Final = (
         "kvstore/state/replica_stream.py",
         "    elif not mark:\n",
         "    else:\n",
-        "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_without_the_replication_offset_starts_no_stream_on_a_heartbeat",
+        "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_that_lost_the_replication_stream_waits_for_a_new_replication_id",
     ),
     Mutant(
         "replica-stream-restored",
@@ -2217,7 +2217,7 @@ MUTANTS: Final = (
         "kvstore/persistence/state_machine.py",
         'header._replace(membership=b"", membership_index=0, stream=None)',
         'header._replace(membership=b"", membership_index=0)',
-        "tests/kvstore/feeds/psync/test_stream_writer.py::test_restored_backup_has_no_replication_stream",
+        "tests/kvstore/feeds/psync/test_stream_writer.py::test_restoring_a_backup_discards_the_old_replication_stream",
     ),
     # ---- The simulated driver and disk, to show that the simulation would notice ----
     Mutant(
@@ -2302,7 +2302,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "revision < self.acl_revision and ",
         "False and ",
-        "tests/kvstore/execution/test_stale_admission.py::test_async_write_is_acknowledged_early_only_if_no_acl_or_pause_can_refuse_it",
+        "tests/kvstore/execution/test_stale_admission.py::test_async_replication_knows_which_writes_an_acl_change_or_pause_may_refuse",
     ),
     Mutant(
         "pause-not-loaded",

@@ -41,7 +41,7 @@ def verdicts(
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_mutant_is_caught_by_each_of_its_tests(
+def test_each_planted_bug_is_caught_by_the_tests_listed_for_it(
     mutant: Mutant, verdicts: Mapping[str, Future[list[Verdict]]]
 ) -> None:
     """A test that can't fail proves nothing."""
@@ -55,7 +55,7 @@ LOG = Mutant(
     "raft/core/log.py",
     "        return (last_term, last_index) >= (self.last_term, self.last_index)\n",
     "",
-    "tests/raft/core/test_log.py::test_log_up_to_date_check_ranks_last_term_before_length",
+    "tests/raft/core/test_log.py::test_last_term_matters_more_than_length_when_logs_are_compared",
 )
 CORE = Mutant(
     "quick",

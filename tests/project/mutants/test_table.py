@@ -13,7 +13,7 @@ from tests.simulated.consensus.simulator import run
 from tests.support.program import ROOT
 
 
-def test_every_mutant_still_applies_to_the_source() -> None:
+def test_patch_of_every_planted_bug_still_matches_the_source() -> None:
     """A change of the source that moves a mutant's place has to change the mutant too."""
     misfits = []
     for mutant in MUTANTS:
@@ -31,7 +31,7 @@ def test_every_mutant_is_valid_python() -> None:
         ast.parse(mutant.mutate_source(ROOT), filename=mutant.name)
 
 
-def test_every_mutant_has_its_own_name_and_names_tests_that_exist() -> None:
+def test_every_test_listed_for_a_planted_bug_exists() -> None:
     names = [mutant.name for mutant in MUTANTS]
     assert len(set(names)) == len(names)
     assert all(mutant.test or mutant.seed is not None for mutant in MUTANTS)

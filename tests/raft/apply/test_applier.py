@@ -116,7 +116,7 @@ class ApplierHarness:
             assert not self.thread.is_alive()
 
 
-def test_event_loop_applies_a_256_kib_entry_without_the_applier_thread() -> None:
+def test_event_loop_applies_a_medium_sized_entry_without_a_helper_thread() -> None:
     applying = ApplierHarness(1, data=bytes(257 * 1024))
 
     applying.applier.apply_committed()
@@ -124,7 +124,7 @@ def test_event_loop_applies_a_256_kib_entry_without_the_applier_thread() -> None
     assert applying.applier.applied_index == applying.last
 
 
-def test_event_loop_does_not_spin_on_an_entry_left_to_the_applier_thread() -> None:
+def test_event_loop_does_not_spin_while_another_thread_applies_a_large_entry() -> None:
     """Otherwise it would spin until that thread wakes."""
     applying = ApplierHarness(1, data=bytes(STEP_ITEM_BYTES_MAX + 1))
 
@@ -199,7 +199,7 @@ def test_applier_shutdown_finishes_a_half_applied_entry() -> None:
         assert applying.applier.applied_index == applying.last
 
 
-def test_applier_runs_cron_and_throttling_between_backlog_batches(
+def test_periodic_tasks_keep_running_while_a_backlog_is_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Cron evicts and expires keys, which is most urgent under load."""
@@ -221,7 +221,7 @@ def test_applier_runs_cron_and_throttling_between_backlog_batches(
 
 @pytest.mark.parametrize("begins_in_loop", [False, True])
 @pytest.mark.parametrize("wish", ["wants_save", "wants_save_retry"])
-def test_applier_lets_an_overdue_snapshot_begin_before_the_next_batch(
+def test_overdue_snapshot_starts_before_more_entries_are_applied(
     monkeypatch: pytest.MonkeyPatch, wish: str, begins_in_loop: bool
 ) -> None:
     """With that batch, the save might not fit on the disk."""

@@ -124,7 +124,7 @@ def test_restarted_node_derives_cluster_time_from_the_replicated_clock_offset() 
     assert server.clock.now_ms() == UNIX_MS - HOUR_MS
 
 
-def test_cluster_time_after_a_restart_prefers_the_logs_clock_offset_to_the_snapshots() -> None:
+def test_restarted_node_takes_its_time_from_the_log_rather_than_the_snapshot() -> None:
     """The saved state may have an older one. Here all clocks were years behind at the bootstrap."""
     founded_ms = 1000
     leader = Server(last_stamp_ms=founded_ms)
@@ -137,7 +137,7 @@ def test_cluster_time_after_a_restart_prefers_the_logs_clock_offset_to_the_snaps
     assert leader.clock.now_ms() == founded_ms + 520
 
 
-def test_leader_with_a_wrong_clock_keeps_the_clock_offset_after_a_full_outage() -> None:
+def test_wrong_clock_of_the_leader_is_outvoted_after_a_full_outage() -> None:
     """It only guessed the time when it heard the others' clocks.
 
     Now it knows better, and that counts.
@@ -190,7 +190,7 @@ def test_wall_clock_jump_is_reported_once() -> None:
     assert not server.clock.poll_wall_clock_jump()
 
 
-def test_delayed_clock_report_does_not_change_the_peers_clock_offset() -> None:
+def test_delayed_message_is_not_mistaken_for_clock_drift() -> None:
     """A slow network must not look like a clock that goes back."""
     leader, other = Server("a"), Server("b")
     leader.clock.become_authoritative("ab")
@@ -203,7 +203,7 @@ def test_delayed_clock_report_does_not_change_the_peers_clock_offset() -> None:
     assert leader.clock.offsets_ms("b")["b"] == 0
 
 
-def test_rounding_in_clock_reports_does_not_push_cluster_time_ahead(
+def test_rounding_errors_do_not_make_cluster_time_run_fast(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Members tell each other whole milliseconds. The rounding must not add up."""

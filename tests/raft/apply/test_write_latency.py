@@ -28,28 +28,28 @@ def test_write_latency_phases_sum_to_the_total_latency() -> None:
     assert trace.phases(10, began_s=0.5, ended_s=8.0) is None
 
 
-def test_write_answered_before_its_commit_has_no_replication_latency() -> None:
+def test_latency_breakdown_shows_no_replication_time_for_an_async_write() -> None:
     trace = traced(BEGAN, WRITTEN)
 
     assert trace.phases(7, began_s=0.5, ended_s=3.0) == WritePhases(0.5, 2.0, 0.0, 0.0)
 
 
 @pytest.mark.parametrize("later", [[], [WRITTEN]], ids=["still writing", "written"])
-def test_write_committed_during_the_local_disk_write_has_no_replication_latency(later):
+def test_latency_breakdown_shows_no_replication_time_if_the_commit_beats_the_disk(later):
     trace = traced(BEGAN, (2.0, "committed", 7), *later)
 
     assert trace.phases(7, began_s=0.5, ended_s=4.0) == WritePhases(0.5, 1.0, 0.0, 2.0)
 
 
 @pytest.mark.parametrize("later", [[], [BEGAN], [BEGAN, WRITTEN]], ids=len)
-def test_latency_before_a_commit_that_precedes_the_local_disk_write_counts_as_queueing(later):
+def test_latency_breakdown_shows_queueing_time_if_an_entry_arrives_committed(later):
     """A secondary can learn of an entry and of its commit at once, after a long script."""
     trace = traced((0.75, "committed", 7), *later)
 
     assert trace.phases(7, began_s=0.25, ended_s=4.0) == WritePhases(0.5, 0.0, 0.0, 3.25)
 
 
-def test_write_without_its_own_log_entry_has_no_latency_phases() -> None:
+def test_write_without_a_log_entry_has_no_latency_breakdown() -> None:
     """A write that was refused has no entry. Its client may have written before, or never (index 0)."""
     trace = traced(BEGAN, WRITTEN, (3.0, "committed", 7))
 

@@ -51,7 +51,7 @@ def test_leader_with_a_hung_disk_transfers_leadership_without_waiting_for_the_di
     assert cluster["a"].is_writing
 
 
-def test_resigning_leader_steps_down_after_a_second_if_nobody_takes_over() -> None:
+def test_leader_steps_down_if_nobody_takes_over_within_a_second() -> None:
     """The driver calls it at each tick, which must not prolong the transfer."""
     cluster = with_hung_leader()
     cluster["b"].may_campaign = cluster["c"].may_campaign = False
@@ -189,7 +189,7 @@ def test_leader_cut_off_from_one_voter_transfers_to_a_fully_connected_voter(
     [({}, "ac"), ({"witness": "b"}, "a"), ({"early_failover": False}, "a")],
     ids=["dead voter", "witness", "switched off"],
 )
-def test_cut_link_causes_no_leadership_transfer_if_useless_or_disabled(
+def test_broken_link_causes_no_needless_leadership_transfer(
     setup: dict[str, Any], cut_from: str
 ) -> None:
     cluster = TimedCluster(clients="a", **setup)
@@ -200,7 +200,7 @@ def test_cut_link_causes_no_leadership_transfer_if_useless_or_disabled(
     assert cluster.is_undisturbed
 
 
-def test_leader_keeps_leadership_if_the_transfer_for_a_cut_link_fails() -> None:
+def test_leader_with_a_broken_link_stays_leader_if_nobody_can_take_over() -> None:
     cluster = TimedCluster()
     cluster["c"].may_campaign = False
 
@@ -277,7 +277,7 @@ def test_preferred_leader_takes_over_after_keeping_up_for_a_minute(
 @pytest.mark.parametrize(
     "setup", [{"witness": "c"}, {"voters": "ab", "learners": "c"}, {"voters": "abd"}], ids=str
 )
-def test_preferred_leader_is_ignored_if_it_is_a_witness_learner_or_non_member(
+def test_preferred_leader_is_ignored_unless_it_is_a_full_voter(
     setup: dict[str, Any],
 ) -> None:
     cluster = TimedCluster(preferred_leader="c", **setup)
@@ -301,7 +301,7 @@ def test_unhealthy_preferred_leader_does_not_take_over(fault: str) -> None:
     assert cluster.is_undisturbed
 
 
-def test_stall_restarts_the_preferred_leaders_one_minute_probation() -> None:
+def test_preferred_leader_does_not_take_over_soon_after_a_stall() -> None:
     """A machine that flaps would get the leadership, and lose it with an outage."""
     cluster = TimedCluster(preferred_leader="c")
     wait(cluster, PREFERRED_S - 10)
@@ -369,7 +369,7 @@ def test_leadership_transfer_aborts_at_once_only_if_its_target_has_died(dead, tr
     assert (cluster.leader, cluster["a"].leadership.transferee) == ("a", transferee)
 
 
-def test_leadership_transfer_to_a_hung_node_aborts_in_a_second_with_no_later_election() -> None:
+def test_leadership_transfer_to_a_hung_node_is_aborted_after_a_second() -> None:
     cluster = TimedCluster(clients="")
     cluster.frozen = "b"
     cluster.run(0.5)
@@ -384,7 +384,7 @@ def test_leadership_transfer_to_a_hung_node_aborts_in_a_second_with_no_later_ele
     assert cluster.is_undisturbed
 
 
-def test_transfer_target_that_stalls_after_timeout_now_still_takes_over() -> None:
+def test_target_of_a_leadership_transfer_takes_over_despite_a_stall() -> None:
     cluster = TimedCluster()
     cluster.has_writes = True
     cluster.run(1)

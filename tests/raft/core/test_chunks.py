@@ -95,7 +95,7 @@ def test_chunked_command_gets_the_timestamp_of_its_final_entry() -> None:
     assert server.commands == [LONG + b"@77"]
 
 
-def test_new_chunked_write_is_rejected_while_incomplete_writes_fill_the_buffer(
+def test_long_write_is_rejected_while_unfinished_writes_use_too_much_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its whole size counts from its first chunk on, so what has begun can be finished."""
@@ -110,7 +110,7 @@ def test_new_chunked_write_is_rejected_while_incomplete_writes_fill_the_buffer(
 
 @pytest.mark.slow
 @given(data=st.data())
-def test_chunk_reassembly_does_not_depend_on_batching_or_restarts(data: st.DataObject) -> None:
+def test_long_commands_are_reassembled_the_same_way_despite_restarts(data: st.DataObject) -> None:
     """Chunks of two writes come in any order, also twice, with drops between them."""
     one, other = cut(LONG, b"x", b"abcdefg"), cut(b"ABCDEFGHI", write_id=2)
     whole = [*one[0], *other[0], *one[1], *other[1]]
@@ -132,7 +132,7 @@ def test_chunk_reassembly_does_not_depend_on_batching_or_restarts(data: st.DataO
     assert {*single.commands} <= {LONG, b"x", b"abcdefg", b"ABCDEFGHI"}
 
 
-def test_chunked_command_applied_in_several_steps_is_reassembled_once() -> None:
+def test_long_command_is_reassembled_only_once_even_if_applied_in_steps() -> None:
     its_parts, (end,) = cut(LONG)
     server, seen = Server(), list[Entry]()
     server.apply(its_parts)
@@ -147,7 +147,7 @@ def test_chunked_command_applied_in_several_steps_is_reassembled_once() -> None:
     assert seen[0] is seen[1]
 
 
-def test_chunks_of_an_unknown_command_are_kept_until_the_node_is_upgraded() -> None:
+def test_outdated_node_keeps_the_chunks_of_a_command_that_it_cannot_apply() -> None:
     """The state is saved before that entry, and the log may no longer have the chunks."""
     its_parts, (end,) = cut(LONG)
     older = Server()

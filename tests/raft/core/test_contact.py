@@ -79,9 +79,7 @@ def test_only_the_partitioned_nodes_detect_isolation_within_a_second(
 @pytest.mark.parametrize("setup", [{}, {"voters": "abcde"}, {"delay_ms": 100}], ids=str)
 @pytest.mark.parametrize("name", "ab")
 @pytest.mark.slow
-def test_frozen_node_makes_no_node_consider_itself_partitioned(
-    name, setup, seconds, early_failover
-):
+def test_frozen_node_is_not_mistaken_for_a_network_partition(name, setup, seconds, early_failover):
     cluster = TimedCluster(**setup, clients="bc", early_failover=early_failover)
 
     cluster.frozen = name
@@ -91,7 +89,7 @@ def test_frozen_node_makes_no_node_consider_itself_partitioned(
     assert during | ever_cut_off(cluster, 2) == set()
 
 
-def test_follower_that_reaches_only_a_leader_with_quorum_is_not_partitioned():
+def test_follower_is_not_partitioned_while_it_reaches_a_working_leader():
     cluster = TimedCluster("abcde")
 
     cluster.cut("b", "cde")
@@ -108,7 +106,7 @@ def test_node_with_a_lagging_event_loop_does_not_consider_itself_partitioned():
     assert "b" not in ever_cut_off(cluster, 3)
 
 
-def test_silence_of_peers_that_announced_long_work_is_not_taken_for_a_partition():
+def test_announced_pause_of_the_peers_is_not_mistaken_for_a_partition():
     cluster = TimedCluster(clients="a")
     for name in "bc":
         cluster.report(name, is_in_long_work=True)
@@ -119,7 +117,7 @@ def test_silence_of_peers_that_announced_long_work_is_not_taken_for_a_partition(
     assert ever_cut_off(cluster, 2) == set()
 
 
-def test_partition_detection_under_load_tolerates_longer_delays_than_seen_before():
+def test_busy_leader_does_not_mistake_growing_delays_for_a_partition():
     cluster = TimedCluster(clients="a")
     cluster.report("a", is_busy=True)
     cluster.freeze("bc", 0.6)
@@ -130,7 +128,7 @@ def test_partition_detection_under_load_tolerates_longer_delays_than_seen_before
     assert ever_cut_off(cluster, 0.9) == set()
 
 
-def test_busy_leader_detects_a_partition_once_a_recently_hung_peer_is_unreachable():
+def test_earlier_hang_of_a_peer_does_not_slow_down_partition_detection():
     cluster = TimedCluster(clients="a")
     cluster.report("a", is_busy=True)
     cluster.freeze("b", 4)
@@ -142,7 +140,7 @@ def test_busy_leader_detects_a_partition_once_a_recently_hung_peer_is_unreachabl
     assert cut_off(cluster) == "a"
 
 
-def test_partition_detection_under_load_tolerates_repeated_long_stalls():
+def test_busy_leader_does_not_mistake_repeatedly_stalled_followers_for_a_partition():
     cluster = TimedCluster(clients="a")
     cluster.report("a", is_busy=True)
     for _ in range(2):

@@ -59,7 +59,7 @@ def test_early_failover_replaces_a_silent_leader_in_under_a_second(
 @pytest.mark.parametrize(
     "setup", [{"clients": ""}, {"early_failover": False}, {"old": "a"}], ids=str
 )
-def test_without_early_failover_pings_a_silent_leader_lasts_until_the_election_timeout(
+def test_leader_that_supports_no_pings_is_replaced_only_after_the_election_timeout(
     setup: dict[str, Any],
 ) -> None:
     """A leader of an older version answers no ping, however well it is."""
@@ -140,7 +140,7 @@ def test_pause_of_all_servers_causes_no_election() -> None:
 
 
 @pytest.mark.parametrize("working", ["a", "bc"])
-def test_announced_long_running_work_causes_no_election(working: str) -> None:
+def test_pause_that_a_node_announced_in_advance_causes_no_election(working: str) -> None:
     """The leader can't answer then, and followers can't read its answers."""
     cluster = TimedCluster()
     for name in working:
@@ -154,7 +154,7 @@ def test_announced_long_running_work_causes_no_election(working: str) -> None:
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
-def test_leader_survives_a_longer_stall_only_if_it_reports_high_load(is_busy: bool) -> None:
+def test_leader_survives_a_two_second_stall_only_if_it_reports_high_load(is_busy: bool) -> None:
     cluster = TimedCluster()
     cluster.report("a", is_busy=is_busy)
     stall_unnoticed(cluster, 0.7)
@@ -223,7 +223,7 @@ def test_failover_is_fast_again_after_a_slow_link_has_healed() -> None:
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_network_delay_estimate_rises_with_latency_unless_the_leader_is_busy(is_busy: bool) -> None:
+def test_slow_replies_of_a_busy_leader_are_not_blamed_on_the_network(is_busy: bool) -> None:
     """Batches overlap only for distance. Under load that would make them small and costly."""
     cluster = TimedCluster(early_failover=False)
     cluster.report("a", is_busy=is_busy)
@@ -246,7 +246,7 @@ def test_network_delay_estimate_rises_with_latency_unless_the_leader_is_busy(is_
         (3.5, 0, 0.3),
     ],
 )
-def test_failure_detector_timeout_adapts_to_recent_leader_delays_but_not_to_hangs(
+def test_failure_detector_waits_longer_for_a_leader_that_was_recently_slow(
     stall_s: float, calm_s: int, wait_s: float
 ) -> None:
     """A stall also holds up the ping that was sent 0.1 s before it."""
@@ -259,7 +259,7 @@ def test_failure_detector_timeout_adapts_to_recent_leader_delays_but_not_to_hang
     assert wait_s <= cluster.seconds_until(lambda: bool(cluster.events)) <= wait_s + 0.25
 
 
-def test_failure_detector_waits_a_second_until_it_has_measured_a_delay() -> None:
+def test_failure_detector_starts_with_a_timeout_of_one_second() -> None:
     cluster = TimedCluster(clients="")
     cluster.clients = "b"
     cluster.run(0.3)
@@ -396,7 +396,7 @@ def test_unanswered_ping_is_resent_after_a_reconnect() -> None:
     assert detector.on_connected("c") == []
 
 
-def test_ping_of_a_later_term_changes_no_term() -> None:
+def test_ping_with_a_higher_term_does_not_depose_the_leader() -> None:
     """Its sender may not have that term on disk."""
     cluster = TimedCluster()
 
@@ -423,7 +423,7 @@ def test_follower_with_a_hung_disk_still_advances_its_commit_index() -> None:
     assert not cluster["c"].is_log_stalled
 
 
-def test_follower_reports_a_stalled_log_while_it_receives_no_entries() -> None:
+def test_follower_with_a_hung_disk_notices_that_its_log_is_stuck() -> None:
     cluster = TimedCluster()
     cluster.has_writes, cluster.hung_disks, cluster.pipelines = True, "c", False
 
@@ -442,7 +442,7 @@ def test_follower_that_cannot_persist_a_new_term_reports_a_stalled_log() -> None
     assert cluster.seconds_until(lambda: cluster["c"].is_log_stalled) <= 2.5
 
 
-def test_follower_does_not_report_a_stalled_log_while_the_leader_is_unreachable() -> None:
+def test_follower_does_not_blame_its_own_log_while_the_leader_is_unreachable() -> None:
     """No other server would do better, so its requests wait for the next leader."""
     cluster = TimedCluster(early_failover=False)
     cluster.has_writes, cluster.hung_disks, cluster.pipelines = True, "c", False
@@ -471,7 +471,7 @@ def test_leader_detects_a_cut_link_between_two_followers() -> None:
     assert cluster.is_undisturbed
 
 
-def test_peer_that_reports_itself_unreachable_does_not_count_as_a_cut_link() -> None:
+def test_leader_ignores_a_peer_that_claims_it_cannot_reach_itself() -> None:
     """A peer that lacks a change of the membership reports by the old positions."""
     cluster = TimedCluster(clients="")
 

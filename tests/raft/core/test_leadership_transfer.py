@@ -33,7 +33,7 @@ def sent(core: RaftCore) -> list[Message]:
     return list(ready.messages)
 
 
-def test_leadership_transfer_sends_timeout_now_at_once_to_an_up_to_date_target() -> None:
+def test_leadership_transfer_to_an_up_to_date_follower_starts_at_once() -> None:
     core = lead()
 
     core.transfer_leadership_to("b")
@@ -68,7 +68,7 @@ def test_leadership_transfer_prefers_a_voter_that_does_not_lag_in_applying() -> 
         assert without_choice.leadership.transferee == named.leadership.transferee == lagging
 
 
-def test_timeout_now_waits_until_all_entries_are_committed_and_on_the_target() -> None:
+def test_leadership_transfer_waits_until_the_target_has_all_entries() -> None:
     """Otherwise the outcome of a write in flight would be unknown."""
     core = lead()
     core.propose([b"x"])
@@ -85,7 +85,7 @@ def test_timeout_now_waits_until_all_entries_are_committed_and_on_the_target() -
     assert sent(core) == [TimeoutNow("a", "b", core.term)]
 
 
-def test_timeout_now_is_sent_when_the_leaders_own_disk_write_completes_the_commit() -> None:
+def test_leadership_transfer_proceeds_once_the_leader_finishes_its_disk_write() -> None:
     """No later message may come that would make the leader check again."""
     core = lead()
     core.propose([b"x"])
@@ -153,7 +153,7 @@ def test_leadership_transfer_to_a_non_member_or_silent_voter_is_refused() -> Non
         core.transfer_leadership_to("b")
 
 
-def test_timeout_now_starts_an_election_without_a_pre_vote() -> None:
+def test_target_of_a_leadership_transfer_skips_the_pre_vote() -> None:
     core = server("b")
     core.step(TimeoutNow("a", "b", core.term))
 
@@ -164,7 +164,7 @@ def test_timeout_now_starts_an_election_without_a_pre_vote() -> None:
     assert all(request.transfer and not request.pre_vote for request in requests)
 
 
-def test_timeout_now_of_an_older_term_is_ignored() -> None:
+def test_leadership_transfer_from_an_older_term_is_ignored() -> None:
     core = lead(server("b"))
     core.step(TimeoutNow("a", "b", core.term - 1))
 
@@ -185,7 +185,7 @@ def test_vote_request_of_a_leadership_transfer_overrides_leader_stickiness() -> 
     assert VoteReply("a", "b", term, True, False) in sent(core)
 
 
-def test_leader_that_steps_down_temporarily_may_campaign_again() -> None:
+def test_leader_may_campaign_again_after_a_temporary_step_down() -> None:
     core = lead()
 
     core.step_down_temporarily()

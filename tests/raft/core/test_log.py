@@ -17,7 +17,7 @@ def make_log(*terms: int, window_bytes_max: int = 1 << 20) -> RaftLog:
 
 
 @pytest.mark.parametrize("index", [-1, 3])
-def test_log_raises_for_the_term_of_an_index_it_does_not_hold(index: int) -> None:
+def test_asking_for_the_term_of_a_missing_entry_raises_an_error(index: int) -> None:
     """The log must not guess the term of an entry that it does not hold."""
     with pytest.raises(IndexError):
         make_log(1, 1).term_at(index)
@@ -33,7 +33,7 @@ def test_log_raises_for_the_term_of_an_index_it_does_not_hold(index: int) -> Non
         (9, 1, False),  # longer, but of an earlier term
     ],
 )
-def test_log_up_to_date_check_ranks_last_term_before_length(
+def test_last_term_matters_more_than_length_when_logs_are_compared(
     last_index: int, last_term: int, up_to_date: bool
 ) -> None:
     """The later term wins. If the terms are equal, the longer log wins (paper 5.4.1)."""
@@ -118,7 +118,7 @@ def test_consistency_check_passes_for_any_index_that_was_compacted_away() -> Non
 @pytest.mark.parametrize(
     ("index", "term", "expected"), [(6, 3, 4), (6, 2, 4), (9, 4, 6), (3, 2, 3), (1, 1, 1)]
 )
-def test_search_for_an_older_term_stops_at_the_start_of_a_compacted_log(
+def test_backward_search_by_term_stops_at_the_start_of_a_compacted_log(
     index: int, term: int, expected: int
 ) -> None:
     """It goes back to the base at most: the terms before it are not known."""

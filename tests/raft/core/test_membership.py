@@ -21,7 +21,7 @@ def test_membership_log_returns_the_membership_in_force_at_an_index() -> None:
     assert log.at(0) == (0, Membership())
 
 
-def test_membership_log_compaction_keeps_the_membership_still_in_force() -> None:
+def test_membership_stays_known_after_its_log_entry_is_compacted() -> None:
     """Its entry is gone from the log, but what it said still holds."""
     log = membership_log()
 

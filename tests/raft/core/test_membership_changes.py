@@ -207,7 +207,7 @@ def leader_with_silent_learner(learner: Member) -> RaftCore:
 
 
 @pytest.mark.parametrize("sign", ["an append reply", "a snapshot reply"])
-def test_lagging_learner_is_not_dropped_as_silent_while_it_replies(sign: str) -> None:
+def test_lagging_learner_is_not_removed_while_it_still_replies(sign: str) -> None:
     """A large state takes long."""
     core = leader_with_silent_learner(member("d", voter=False))
     if sign == "an append reply":
@@ -270,7 +270,7 @@ def test_learner_whose_first_snapshot_takes_long_is_promoted() -> None:
     assert core.membership.is_voter("d")
 
 
-def test_learner_that_needs_one_long_snapshot_after_the_other_is_dropped() -> None:
+def test_learner_that_repeatedly_needs_a_snapshot_is_removed() -> None:
     core = leader_after_long_snapshot()
     assert core.membership.get("d") is not None
 
@@ -338,7 +338,7 @@ def test_membership_does_not_change_before_an_entry_of_the_own_term_is_committed
     assert put_member(core, member("d", voter=False)) == 2
 
 
-def test_membership_changes_one_at_a_time() -> None:
+def test_only_one_membership_change_may_be_pending_at_a_time() -> None:
     """The next change waits until this one is committed."""
     core = lead()
     put_member(core, member("d", voter=False))
@@ -365,7 +365,7 @@ def test_new_leader_promotes_an_inherited_learner_and_counts_it_in_the_quorum() 
     assert core.log.commit_index == core.log.last_index
 
 
-def test_member_that_moved_gets_its_new_address() -> None:
+def test_member_can_change_its_address() -> None:
     """It is the same member at another place. The voters stay the same."""
     core = lead()
     moved = member("b")._replace(host="10.0.0.2", port=1, peer_port=2)
@@ -390,7 +390,7 @@ def test_new_member_is_refused_if_its_name_or_address_is_taken() -> None:
     assert members.reason_not_to_add(member("x")._replace(port=1)) == ""
 
 
-def test_member_that_changes_address_conflicts_only_with_other_members() -> None:
+def test_member_cannot_move_to_the_address_of_another_member() -> None:
     """It may keep its own name and its own port."""
     alone = Membership((member("a"), member("b")._replace(port=1)))
 
@@ -416,7 +416,7 @@ def test_removing_a_non_member_or_the_only_voter_is_refused() -> None:
     assert members.reason_not_to_remove("d") == ""
 
 
-def test_membership_survives_encoding_and_decodes_from_the_older_format() -> None:
+def test_membership_is_decoded_from_both_the_current_and_the_older_format() -> None:
     """A membership from before learners could stay learners is understood, too."""
     members = membership("a", "d").with_member(member("e", voter=False, stays_learner=True))
     older = members.encode().replace(b'"stays_learner": false, ', b"")
@@ -487,7 +487,7 @@ def test_leader_that_removes_itself_no_longer_counts_itself_in_the_quorum() -> N
         (DiskSpace.NONE, (DiskSpace.PLENTY, DiskSpace.PLENTY), DiskSpace.NONE),
     ],
 )
-def test_usable_disk_space_is_limited_by_the_leader_and_by_the_majority(
+def test_disk_counts_as_full_if_the_leader_or_a_majority_lacks_space(
     own: DiskSpace, others: tuple[DiskSpace, DiskSpace], left: DiskSpace
 ) -> None:
     """And on its own disk.
@@ -598,7 +598,7 @@ def test_leader_replicates_to_a_removed_server_until_the_removal_commits() -> No
     assert "c" in core.leadership.progress
 
 
-def test_leader_replicates_to_a_removed_server_as_long_as_it_makes_progress() -> None:
+def test_removed_server_keeps_getting_entries_while_it_is_catching_up() -> None:
     """It needs all entries up to the one that removes it."""
     core = lead(server(log=log_of(*[1] * 8)))
     core.leadership.progress["c"].match_index = 2
@@ -724,7 +724,7 @@ def test_server_remembers_its_removal_after_log_compaction() -> None:
     assert core.is_removed
 
 
-def test_member_that_reconnects_is_not_timed_out_like_a_removed_server() -> None:
+def test_leader_keeps_replicating_to_a_member_that_reconnects() -> None:
     """It gets the log as long as it is a member. A new server may connect before it is added."""
     core, follower = lead(), server()
     core.leadership.on_connected("d")
@@ -740,7 +740,7 @@ def test_member_that_reconnects_is_not_timed_out_like_a_removed_server() -> None
     assert not follower.leadership.progress, "only a leader sends the log"
 
 
-def test_new_leader_informs_a_server_that_the_previous_leader_removed() -> None:
+def test_removed_server_learns_of_its_removal_from_the_next_leader() -> None:
     """The leader that removed it may be gone."""
     removed = follower_c()
     log = [Entry(1, 1, EntryKind.NOOP, b""), change(2, 1, membership("ab"))]

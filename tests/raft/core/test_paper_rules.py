@@ -76,7 +76,7 @@ def test_server_of_any_role_follows_a_newer_term(role: Role) -> None:
     assert (core.role, core.term, core.leader_id) == (Role.FOLLOWER, 7, "b")
 
 
-def test_requests_of_an_older_term_are_refused_with_the_newer_one() -> None:
+def test_reply_to_a_stale_request_carries_the_current_term() -> None:
     """Without an answer, a stale leader or candidate would stay behind for ever."""
     core = server(term=5)
 

@@ -32,7 +32,7 @@ def test_leader_pipelines_appends_only_when_the_previous_reply_is_late() -> None
 @pytest.mark.parametrize(
     ("limit", "value"), [("PIPELINED_MESSAGES_MAX", 3), ("PIPELINED_BYTES_MAX", 2500)]
 )
-def test_full_append_pipeline_resumes_when_the_follower_acknowledges(
+def test_leader_limits_how_many_appends_are_unacknowledged(
     limit: str, value: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The follower keeps in memory what its disk has not taken."""

@@ -89,7 +89,7 @@ def test_follower_persists_entries_before_acknowledging_them() -> None:
     assert [type(message) for message in ready.messages] == [AppendReply]
 
 
-def test_repeated_append_is_acknowledged_only_after_the_first_is_written() -> None:
+def test_duplicate_append_is_not_acknowledged_before_the_entry_is_on_disk() -> None:
     """The second one writes nothing new, but its answer has to wait for the first write."""
     core = server()
     core.step(append(1, *log_of(1)))
@@ -105,7 +105,7 @@ def test_repeated_append_is_acknowledged_only_after_the_first_is_written() -> No
     assert reply.match_index == 1
 
 
-def test_disk_write_of_replaced_entries_does_not_mark_the_new_ones_durable() -> None:
+def test_disk_write_of_an_overwritten_entry_does_not_make_its_replacement_durable() -> None:
     """A slow disk's report about an old entry says nothing about the new one."""
     core = server()
     core.step(append(1, *log_of(1, 1)))
@@ -121,7 +121,7 @@ def test_disk_write_of_replaced_entries_does_not_mark_the_new_ones_durable() -> 
     assert ready.entries == (Entry(2, 2, EntryKind.NOOP, b""),)
 
 
-def test_committed_entry_is_applied_from_memory_while_the_disk_holds_a_stale_one() -> None:
+def test_follower_applies_the_committed_entry_and_not_a_stale_entry_from_disk() -> None:
     """The others have committed it, but this server's disk still holds the old one.
 
     Source: paper figure 3 (state machine safety).
@@ -151,7 +151,7 @@ def small_batches(bytes_max: int) -> RaftConfig:
     return RaftConfig(3, 10, 20, append_bytes_max=bytes_max)
 
 
-def test_append_is_contiguous_and_bounded_in_bytes(window: int) -> None:
+def test_leader_sends_entries_in_contiguous_batches_of_limited_size(window: int) -> None:
     """One message takes everything that has gathered, up to the limit (thesis 10.2.2)."""
     size_bytes = entry_bytes(log_of(1)[0])
     core = lead(server(config=small_batches(size_bytes * 4)))
@@ -213,7 +213,7 @@ def test_follower_whose_log_is_not_known_yet_is_probed_with_one_message(window: 
     assert len(appends(core, "b")) == 2
 
 
-def test_lost_appends_are_sent_again_after_a_refused_heartbeat() -> None:
+def test_leader_resends_lost_entries_after_a_heartbeat_reveals_the_gap() -> None:
     """The follower refuses the next heartbeat, because it lacks the entries before it.
 
     Source: paper 5.3 (the leader retries).
@@ -250,7 +250,7 @@ def test_leader_resends_in_flight_entries_after_a_reconnect() -> None:
     assert again.entries == lost[0].entries
 
 
-def test_leader_reads_entries_evicted_from_memory_from_disk_for_a_lagging_follower() -> None:
+def test_leader_reads_old_entries_from_disk_for_a_lagging_follower() -> None:
     """The core says which ones. If they are no longer needed when they come, it drops them.
 
     Source: thesis 10.2.1.
@@ -289,7 +289,7 @@ def test_leader_refuses_proposals_while_too_many_bytes_are_uncommitted() -> None
     assert core.propose([b"x"]) == core.log.last_index
 
 
-def test_uncommitted_bytes_limit_ignores_proposals_of_an_earlier_term() -> None:
+def test_proposals_of_an_earlier_term_do_not_count_toward_the_backlog_limit() -> None:
     """They may have been replaced, and then no commit would ever take them off the sum."""
     core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
     core.propose([bytes(200)])
@@ -318,7 +318,7 @@ def test_follower_that_applies_nothing_does_not_keep_the_whole_log_in_memory() -
 # ---- Long messages -----------------------------------------------------------------------------
 
 
-def test_partial_message_resets_the_election_timer_only_if_it_is_from_the_leader() -> None:
+def test_message_still_arriving_from_the_leader_resets_the_election_timer() -> None:
     """On a slow link a single message may take longer than an election timeout."""
     core = server()
     core.step(append(1))
@@ -334,7 +334,7 @@ def test_partial_message_resets_the_election_timer_only_if_it_is_from_the_leader
     assert core.role is Role.PRE_CANDIDATE
 
 
-def test_partial_message_from_a_follower_counts_for_check_quorum() -> None:
+def test_leader_counts_a_follower_as_alive_while_its_long_message_arrives() -> None:
     """Its answers stand behind a long proposal. A leader that needs it for a majority must not step down."""
     core = lead()
 

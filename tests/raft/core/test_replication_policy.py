@@ -74,7 +74,7 @@ def test_follower_not_needed_for_the_quorum_gets_its_entries_in_one_delayed_batc
     assert leader.now_s == pytest.approx(100 + STEP_S + DELAY_S)
 
 
-def test_quorum_follower_gets_a_new_commit_index_once_per_delay_interval() -> None:
+def test_leader_sends_a_new_commit_index_at_intervals_rather_than_per_write() -> None:
     leader, commit_indexes = Leader(), []
 
     for _ in range(10):
@@ -110,7 +110,7 @@ def test_leader_may_delay_appends_to_a_witness_but_not_to_the_only_data_follower
     assert [leader.write(fastest_first) for _ in range(2)] == ["bc", sent]
 
 
-def test_delayed_follower_that_replies_first_becomes_the_preferred_follower() -> None:
+def test_follower_that_replies_first_gets_the_next_entries_first() -> None:
     leader = Leader()
     leader.write("bc")
     leader.now_s += DELAY_S
@@ -118,7 +118,7 @@ def test_delayed_follower_that_replies_first_becomes_the_preferred_follower() ->
     assert [leader.write("cb") for _ in range(2)] == ["bc", "c"]
 
 
-def test_delayed_follower_gets_the_entries_when_the_commit_is_late() -> None:
+def test_leader_sends_entries_to_the_other_follower_if_a_commit_is_late() -> None:
     leader = Leader()
     leader.write()
 
@@ -135,7 +135,7 @@ def test_delayed_follower_gets_the_entries_when_the_commit_is_late() -> None:
         pytest.param(0.012, 0.4, False, id="both"),
     ],
 )
-def test_slow_commits_end_delayed_replication_unless_cpu_load_explains_them(
+def test_slow_disk_or_network_makes_the_leader_replicate_to_all_followers(
     took_s, busy_share, has_spare
 ):
     leader = Leader()
@@ -144,7 +144,7 @@ def test_slow_commits_end_delayed_replication_unless_cpu_load_explains_them(
     assert ("b" in [leader.write(took_s=took_s) for _ in range(6)]) is has_spare
 
 
-def test_leader_sends_to_all_followers_at_once_while_commits_are_slow() -> None:
+def test_slow_commits_make_the_leader_replicate_to_all_followers_immediately() -> None:
     """On slow disks, or far apart, the first answer of all is worth its messages."""
     leader = Leader()
 
@@ -162,7 +162,7 @@ def test_leader_sends_to_all_followers_at_once_while_commits_are_slow() -> None:
     ],
     ids=["it subscribes", "another waits for all", "it reads", "it is to lead"],
 )
-def test_delayed_follower_gets_the_entries_at_once_when_someone_waits_for_them(
+def test_follower_that_needs_new_entries_gets_them_without_delay(
     make_wanted: Callable[[Leader], None],
 ) -> None:
     leader = Leader()
@@ -173,7 +173,7 @@ def test_delayed_follower_gets_the_entries_at_once_when_someone_waits_for_them(
     assert len(leader.iterate()["c"].entries) == 1
 
 
-def test_appends_to_a_follower_are_delayed_again_when_its_commit_subscription_expires() -> None:
+def test_follower_stops_getting_prompt_updates_when_its_request_for_them_expires() -> None:
     leader = Leader()
     leader.subscribe("c")
 
@@ -183,7 +183,7 @@ def test_appends_to_a_follower_are_delayed_again_when_its_commit_subscription_ex
     assert [(leader.write(), leader.notified) for _ in range(2)] == [("b", "")] * 2
 
 
-def test_heartbeat_to_a_delayed_follower_carries_no_entries() -> None:
+def test_heartbeat_does_not_carry_entries_that_the_leader_is_holding_back() -> None:
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 
@@ -193,7 +193,7 @@ def test_heartbeat_to_a_delayed_follower_carries_no_entries() -> None:
     assert (heartbeat.round, heartbeat.entries) == (leader.core.leadership.round, ())
 
 
-def test_follower_more_than_one_append_behind_gets_entries_without_delay() -> None:
+def test_follower_that_is_far_behind_gets_entries_without_delay() -> None:
     leader = Leader()
     leader.write()
     for _ in range(3):
@@ -205,7 +205,7 @@ def test_follower_more_than_one_append_behind_gets_entries_without_delay() -> No
     assert "c" in leader.iterate()
 
 
-def test_commit_index_goes_at_once_to_subscribed_followers_and_later_to_others() -> None:
+def test_commit_index_goes_first_to_followers_that_asked_for_it() -> None:
     leader = Leader()
     leader.subscribe("c")
     leader.propose()
@@ -220,7 +220,7 @@ def test_commit_index_goes_at_once_to_subscribed_followers_and_later_to_others()
     assert leader.next_s == math.inf
 
 
-def test_awaited_commit_index_is_piggybacked_on_pending_entries() -> None:
+def test_new_commit_index_travels_in_the_same_message_as_pending_entries() -> None:
     leader = Leader()
     leader.subscribe("b")
     leader.propose()
@@ -233,7 +233,7 @@ def test_awaited_commit_index_is_piggybacked_on_pending_entries() -> None:
     assert not leader.iterate()
 
 
-def test_follower_awaiting_one_commit_gets_only_that_commit_without_delay() -> None:
+def test_waiting_follower_gets_only_the_awaited_commit_early() -> None:
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 
@@ -242,7 +242,7 @@ def test_follower_awaiting_one_commit_gets_only_that_commit_without_delay() -> N
     assert [(leader.write(), leader.notified) for _ in range(2)] == [("bc", "c"), ("b", "")]
 
 
-def test_subscribed_follower_gets_committed_entries_before_it_acknowledges_earlier_ones() -> None:
+def test_waiting_follower_gets_new_commits_even_if_its_acknowledgements_lag() -> None:
     leader = Leader()
     leader.subscribe("c")
     assert [leader.write("b") for _ in range(2)] == ["bc", "b"]

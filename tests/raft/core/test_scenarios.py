@@ -398,7 +398,7 @@ def test_raft_scenario_produces_its_expected_trace(path: Path) -> None:
     assert happened == expected
 
 
-def test_scenario_parser_rejects_an_unknown_sentence() -> None:
+def test_scenario_with_a_mistyped_step_is_rejected() -> None:
     """A typing error must not pass as a step."""
     with pytest.raises(ValueError, match="no sentence"):
         perform("servers a b c\na tmes out\n")

@@ -126,7 +126,7 @@ def test_snapshot_ahead_of_the_log_empties_the_log() -> None:
     assert (reply.success, core.log.commit_index) == (True, 6)
 
 
-def test_log_that_matches_a_snapshot_keeps_its_later_entries() -> None:
+def test_follower_keeps_its_log_if_it_already_matches_the_snapshot() -> None:
     """This server has acknowledged those entries, so a leader may count on them.
 
     Source: paper figure 13 (receiver 6).
@@ -149,7 +149,7 @@ def test_log_that_conflicts_with_a_snapshot_is_emptied() -> None:
     assert core.truncated_count == 1
 
 
-def test_former_leader_logs_a_rollback_when_a_snapshot_replaces_its_entries() -> None:
+def test_former_leader_reports_a_rollback_when_a_snapshot_replaces_its_entries() -> None:
     """As a leader with asynchronous replication, it had answered OK for those entries.
 
     For any other server this is normal: it was behind.
@@ -176,7 +176,7 @@ def test_snapshot_at_or_below_the_commit_index_is_ignored(index: int) -> None:
     assert core.ready() is None
 
 
-def test_log_reset_is_persisted_before_the_snapshot_reply_is_sent() -> None:
+def test_follower_discards_its_old_log_on_disk_before_acknowledging_a_snapshot() -> None:
     """First the state, then the log, then the answer that says so."""
     core = server(log=log_of(1))
     last = chunk()
@@ -213,7 +213,7 @@ def test_log_write_that_finishes_after_a_snapshot_install_is_ignored() -> None:
     assert ready.log_base == (5, 1)
 
 
-def test_truncating_a_membership_entry_falls_back_to_the_snapshots_membership() -> None:
+def test_membership_reverts_to_the_snapshot_when_a_later_change_is_overwritten() -> None:
     """A state brings its membership along. Source: paper section 7 ("the latest configuration")."""
     core = server("z", "")
     core.restore(Snapshot(5, 1, membership("abz"), 3))
@@ -355,7 +355,7 @@ def test_follower_that_needs_compacted_entries_is_sent_a_snapshot(
     assert isinstance(core.leadership.next_append_for_follower("c", send_commit=False), SnapshotDue)
 
 
-def test_follower_overtaken_by_log_compaction_is_sent_a_snapshot() -> None:
+def test_follower_gets_a_snapshot_if_the_entries_it_needs_were_compacted() -> None:
     """It was slow, and the leader keeps only a part of the log (paper section 7)."""
     core = lead()
     index = core.propose([b"x", b"y"])
@@ -369,7 +369,7 @@ def test_follower_overtaken_by_log_compaction_is_sent_a_snapshot() -> None:
     assert core.leadership.next_append_for_follower("c") == SnapshotDue(index)
 
 
-def test_snapshot_chunk_replies_count_for_check_quorum() -> None:
+def test_leader_counts_a_follower_as_alive_while_it_receives_a_snapshot() -> None:
     """A follower that is busy with a state is alive. Source: thesis 6.2 (check-quorum)."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
@@ -407,7 +407,7 @@ def test_leader_probes_the_follower_again_after_a_failed_snapshot_transfer() -> 
     assert (probe.prev_index, probe.entries) == (5, ())
 
 
-def test_late_result_of_an_old_snapshot_transfer_does_not_set_a_follower_back() -> None:
+def test_outdated_snapshot_result_does_not_lower_the_match_index_of_a_follower() -> None:
     """Its success is still true. Its failure says nothing."""
     core = compacted_leader()
     core.leadership.snapshot_ended("z", 4)

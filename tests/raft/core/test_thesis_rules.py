@@ -224,7 +224,7 @@ each_quorum = pytest.mark.parametrize(
 
 
 @each_quorum
-def test_leader_stays_while_a_majority_of_the_voters_answers(
+def test_leader_keeps_leadership_only_while_a_majority_answers(
     voters: str, learners: str, answering: str, is_majority: bool
 ) -> None:
     """Any answer of its term shows that the follower still follows, even a refusal.
@@ -243,7 +243,7 @@ def test_leader_stays_while_a_majority_of_the_voters_answers(
     assert (core.role is Role.LEADER) is is_majority
 
 
-def test_leader_that_steps_down_permanently_never_campaigns_again() -> None:
+def test_leader_never_campaigns_again_after_a_permanent_step_down() -> None:
     """Its state machine can't be trusted to answer clients. Its log still helps the others."""
     core = lead()
 
@@ -306,7 +306,7 @@ def test_followers_campaign_one_after_the_other_soon_after_the_leaders_death() -
     ("voters", "candidates_last", "rank"),
     [("abc", (1, 1), 0), ("abc", (2, 1), 1), ("abcde", (1, 1), 1)],
 )
-def test_follower_campaigns_earlier_when_the_candidate_before_it_cannot_win(
+def test_follower_campaigns_sooner_if_another_candidate_cannot_win(
     voters: str, candidates_last: tuple[int, int], rank: int
 ) -> None:
     """A spare lacks the last entries under load, and must not delay the failover."""
@@ -320,7 +320,7 @@ def test_follower_campaigns_earlier_when_the_candidate_before_it_cannot_win(
     assert 10 * rank + 2 <= pause <= 10 * rank + 5
 
 
-def test_campaigns_after_a_leader_crash_back_off_to_the_normal_election_timeout() -> None:
+def test_repeated_failed_elections_slow_down_to_the_normal_timeout() -> None:
     """A vote may take long. After some attempts the evidence is worth no more than silence."""
     first = ticks_between_campaigns(follower_with_evidence("a"), DEAD_LEADER_ATTEMPTS_MAX + 2)
     second = ticks_between_campaigns(follower_with_evidence("c"), DEAD_LEADER_ATTEMPTS_MAX + 2)
@@ -357,7 +357,7 @@ def test_leader_ignores_a_report_of_its_own_death() -> None:
     assert (core.role, core.leader_id) == (Role.LEADER, "a")
 
 
-def test_heartbeat_cancels_a_false_report_of_the_leaders_death() -> None:
+def test_heartbeat_stops_a_follower_from_believing_that_the_leader_died() -> None:
     """The follower goes back to the normal timeout.
 
     With the short one it would campaign between two heartbeats.
@@ -382,7 +382,7 @@ def started(voters: str = "abc", **state: Any) -> RaftCore:
     return core
 
 
-def test_majority_that_has_just_started_does_not_depose_a_leader_that_lives() -> None:
+def test_freshly_restarted_majority_does_not_depose_a_live_leader() -> None:
     """ "b" has started too, and has forgotten "c", which leads and does not answer."""
     core = started(log=log_of(1))
     for _ in range(FAST.election_ticks_min - 2 * FAST.startup_prevote_ticks):
@@ -396,7 +396,7 @@ def test_majority_that_has_just_started_does_not_depose_a_leader_that_lives() ->
     assert (core.role, core.term, core.leader_id) == (Role.FOLLOWER, 1, "c")
 
 
-def test_pre_vote_refused_by_one_voter_at_startup_is_retried_soon() -> None:
+def test_new_server_quickly_retries_a_pre_vote_that_one_voter_refused() -> None:
     """A voter that was behind in terms, or knew a leader that has died since, may now agree."""
     core = started("abcd")
     for voter, granted in (("b", True), ("c", True), ("d", False)):
@@ -413,7 +413,7 @@ def test_pre_vote_refused_by_one_voter_at_startup_is_retried_soon() -> None:
     assert (core.role, core.term) == (Role.CANDIDATE, 1)
 
 
-def test_starting_server_retries_pre_votes_quickly_until_the_election_timeout() -> None:
+def test_freshly_started_server_repeats_its_pre_vote_at_short_intervals() -> None:
     """Links come up one by one. A voter that is permanently down costs no more than the timeout."""
     core = server(config=FAST)
     pauses = []
@@ -429,7 +429,7 @@ def test_starting_server_retries_pre_votes_quickly_until_the_election_timeout() 
     assert len(set(short)) > 1  # or two servers could collide each time
 
 
-def test_starting_server_that_has_voted_waits_for_the_election_result() -> None:
+def test_freshly_started_server_does_not_campaign_right_after_voting() -> None:
     """To ask at once would end the campaign that it supports, or its own."""
     voter = server(config=FAST)
     voter.step(VoteRequest("b", "a", 1, 0, 0, False))
@@ -444,7 +444,7 @@ def test_starting_server_that_has_voted_waits_for_the_election_result() -> None:
         assert FAST.vote_ticks < pause <= FAST.vote_ticks + 2 * FAST.startup_prevote_ticks
 
 
-def test_starting_server_uses_the_normal_election_timeout_once_it_hears_a_leader() -> None:
+def test_freshly_started_server_stops_campaigning_once_it_hears_a_leader() -> None:
     """From then on silence is silence."""
     core = started()
     core.step(heartbeat())
@@ -455,7 +455,7 @@ def test_starting_server_uses_the_normal_election_timeout_once_it_hears_a_leader
     assert (core.role, core.leader_id) == (Role.FOLLOWER, "b")
 
 
-def test_server_that_led_and_stepped_down_waits_for_the_timeout() -> None:
+def test_former_leader_waits_a_full_election_timeout_before_campaigning() -> None:
     """It has cost the cluster one leadership; now others may try."""
     core = lead(started())
     core.step_down_temporarily()
@@ -465,7 +465,7 @@ def test_server_that_led_and_stepped_down_waits_for_the_timeout() -> None:
     assert core.role is Role.FOLLOWER
 
 
-def test_learner_or_unfit_server_sends_no_pre_votes_at_startup() -> None:
+def test_server_that_may_not_lead_does_not_campaign_at_startup() -> None:
     """It could not lead."""
     learner = server("d", learners="d", config=FAST)
     unfit = server(config=FAST)
@@ -559,7 +559,7 @@ def test_read_needs_the_answers_of_a_majority_of_the_voters(
     assert bool(reads.take()) is is_majority
 
 
-def test_rejection_of_an_append_from_an_old_term_confirms_no_read() -> None:
+def test_reply_to_a_stale_append_does_not_confirm_a_read() -> None:
     """The answer is of the new term, but the append was of an old one."""
     follower = server("b", term=5)
     (refusal,) = replies(follower, AppendEntries("a", "b", 1, 7, 1, (), 7, 50))

@@ -103,7 +103,7 @@ def test_witness_hands_over_leadership_as_soon_as_a_follower_catches_up() -> Non
     assert handed_to(flush(core)) == ["b"]
 
 
-def test_witness_hands_over_leadership_even_if_nothing_is_committed() -> None:
+def test_witness_hands_over_leadership_without_waiting_for_a_commit() -> None:
     """Of five voters two are gone, and one needs a state, which a witness can't send."""
     core = elect(server("w", "abcdw", witness="w"))
 
@@ -227,7 +227,7 @@ def test_witness_that_cannot_send_a_snapshot_reports_which_node_to_start() -> No
     )
 
 
-def test_follower_behind_the_witness_log_reports_which_node_to_start() -> None:
+def test_follower_names_the_node_to_start_if_the_witness_cannot_update_it() -> None:
     core = one_of_three("a", entries=2)
 
     answer(core, append(2, after=(5, 1), heartbeat=1, sender="w"))
@@ -235,7 +235,7 @@ def test_follower_behind_the_witness_log_reports_which_node_to_start() -> None:
     assert outage_reason(core, {"b": REFUSED}, 0).endswith("in its log: start b")
 
 
-def test_follower_behind_the_witness_log_gets_entries_after_a_late_snapshot_install() -> None:
+def test_witness_resumes_replication_once_the_follower_has_installed_a_snapshot() -> None:
     """The last leader had sent all of that state before it died."""
     core = with_stranded_follower()
     for _ in range(CONFIG.heartbeat_ticks):
@@ -287,7 +287,7 @@ def test_data_directory_cannot_switch_between_witness_and_data_node(
 # ---- The members ----
 
 
-def test_membership_allows_at_most_one_witness_and_needs_a_voter_with_data() -> None:
+def test_cluster_may_have_at_most_one_witness() -> None:
     assert "only one" in MEMBERS.reason_not_to_add(member("v", witness=True)._replace(port=1))
     assert "has the data" in MEMBERS.without_member("b").reason_not_to_remove("a")
     assert MEMBERS.without_member("b").reason_not_to_remove("w") == ""
@@ -310,7 +310,7 @@ def test_last_voter_with_all_the_data_cannot_be_removed() -> None:
     remove_member(core, "a")
 
 
-def test_witness_cluster_tolerates_no_failure_while_the_follower_needs_a_snapshot() -> None:
+def test_witness_gives_no_fault_tolerance_while_the_follower_needs_a_snapshot() -> None:
     core = lead(one_of_three("a"))
     assert core.failures_tolerated == 1
 
@@ -319,7 +319,7 @@ def test_witness_cluster_tolerates_no_failure_while_the_follower_needs_a_snapsho
     assert core.failures_tolerated == 0
 
 
-def test_witness_cluster_tolerates_no_failure_while_the_follower_is_far_behind() -> None:
+def test_witness_gives_no_fault_tolerance_while_the_follower_is_far_behind() -> None:
     """The witness may have dropped what it lacks."""
     core = elect(one_of_three("a"))
     for _ in range(2 * CONFIG.election_ticks_min):

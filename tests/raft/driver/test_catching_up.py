@@ -23,7 +23,7 @@ def test_new_leader_trusts_its_commit_index_only_after_a_commit_in_its_term() ->
     assert cluster_commit_index(core) == core.log.last_index
 
 
-def test_follower_does_not_trust_the_commit_index_of_a_new_leader() -> None:
+def test_follower_is_not_caught_up_until_the_new_leader_has_committed() -> None:
     """After a restart of all nodes it is that of the leader's saved state, with a log to replay."""
     core = server()
     core.step(append(2, *log_of(1, 1, 2), commit=1))
@@ -36,7 +36,7 @@ def test_follower_does_not_trust_the_commit_index_of_a_new_leader() -> None:
 
 
 @pytest.mark.proof
-def test_node_counts_as_caught_up_even_while_it_applies_the_newest_entry(
+def test_applying_a_new_entry_does_not_make_a_node_count_as_lagging(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So it is under load, and for a state machine that asks while it applies an entry."""
@@ -72,18 +72,18 @@ def read_wait_s(backlog_count: int, commits_per_s: int, applies_per_s: int) -> f
 
 @pytest.mark.parametrize("commits_per_s", [0, 500, 4000, 4600])
 @pytest.mark.parametrize("backlog_count", [0, 10, 19_000, 100_000])
-def test_node_counts_as_caught_up_only_when_its_backlog_would_barely_delay_a_read(
+def test_node_counts_as_caught_up_only_when_reads_would_be_fast(
     backlog_count: int, commits_per_s: int
 ) -> None:
     assert read_wait_s(backlog_count, commits_per_s, 5000) <= PROMPT_ROUND_S
 
 
-def test_node_eventually_counts_as_caught_up_if_load_keeps_its_backlog_constant() -> None:
+def test_node_with_a_steady_backlog_eventually_counts_as_caught_up() -> None:
     """Otherwise a rolling restart of a saturated cluster would never go on."""
     assert read_wait_s(10_000, 5000, 5000) == pytest.approx(2, abs=0.01)
 
 
-def test_one_slow_catch_up_round_does_not_make_a_node_count_as_caught_up() -> None:
+def test_node_that_catches_up_at_an_uneven_pace_still_counts_as_lagging() -> None:
     backlog = Backlog()
 
     for round_number, now_s in enumerate((0.0, 4.0, 9.0, 11.0)):

@@ -39,7 +39,7 @@ def write_and_await(leader: Server, *followers: Server) -> None:
         leader.trio.await_applied(leader.set("k", value), followers)
 
 
-def test_follower_read_sees_a_write_at_the_leader_without_waiting_for_a_timer(trio: Trio) -> None:
+def test_follower_read_sees_the_latest_write_without_waiting_for_a_heartbeat(trio: Trio) -> None:
     leader = trio.leader()
 
     for number, follower in enumerate(2 * trio.others(leader)):
@@ -49,7 +49,7 @@ def test_follower_read_sees_a_write_at_the_leader_without_waiting_for_a_timer(tr
         assert follower.holds("k") == b"%d" % number
 
 
-def test_commit_subscription_survives_a_leader_change(trio: Trio) -> None:
+def test_follower_still_gets_prompt_commit_updates_after_a_leader_change(trio: Trio) -> None:
     leader = trio.leader()
     waiting, other = trio.others(leader)
 
@@ -58,7 +58,7 @@ def test_commit_subscription_survives_a_leader_change(trio: Trio) -> None:
     write_and_await(trio.elect(other), waiting)
 
 
-def test_one_follower_can_request_prompt_replication_to_all_followers(trio: Trio) -> None:
+def test_one_follower_can_ask_the_leader_to_update_all_followers_promptly(trio: Trio) -> None:
     leader = trio.leader()
 
     trio.others(leader)[0].node.replicate_promptly()
@@ -66,7 +66,7 @@ def test_one_follower_can_request_prompt_replication_to_all_followers(trio: Trio
     write_and_await(leader, *trio.others(leader))
 
 
-def test_read_by_an_older_version_follower_subscribes_it_to_commits(trio: Trio) -> None:
+def test_follower_of_an_older_version_gets_prompt_commit_updates_after_a_read(trio: Trio) -> None:
     leader = trio.leader()
     older = trio.others(leader)[0]
     member_id, links = older.member.member_id, leader.driver.links

@@ -55,7 +55,7 @@ def test_cron_proposes_the_next_batch_only_after_the_previous_one_is_applied(lea
     assert cron() == INTERVAL_S, "nothing is left"
 
 
-def test_cron_starts_over_when_its_batch_is_lost_in_a_leader_change(leader: Any) -> None:
+def test_periodic_task_proposes_its_commands_again_after_a_leader_change(leader: Any) -> None:
     """Its log may never be as long again."""
     cron = Cron(leader, due)
     cron()

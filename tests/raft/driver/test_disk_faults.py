@@ -253,7 +253,7 @@ def test_follower_pauses_its_election_timer_while_its_own_disk_hangs(
     trio.await_applied(index)
 
 
-def test_follower_never_reads_unwritten_entries_from_disk_to_apply_them(
+def test_follower_never_reads_past_the_durable_end_of_its_log(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where others have committed what it has yet to write, its disk may hold something else."""

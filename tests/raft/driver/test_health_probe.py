@@ -52,7 +52,7 @@ def test_node_reports_busy_when_its_recent_cpu_share_is_high(node: Node) -> None
     assert not node.after(LOAD_WINDOW_S, enough_s).is_busy
 
 
-def test_health_probe_reads_cpu_time_once_per_load_window(node: Node) -> None:
+def test_health_check_reads_the_cpu_clock_only_once_per_interval(node: Node) -> None:
     """The kernel adds it up over all threads, and an application may have thousands."""
     node.cpu_clock.reset_mock()
 
@@ -62,7 +62,7 @@ def test_health_probe_reads_cpu_time_once_per_load_window(node: Node) -> None:
     assert node.cpu_clock.call_count == 1
 
 
-def test_node_reports_busy_while_its_outgoing_traffic_is_high(node: Node) -> None:
+def test_node_counts_as_busy_while_its_outgoing_traffic_is_high(node: Node) -> None:
     """Its pings wait behind that, and so would those of the next leader."""
     link = Mock(sent_bytes=2 * BUSY_BYTES_PER_S * LOAD_WINDOW_S)
     node.driver.links.items = {"b": link}.items
@@ -72,7 +72,7 @@ def test_node_reports_busy_while_its_outgoing_traffic_is_high(node: Node) -> Non
     assert not node.after(1.1 * LOAD_WINDOW_S, 0).is_busy
 
 
-def test_health_probe_reports_long_work_when_one_batch_uses_much_cpu_time(node: Node) -> None:
+def test_node_warns_of_a_long_pause_when_applying_entries_takes_much_cpu(node: Node) -> None:
     applier = node.driver.applier
     applier.is_applying = True
 
@@ -85,13 +85,13 @@ def test_health_probe_reports_long_work_when_one_batch_uses_much_cpu_time(node: 
     assert not node.after(0, 1).is_in_long_work
 
 
-def test_health_probe_reports_long_work_announced_by_the_application(node: Node) -> None:
+def test_node_warns_of_a_long_pause_when_the_application_announces_one(node: Node) -> None:
     node.driver.long_work_count = 1
 
     assert node.after(0, 0).is_in_long_work
 
 
-def test_health_probe_reports_down_links_and_peers_too_old_for_pings(node: Node) -> None:
+def test_health_check_lists_disconnected_and_outdated_peers(node: Node) -> None:
     node.driver.links.items = {"b": Mock(is_up=True), "c": Mock(is_up=False)}.items
     node.driver.down_links_locked = lambda: Driver.down_links_locked(node.driver)
     node.driver.links.versions = {

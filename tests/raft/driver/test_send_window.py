@@ -56,7 +56,7 @@ def send_all(window, now_s):
     return count
 
 
-def test_send_window_grows_from_one_chunk_up_to_a_limit():
+def test_number_of_snapshot_chunks_in_flight_grows_up_to_a_limit():
     """A follower refuses a transfer whose first chunk it has missed."""
     window, counts = SendWindow(), []
     for now_s in range(20):

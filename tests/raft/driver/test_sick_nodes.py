@@ -26,7 +26,7 @@ EARLY = replace(ENDLESS, early_failover=True)
 REFUSING = replace(ENDLESS, refuse_when_stalled=True)
 
 
-def test_waiting_write_triggers_early_failover_of_a_partitioned_leader(
+def test_pending_write_speeds_up_the_replacement_of_a_partitioned_leader(
     make_trio: Callable[..., Trio],
 ) -> None:
     """No election timeout passes in this test."""
@@ -83,7 +83,7 @@ def test_follower_with_a_hung_disk_keeps_applying_until_the_append_pipeline_is_f
     eventually(lambda: not sick.node.stall_reason, "it follows again")
 
 
-def test_follower_with_a_stalled_log_can_refuse_writes_before_forwarding_them(
+def test_stuck_follower_can_be_configured_to_refuse_writes(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So the error is definite, also for a write that came while the stall was only suspected."""
@@ -107,7 +107,7 @@ def test_follower_with_a_stalled_log_can_refuse_writes_before_forwarding_them(
     assert leader.set("other", "v") == last_index + 1
 
 
-def test_follower_with_a_stalled_log_lets_writes_wait_by_default(
+def test_stuck_follower_queues_writes_by_default(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Programs written for 0.6.0 expect no NotLeaderError while a node catches up."""
@@ -125,7 +125,7 @@ def test_follower_with_a_stalled_log_lets_writes_wait_by_default(
     assert eventually(lambda: done, "it is answered")[0].error is None
 
 
-def test_connected_follower_that_lags_does_not_report_caught_up(
+def test_status_shows_that_a_connected_follower_is_lagging(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rolling update would otherwise stop the next node."""
@@ -147,7 +147,7 @@ def test_connected_follower_that_lags_does_not_report_caught_up(
 
 
 @pytest.mark.parametrize("protocol", [PINGS_PROTOCOL - 1, PINGS_PROTOCOL])
-def test_ping_is_sent_only_to_a_peer_whose_protocol_has_it(
+def test_ping_is_not_sent_to_a_peer_too_old_to_understand_it(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch, protocol: int
 ) -> None:
     """An older peer would end the connection."""

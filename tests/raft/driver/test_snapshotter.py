@@ -162,7 +162,7 @@ def test_follower_that_needs_back_to_back_snapshots_is_reported_as_too_slow(
     assert "can't keep up" in caplog.text
 
 
-def test_first_snapshot_soon_after_boot_does_not_report_the_follower_as_too_slow(
+def test_follower_is_not_called_too_slow_just_because_the_machine_recently_booted(
     kept: SnapshotterHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The monotonic clock starts near 0 when the machine boots."""
@@ -221,7 +221,7 @@ def test_log_compaction_keeps_entries_until_a_live_follower_has_them(
 @pytest.mark.parametrize(
     ("free_mib", "floor_mib", "is_kept"), [(1000, 64, True), (10, 64, False), (1000, 1, False)]
 )
-def test_log_may_exceed_its_size_during_a_snapshot_transfer_within_limits(
+def test_log_may_grow_beyond_its_usual_size_during_a_snapshot_transfer(
     kept: SnapshotterHarness,
     monkeypatch: pytest.MonkeyPatch,
     free_mib: int,
@@ -241,7 +241,7 @@ def test_log_may_exceed_its_size_during_a_snapshot_transfer_within_limits(
 
 
 @pytest.mark.parametrize(("free_kib", "kept_kib"), [(1 << 20, 512), (2048, 256), (0, 64)])
-def test_log_compaction_keeps_less_when_disk_space_is_low(
+def test_log_compaction_keeps_fewer_entries_when_disk_space_is_low(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, free_kib: int, kept_kib: int
 ) -> None:
     """The log's usual size is 1 MiB, of which it keeps half."""
@@ -307,7 +307,7 @@ class InterposingLock:
         self._lock.release()
 
 
-def test_snapshot_is_installed_once_when_the_installer_races_with_the_last_chunk(
+def test_snapshot_is_installed_only_once_despite_a_race_between_threads(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was whole for the installer before it was handed over, and was then handed over again."""
@@ -431,7 +431,7 @@ def test_chunks_of_an_unfinished_large_command_do_not_trigger_a_snapshot(
     assert not kept.snapshotter._is_save_due()
 
 
-def test_follower_saves_its_state_before_an_install_and_survives_a_damaged_snapshot(
+def test_follower_saves_its_own_state_before_installing_a_snapshot(
     kept: SnapshotterHarness,
 ) -> None:
     """A state machine can go back to its own state only if that is on disk."""

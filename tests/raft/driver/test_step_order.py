@@ -66,7 +66,7 @@ def _broken_promise(server: Server, message: Message) -> str:
 
 
 @pytest.mark.slow
-def test_terms_votes_and_entries_are_on_disk_before_a_message_confirms_them(
+def test_raft_state_is_on_disk_before_any_message_depends_on_it(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Terms, votes and entries, at the instant of each message. Source: thesis 3.8."""
@@ -96,7 +96,7 @@ def test_terms_votes_and_entries_are_on_disk_before_a_message_confirms_them(
 
 
 @pytest.mark.slow
-def test_appends_leave_in_order_even_if_the_later_sender_thread_runs_first(
+def test_appends_are_sent_in_order_even_if_sender_threads_race(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower refuses an append whose entry before it is still to come, and gets all again."""
@@ -126,7 +126,7 @@ def test_appends_leave_in_order_even_if_the_later_sender_thread_runs_first(
 # ---- The driver: no wake-up is lost --------------------------------------------------------------
 
 
-def test_event_loop_does_not_sleep_after_a_callback_scheduled_late_in_an_iteration(
+def test_event_loop_does_not_sleep_while_a_callback_is_pending(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may leave work for the hook: a message to flush, or writes that waited for its batch."""
@@ -194,7 +194,7 @@ def test_leader_announces_the_commit_of_a_forwarded_write_before_applying_it(
     assert "applied" in steps
 
 
-def test_follower_acknowledges_a_written_entry_before_taking_the_core_lock(
+def test_follower_acknowledges_a_written_entry_without_waiting_for_the_raft_lock(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The commit waits for that message, and the lock's holder may be slow."""
@@ -243,7 +243,7 @@ def test_only_the_log_writer_thread_writes_the_log(
     assert threads == {"raft-log-writer"}
 
 
-def test_read_heartbeats_are_answered_without_waking_the_log_writer(
+def test_linearizable_reads_do_not_wake_the_log_writer(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Waking the log writer would cost every read a thread switch."""
@@ -290,7 +290,7 @@ def test_leader_with_a_hung_disk_commits_through_its_followers(
     eventually(lambda: core.log.stable_index >= index, "the leader has written it")
 
 
-def test_shutdown_flushes_applied_but_unwritten_entries_to_the_log(
+def test_follower_writes_all_pending_entries_to_disk_at_shutdown(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the next start would reset the log, whose entries would miss the archive."""
@@ -337,7 +337,7 @@ def test_snapshot_older_than_the_applied_state_is_not_installed(
     assert server.get("k") == b"v"
 
 
-def test_startup_resets_the_log_to_the_term_of_a_newer_snapshot(
+def test_startup_discards_a_log_that_is_older_than_the_snapshot(
     tmp_path: Path,
 ) -> None:
     """Entries that a majority of others holds may be applied, and saved, before the own log has them.

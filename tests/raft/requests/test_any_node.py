@@ -139,7 +139,7 @@ def test_each_read_completes_exactly_once_during_a_leadership_transfer(
     assert len(ended) == 3
 
 
-def test_read_issued_before_the_leaders_election_is_answered(
+def test_new_leader_answers_a_read_that_arrived_before_it_was_elected(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Its thread may have had to wait for the lock, and the election needed that too."""
@@ -216,7 +216,7 @@ def test_write_is_queued_while_the_leader_has_too_many_uncommitted_bytes(
 
 
 @pytest.mark.slow
-def test_write_admitted_before_the_cutoff_index_is_rejected_as_outdated(
+def test_write_that_was_authorized_under_outdated_rules_is_rejected(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Neither the leader nor a follower that has yet to learn why."""
@@ -281,7 +281,7 @@ def test_request_timeout_shrinks_the_longer_the_cluster_has_no_leader(
     assert wait_limit_s() == pytest.approx(0.1 * timeout_s, abs=WAIT_TIMEOUT_S)
 
 
-def test_write_bound_to_a_term_is_accepted_only_by_that_terms_leader(
+def test_write_restricted_to_one_term_is_refused_in_any_other_term(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio(ENDLESS)

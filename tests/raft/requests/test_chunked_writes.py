@@ -133,7 +133,7 @@ def test_chunked_write_interrupted_by_a_leader_change_must_be_retried(
     assert follower.machine.parts.saved() == []
 
 
-def test_all_queued_chunked_writes_fail_when_one_chunk_times_out() -> None:
+def test_all_queued_long_writes_fail_when_one_chunk_times_out() -> None:
     """Or each would wait for as long as all before it, and be done when nobody expects it any more."""
     sent: list[PendingRequest] = []
     writes = ChunkedWrites(ENDLESS.in_ticks(), Random(1), sent.append, lambda size_bytes: 0.0)
@@ -147,7 +147,7 @@ def test_all_queued_chunked_writes_fail_when_one_chunk_times_out() -> None:
     assert len(sent) == 1
 
 
-def test_chunks_of_a_failed_write_are_discarded_even_if_the_next_write_is_refused() -> None:
+def test_leftover_chunks_are_cleaned_up_even_after_two_failed_writes() -> None:
     """Otherwise all nodes would keep them until the leader takes the write for stalled."""
     write = Mock()
     writes = ChunkedWrites(ENDLESS.in_ticks(), Random(1), write, lambda size_bytes: 0.0)
@@ -248,7 +248,7 @@ def test_oversized_chunked_write_is_refused_without_blocking_the_next(
     assert taken.results == ["OK"]
 
 
-def test_chunked_write_fails_with_a_definite_error_when_its_node_stops(trio: Trio) -> None:
+def test_unfinished_long_write_is_rejected_when_its_node_stops(trio: Trio) -> None:
     follower = trio.servers[1]
     write = PausedWrite(follower, [LONG])
 

@@ -18,7 +18,7 @@ def follower() -> RaftCore:
     return core
 
 
-def test_follower_without_waiters_does_not_subscribe_to_commits(follower: RaftCore) -> None:
+def test_idle_follower_does_not_ask_for_commit_updates(follower: RaftCore) -> None:
     subscriber = CommitSubscriber(follower)
 
     subscriber.resync()
@@ -26,7 +26,9 @@ def test_follower_without_waiters_does_not_subscribe_to_commits(follower: RaftCo
     assert subscriber.next_message() is None
 
 
-def test_follower_sends_one_commit_subscription_for_many_waiters(follower: RaftCore) -> None:
+def test_follower_asks_for_commit_updates_only_once_for_many_waiting_clients(
+    follower: RaftCore,
+) -> None:
     subscriber = CommitSubscriber(follower)
 
     assert subscriber.expect_commits()
@@ -35,7 +37,7 @@ def test_follower_sends_one_commit_subscription_for_many_waiters(follower: RaftC
     assert subscriber.next_message() is None
 
 
-def test_commit_subscription_is_renewed_until_nobody_waits(
+def test_follower_keeps_asking_for_commit_updates_while_clients_wait(
     follower: RaftCore,
 ) -> None:
     subscriber, sent_ticks = CommitSubscriber(follower), []
@@ -50,7 +52,7 @@ def test_commit_subscription_is_renewed_until_nobody_waits(
     assert sent_ticks == [0, 100, 200, 300]
 
 
-def test_commit_subscription_is_sent_once_a_leader_is_known() -> None:
+def test_follower_asks_for_commit_updates_as_soon_as_it_knows_a_leader() -> None:
     core = server("a", "abc")
     subscriber = CommitSubscriber(core)
     subscriber.expect_commits()
@@ -65,5 +67,5 @@ def test_waiting_for_commits_on_the_leader_does_not_wake_its_event_loop() -> Non
     assert not CommitSubscriber(lead(server("a", "abc"))).expect_commits()
 
 
-def test_commit_subscription_is_not_sent_to_an_older_version() -> None:
+def test_leader_of_an_older_version_is_not_asked_for_commit_updates() -> None:
     assert not PeerVersion(9, "0.8.0", 8).supports(CommitSubscription("a", "b", 3))

@@ -77,7 +77,7 @@ def test_follower_numbers_its_forwarded_batches_from_1_in_each_term() -> None:
     assert proposal == Proposal("a", "c", 3, BOOT, 0, 1, (b"w",))
 
 
-def test_forwarded_batch_carries_the_lowest_admission_index_of_its_writes() -> None:
+def test_forwarded_batch_carries_the_oldest_index_at_which_its_writes_were_authorized() -> None:
     follower = Follower()
     for admitted_index in (9, 7, 8):
         pending = PendingRequest(
@@ -118,7 +118,7 @@ def test_follower_limits_its_batches_in_flight() -> None:
     assert [proposal.number for proposal in proposals] == [*range(1, INFLIGHT_BATCHES_MAX + 1)]
 
 
-def test_follower_forwards_nothing_until_its_resync_query_is_answered() -> None:
+def test_follower_pauses_forwarding_until_the_leader_says_what_it_received() -> None:
     """By then the leader takes nothing from before, so the rest may be forwarded again."""
     follower = Follower()
     follower.submit(b"x")
@@ -134,7 +134,7 @@ def test_follower_forwards_nothing_until_its_resync_query_is_answered() -> None:
     assert follower.writes.forwarded_count == 2
 
 
-def test_follower_ignores_the_reply_to_an_earlier_resync_query() -> None:
+def test_follower_ignores_an_outdated_answer_about_its_forwarded_writes() -> None:
     """What it says may no longer be true."""
     follower = Follower()
     follower.submit(b"x")
@@ -154,7 +154,7 @@ def test_follower_ignores_the_reply_to_an_earlier_resync_query() -> None:
     assert sent(follower.submit(b"z")) == [(3, b"z")]
 
 
-def test_follower_keeps_querying_the_leader_about_unconfirmed_batches() -> None:
+def test_follower_keeps_asking_whether_its_forwarded_writes_arrived() -> None:
     """A full queue drops messages though the link is up; the question may be dropped, too."""
     follower = Follower()
     follower.forwarding.tick(RESYNC_TICKS)
@@ -182,7 +182,7 @@ def test_follower_forwards_a_batch_again_after_a_temporary_rejection() -> None:
     assert sent(follower.submit()) == [(1, b"x")]
 
 
-def test_disk_full_rejection_fails_only_forwarded_writes_the_leader_did_not_accept() -> None:
+def test_full_disk_fails_only_the_forwarded_writes_that_were_not_yet_accepted() -> None:
     """The refused batch may have come twice, and was taken the second time."""
     follower = Follower()
     (taken,) = follower.submit(b"x")
@@ -250,7 +250,7 @@ def test_leader_accepts_each_forwarded_batch_once_and_in_order() -> None:
     assert leader.taken == [(encode_origin_entry(BOOT, n), (b"%d" % n,)) for n in (1, 2, 3)]
 
 
-def test_leader_ignores_batches_sent_before_the_followers_resync_query() -> None:
+def test_leader_ignores_a_late_batch_after_telling_the_follower_what_arrived() -> None:
     """So the follower may give the next number to something else."""
     leader = Leader()
     leader.get(1)
@@ -264,7 +264,7 @@ def test_leader_ignores_batches_sent_before_the_followers_resync_query() -> None
     assert leader.numbers == [b"1", b"2"]
 
 
-def test_leader_reports_no_accepted_batch_to_a_follower_that_forwarded_none() -> None:
+def test_leader_tells_a_follower_when_none_of_its_writes_arrived() -> None:
     """All before it may be lost. What comes late is not taken."""
     leader = Leader()
 
@@ -281,7 +281,7 @@ def test_leader_reports_no_accepted_batch_to_a_follower_that_forwarded_none() ->
         (NoLeaderError("a hand-over"), RejectReason.NOT_NOW),
     ],
 )
-def test_leader_that_rejects_a_forwarded_batch_also_ignores_later_ones(
+def test_leader_ignores_further_writes_from_a_follower_after_rejecting_a_batch(
     error: RaftError, refusal: RejectReason
 ) -> None:
     """The writes of a caller stay in order."""
@@ -307,7 +307,7 @@ def test_leader_accepts_forwarded_batches_only_for_its_own_term() -> None:
     assert leader.numbers == []
 
 
-def test_leader_expects_batch_numbers_from_1_after_a_follower_restarts() -> None:
+def test_restarted_follower_may_number_its_forwarded_batches_from_one_again() -> None:
     """One that starts again has forgotten its numbers."""
     leader = Leader()
     leader.get(1)

@@ -52,7 +52,7 @@ def test_abandoned_read_is_not_completed_by_a_late_confirmation() -> None:
     assert reads.take() == []
 
 
-def test_restarted_read_waits_for_a_heartbeat_round_of_the_new_term() -> None:
+def test_read_retried_in_a_new_term_waits_for_new_heartbeat_replies() -> None:
     """That one counts from 1 again."""
     reader = read(2, 3)
     reads = reads_of(reader)

@@ -110,7 +110,7 @@ def test_multi_command_write_is_answered_once_all_its_commands_are_applied() -> 
     assert next_one.results == [5]
 
 
-def test_half_applied_async_write_is_acknowledged_without_partial_results() -> None:
+def test_early_acknowledgement_of_a_write_never_carries_partial_results() -> None:
     """With a part of them, its client's other writes would be taken for reads, and done again."""
     half = early_ack_write(b"1", b"2")
     writes = placed(half)
@@ -130,7 +130,7 @@ def test_async_write_is_acknowledged_once_it_is_on_the_leaders_disk() -> None:
     assert applied(writes, *commands(1, 3)) == [seeing, later]
 
 
-def test_async_write_is_not_acknowledged_from_the_local_disk_after_a_step_down() -> None:
+def test_deposed_leader_does_not_acknowledge_an_uncommitted_async_write() -> None:
     """The next leader may put other entries there. This node may lead again before it knows."""
     pending, forwarded = early_ack_write(), early_ack_write()
     writes = placed(pending, first=5, term=2)
@@ -156,7 +156,7 @@ def test_timed_out_write_has_an_unknown_outcome_unless_it_was_never_sent() -> No
     assert errors(in_log, on_its_way, unsent, new) == [UNKNOWN, UNKNOWN, NO_PRIMARY, None]
 
 
-def test_leader_only_write_fails_on_step_down_unless_it_is_committed() -> None:
+def test_uncommitted_write_that_cannot_be_forwarded_fails_when_the_leader_steps_down() -> None:
     """It may be in the log of the next leader. What is committed will be applied all the same."""
     committed, partly, pending = (write(*[b"w"] * count, may_follow=False) for count in (2, 2, 1))
     anywhere = write()
@@ -187,7 +187,7 @@ def test_write_superseded_by_an_entry_of_a_later_term_is_requeued() -> None:
     assert waiting(writes) == [on_its_way, of_own_leadership, new]
 
 
-def test_partly_committed_write_resends_only_its_remaining_commands() -> None:
+def test_only_the_uncommitted_commands_of_a_batch_are_resent() -> None:
     """A leader may die when a majority has half of them."""
     pending = write(b"1", b"2", b"3")
     writes = placed(pending, first=5, term=2)
@@ -210,7 +210,7 @@ def test_requeued_write_gets_a_new_timestamp() -> None:
     assert writes.take_first().needs_timestamp
 
 
-def test_write_does_not_take_the_result_of_another_leaders_entry_at_its_index() -> None:
+def test_overwritten_write_does_not_get_the_result_of_its_replacement() -> None:
     """The leader of term 3 has revived the entries of term 1 (paper, figure 8)."""
     pending = write()
     writes = placed(pending, first=6, term=2)
@@ -235,7 +235,7 @@ def test_new_leader_answers_both_its_own_writes_and_those_it_had_forwarded() -> 
     assert writes.is_empty
 
 
-def test_write_lost_in_an_old_term_does_not_block_a_newer_write_at_a_lower_index() -> None:
+def test_lost_write_of_an_old_term_does_not_block_a_newer_write() -> None:
     """The log has been cut meanwhile, so the newer one has the lower index."""
     lost, new = write(), write()
     writes = placed(lost, first=20, term=4)
@@ -248,7 +248,7 @@ def test_write_lost_in_an_old_term_does_not_block_a_newer_write_at_a_lower_index
 # ---- Marks -------------------------------------------------------------------------------------------
 
 
-def test_forwarded_writes_get_the_results_of_the_entries_after_their_batch_marker() -> None:
+def test_each_forwarded_write_gets_the_results_of_its_own_entries() -> None:
     two, one, next_one = write(b"1", b"2"), write(), write()
     writes = with_batches_in_flight((2, 1, [two, one]), (2, 2, [next_one]))
 
@@ -262,7 +262,7 @@ def test_forwarded_writes_get_the_results_of_the_entries_after_their_batch_marke
 @pytest.mark.parametrize(
     "foreign", [mark(5, 2, 1, boot=8), mark(5, 2, 2), mark(5, 1, 1)], ids=["node", "number", "term"]
 )
-def test_forwarded_batch_is_not_completed_by_the_marker_of_another_batch(foreign: Entry) -> None:
+def test_forwarded_write_is_not_completed_by_the_entries_of_another_batch(foreign: Entry) -> None:
     """Of another process, or of writes whose callers have long been answered."""
     writes = with_batches_in_flight((2, 1, [write()]))
 
@@ -319,7 +319,7 @@ def test_forwarded_write_has_an_unknown_outcome_only_if_a_snapshot_may_contain_i
     assert applied(writes, mark(12, 4, 1), *commands(13, 13, term=4)) == [still_under_way]
 
 
-def test_write_superseded_by_a_snapshot_of_a_later_term_is_requeued() -> None:
+def test_write_is_retried_if_a_snapshot_proves_that_it_never_committed() -> None:
     """The log goes on in the state's term, so what was to stand there never will."""
     lost, covered = write(), write()
     writes = placed(lost, first=20, term=4)
@@ -344,7 +344,7 @@ def test_write_refused_after_being_partly_applied_has_an_unknown_outcome() -> No
     assert none.error is FULL
 
 
-def test_queued_writes_admitted_before_the_cutoff_index_are_rejected() -> None:
+def test_queued_writes_that_were_authorized_under_outdated_rules_are_rejected() -> None:
     """It may have been allowed by rules that hold no more."""
     half, old, new, on_its_way = (
         write(b"1", b"2", admitted_index=8),

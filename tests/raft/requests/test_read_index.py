@@ -33,7 +33,7 @@ def asked(core: RaftCore) -> list[str]:
     ]
 
 
-def test_read_asks_no_more_followers_than_a_majority_needs() -> None:
+def test_leader_contacts_only_a_bare_majority_to_confirm_a_read() -> None:
     """There may be thousands of rounds a second."""
     core = leader()
 
@@ -45,7 +45,7 @@ def test_read_asks_no_more_followers_than_a_majority_needs() -> None:
     assert reads.take() == [(core.log.commit_index, ["r"])]
 
 
-def test_read_asks_the_other_follower_when_the_first_is_silent() -> None:
+def test_leader_confirms_a_read_with_another_follower_if_one_is_silent() -> None:
     """After a tick or two, and not only with the next heartbeat. The next read asks who answers."""
     core = leader()
     reads = Readers(core)
@@ -151,7 +151,7 @@ def test_lease_is_not_renewed_by_a_reply_to_an_earlier_heartbeat_round() -> None
     assert not leading.lease.is_valid()
 
 
-def test_lease_ends_with_the_leadership() -> None:
+def test_read_lease_becomes_invalid_when_the_leader_steps_down() -> None:
     """Another server may lead now."""
     leading = Leading()
     leading.begin_round()

@@ -68,7 +68,7 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_async_write_is_not_acknowledged_early_if_an_earlier_entry_may_make_it_fail(
+def test_async_write_waits_if_an_earlier_entry_could_make_it_fail(
     leader: Leader,
 ) -> None:
     """Else a client would have OK for a write that is then refused."""
@@ -81,14 +81,14 @@ def test_async_write_is_not_acknowledged_early_if_an_earlier_entry_may_make_it_f
     assert leader.is_done_by_its_disk()
 
 
-def test_async_write_is_not_acknowledged_early_if_the_state_machine_may_refuse_it(leader):
+def test_async_write_waits_if_the_state_machine_could_refuse_it(leader):
     leader.machine.may_refuse = b"stale".__eq__
 
     assert not leader.is_done_by_its_disk(b"stale")
     assert leader.is_done_by_its_disk()
 
 
-def test_new_leader_applies_inherited_entries_before_acknowledging_writes_early(
+def test_new_leader_applies_older_entries_before_acknowledging_async_writes(
     leader: Leader,
 ) -> None:
     leader.log.last_index = 5
@@ -98,7 +98,7 @@ def test_new_leader_applies_inherited_entries_before_acknowledging_writes_early(
     assert leader.is_done_by_its_disk()
 
 
-def test_leader_holds_back_forwarded_writes_while_it_lags_in_applying(leader: Leader) -> None:
+def test_leader_delays_forwarded_writes_while_it_has_many_unapplied_entries(leader: Leader) -> None:
     """The leader evicts by its own state. Followers must not get far ahead of that."""
     leader.tracker._proposal_receiver = mock.Mock()
     leader.tracker.proposals.append(mock.Mock())

@@ -15,7 +15,7 @@ from raft.util import libc
 
 
 @pytest.mark.skipif(not libc.IS_LINUX, reason="only Linux has sync_file_range")
-def test_file_write_back_raises_the_kernels_error(tmp_path: Path) -> None:
+def test_kernel_error_while_flushing_a_file_is_raised(tmp_path: Path) -> None:
     """The sync that follows might not report it again."""
     path = tmp_path / "file"
     path.write_bytes(b"x" * 10_000)
@@ -51,7 +51,7 @@ def test_creating_a_private_file_does_not_follow_a_planted_symlink(
     [(0xEF53, True), (0x65735546, False), (0x01021997, False), (0xFE534D42, False), (0, False)],
     ids=["ext4", "fuse", "9p", "smb", "unknown"],
 )
-def test_rwf_dsync_is_not_used_on_file_systems_that_may_ignore_it(
+def test_synchronous_write_flag_is_avoided_on_unreliable_file_systems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, type_of: int, is_used: bool
 ) -> None:
     """FUSE, 9p and SMB take RWF_DSYNC, and may leave the data in the memory of the other side."""
@@ -64,7 +64,7 @@ def test_rwf_dsync_is_not_used_on_file_systems_that_may_ignore_it(
 
 
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="Linux has it")
-def test_file_system_type_returns_the_statfs_magic_number() -> None:
+def test_file_system_is_identified_by_its_magic_number() -> None:
     """The numbers stand in statfs(2)."""
     assert libc.file_system_type("/proc") == 0x9FA0
     assert libc.file_system_type("/no/such/folder") == 0

@@ -133,7 +133,7 @@ def test_slow_disk_alarm_clears_after_a_long_idle_time(
     assert not health.is_slow
 
 
-def test_disk_is_stuck_while_a_write_hangs_or_is_refused(health: DiskHealth) -> None:
+def test_disk_is_reported_as_stuck_while_a_write_hangs_or_fails(health: DiskHealth) -> None:
     """A full disk is not said to hang."""
     health.tick(11, 10, is_writing=True)
     assert (health.is_stuck, health.is_bad, health.hang_cause) == (True, True, "the disk hangs")

@@ -53,7 +53,7 @@ def test_large_write_is_flushed_to_disk_in_steps(
     assert (tmp_path / "new").read_bytes() == CONTENT
 
 
-def test_deleted_file_is_truncated_step_by_step(
+def test_space_of_a_large_deleted_file_is_freed_gradually(
     path: Path, truncations: Callable[[], list[int]]
 ) -> None:
     with freed_in_steps(path):
@@ -72,7 +72,7 @@ def test_deleted_file_with_another_hard_link_is_not_truncated(
     assert not truncations()
 
 
-def test_deleted_file_that_is_open_elsewhere_is_not_truncated(
+def test_gradual_deletion_spares_a_file_that_is_still_open_elsewhere(
     path: Path, truncations: Callable[[], list[int]]
 ) -> None:
     with path.open("rb") as reader:
@@ -84,7 +84,7 @@ def test_deleted_file_that_is_open_elsewhere_is_not_truncated(
         assert not truncations()
 
 
-def test_file_whose_deletion_may_not_be_durable_is_not_truncated(
+def test_gradual_deletion_frees_nothing_if_the_sync_fails(
     path: Path, truncations: Callable[[], list[int]]
 ) -> None:
     with pytest.raises(OSError, match="sync failed"), freed_in_steps(path):
@@ -95,7 +95,7 @@ def test_file_whose_deletion_may_not_be_durable_is_not_truncated(
 
 
 @pytest.mark.parametrize("error", [None, OSError(errno.EIO, "the disk fails")])
-def test_file_written_by_another_library_is_flushed_in_the_background(
+def test_file_is_flushed_in_the_background_while_other_code_writes_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: OSError | None
 ) -> None:
     """The kernel reports a failed write only once, so it must not get lost on that thread."""

@@ -99,7 +99,7 @@ def test_gap_in_one_members_log_archive_is_filled_from_another_member(tmp_path: 
     assert read([found(best)], 0) == entries(1, gap)
 
 
-def test_log_archive_does_not_revive_overwritten_entries_after_a_log_reset(
+def test_log_archive_never_returns_entries_that_were_overwritten(
     tmp_path: Path,
 ) -> None:
     """The segment with the old ones was kept, and the one with the new ones went with the log."""

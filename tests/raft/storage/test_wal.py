@@ -114,7 +114,7 @@ def test_wal_splits_a_large_batch_into_separately_synced_records(
     assert recover(tmp_path).last_index == 10
 
 
-def test_wal_keeps_the_latest_write_of_entries_overwritten_across_segments(
+def test_wal_returns_the_newest_version_of_an_overwritten_entry(
     tmp_path: Path,
 ) -> None:
     """A later segment may have a lower first index. It still counts after the earlier ones."""
@@ -251,7 +251,7 @@ def test_wal_refuses_to_open_without_its_identity_file(tmp_path: Path, begins_an
         recover(tmp_path)
 
 
-def test_wal_refuses_to_open_with_an_identity_file_but_no_log(tmp_path: Path) -> None:
+def test_existing_member_refuses_to_start_if_its_log_is_missing(tmp_path: Path) -> None:
     """A member that lost its log could vote a second time in a term."""
     write_log(tmp_path, [entry(1)])
     segment = segments(tmp_path)[0]
@@ -264,7 +264,7 @@ def test_wal_refuses_to_open_with_an_identity_file_but_no_log(tmp_path: Path) ->
         recover(tmp_path)
 
 
-def test_wal_opens_as_new_after_a_crash_before_its_identity_was_saved(tmp_path: Path) -> None:
+def test_wal_starts_fresh_after_a_crash_during_its_creation(tmp_path: Path) -> None:
     """The first segment is created before the identity. So a segment alone is no member yet."""
     ReplicationLog(tmp_path, fsync=False).close()
     segment = segments(tmp_path)[0]
@@ -298,7 +298,7 @@ def test_wal_append_costs_one_write_and_one_sync(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "RWF_DSYNC"), reason="Linux has it")
-def test_wal_passes_rwf_dsync_on_every_write_where_supported(
+def test_wal_uses_synchronous_writes_where_supported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There is no separate sync then."""
@@ -586,7 +586,7 @@ def test_wal_does_not_retry_a_synced_write_that_hits_eio(
         assert log.hard_state == HardState(0, None)
 
 
-def test_wal_append_completes_short_writes_before_syncing(tmp_path: Path) -> None:
+def test_wal_finishes_a_partial_write_before_syncing(tmp_path: Path) -> None:
     """A write may take less than it was given. The record is whole before the sync."""
     watched = WatchedDisk()
     watched.short_bytes = 7

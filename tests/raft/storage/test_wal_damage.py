@@ -267,7 +267,7 @@ def test_wal_recovery_detects_any_flipped_byte(tmp_path: Path, segment_bytes_max
 
 
 @pytest.mark.proof
-def test_flipped_byte_near_zeros_never_makes_the_wal_return_a_wrong_entry(
+def test_corruption_in_a_record_full_of_zeros_never_yields_a_wrong_entry(
     tmp_path: Path,
 ) -> None:
     """A last record with a sector of zeros may look torn. What follows it may be a torn tail."""

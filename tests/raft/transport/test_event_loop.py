@@ -53,7 +53,7 @@ def test_event_loop_never_loses_a_wakeup(
             assert has_seen.wait_for(lambda: seen == asked, WAIT_TIMEOUT_S), number
 
 
-def test_event_loop_runs_again_after_the_timeout_an_iteration_returns(loop: EventLoop) -> None:
+def test_event_loop_wakes_up_after_the_requested_timeout(loop: EventLoop) -> None:
     turns = threading.Semaphore(0)
 
     def on_iteration() -> float:
@@ -131,7 +131,7 @@ def test_event_loop_reads_peer_sockets_even_when_flooded_by_clients(
     assert calls[: calls.index("iteration")].count("peer") == 1
 
 
-def test_event_loop_handles_readable_sockets_before_closing(
+def test_event_loop_handles_readable_sockets_before_it_shuts_down(
     loop: EventLoop,
 ) -> None:
     """Who waits for an answer gets it, or the end of the connection."""
@@ -223,7 +223,7 @@ def test_event_loop_timers_fire_once_in_deadline_order_after_rescheduling() -> N
     assert calls == [2, 0, 3]
 
 
-def test_timer_or_step_scheduled_from_another_thread_wakes_the_event_loop(loop: EventLoop) -> None:
+def test_work_scheduled_from_another_thread_wakes_the_event_loop(loop: EventLoop) -> None:
     runs = threading.Semaphore(0)
     loop.steps, loop.on_iteration = [Step(loop, runs.release)], loop.run_steps
     loop.call_at(1e12, runs.release)
@@ -236,7 +236,7 @@ def test_timer_or_step_scheduled_from_another_thread_wakes_the_event_loop(loop: 
         assert runs.acquire(timeout=WAIT_TIMEOUT_S)
 
 
-def test_event_loop_runs_only_scheduled_steps_in_their_fixed_order() -> None:
+def test_event_loop_runs_scheduled_tasks_in_a_fixed_order() -> None:
     loop, calls = ManualLoop(SteppedClock()), []
     first, idle, last = (Step(loop, partial(calls.append, name)) for name in "aiz")
     middle = Step(loop, lambda: (first.schedule(), last.schedule(), last.schedule()))
@@ -249,7 +249,7 @@ def test_event_loop_runs_only_scheduled_steps_in_their_fixed_order() -> None:
     assert calls == ["z", "a"]
 
 
-def test_running_event_loop_steps_clears_earlier_wakeup_requests(loop: EventLoop) -> None:
+def test_event_loop_forgets_a_wakeup_request_once_it_has_run(loop: EventLoop) -> None:
     loop.schedule_iteration()
 
     loop.run_steps()

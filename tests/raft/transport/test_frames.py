@@ -198,9 +198,7 @@ def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEnt
         (AppendReference(A, B, 4, 7, 3, 5, NO_PAYLOAD, 6, 11), "body is wrong"),
     ],
 )
-def test_frame_decoder_rejects_messages_that_no_correct_leader_sends(
-    lie: Message, message: str
-) -> None:
+def test_frame_decoder_rejects_messages_with_impossible_values(lie: Message, message: str) -> None:
     """Core and disk rely on it: a bad sender could fill the memory, or make terms go back."""
     with pytest.raises(FrameError, match=message):
         decode(encode_message(CLUSTER, lie))
@@ -284,7 +282,7 @@ def test_frame_decoder_skips_a_frame_of_an_unknown_type() -> None:
         decode(unknown[:-1] + b"!")
 
 
-def test_frame_decoder_rejects_an_unknown_snapshot_outcome() -> None:
+def test_frame_decoder_rejects_a_snapshot_reply_with_an_unknown_status() -> None:
     """A number from the network is one of the known ones, or an error."""
     reply = encode_message(CLUSTER, SnapshotReply(A, B, 4, 1, 0, SnapshotOutcome.MORE))
 
@@ -345,7 +343,7 @@ def test_handshake_without_a_version_field_decodes_as_the_first_version() -> Non
 
 @pytest.mark.proof
 @given(st.text(max_size=40), st.booleans(), st.integers(0, 65535))
-def test_handshake_round_trips_with_its_text_sanitized_for_logging(
+def test_text_in_a_handshake_is_sanitized_for_logging(
     text: str, lease_reads: bool, port: int
 ) -> None:
     """An unauthenticated peer's text is logged: no line breaks, no control characters, not too long."""
@@ -368,14 +366,14 @@ def test_handshake_round_trips_with_its_text_sanitized_for_logging(
 @pytest.mark.parametrize(
     ("version", "protocol"), [("4 0.4.0", 4), ("6 0.5.0 ab cd", 6), ("9 1.0", 6)]
 )
-def test_protocol_of_an_old_handshake_is_derived_from_its_feature_level(
+def test_protocol_version_is_inferred_if_an_old_peer_does_not_send_it(
     version: str, protocol: int
 ) -> None:
     """Up to version 0.5.0 one number was both. A program's own level says nothing of later ones."""
     assert frames._parse_version_and_auth(version.encode())[0].protocol == protocol
 
 
-def test_forwarded_chunks_are_decoded_as_chunks_and_not_as_commands() -> None:
+def test_part_of_a_long_command_is_never_decoded_as_a_command() -> None:
     """As a command, their bytes would reach the state machine."""
     part = chunks.drop_marker(7)
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)
@@ -395,7 +393,7 @@ def test_forwarded_chunks_are_decoded_as_chunks_and_not_as_commands() -> None:
         AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.PROTOCOL, b"seven"),), 6, 11),
     ],
 )
-def test_frame_decoder_rejects_a_malformed_chunk_or_protocol_entry(message: Message) -> None:
+def test_frame_decoder_rejects_malformed_internal_log_entries(message: Message) -> None:
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)
     decoder.feed(encode_message(CLUSTER, message))
 

@@ -340,9 +340,7 @@ def test_raft_messages_overtake_a_bounded_queue_of_application_messages(
     )
 
 
-def test_application_messages_are_not_sent_to_a_peer_of_the_first_version(
-    peers: Peers, heard: Recorder
-) -> None:
+def test_application_message_is_not_sent_to_an_outdated_peer(peers: Peers, heard: Recorder) -> None:
     """That version cuts the connection at a frame that it does not know."""
     link = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
@@ -394,7 +392,7 @@ def test_sending_into_a_full_peer_socket_neither_blocks_nor_interleaves_frames(
 
 
 @pytest.mark.slow
-def test_peer_listener_reports_a_partly_received_frame(peers: Peers) -> None:
+def test_peer_listener_tells_the_node_that_a_message_is_still_arriving(peers: Peers) -> None:
     """A long frame may take longer than an election timeout.
 
     The follower must know that its leader lives.
@@ -480,7 +478,7 @@ def test_dying_peer_is_reported_dead_even_if_its_port_accepts_one_more_connectio
 
 
 @pytest.mark.parametrize(("answers_as", "was_dead"), [(B, False), (C, True)])
-def test_reconnect_reports_a_peer_death_only_if_the_boot_id_changed(
+def test_reconnect_reveals_whether_the_peer_process_has_restarted(
     peers: Peers, heard: Recorder, answers_as: str, was_dead: bool
 ) -> None:
     """A broken connection alone is no evidence, and a restart may be quicker than the first probe."""
@@ -495,7 +493,7 @@ def test_reconnect_reports_a_peer_death_only_if_the_boot_id_changed(
 
 
 @pytest.mark.slow
-def test_silent_peer_is_not_reported_dead(peers: Peers, heard: Recorder) -> None:
+def test_unresponsive_peer_is_not_assumed_to_have_crashed(peers: Peers, heard: Recorder) -> None:
     """Its process may be stopped, or the network may drop everything."""
     fake = peers.fake()
     link = peers.link(fake.port, heard)
@@ -550,7 +548,7 @@ def test_node_that_lost_its_disk_refuses_links_meant_for_its_old_member_id(
     assert "ERROR" not in caplog.text, "a replacement is routine"
 
 
-def test_peer_link_error_names_the_wrong_node_that_answers_at_the_address(
+def test_error_says_which_unexpected_node_answered_at_the_address_of_a_peer(
     peers: Peers, heard: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As with stale DNS, after two nodes have swapped their addresses."""
@@ -576,7 +574,7 @@ def test_backoff_doubles_to_its_maximum_with_jitter(failures: int) -> None:
 
 
 @pytest.mark.usefixtures("long_pauses")
-def test_redial_now_skips_the_reconnect_backoff(peers: Peers, heard: Recorder) -> None:
+def test_peer_link_can_be_told_to_skip_its_reconnect_backoff(peers: Peers, heard: Recorder) -> None:
     """The peer was heard of, so there is no reason to wait."""
     tried = threading.Semaphore(0)
 
@@ -735,7 +733,7 @@ def test_silent_peer_connection_is_closed_at_the_handshake_deadline(
         assert is_closed_by_peer(slow)
 
 
-def test_too_many_unauthenticated_connections_evict_the_oldest_but_no_member(
+def test_flood_of_unauthenticated_connections_does_not_lock_out_members(
     peers: Peers, heard: Recorder
 ) -> None:
     """Idle connections neither pile up nor lock the members out."""
@@ -800,7 +798,7 @@ def test_newer_connection_of_a_peer_replaces_the_older_without_a_disconnect_even
     assert heard.events == [("connected", A, A), ("connected", A, A), ("disconnected", A)]
 
 
-def test_second_process_of_one_member_is_refused_as_long_as_the_first_lives(
+def test_copy_of_a_member_is_refused_while_the_original_is_connected(
     peers: Peers, heard: Recorder
 ) -> None:
     """Someone has copied a data directory, and two processes would share one vote."""
@@ -886,7 +884,9 @@ def test_closing_peer_links_leaks_no_thread_or_file_descriptor(heard: Recorder) 
     assert sorted(os.listdir("/dev/fd")) == descriptors
 
 
-def test_listener_that_is_closed_reports_no_disconnection(peers: Peers, heard: Recorder) -> None:
+def test_closing_the_listener_does_not_report_its_peers_as_disconnected(
+    peers: Peers, heard: Recorder
+) -> None:
     """The peers have not gone, this node has."""
     listener = peers.listener(heard)
 

@@ -106,7 +106,7 @@ def test_every_message_type_is_assigned_the_protocol_version_that_introduced_it(
 @pytest.mark.parametrize(
     "version", sampled(RELEASED, in_ci={*RELEASED} - {"0.9.0", "0.10.0", "0.11.0"})
 )
-def test_released_version_decodes_exactly_the_messages_of_its_protocol(
+def test_each_old_release_decodes_exactly_the_expected_message_types(
     tmp_path: Path, version: str
 ) -> None:
     """As the same values; and none of the others."""
@@ -130,7 +130,7 @@ def test_released_version_decodes_exactly_the_messages_of_its_protocol(
 
 
 @pytest.mark.slow
-def test_follower_sends_no_forwarding_query_to_a_leader_too_old_to_decode_it(
+def test_follower_does_not_ask_an_old_leader_about_forwarded_writes(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower asks after each new connection how far the leader has come with its writes."""

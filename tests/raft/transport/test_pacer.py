@@ -21,7 +21,7 @@ def _after_burst() -> tuple[ManualLoop, Pacer, list[int]]:
     return loop, pacer, called
 
 
-def test_pacer_runs_the_start_of_a_burst_at_once_and_the_rest_later_in_order() -> None:
+def test_rate_limiter_defers_excess_calls_and_keeps_their_order() -> None:
     loop, pacer, called = _after_burst()
     assert len(called) == TOKENS_MAX
 
@@ -38,7 +38,7 @@ def test_pacer_runs_the_start_of_a_burst_at_once_and_the_rest_later_in_order() -
     ("passed_s", "count"),
     [(0, ITERATION_TOKENS_MIN), (20.5 / TOKENS_PER_S, 20), (60, TOKENS_MAX)],
 )
-def test_pacer_allows_more_calls_as_time_passes_up_to_a_limit(passed_s: float, count: int) -> None:
+def test_rate_limiter_refills_over_time_up_to_a_maximum(passed_s: float, count: int) -> None:
     loop, _, called = _after_burst()
     called.clear()
     loop.clock.skip(passed_s)
@@ -48,7 +48,7 @@ def test_pacer_allows_more_calls_as_time_passes_up_to_a_limit(passed_s: float, c
     assert len(called) == count
 
 
-def test_closed_pacer_runs_queued_and_new_calls_immediately() -> None:
+def test_closing_the_rate_limiter_runs_all_queued_calls_immediately() -> None:
     _, pacer, called = _after_burst()
 
     pacer.close()

@@ -110,7 +110,7 @@ def test_peer_listener_rejects_an_unauthenticated_caller(peers: Peers) -> None:
 
 
 @pytest.mark.parametrize(("protocol", "advice"), [(1, "start version"), (7, "secret")])
-def test_peer_rejection_advises_an_upgrade_only_if_the_caller_predates_secrets(
+def test_peer_too_old_to_authenticate_is_told_to_upgrade(
     peers: Peers, protocol: int, advice: str
 ) -> None:
     listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
@@ -168,7 +168,7 @@ def test_admin_request_is_answered_only_with_the_right_secret(peers: Peers) -> N
     assert asked == [b"who?"]
 
 
-def test_admin_request_after_a_discovery_handshake_is_not_answered(
+def test_connection_opened_for_peer_discovery_cannot_send_admin_requests(
     peers: Peers,
 ) -> None:
     """A member makes such a handshake with whoever is at a new address. That one could pass it on."""
@@ -183,7 +183,7 @@ def test_admin_request_after_a_discovery_handshake_is_not_answered(
             receive_admin_frame(sock, FrameType.ADMIN_REPLY, 60.0)
 
 
-def test_non_ascii_handshake_proof_is_an_ordinary_authentication_error() -> None:
+def test_non_ascii_credentials_cause_an_ordinary_authentication_error() -> None:
     """Any other error would end the node, and an attacker needs no secret for it."""
     hello = Hello(CLUSTER, NODE_A.member_id, NODE_B.member_id, A, False, "a", nonce="1", proof="é")
     for shake_hands in (

@@ -11,7 +11,7 @@ from raft.transport.sockets import listen
 from raft.util.libc import send_nonblocking_macos
 
 
-def test_listen_binds_ipv6_for_a_host_name_with_only_an_ipv6_address(
+def test_server_can_listen_on_an_ipv6_only_host_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A name without a colon in it can be of either kind."""

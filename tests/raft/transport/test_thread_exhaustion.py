@@ -74,7 +74,7 @@ def test_peer_listener_out_of_threads_closes_only_the_new_connection(
 
 
 @pytest.mark.slow
-def test_peer_listener_out_of_threads_pauses_before_the_next_accept(
+def test_peer_listener_pauses_when_it_cannot_start_a_thread(
     net: Peers, no_thread: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who dials again and again would otherwise keep it, and the log, as busy as can be."""
@@ -127,7 +127,7 @@ def test_stopped_peer_link_that_never_got_a_thread_leaks_no_descriptor(
 # ---- The log -----------------------------------------------------------------------------------
 
 
-def test_bad_handshakes_that_differ_only_in_numbers_are_logged_once(
+def test_similar_bad_handshakes_are_logged_only_once(
     net: Peers, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Otherwise an unauthenticated peer that sends a length on each connection fills the log's disk."""

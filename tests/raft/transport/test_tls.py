@@ -94,7 +94,7 @@ def test_nonblocking_tls_send_to_a_slow_reader_loses_no_data(
     assert refusals
 
 
-def test_nonblocking_tls_send_writes_several_chunks_up_to_a_limit(
+def test_nonblocking_tls_socket_sends_as_much_as_its_limit_allows(
     pair: tuple[TlsSocket, TlsSocket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A reply that is sent in part needs another thread for the rest."""

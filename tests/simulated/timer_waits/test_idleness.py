@@ -54,7 +54,7 @@ class WatchedCluster:
 
 
 @simulated
-def test_idle_cluster_slows_its_periodic_work_but_keeps_its_primary_and_hash_checks():
+def test_idle_cluster_slows_down_its_periodic_work():
     watched = WatchedCluster()
     primary = watched.services[watched.primary].node
     rates_max = {
@@ -140,7 +140,7 @@ def test_idle_node_stops_without_waiting_for_a_sleeping_thread():
     assert time.monotonic() - began_s < 0.5
 
 
-def test_rate_meter_is_not_diluted_by_samples_from_an_idle_period():
+def test_measured_rate_ignores_an_earlier_idle_period():
     clock = SteppedClock()
     meter = RateMeter(clock)
 

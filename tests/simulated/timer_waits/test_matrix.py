@@ -95,5 +95,7 @@ def failures(request: pytest.FixtureRequest, simulator: Simulator) -> Mapping[st
 
 
 @pytest.mark.parametrize("cell", all_pairs(CELLS), ids=str)
-def test_no_client_request_waits_for_a_timer(failures: Mapping[str, str], cell: Cell) -> None:
+def test_no_client_request_has_to_wait_for_a_periodic_tick(
+    failures: Mapping[str, str], cell: Cell
+) -> None:
     report(failures[str(cell)])

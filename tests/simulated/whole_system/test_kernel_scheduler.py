@@ -174,7 +174,7 @@ def test_simulator_seed_determines_the_thread_interleaving(simulator):  # noqa: 
 
 
 @simulated
-def test_inverted_lock_order_is_reported_without_a_deadlock():
+def test_simulator_reports_an_inverted_lock_order_even_if_no_deadlock_occurs():
     """Also through a third lock, and for another lock from the same line."""
     failures = collect_failures()
     for outer, inner in ("a.py:1", "b.py:2"), ("b.py:2", "c.py:3"), ("a.py:1", "c.py:3"):
@@ -190,7 +190,7 @@ def test_inverted_lock_order_is_reported_without_a_deadlock():
 
 
 @simulated
-def test_inverted_lock_order_with_a_timeout_is_not_reported():
+def test_simulator_allows_an_inverted_lock_order_if_the_lock_has_a_timeout():
     first, second = Lock("a.py:1"), Lock("b.py:2")
     with first, second:
         pass
@@ -212,7 +212,7 @@ def test_simulator_violation_fails_the_test_and_names_the_seed(simulator):  # no
 
 
 @simulated
-def test_simulator_reports_a_locked_method_called_without_holding_its_lock():
+def test_simulator_reports_a_method_that_runs_without_its_required_lock():
     failures = collect_failures()
     core = SimpleNamespace(membership=SimpleNamespace(voters=()))
     core.detector = SimpleNamespace(is_silent=None)

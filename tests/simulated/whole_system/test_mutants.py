@@ -73,7 +73,7 @@ def test_simulator_catches_each_mutant(name: str) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("search", sorted({search for search, _ in SEARCHES.values()}))
-def test_mutant_search_raises_no_false_alarm_on_unmutated_code(search: str) -> None:
+def test_simulator_raises_no_false_alarm_when_no_bug_is_planted(search: str) -> None:
     """A false alarm would catch any mutant."""
     done = run_simulator(f"{search} --length full --no-shrink")
 

@@ -92,7 +92,7 @@ def test_whole_system_simulation_passes_for_each_ci_seed(seed: int) -> None:
 
 
 @pytest.mark.exhaustive
-def test_backups_go_on_after_a_restore_on_small_disks() -> None:
+def test_cluster_with_small_disks_keeps_making_backups_after_a_restore() -> None:
     done = run_simulator("--seed 1808 --only sessions,restore-under-clients --no-shrink")
 
     assert done.returncode == 0, done.stdout
@@ -109,7 +109,7 @@ def test_ci_seeds_cover_every_workload_and_fault() -> None:
 
 
 @pytest.mark.parametrize("name", [each.name for each in PLANTED_BUGS])
-def test_seed_of_ci_catches_a_planted_bug(name: str) -> None:
+def test_simulator_seeds_used_in_ci_catch_each_planted_bug(name: str) -> None:
     seed, check = CATCHES[name]
 
     done = run_ci_seed(seed, f"--no-shrink --mutant {name}")
@@ -125,7 +125,7 @@ def test_simulator_seed_replays_with_the_same_trace() -> None:
     assert traces_in(again.stdout) == traces_in(first.stdout)
 
 
-def test_each_known_limit_in_the_simulator_links_to_a_section_of_the_manual() -> None:
+def test_each_limitation_that_the_simulator_tolerates_is_documented() -> None:
     for limit in Limit:
         page, _, anchor = limit.section.partition("#")
         assert anchor in anchors((ROOT / page).read_text()), limit
@@ -133,7 +133,7 @@ def test_each_known_limit_in_the_simulator_links_to_a_section_of_the_manual() ->
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-def test_forty_simulator_seeds_pass_and_call_75_percent_of_each_packages_functions() -> None:
+def test_forty_simulator_runs_cover_three_quarters_of_the_request_handling_functions() -> None:
     done = run_simulator("--seed 1 --count 40 --reach --no-shrink")
 
     counts = re.findall(r"^kvstore/(\w+) +(\d+) of +(\d+) functions", done.stdout, re.MULTILINE)
@@ -174,7 +174,7 @@ def test_simulator_rejects_an_unknown_workload_name_and_lists_the_valid_ones() -
     assert "jobs" in done.stdout
 
 
-def test_simulator_rejects_a_part_number_that_the_seed_does_not_have() -> None:
+def test_simulator_refuses_to_replay_a_nonexistent_part_of_a_run() -> None:
     """Or a mistyped replay would pass, like a bug that is fixed."""
     done = run_simulator("--seed 1 --parts 99")
 

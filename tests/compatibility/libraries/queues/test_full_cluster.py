@@ -236,7 +236,7 @@ def redis(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("cell", CELLS, ids=str)
-def test_node_out_of_memory_or_disk_loses_no_more_jobs_than_redis(
+def test_full_node_loses_no_more_queued_jobs_than_a_full_redis(
     store: Bench, redis: Bench, cell: Cell
 ) -> None:
     """``-s`` shows the numbers of each cell."""
@@ -251,7 +251,7 @@ def test_node_out_of_memory_or_disk_loses_no_more_jobs_than_redis(
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("library", FOR_FULL_SERVERS)
-def test_jobs_queued_before_memory_ran_out_run_once_memory_is_freed(
+def test_queued_jobs_are_processed_once_a_full_node_has_free_memory_again(
     store: Bench, library: str
 ) -> None:
     """Their worker is started again, as by a supervisor."""
@@ -264,5 +264,5 @@ def test_jobs_queued_before_memory_ran_out_run_once_memory_is_freed(
         eventually(lambda: project.done().keys() == JOBS, "all jobs run", START_S)
 
 
-def test_manual_documents_job_losses_for_every_queue_library_and_job_kind() -> None:
+def test_possible_job_losses_are_documented_for_every_queue_library() -> None:
     assert documented_losses().keys() == {(cell.library, cell.kind) for cell in CELLS}

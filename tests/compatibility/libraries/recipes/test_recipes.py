@@ -232,7 +232,7 @@ def run_recipes(tmp_path_factory: pytest.TempPathFactory, run: str) -> Mapping[s
 
 
 @pytest.mark.parametrize(("run", "name"), CASES)
-def test_redis_py_recipe_survives_a_node_failure_without_error_loss_or_duplicate(
+def test_each_redis_py_recipe_does_its_work_exactly_once_despite_a_node_failure(
     run: str, name: str, outcomes: Callable[[str], Mapping[str, Outcome]]
 ) -> None:
     outcome = outcomes(run)[name]

@@ -177,7 +177,7 @@ def test_celery_tls_broker_without_a_ca_says_to_set_ssl_ca_certs(fill, make_app,
         ("redis://a?socket_timeout=1", "give socket_timeout in broker_transport_options"),
     ],
 )
-def test_invalid_celery_broker_url_is_refused_with_a_fix(make_app, url, cure):
+def test_error_for_an_invalid_celery_broker_url_suggests_a_fix(make_app, url, cure):
     with pytest.raises(ValueError, match=cure):
         make_app(url).connection().as_uri()
 
@@ -207,7 +207,7 @@ def test_celery_adapter_leaves_other_brokers_backends_and_apps_unchanged():
     assert not is_protected(Broker("redis://127.0.0.1:1").redis)
 
 
-def test_celery_app_keeps_its_backend_when_a_spawned_worker_rebuilds_it():
+def test_copy_of_a_celery_app_keeps_the_backend_settings():
     app = Celery(set_as_current=False, fixups=[], backend="redis://a,b/0")
 
     rebuilt = copy.copy(app)  # by __reduce__
@@ -215,7 +215,7 @@ def test_celery_app_keeps_its_backend_when_a_spawned_worker_rebuilds_it():
     assert rebuilt.backend.client.connection_pool.connection_kwargs["nodes"] == "b"
 
 
-def test_redbeat_uses_its_own_url_and_options(fill):
+def test_redbeat_connects_with_the_url_and_options_from_the_redbeat_settings(fill):
     app = Celery(set_as_current=False, fixups=[], broker="memory://")
     app.conf.update(
         redbeat_redis_url=fill("rediss://{login}{dead}/4"),
@@ -227,7 +227,7 @@ def test_redbeat_uses_its_own_url_and_options(fill):
     assert is_protected(get_redis(app).wrapped_connection)
 
 
-def test_old_redbeat_is_refused_only_by_apps_that_use_the_celery_adapter():
+def test_celery_adapter_rejects_an_old_redbeat_without_affecting_other_apps():
     """The settings object of RedBeat 2.2 has no ``is_key_in_conf``."""
     conf = SimpleNamespace(redis_url="redis://a/0", redbeat_redis_options={})
     ours, other = (
@@ -269,7 +269,7 @@ def test_django_cache_refuses_a_url_that_was_split_at_its_commas(fill, make_cach
         make_cache(fill("rediss://{login}{live},{dead}/5")).set("key", 1)
 
 
-def test_job_of_an_rq_spawn_worker_gets_the_failover_client(fill, tmp_path):
+def test_rq_job_in_a_spawned_process_uses_the_kvstore_connection_class(fill, tmp_path):
     url = fill("rediss://{login}{dead},{live}/6?ssl_ca_certs={ca}&discover=true")
     (tmp_path / "jobs.py").write_text(
         "import rq\ndef client(): return type(rq.get_current_job().connection).__module__"

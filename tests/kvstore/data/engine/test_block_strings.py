@@ -99,7 +99,7 @@ READS = st.one_of(
     st.lists(st.one_of(COMMANDS, READS, st.sampled_from(["save", "load"])), max_size=40),
     st.integers(0, 20),
 )
-def test_strings_stored_in_blocks_give_the_same_replies_as_plain_strings(
+def test_splitting_strings_into_blocks_does_not_change_any_reply(
     tmp_path_factory: pytest.TempPathFactory, history: list[list[bytes] | str], upgrade_at: int
 ) -> None:
     """All replies are those of a store without blocks, before and after an upgrade and a restart."""

@@ -113,7 +113,7 @@ def _pages(names: BlockMap) -> Iterator[list[tuple[bytes, bytes]]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_block_map_bulk_put_and_remove_match_a_python_dict(seed: int) -> None:
+def test_map_stored_in_blocks_matches_a_dict_after_bulk_inserts_and_removals(seed: int) -> None:
     """Whether they stand close together or not."""
     rng = random.Random(seed)
     blocks, expected = Blocks(17), dict[bytes, bytes]()
@@ -136,7 +136,9 @@ def test_block_map_bulk_put_and_remove_match_a_python_dict(seed: int) -> None:
 
 
 @pytest.mark.parametrize("position", range(40, 60))
-def test_block_map_bulk_remove_works_next_to_an_oversized_value(position: int) -> None:
+def test_many_entries_can_be_removed_from_a_block_that_holds_an_oversized_value(
+    position: int,
+) -> None:
     """Its block may be too long with all that is in it, and stays so until something is added."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
@@ -156,7 +158,7 @@ def test_block_map_bulk_remove_works_next_to_an_oversized_value(position: int) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_block_list_behaves_like_a_python_list(seed: int) -> None:
+def test_list_stored_in_blocks_behaves_like_a_python_list(seed: int) -> None:
     rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", list[bytes]()
     for step in range(rng.choice((30, 300, 3000))):
@@ -200,7 +202,7 @@ def test_block_list_behaves_like_a_python_list(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_block_list_keeps_block_ids_short_after_many_inserts_at_one_position() -> None:
+def test_ids_of_storage_blocks_stay_short_after_many_inserts_at_one_list_position() -> None:
     """The numbers of its blocks get longer there, but not without end."""
     blocks = Blocks(17)
     values = BlockList(blocks)
@@ -213,7 +215,7 @@ def test_block_list_keeps_block_ids_short_after_many_inserts_at_one_position() -
     check_blocks(blocks)
 
 
-def test_block_map_scan_misses_no_stable_key_during_splits_and_merges() -> None:
+def test_scanning_a_map_misses_no_key_while_its_storage_blocks_split_and_merge() -> None:
     """Whatever comes and goes between its steps, so that blocks are divided and joined."""
     rng = random.Random(1)
     names = BlockMap(Blocks(17))
@@ -232,7 +234,7 @@ def test_block_map_scan_misses_no_stable_key_during_splits_and_merges() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_flush_to_disk_saves_the_blocks_as_they_were_when_it_began(seed: int) -> None:
+def test_changes_made_during_a_save_do_not_affect_the_saved_blocks(seed: int) -> None:
     """Whatever is written, copied or deleted while it runs. One that fails is made up for."""
     rng, blocks, disk = random.Random(seed), Blocks(17), dict[bytes, KeyRow]()
     parts = [b""] * 4
@@ -269,7 +271,7 @@ def test_flush_to_disk_saves_the_blocks_as_they_were_when_it_began(seed: int) ->
     check_blocks(blocks)
 
 
-def test_block_directory_locates_every_index_among_many_blocks() -> None:
+def test_element_is_found_by_its_index_among_many_storage_blocks() -> None:
     """It counts in pages, whose sums have to follow each change."""
     directory, rng = BlockDirectory(1), random.Random(1)
     for number in range(700):
@@ -297,7 +299,7 @@ def test_block_map_has_little_overhead_for_keys_with_a_long_common_prefix(in_ord
     assert blocks.memory_bytes + in_directory < 1.6 * sum(map(len, names))
 
 
-def test_block_map_filled_in_order_takes_some_inserts_without_splitting() -> None:
+def test_sequential_inserts_leave_spare_room_in_each_storage_block() -> None:
     """Else nearly each of them would divide a block, and so write two."""
     blocks = Blocks(17)
     elements = BlockMap(blocks)
@@ -352,7 +354,7 @@ def test_cached_collection_never_goes_stale_after_rename_copy_or_swapdb() -> Non
     assert not store._blocks.open_keys, "its memory would stay in use"
 
 
-def test_deferred_read_enters_the_slowlog_when_its_reply_is_built() -> None:
+def test_long_read_is_added_to_the_slowlog_once_its_reply_is_built() -> None:
     """They leave the store to others, but keep the node busy all the same."""
     store = new_store()
     write(store, b"RPUSH", b"l", *(b"%d" % number for number in range(store_module.READ_MAX + 1)))
@@ -402,7 +404,7 @@ _AT_ONCE = {b"SUNION", b"SORT", b"ZUNION", b"ZINTER", b"HMGET", b"SMISMEMBER"}
         *("HMGET h 001 050 x 002 003 004", "SMISMEMBER s m001 m002 m003 m004 x"),
     ],
 )
-def test_long_read_releases_the_store_lock(
+def test_reply_to_a_long_read_is_built_outside_the_store_lock(
     monkeypatch: pytest.MonkeyPatch, request_line: str, protocol: int
 ) -> None:
     """The reply is built lazily, usually in chunks, from the state at the time of the request."""

@@ -82,7 +82,9 @@ def contents(store):
 @pytest.mark.slow
 @pytest.mark.parametrize("line", [*STORES, *MORE_STORES])
 @pytest.mark.parametrize("has_small_blocks", [False, True])
-def test_store_commands_give_the_same_result_with_and_without_batching(line, has_small_blocks):
+def test_commands_that_store_a_result_give_the_same_data_with_and_without_batching(
+    line, has_small_blocks
+):
     """Names with the bytes that blocks escape, in slices of about ten."""
     rng = random.Random(line)
     names = [*{bytes(rng.choices(b"\0ab\xfd\xfe\xff", k=rng.randrange(6))): 0 for _ in range(200)}]
@@ -108,7 +110,7 @@ def large_store():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", STORES)
-def test_store_commands_need_only_a_small_multiple_of_the_result_size_in_memory(
+def test_storing_a_large_result_needs_less_than_four_times_its_size_in_memory(
     large_store, line, monkeypatch
 ):
     """Batches are a sixteenth of their size here, so that this counts as a large result."""

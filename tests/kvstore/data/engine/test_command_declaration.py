@@ -143,7 +143,7 @@ def test_key_extraction_tolerates_bad_numbers_and_keys_named_like_options(
     assert only_reads(row, to_argv(line)) == (len(to_argv(keys)) == 1)
 
 
-def test_acl_denies_sort_get_without_a_pattern_to_a_key_restricted_user() -> None:
+def test_acl_check_denies_a_sort_command_whose_get_option_has_no_pattern() -> None:
     user, argv = with_rules(new_user("ann"), [b"+@all", b"~k"]), to_argv("SORT k GET")
 
     assert user.denial(lookup(argv), argv) is not None
@@ -179,7 +179,7 @@ def test_absolute_expiry_is_detected_in_the_command_arguments(line: str) -> None
 
 
 @pytest.mark.slow
-def test_commands_load_when_python_strips_docstrings() -> None:
+def test_command_modules_can_be_imported_when_python_strips_docstrings() -> None:
     run_program(
         [sys.executable, "-B", "-OO", "-c", "import kvstore.commands.dispatch"], ROOT, os.environ
     )

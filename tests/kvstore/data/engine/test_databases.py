@@ -78,7 +78,7 @@ def test_restored_cluster_keeps_the_database_count_of_the_backup() -> None:
     assert store.databases.count == 64
 
 
-def test_select_raises_the_database_count_up_to_the_nodes_setting(server: TCPServer) -> None:
+def test_selecting_a_database_above_15_works_up_to_the_configured_count(server: TCPServer) -> None:
     client = client_of(server)
     assert client.config_get("databases") == {"databases": "16"}
 
@@ -90,7 +90,7 @@ def test_select_raises_the_database_count_up_to_the_nodes_setting(server: TCPSer
         selecting(server, 20)
 
 
-def test_select_beyond_16_databases_fails_until_all_members_are_upgraded(
+def test_selecting_a_database_above_15_fails_until_all_members_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
     node.store._set_cluster_level(node.store.cluster_level._replace(level=DATABASES_LEVEL - 1))
@@ -101,7 +101,7 @@ def test_select_beyond_16_databases_fails_until_all_members_are_upgraded(
     assert node.store.databases.count == DATABASES
 
 
-def test_lower_databases_setting_does_not_remove_existing_databases(
+def test_lowering_the_database_count_does_not_remove_existing_databases(
     server: TCPServer, node: PromptNode
 ) -> None:
     write(node.store, b"SYSTEM", DATABASE_COUNT, b"0", b"30")
@@ -114,7 +114,7 @@ def test_lower_databases_setting_does_not_remove_existing_databases(
 # ---- Commands ------------------------------------------------------------------------------------
 
 
-def test_move_copy_swapdb_and_flushall_work_beyond_16_databases(server: TCPServer) -> None:
+def test_commands_that_span_databases_work_on_databases_above_15(server: TCPServer) -> None:
     here, there = selecting(server, 16), selecting(server, 17)
     here.mset({"a": "1", "b": "2", "c": "3"})
 
@@ -209,7 +209,7 @@ def test_unused_databases_are_not_allocated() -> None:
     assert [keys.number for keys in store.databases] == [0, 255]
 
 
-def test_database_table_numbers_do_not_collide_with_internal_tables() -> None:
+def test_databases_and_internal_tables_get_distinct_table_numbers() -> None:
     numbers = [*map(table_number, range(DATABASES_MAX))]
 
     assert len({*numbers, SYSTEM_TABLE, BLOCK_TABLE}) == DATABASES_MAX + 2

@@ -68,7 +68,7 @@ def test_key_sampler_draws_uniformly_from_a_sharded_table(only_expiring: bool) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("only_expiring", [False, True])
-def test_key_sampler_needs_few_tries_per_key_to_draw_all_keys(only_expiring: bool) -> None:
+def test_sampling_all_keys_takes_fewer_than_three_random_draws_per_key(only_expiring: bool) -> None:
     sampler = sampler_of(2000, only_expiring=only_expiring)
     random = Mock(random=Mock(wraps=Random(1).random))
 

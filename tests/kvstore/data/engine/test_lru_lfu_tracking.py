@@ -89,7 +89,9 @@ def test_key_idle_time_counts_from_the_last_read_or_write() -> None:
         *(("TTL k", False), ("OBJECT ENCODING k", False), ("EXISTS k", False), ("TYPE k", False)),
     ],
 )
-def test_ttl_type_exists_and_object_do_not_count_as_key_access(line: str, is_use: bool) -> None:
+def test_commands_that_only_inspect_a_key_do_not_count_as_an_access(
+    line: str, is_use: bool
+) -> None:
     """As in Redis: else all keys would count as used when somebody browses them."""
     node = Node(counts=True)
     record_key_access(node.uses, 0, [line.encode().split()])
@@ -98,7 +100,7 @@ def test_ttl_type_exists_and_object_do_not_count_as_key_access(line: str, is_use
     assert node.uses_count(b"k") == 2 * is_use
 
 
-def test_idle_time_is_never_overestimated_after_access_records_are_dropped(
+def test_idle_time_is_never_overestimated_for_a_key_whose_last_access_was_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever deletes what is idle must not delete what is in use."""
@@ -135,7 +137,7 @@ def test_access_tracker_capacity_grows_with_the_number_of_keys(
     assert node.idle_s(b"unused") == 3 * 99
 
 
-def test_access_tracker_flushes_less_often_when_many_keys_are_accessed(
+def test_key_accesses_are_reported_less_often_when_many_keys_are_in_use(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """That is what they cost. At this node nobody sees it."""
@@ -170,7 +172,7 @@ def test_access_tracker_does_not_keep_long_key_names_in_memory(
     assert node.idle_s(b"\x03" * 100_000) == 0
 
 
-def test_access_tracker_flush_tolerates_keys_added_by_another_thread() -> None:
+def test_key_accesses_can_be_merged_while_another_thread_records_new_accesses() -> None:
     """Cron runs on a thread that is essential to the node."""
 
     class Busy(set[bytes]):
@@ -220,7 +222,7 @@ def test_lfu_counter_grows_as_in_redis(uses_count: int, frequency: int) -> None:
     assert node.uses.frequency(0, b"k") == frequency
 
 
-def test_lfu_counter_read_during_a_tracker_flush_counts_each_access_once() -> None:
+def test_lfu_counter_includes_each_access_once_even_while_accesses_are_being_merged() -> None:
     node = Node(counts=True)
     lock, merge, has_asked = node.uses._moving, node.uses.merge_recent, threading.Event()
     answers = []
@@ -261,7 +263,9 @@ def test_lfu_count_decays_after_many_accesses_to_other_keys(
     assert (node.uses_count(b"old"), node.uses_count(b"new")) == (0, 10)
 
 
-def test_maxmemory_policy_switches_between_object_freq_and_idletime(server: TCPServer) -> None:
+def test_eviction_policy_decides_whether_a_key_reports_its_frequency_or_its_idle_time(
+    server: TCPServer,
+) -> None:
     with client_of(server) as client:
         client.set("k", "v")
         for policy, question, other in (
@@ -383,7 +387,9 @@ def test_access_tracker_drops_the_oldest_records_at_its_memory_limit(counts: boo
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_access_archive_tracks_thousands_of_keys_within_a_small_memory_limit(counts: bool) -> None:
+def test_accesses_to_thousands_of_keys_are_tracked_within_a_small_memory_budget(
+    counts: bool,
+) -> None:
     node, keys = Node(counts=counts), [b"%d" % number for number in range(5000)]
     node.keys_count, node.uses.bytes_max, node.uses.has_archive = 10**6, 480_000, True
     tracemalloc.start()
@@ -401,7 +407,7 @@ def test_access_archive_tracks_thousands_of_keys_within_a_small_memory_limit(cou
     assert sum(node.uses.eviction_rank(0, key, 0, node.now_ms) > unused for key in keys) > 4800
 
 
-def test_archived_lfu_count_decays_after_many_accesses_to_other_keys() -> None:
+def test_lfu_counter_of_an_unused_key_decays_as_other_keys_are_accessed() -> None:
     node = Node(counts=True)
     node.keys_count, node.uses.bytes_max, node.uses.has_archive = 10, 32_000, True
     node.use(*[b"once popular"] * 100)
@@ -415,7 +421,7 @@ def test_archived_lfu_count_decays_after_many_accesses_to_other_keys() -> None:
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_access_tracker_archives_a_large_backlog_in_bounded_steps(
+def test_large_backlog_of_key_accesses_is_compacted_in_small_steps(
     counts: bool,
 ) -> None:
     node, count = Node(counts=counts), 5 * RETIRED_PER_FLUSH_MAX // 2
@@ -434,7 +440,7 @@ def test_access_tracker_archives_a_large_backlog_in_bounded_steps(
     assert sorted(chain(*parts)) == [*range(count)]
 
 
-def test_lfu_count_of_a_deleted_key_is_not_archived() -> None:
+def test_lfu_counter_of_a_deleted_key_is_forgotten() -> None:
     node = Node(counts=True)
     node.uses.has_archive, node.uses._dropped = True, AccessGeneration()
     node.uses._dropped.update({crc32(b"deleted", 0): 9, crc32(b"kept", 0): 9})

@@ -176,7 +176,7 @@ def test_command_with_a_small_result_passes_the_memory_check(
         ("BITOP OR d bits bits", 5 * MIB // 2),
     ],
 )
-def test_setbit_setrange_copy_and_bitop_build_long_strings_without_extra_copies(
+def test_commands_that_create_long_strings_make_no_extra_copies(
     store: KeyValueStore, line: str, bytes_max: int
 ) -> None:
     write(store, b"DEL", b"d")
@@ -200,7 +200,7 @@ def test_getrange_copies_a_long_string_only_once(store: KeyValueStore) -> None:
 
 
 @pytest.mark.slow
-def test_restore_refuses_an_oversized_list_without_decompressing_all_of_it(
+def test_restore_command_refuses_an_oversized_list_without_fully_decompressing_it(
     store: KeyValueStore,
 ) -> None:
     dump = list_dump(40)  # whose elements take 3 MiB
@@ -212,7 +212,9 @@ def test_restore_refuses_an_oversized_list_without_decompressing_all_of_it(
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_restore_refused_with_oom_frees_what_it_decompressed(in_transaction: bool) -> None:
+def test_restore_command_frees_its_decompressed_data_after_an_oom_error(
+    in_transaction: bool,
+) -> None:
     store, argv = KeyValueStore(), [b"RESTORE", b"d", b"0", list_dump(40)]
     agree_on(store, PROGRAM.level)
     tracemalloc.start()
@@ -239,7 +241,9 @@ def test_data_size_accounting_is_the_same_after_a_restart(
 
 @pytest.mark.parametrize("acl_revision", [None, 7])
 @pytest.mark.parametrize("database", [0, 3])
-def test_log_entry_carries_its_memory_limit(database: int, acl_revision: int | None) -> None:
+def test_memory_limit_can_be_encoded_in_a_log_entry_and_read_back(
+    database: int, acl_revision: int | None
+) -> None:
     writes = [(IN_DATABASE[database], [b"COPY", b"a", b"b"])]
     payload = encode_batch(NOW, writes, PROGRAM.level, acl_revision, 12345)
 
@@ -250,7 +254,7 @@ def test_log_entry_carries_its_memory_limit(database: int, acl_revision: int | N
 # ---- On a node ---------------------------------------------------------------------------------
 
 
-def test_log_entry_has_no_memory_limit_until_all_members_are_upgraded(
+def test_memory_limit_is_not_recorded_in_log_entries_until_all_members_are_upgraded(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, MEMORY_GUARD_LEVEL - 1)

@@ -66,7 +66,7 @@ def test_caching_decoded_keys_changes_neither_replies_nor_state(seed: int) -> No
     assert warm.state_hash == warm.recompute_state_hash()
 
 
-def test_unsaved_change_to_a_cached_key_is_invisible_to_the_next_command() -> None:
+def test_next_command_does_not_see_an_abandoned_change_to_a_cached_value() -> None:
     store = new_store()
     write_lines(store, "RPUSH l a")
 
@@ -78,7 +78,7 @@ def test_unsaved_change_to_a_cached_key_is_invisible_to_the_next_command() -> No
     assert read_one(store, [b"LLEN", b"missing"], NOW) == 0
 
 
-def test_stale_read_of_an_expired_key_does_not_hide_it_from_earlier_log_entries() -> None:
+def test_key_that_a_stale_read_saw_as_expired_still_exists_for_an_earlier_write() -> None:
     store = new_store()
     write_lines(store, "RPUSH l a", "PEXPIRE l 10", "RPUSH l b")
 
@@ -95,7 +95,7 @@ def test_stale_read_of_an_expired_key_does_not_hide_it_from_earlier_log_entries(
         ("XADD x MAXLEN ~ 9 * f v", "XREADGROUP GROUP g c STREAMS x >", "XACK x g 1-1"),
     ],
 )
-def test_repeatedly_filling_and_emptying_a_queue_decodes_no_key_again(
+def test_queue_stays_cached_when_it_is_repeatedly_filled_and_emptied(
     lines: tuple[str, ...],
 ) -> None:
     store = new_store()
@@ -107,7 +107,7 @@ def test_repeatedly_filling_and_emptying_a_queue_decodes_no_key_again(
     assert opened.call_count == 0
 
 
-def test_rpush_checksums_only_the_appended_elements() -> None:
+def test_rpush_computes_a_checksum_only_over_the_new_elements() -> None:
     store = new_store()
     write(store, b"RPUSH", b"l", *[b"0123456789"] * 400)
     write_lines(store, "RPUSH l first")
@@ -118,7 +118,7 @@ def test_rpush_checksums_only_the_appended_elements() -> None:
     assert [call.args[0] for call in crc32.call_args_list] == [b"\xffa", b"\xffb"]
 
 
-def test_repeated_zpopmin_sorts_its_block_only_once() -> None:
+def test_repeated_zpopmin_calls_sort_the_members_only_once() -> None:
     store = new_store()
     write_lines(store, "ZADD z 3 c 1 a 2 b")
 
@@ -139,7 +139,7 @@ def test_decoded_key_cache_is_bounded_in_size_and_key_length() -> None:
     assert max(map(len, store.keys.blocks.open_keys)) <= OPEN_NAME_BYTES_MAX
 
 
-def test_decoded_key_cache_does_not_leak_a_store_replaced_by_a_snapshot(
+def test_old_data_is_freed_as_soon_as_a_snapshot_replaces_it(
     tmp_path,
 ) -> None:
     """The garbage collector ignores what a node has loaded at its start."""

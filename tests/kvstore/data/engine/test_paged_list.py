@@ -26,7 +26,7 @@ _QUEUES = {
 
 @pytest.mark.usefixtures("short_pages")
 @pytest.mark.parametrize("seed", range(3))
-def test_paged_counts_behave_like_a_python_list_under_slice_assignment(seed: int) -> None:
+def test_paged_list_of_counts_behaves_like_a_python_list(seed: int) -> None:
     rng, paged, plain = random.Random(seed), PagedCounts(()), list[int]()
     for _ in range(500):
         start = rng.choice((0, len(plain), rng.randint(0, len(plain))))
@@ -72,7 +72,7 @@ def _lists_in(holder: object) -> list[list[object]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", _QUEUES)
-def test_push_and_pop_on_a_long_queue_move_few_block_directory_entries(
+def test_pushing_and_popping_on_a_long_queue_moves_only_a_small_part_of_its_index(
     queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In flat lists, each job would move thousands."""
@@ -98,7 +98,7 @@ def test_push_and_pop_on_a_long_queue_move_few_block_directory_entries(
 
 
 @pytest.mark.parametrize("queue", _QUEUES)
-def test_paging_the_block_directory_does_not_change_the_stored_blocks(
+def test_splitting_the_block_index_into_pages_does_not_change_the_stored_data(
     queue: str, request: pytest.FixtureRequest
 ) -> None:
     def blocks_hash() -> int:

@@ -10,7 +10,7 @@ from kvstore.data.engine.lru_lfu_tracking import JUST_NOW, RevisionTimes
 CRON_INTERVAL_MS = 100
 
 
-def test_revision_time_is_estimated_from_the_next_recorded_sample() -> None:
+def test_time_of_a_write_is_estimated_from_the_next_clock_sample() -> None:
     times = RevisionTimes()
     for revision, now_ms in ((10, 1000), (10, 2000), (20, 3000)):
         times.record(revision, now_ms)
@@ -20,7 +20,7 @@ def test_revision_time_is_estimated_from_the_next_recorded_sample() -> None:
     ]
 
 
-def test_estimated_revision_time_is_late_by_at_most_2_percent_of_its_age() -> None:
+def test_estimated_age_of_a_write_is_accurate_to_two_percent() -> None:
     """It is never too early: the key would look unused for longer than it was."""
     random, times, made_ms = Random(1), RevisionTimes(), dict[int, int]()
     now_ms = revision = 0
@@ -36,7 +36,7 @@ def test_estimated_revision_time_is_late_by_at_most_2_percent_of_its_age() -> No
         assert 0 <= times.time_of(revision) - then_ms <= CRON_INTERVAL_MS + (now_ms - then_ms) / 50
 
 
-def test_restarted_node_learns_earlier_revision_times_from_a_peer() -> None:
+def test_restarted_node_learns_the_times_of_earlier_writes_from_a_peer() -> None:
     """If both know a time, the earlier one is right: a node may learn of a change late."""
     old, new = RevisionTimes(), RevisionTimes()
     for revision in range(1, 10):

@@ -23,7 +23,7 @@ def test_deterministic_rng_matches_the_splitmix64_reference_values() -> None:
     ]
 
 
-def test_random_sampling_is_uniform_across_consecutive_revisions() -> None:
+def test_random_sampling_is_uniform_even_with_consecutive_seeds() -> None:
     """Also between seeds that follow each other, as revisions do."""
     context = ExecutionContext()
     counts: Counter[tuple[int, ...]] = Counter()

@@ -55,7 +55,7 @@ def test_timestamps_are_unique_across_any_number_of_members(
     assert len(found) == 50 * len(sources)
 
 
-def test_timestamp_suffixes_of_seven_members_are_compatible_with_version_0_6() -> None:
+def test_seven_members_get_the_same_last_timestamp_digits_as_in_version_0_6() -> None:
     assert [node_timestamp_slot(node, 7) for node in range(7)] == [
         (digit, 10) for digit in range(3, 10)
     ]
@@ -72,7 +72,7 @@ def test_unique_timestamps_do_not_repeat_when_far_ahead_of_the_clock() -> None:
 @pytest.mark.parametrize(
     ("set_back_us", "is_followed"), [(CLOCK_STEP_BACK_US // 2, False), (3600 * 10**6, True)]
 )
-def test_unique_timestamps_follow_only_a_large_backward_clock_step(
+def test_unique_timestamps_go_backwards_only_if_the_clock_is_set_far_back(
     set_back_us: int, is_followed: bool
 ) -> None:
     """For an hour a rate limiter would let nobody pass."""

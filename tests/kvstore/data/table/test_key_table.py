@@ -90,7 +90,7 @@ def test_key_table_exposes_few_objects_to_the_garbage_collector() -> None:
     assert len(gc.get_referents(*filter(gc.is_tracked, chunks))) < 10_000 / 20
 
 
-def test_expiry_batch_includes_the_most_recently_expired_key() -> None:
+def test_most_recently_expired_key_does_not_wait_behind_all_older_expired_keys() -> None:
     """Its ``expired`` event must not wait for all others."""
     store = large_store(1000)
     write_lines(store, "SET late v PX 50", "SET alive v PX 51")
@@ -134,7 +134,7 @@ def test_flushall_does_not_free_keys_that_a_running_save_still_needs() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_save_is_a_point_in_time_snapshot_despite_concurrent_swapdb(
+def test_saved_snapshot_stays_consistent_when_databases_are_swapped_during_the_save(
     seed: int,
 ) -> None:
     rng, store, disk = Random(seed), KeyValueStore(), dict[tuple[int, bytes], object]()
@@ -162,7 +162,7 @@ def test_save_is_a_point_in_time_snapshot_despite_concurrent_swapdb(
         disk = saved if is_saved else disk
 
 
-def test_save_after_swapdb_lists_dirty_keys_one_shard_at_a_time() -> None:
+def test_saving_swapped_databases_does_not_list_all_their_keys_at_once() -> None:
     store = large_store(5000)
 
     write_lines(store, "SWAPDB 0 1")
@@ -174,7 +174,7 @@ def test_save_after_swapdb_lists_dirty_keys_one_shard_at_a_time() -> None:
         assert sum(len(each.keys) for each in save.keys) < 3 * 5000 / SHARDS
 
 
-def test_memory_accounting_after_an_upgrade_matches_a_freshly_loaded_store() -> None:
+def test_upgraded_node_counts_the_same_memory_usage_as_a_freshly_started_node() -> None:
     """Members of 0.7.0 count the former overheads, and all must refuse the same writes."""
     store = KeyValueStore()
     agree_on(store, COMPACT_KEYS_LEVEL - 1)

@@ -34,7 +34,7 @@ def scan(store: KeyValueStore, cursor: bytes, *options: bytes) -> tuple[bytes, l
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_scan_misses_no_stable_key_across_writes_and_different_nodes(
+def test_scan_command_misses_no_key_when_its_calls_go_to_different_nodes(
     seed: int,
 ) -> None:
     """The guarantee of SCAN: what is there from the first call to the last is returned."""
@@ -101,7 +101,7 @@ def test_scan_in_a_transaction_deletes_no_expired_key() -> None:
     assert len(store) == 2
 
 
-def test_scan_index_is_discarded_after_many_inserts_and_deletes() -> None:
+def test_cached_order_for_the_scan_command_is_discarded_after_many_writes() -> None:
     """Writes pay for it. A scan makes a new one."""
     store = KeyValueStore()
     order = store.keys._table.scan_order()
@@ -124,7 +124,7 @@ def test_scan_returns_smaller_pages_for_long_keys() -> None:
     assert len(page) == 200
 
 
-def test_first_scan_of_a_large_keyspace_sorts_only_one_shard() -> None:
+def test_first_scan_call_sorts_only_a_small_part_of_a_large_keyspace() -> None:
     store = KeyValueStore()
     store.keys.load((key, 1, 0, b"") for key in names("key", 20_000))
 

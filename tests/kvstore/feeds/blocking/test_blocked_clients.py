@@ -194,7 +194,7 @@ def test_blpop_with_a_huge_timeout_still_gets_its_element(server: TCPServer, wai
     client.expect("*2 $1 q $1 1")
 
 
-def test_blpop_gets_an_element_pushed_at_another_node_when_client_pause_ends(
+def test_blpop_is_served_as_soon_as_a_client_pause_expires(
     clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """No request comes to this node that would notice the end of the pause."""
@@ -208,7 +208,7 @@ def test_blpop_gets_an_element_pushed_at_another_node_when_client_pause_ends(
 
 
 @pytest.mark.parametrize(("only_writes", "left"), [(True, 1), (False, 2)])
-def test_client_pause_write_holds_back_blpop_but_not_blocked_xread(
+def test_pausing_writes_delays_blpop_but_not_a_blocking_xread(
     server: TCPServer, node: PromptNode, wait: Wait, only_writes: bool, left: int
 ) -> None:
     reader, taker = wait("XREAD BLOCK 0 STREAMS s $"), wait("BLPOP q 0")
@@ -226,7 +226,7 @@ def test_client_pause_write_holds_back_blpop_but_not_blocked_xread(
     taker.expect("*2 $1 q $1 1")
 
 
-def test_xread_block_returns_existing_entries_during_client_pause_write(
+def test_blocking_xread_returns_existing_entries_while_writes_are_paused(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Redis answers it at once."""
@@ -240,7 +240,7 @@ def test_xread_block_returns_existing_entries_during_client_pause_write(
     client.expect("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
 
 
-def test_blpop_times_out_during_client_pause_write_despite_a_new_element(
+def test_blpop_times_out_while_writes_are_paused_even_if_an_element_arrives(
     clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """Though there is an element: as in Redis, the time of those who wait goes on."""
@@ -339,7 +339,9 @@ def test_blocked_clients_stay_connected_while_an_election_may_still_succeed(
     client.expect("*2 $1 q $1 1")
 
 
-def test_served_blocked_client_is_freed_before_its_timeout(server: TCPServer, wait: Wait) -> None:
+def test_memory_of_a_blocking_request_is_freed_as_soon_as_it_is_served(
+    server: TCPServer, wait: Wait
+) -> None:
     """What the client has got may be large."""
     client = wait("BLPOP q 3600")
     (waiter,) = (ref(each.blocked) for each in server.service.clients.values() if each.blocked)
@@ -387,7 +389,7 @@ def test_blocked_xread_gets_an_entry_that_is_deleted_right_after_xadd(
     client.expect("*1 *2 $1 b *1 *2 $3 1-1 *2 $1 f $1 v")
 
 
-def test_chain_of_blocked_list_moves_is_served_in_one_log_entry(
+def test_chained_blmove_requests_are_served_in_one_log_entry(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """So nobody can write between these steps."""
@@ -412,7 +414,7 @@ def test_chain_of_blocked_list_moves_is_served_in_one_log_entry(
         ),
     ],
 )
-def test_readers_do_not_see_an_element_whose_blocked_pop_is_in_flight(
+def test_readers_do_not_see_an_element_that_is_on_its_way_to_a_blocked_client(
     server: TCPServer, node: PromptNode, wait: Wait, monkeypatch: pytest.MonkeyPatch, look: str
 ) -> None:
     """Not even while the log takes long to give it to that client."""
@@ -438,7 +440,7 @@ def test_readers_do_not_see_an_element_whose_blocked_pop_is_in_flight(
     reader.expect("*0")
 
 
-def test_blpop_after_client_reply_skip_does_not_delay_earlier_replies(
+def test_blpop_whose_reply_is_skipped_does_not_delay_earlier_replies(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -522,7 +524,7 @@ def test_blpop_on_a_lagging_node_gets_an_element_committed_before_the_call(
     assert client.file.readline() == b"*2\r\n"
 
 
-def test_flush_still_wakes_watched_keys_while_a_blocked_client_leaves() -> None:
+def test_flushing_a_database_wakes_blocked_clients_even_if_one_leaves_meanwhile() -> None:
     """Entries may be applied by another thread than the one that lets clients leave."""
     changes = DirtyTracker[bytes](Table.KEY)
     awaited: dict[bytes, object] = {}
@@ -540,7 +542,7 @@ def test_flush_still_wakes_watched_keys_while_a_blocked_client_leaves() -> None:
     assert (0, b"k") in changes.woken
 
 
-def test_xread_honors_each_id_of_a_stream_that_is_named_twice(
+def test_xread_accepts_the_same_stream_twice_with_different_ids(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -619,7 +621,7 @@ def test_blocked_pop_is_proposed_before_the_push_commits(
         ("MULTI; SELECT 1; MOVE p 0; SELECT 0; RPUSH q y; EXEC", False, "p"),
     ],
 )
-def test_pop_is_proposed_early_only_if_no_command_before_the_push_may_serve_it(
+def test_blocked_pop_is_proposed_with_a_push_only_if_no_earlier_command_could_serve_it(
     server: TCPServer, node: PromptNode, wait: Wait, commands: str, is_early: bool, key: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -697,7 +699,7 @@ def test_blocked_client_keeps_its_queue_position_when_a_push_fails(
     first.expect("*2 $1 q $1 1")
 
 
-def test_pop_ack_shares_a_log_entry_with_the_next_pop_while_writes_are_in_flight(
+def test_receipt_for_a_popped_element_shares_a_log_entry_with_the_next_pop(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     client = wait("BLPOP q 0")
@@ -714,7 +716,7 @@ def test_pop_ack_shares_a_log_entry_with_the_next_pop_while_writes_are_in_flight
     assert [b"DELIVER", b"DELIVERED"] in entries
 
 
-def test_blpop_served_soon_at_the_primary_needs_no_read_barrier(
+def test_primary_needs_no_leadership_check_for_a_blpop_that_is_served_quickly(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     node.read_errors.append(NoLeaderError())

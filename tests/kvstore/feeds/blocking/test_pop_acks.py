@@ -62,7 +62,7 @@ def close(client: RawClient) -> None:
 @pytest.mark.parametrize("is_settled", [False, True])
 @pytest.mark.parametrize("ending", ["reset", "unread", "kill", "stop"])
 @pytest.mark.slow
-def test_delivered_blpop_element_is_not_requeued_however_the_connection_ends(
+def test_delivered_element_is_never_put_back_when_the_connection_ends(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -93,7 +93,7 @@ def test_delivered_blpop_element_is_not_requeued_however_the_connection_ends(
     assert node.store.databases[0].get(b"q") is None
 
 
-def test_unread_later_replies_do_not_requeue_a_popped_element_that_was_read(
+def test_popped_element_is_not_put_back_if_only_later_replies_were_unread(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -111,7 +111,7 @@ def test_unread_later_replies_do_not_requeue_a_popped_element_that_was_read(
 
 
 @pytest.mark.parametrize("says_more", [False, True])
-def test_popped_element_is_not_requeued_when_its_client_reads_it_and_closes(
+def test_popped_element_is_not_put_back_if_the_client_read_it_before_closing(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -134,7 +134,7 @@ def test_popped_element_is_not_requeued_when_its_client_reads_it_and_closes(
     assert client_of(server).exists("q") == 0
 
 
-def test_pop_stays_unacknowledged_until_the_client_sends_its_next_request(
+def test_next_request_from_a_client_confirms_that_it_received_the_popped_element(
     node: PromptNode, waiter: RawClient, push: Callable[[], None], clock: SteppedClock
 ) -> None:
     """So if its node is killed just then, the others know of it."""
@@ -187,7 +187,7 @@ def subscriber(server: TCPServer, node: PromptNode) -> RawClient:
     return client
 
 
-def test_popped_element_is_requeued_if_its_reply_fails_in_the_output_buffer(
+def test_popped_element_is_put_back_if_the_reply_cannot_be_sent(
     clock: SteppedClock, server: TCPServer, subscriber: RawClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(output_buffers, "send_nonblocking", Mock(side_effect=BrokenPipeError))
@@ -199,7 +199,7 @@ def test_popped_element_is_requeued_if_its_reply_fails_in_the_output_buffer(
 
 
 @pytest.mark.parametrize("at_once", [ConnectionResetError, BlockingIOError])
-def test_reset_during_a_later_push_message_does_not_requeue_a_delivered_element(
+def test_delivered_element_is_not_put_back_if_a_later_message_fails_to_send(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -247,7 +247,7 @@ def test_delivered_element_is_not_requeued_when_its_connection_times_out(
 
 
 @pytest.mark.slow
-def test_stopping_node_does_not_requeue_an_element_that_its_client_has_read(
+def test_stopping_node_does_not_put_back_an_element_that_the_client_has_read(
     server: TCPServer, node: PromptNode, waiter: RawClient, push: Callable[[], None]
 ) -> None:
     push()
@@ -262,7 +262,7 @@ def test_stopping_node_does_not_requeue_an_element_that_its_client_has_read(
     assert has_settled(node)
 
 
-def test_node_requeues_its_own_unacknowledged_pops_that_it_does_not_track(
+def test_node_puts_back_popped_elements_whose_delivery_it_has_lost_track_of(
     server: TCPServer, node: PromptNode, push: Callable[[], None]
 ) -> None:
     """The outcome of its request was unknown, or it is from before a restart."""
@@ -277,7 +277,7 @@ def test_node_requeues_its_own_unacknowledged_pops_that_it_does_not_track(
     assert sorted(client_of(server).lrange("q", 0, -1)) == ["a", "b"]
 
 
-def test_requeue_of_an_orphaned_pop_is_proposed_again_only_after_a_failure(
+def test_node_repeats_its_proposal_to_put_back_an_element_only_after_a_failure(
     server: TCPServer, node: PromptNode, push: Callable[[], None], monkeypatch, caplog
 ) -> None:
     caplog.set_level("INFO")
@@ -296,7 +296,7 @@ def test_requeue_of_an_orphaned_pop_is_proposed_again_only_after_a_failure(
     assert caplog.text.count("requeuing elements") == 1
 
 
-def test_pop_ack_is_not_proposed_while_a_script_runs(
+def test_receipt_for_a_popped_element_is_not_proposed_while_a_script_runs(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """An entry in between would spoil what the script has seen, and it would run again."""
@@ -315,7 +315,7 @@ def test_pop_ack_is_not_proposed_while_a_script_runs(
     eventually(is_reported, "the log has it")
 
 
-def test_pop_ack_is_deferred_until_the_next_write_commits(
+def test_receipt_for_a_popped_element_is_not_logged_until_the_next_write(
     server: TCPServer, node: PromptNode
 ) -> None:
     client = client_of(server)
@@ -330,7 +330,7 @@ def test_pop_ack_is_deferred_until_the_next_write_commits(
 
 
 @pytest.mark.parametrize(("silent_s", "is_requeued"), [(4.9, False), (5.0, True), (None, True)])
-def test_overdue_unacknowledged_pop_of_a_silent_node_is_requeued(
+def test_element_popped_through_an_unresponsive_node_is_put_back_after_a_timeout(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -359,7 +359,7 @@ def test_overdue_unacknowledged_pop_of_a_silent_node_is_requeued(
 
 
 @pytest.mark.parametrize("healed_s", [4.0, 4.9, 5.1, 7.0])
-def test_primary_waits_after_its_own_partition_before_requeuing_a_peers_pop(
+def test_primary_gives_peers_time_to_confirm_their_pops_after_a_partition_heals(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -390,7 +390,7 @@ def test_primary_waits_after_its_own_partition_before_requeuing_a_peers_pop(
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "requeued", "cut off"])
 @pytest.mark.slow
-def test_node_that_hung_sends_a_popped_element_only_if_it_was_not_requeued(
+def test_node_that_hung_does_not_deliver_an_element_that_may_have_been_put_back(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -413,7 +413,7 @@ def test_node_that_hung_sends_a_popped_element_only_if_it_was_not_requeued(
     assert waiter.file.readline() == (b"*2\r\n" if meanwhile == "nothing" else b"")
 
 
-def test_late_pop_result_that_the_log_cannot_confirm_is_requeued_and_retried(
+def test_node_pops_again_if_it_cannot_tell_whether_the_element_was_put_back(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -435,7 +435,7 @@ def test_late_pop_result_that_the_log_cannot_confirm_is_requeued_and_retried(
     assert any(b"REQUEUE" in data for data in node.entries)
 
 
-def test_partitioned_node_does_not_deliver_an_element_that_was_requeued_meanwhile(
+def test_partitioned_node_does_not_deliver_an_element_that_went_to_another_client(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -502,7 +502,7 @@ def test_blocked_pop_with_an_unknown_outcome_is_retried_and_gets_the_element(
     assert not unsure
 
 
-def test_unread_pop_logged_by_an_older_version_is_requeued(
+def test_undelivered_element_recorded_by_an_older_version_is_put_back(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)

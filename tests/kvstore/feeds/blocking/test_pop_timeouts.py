@@ -112,7 +112,9 @@ def test_blocked_worker_gets_its_job_after_minutes_without_network(way, size_byt
 @PLAIN_WAYS
 @pytest.mark.parametrize("size_bytes", [100_000, 1_000_000])  # more than its own kernel takes
 @simulated
-def test_frozen_worker_keeps_its_job_while_its_host_answers_keepalives(way, size_bytes) -> None:
+def test_frozen_client_keeps_its_popped_job_while_its_host_answers_keepalives(
+    way, size_bytes
+) -> None:
     node, worker, received = start_plain_worker(way, keepalive_s=10)
 
     worker.freeze()
@@ -128,7 +130,7 @@ def test_frozen_worker_keeps_its_job_while_its_host_answers_keepalives(way, size
 @PLAIN_WAYS
 @EITHER_SIZE
 @simulated
-def test_job_of_a_dead_worker_is_requeued_after_twice_tcp_keepalive(way, size_bytes) -> None:
+def test_job_of_a_dead_worker_is_put_back_after_two_keepalive_periods(way, size_bytes) -> None:
     node, worker, received = start_plain_worker(way, keepalive_s=15)
 
     with network.cut((worker.machine, None)):
@@ -144,7 +146,7 @@ def test_job_of_a_dead_worker_is_requeued_after_twice_tcp_keepalive(way, size_by
 
 @pytest.mark.parametrize("has_outage", [False, True])
 @simulated
-def test_proxy_session_lives_long_enough_to_requeue_a_dead_workers_job(has_outage) -> None:
+def test_proxy_puts_back_the_job_of_a_dead_worker_even_with_a_long_keepalive(has_outage) -> None:
     """In the outage, some of the proxy's renewals are lost."""
     node, worker, _ = start_plain_worker("proxy", keepalive_s=330)
 
@@ -164,7 +166,7 @@ def test_proxy_session_lives_long_enough_to_requeue_a_dead_workers_job(has_outag
 
 @EITHER_WAY
 @simulated
-def test_keepalive_still_closes_a_dead_worker_after_one_slow_job_delivery(way) -> None:
+def test_keepalive_still_detects_a_dead_worker_after_an_earlier_network_stall(way) -> None:
     node, address, _ = serve(way)
     node.call("CONFIG", "SET", "tcp-keepalive", 10)
 
@@ -186,7 +188,7 @@ def test_keepalive_still_closes_a_dead_worker_after_one_slow_job_delivery(way) -
 
 @EITHER_SIZE
 @simulated
-def test_job_for_an_unreachable_kvstore_redis_client_is_requeued_within_a_minute(
+def test_job_is_put_back_within_a_minute_if_the_failover_client_is_unreachable(
     size_bytes,
 ) -> None:
     network.buffer_bytes = 64 << 10
@@ -204,7 +206,7 @@ def test_job_for_an_unreachable_kvstore_redis_client_is_requeued_within_a_minute
 
 @EITHER_WAY
 @simulated
-def test_large_job_may_take_more_than_a_minute_to_reach_a_slow_reader(way) -> None:
+def test_slow_reader_is_not_disconnected_while_receiving_a_large_job(way) -> None:
     network.buffer_bytes = 64 << 10
     node, address, _ = serve(way)
     node.call("RPUSH", "q", "x" * 300_000 + "end")
@@ -220,7 +222,7 @@ def test_large_job_may_take_more_than_a_minute_to_reach_a_slow_reader(way) -> No
 
 
 @simulated
-def test_job_of_a_frozen_kvstore_redis_client_goes_only_to_another_worker() -> None:
+def test_frozen_failover_client_does_not_get_a_job_that_went_to_another_worker() -> None:
     node, address, _ = serve("node")
     worker, jobs = start_worker(address, {})
 
@@ -236,7 +238,7 @@ def test_job_of_a_frozen_kvstore_redis_client_goes_only_to_another_worker() -> N
 
 
 @simulated
-def test_kvstore_redis_requeues_the_job_of_a_timed_out_pop_after_a_long_outage() -> None:
+def test_failover_client_gives_back_the_job_of_a_timed_out_pop_after_an_outage() -> None:
     node, address, _ = serve("node")
     worker, jobs = start_worker(address, {"failover_timeout": 5, "socket_timeout": 3})
 
@@ -250,7 +252,7 @@ def test_kvstore_redis_requeues_the_job_of_a_timed_out_pop_after_a_long_outage()
 
 @pytest.mark.parametrize("decodes", [False, True])
 @simulated
-def test_kvstore_redis_delivers_a_popped_job_when_its_ack_times_out(decodes) -> None:
+def test_failover_client_returns_a_popped_job_even_if_confirming_receipt_times_out(decodes) -> None:
     node, address, _ = serve("node")
     options = {"failover_timeout": 2, "socket_timeout": None, "decode_responses": decodes}
     jobs = []
@@ -274,7 +276,9 @@ def test_kvstore_redis_delivers_a_popped_job_when_its_ack_times_out(decodes) -> 
 
 @pytest.mark.parametrize("reason", ["no node serves", "the session is gone"])
 @simulated
-def test_proxy_delivers_a_popped_job_when_its_ack_cannot_be_confirmed(reason) -> None:
+def test_proxy_delivers_a_popped_job_even_if_it_cannot_confirm_receipt_to_the_cluster(
+    reason,
+) -> None:
     node, address, proxy = serve("proxy")
     _, jobs = start_worker(address)
 
@@ -298,7 +302,7 @@ def drop_sessions_first(sessions: BatchSessions, fence: Callable, *args: int) ->
 
 @pytest.mark.parametrize("is_stopped", [False, True])
 @simulated
-def test_job_held_by_a_fully_partitioned_proxy_reaches_its_worker_afterwards(
+def test_proxy_delivers_a_popped_job_once_a_long_partition_heals(
     is_stopped,
 ) -> None:
     node, address, proxy = serve("proxy")
@@ -318,7 +322,9 @@ def test_job_held_by_a_fully_partitioned_proxy_reaches_its_worker_afterwards(
     "outage_s", [1, 25]
 )  # after 25 s, the failover timeout comes before the exit
 @simulated
-def test_stopping_proxy_delivers_a_popped_job_whose_ack_is_unanswered(outage_s) -> None:
+def test_proxy_delivers_a_popped_job_at_shutdown_even_if_the_cluster_is_unreachable(
+    outage_s,
+) -> None:
     node, address, proxy = serve("proxy")
     _, jobs = start_worker(address)
 
@@ -333,7 +339,7 @@ def test_stopping_proxy_delivers_a_popped_job_whose_ack_is_unanswered(outage_s) 
 
 
 @simulated
-def test_proxy_delivers_a_popped_job_before_a_second_sigterm_ends_the_process() -> None:
+def test_proxy_delivers_a_popped_job_even_when_a_second_sigterm_forces_it_to_exit() -> None:
     node, address, proxy = serve("proxy")
     _, jobs = start_worker(address)
 

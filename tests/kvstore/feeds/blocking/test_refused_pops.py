@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_blpop_refused_by_a_concurrent_acl_change_is_retried_past_its_timeout():
+def test_blpop_with_a_short_timeout_gets_its_element_despite_a_concurrent_acl_change():
     cluster = Cluster.found()
     for node in cluster.nodes:
         node.disk.sync_s = 0.05  # so the change is still in flight when the pop follows it

@@ -146,7 +146,7 @@ def scene() -> Iterator[Scene]:
         yield Scene(cluster, connect("primary"), connect)
 
 
-def test_blocked_workers_whose_host_vanished_take_no_later_job(scene: Scene) -> None:
+def test_new_jobs_are_not_given_to_blocked_workers_whose_host_has_vanished(scene: Scene) -> None:
     workers = scene.workers(KINDS, *WAYS)
 
     for worker in workers:
@@ -159,7 +159,9 @@ def test_blocked_workers_whose_host_vanished_take_no_later_job(scene: Scene) -> 
 
 
 @pytest.mark.exhaustive
-def test_job_sent_to_a_down_host_is_requeued_when_the_connection_resets(scene: Scene) -> None:
+def test_job_is_put_back_if_the_host_of_its_worker_reboots_before_receiving_it(
+    scene: Scene,
+) -> None:
     """The machine is down when the job is sent, and comes back without its connections."""
     workers = scene.workers(POPS, *WAYS)
 

@@ -61,7 +61,7 @@ def test_chain_of_blocked_list_moves_is_served_in_one_round(
     assert requests(*lines, woken="a", writes=("RPUSH a x",)) == [lines[each] for each in wanted]
 
 
-def test_blpop_is_served_from_a_ready_key_before_a_key_fed_by_blmove() -> None:
+def test_blpop_prefers_a_key_that_was_pushed_to_over_a_key_that_blmove_fills_later() -> None:
     lines = ("BLPOP c b 0", "BLMOVE a c LEFT LEFT 0")
 
     asked = requests(*lines, woken="a b", writes=("RPUSH a x", "RPUSH b y"))
@@ -69,7 +69,7 @@ def test_blpop_is_served_from_a_ready_key_before_a_key_fed_by_blmove() -> None:
     assert asked == ["BLMOVE a c LEFT LEFT 0", "BLPOP b 0"]
 
 
-def test_list_rotated_by_blmove_serves_its_next_waiter_before_other_keys() -> None:
+def test_clients_blocked_on_a_rotated_list_are_served_before_those_on_other_keys() -> None:
     lines = ("BLPOP b 0", "BLMOVE a a LEFT LEFT 0", "BLMOVE a b LEFT LEFT 0")
 
     asked = requests(*lines, woken="a b", writes=("RPUSH a x", "RPUSH b y"))
@@ -129,7 +129,7 @@ def test_pipeline_is_split_before_a_command_that_could_overtake_a_blocked_client
 
 
 @pytest.mark.parametrize(("line", "is_cut"), [("EVAL code 1 k", False), ("EVAL code 0", True)])
-def test_pipeline_is_split_for_blocked_clients_after_a_script_without_keys(
+def test_pipeline_yields_to_blocked_clients_after_a_script_that_declares_no_keys(
     line: Line, is_cut: bool
 ) -> None:
     """It may have written anything."""

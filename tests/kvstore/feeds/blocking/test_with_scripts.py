@@ -55,7 +55,7 @@ def port(server: TCPServer, node: PromptNode) -> int:
 
 
 @pytest.mark.parametrize(("blocks", "feeds", "takes"), _KINDS)
-def test_script_push_to_an_undeclared_key_serves_a_waiter_before_the_next_command(
+def test_blocked_client_is_served_first_even_if_a_script_pushes_to_an_undeclared_key(
     port: int, blocks: str, feeds: str, takes: str
 ) -> None:
     assert not _last_reply(port, blocks, [[*_SCRIPT, *feeds.split()], takes.split()])
@@ -77,13 +77,13 @@ def test_script_push_to_an_undeclared_key_serves_a_waiter_before_the_next_comman
         ],
     ],
 )
-def test_blocked_client_precedes_pipelined_pops_with_fcall_multi_and_swapdb(
+def test_blocked_client_is_served_before_a_pipelined_pop_however_the_element_arrives(
     port: int, requests: list[list[str]]
 ) -> None:
     assert _last_reply(port, "BLPOP q 0", requests) is None
 
 
-def test_pipelined_scripts_that_wake_no_blocked_client_share_log_entries(
+def test_pipelined_scripts_still_share_log_entries_while_an_unrelated_client_is_blocked(
     port: int, node: PromptNode
 ) -> None:
     counting = [[*_SCRIPT, "INCR", "undeclared"]] * 50
@@ -94,7 +94,7 @@ def test_pipelined_scripts_that_wake_no_blocked_client_share_log_entries(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_script_push_at_a_secondary_serves_a_waiter_before_the_next_command(trio: Cluster) -> None:
+def test_blocked_client_is_served_first_when_a_script_pushes_at_a_secondary(trio: Cluster) -> None:
     port = trio.address(trio.secondaries()[0]).port
     for blocks, feeds, takes in _KINDS:
         assert not _last_reply(port, blocks, [[*_SCRIPT, *feeds.split()], takes.split()])

@@ -85,7 +85,7 @@ def test_replica_gets_del_for_an_expired_key_before_the_command_that_touches_it(
     )
 
 
-def test_replica_gets_the_flushdb_of_a_transaction_whose_watched_key_expired() -> None:
+def test_replica_gets_the_deletion_of_an_expired_watched_key_before_the_transaction() -> None:
     store = new_store()
     write_lines(store, "SET a 1", "SET k 1 PX 10")
     heard = RecordedEffects(store)
@@ -104,14 +104,14 @@ def test_replica_gets_hdel_when_expired_hash_fields_are_purged() -> None:
     assert _spelled(_effects(setup, "HINCRBY h f 1", after_ms=10)) == "HSET h f 1"
 
 
-def test_zremrangebylex_on_mixed_scores_is_replicated_as_restore() -> None:
+def test_zremrangebylex_on_mixed_scores_is_replicated_as_a_restore_command() -> None:
     """What Redis finds in that case is nondeterministic."""
     (restore,) = _effects("ZADD z 1 a 2 b 3 c", "ZREMRANGEBYLEX z [a [a")
 
     assert restore[0] == b"RESTORE"
 
 
-def test_sort_store_is_replicated_as_restore() -> None:
+def test_stored_result_of_the_sort_command_is_replicated_as_a_restore_command() -> None:
     dump = encode_dump(ListValue([b"1", b"2"]))
 
     assert _effects("RPUSH l 2 1", "SORT l STORE m") == [
@@ -119,7 +119,7 @@ def test_sort_store_is_replicated_as_restore() -> None:
     ]
 
 
-def test_restore_payload_that_redis_7_would_refuse_is_rewritten_for_replicas() -> None:
+def test_dump_payload_in_a_newer_format_is_rewritten_for_redis_7_replicas() -> None:
     """Here of a hash with a field that expires."""
     store = new_store()
     heard = RecordedEffects(store)
@@ -134,7 +134,9 @@ def test_restore_payload_that_redis_7_would_refuse_is_rewritten_for_replicas() -
 
 
 @pytest.mark.parametrize("level", [7, 8])
-def test_hash_field_expiry_is_replicated_from_feature_level_8_on(level: int) -> None:
+def test_hash_field_expiry_reaches_redis_replicas_only_after_the_cluster_is_upgraded(
+    level: int,
+) -> None:
     """Before, nodes of version 0.6.0 have to write the same bytes."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", "CLOCK 5000", "HSET h f 1 g 2")
@@ -148,7 +150,7 @@ def test_hash_field_expiry_is_replicated_from_feature_level_8_on(level: int) -> 
     assert expiries == [[b"h", b"f", b"%d" % (NOW + 5100)]] * (2 if level == 8 else 0)
 
 
-def test_clock_rollback_replicates_deletes_of_expired_keys_in_sorted_order() -> None:
+def test_replicas_get_expired_keys_in_sorted_order_when_the_clock_is_set_back() -> None:
     """The order in which a node finds them depends on how it got its state."""
     setup = f"SET b 1 PXAT {NOW + 5010}\nSET a 1 PXAT {NOW + 5010}"
 
@@ -183,7 +185,7 @@ def test_xautoclaim_of_a_deleted_entry_is_replicated_as_xack() -> None:
     )
 
 
-def test_feature_level_upgrade_that_reencodes_values_sends_replicas_nothing() -> None:
+def test_reencoding_values_during_an_upgrade_sends_nothing_to_redis_replicas() -> None:
     store = KeyValueStore()
     write_lines(store, "LEVEL 4 x", f"SET a {_LONG}")
     heard = RecordedEffects(store)

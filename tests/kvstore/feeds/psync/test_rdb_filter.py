@@ -14,7 +14,7 @@ LIBRARY = "#!lua name=mine\nredis.register_function('one', function() return 1 e
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wanted", ["functions", ""])
-def test_sync_after_rdb_filter_only_sends_an_rdb_without_keys(
+def test_replica_can_request_an_rdb_file_without_keys(
     server: TCPServer, node: PromptNode, wanted: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)

@@ -186,7 +186,7 @@ def test_redis_cli_rdb_backup_has_all_previously_acknowledged_writes(
         assert saved_by_redis_cli(server, says_more=says_more) == b"2 keys"
 
 
-def test_redis_cli_rdb_backup_does_not_reuse_an_rdb_already_in_progress(
+def test_backup_with_redis_cli_never_gets_a_snapshot_started_before_its_request(
     server: TCPServer, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     began, may_end = threading.Event(), threading.Event()
@@ -269,7 +269,7 @@ def test_full_sync_is_refused_when_it_would_fill_the_disk(
 
 
 @pytest.mark.slow
-def test_replica_that_reads_nothing_is_cut_off_and_no_writer_waits(
+def test_replica_that_stops_reading_is_disconnected(
     server: TCPServer, client: redis.Redis, files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_stream, "BACKLOG_BYTES_MAX", 1 << 20)
@@ -293,7 +293,7 @@ def test_psync_is_refused_inside_a_transaction(server: TCPServer) -> None:
 
 
 @pytest.mark.slow
-def test_info_and_client_list_show_replicas(
+def test_attached_replicas_appear_in_the_info_and_client_list_commands(
     clock: SteppedClock, server: TCPServer, client: redis.Redis, files: list[Path]
 ) -> None:
     with closing(FakeReplica(server)) as copy:
@@ -311,7 +311,7 @@ def test_info_and_client_list_show_replicas(
         assert [each["flags"] for each in client.client_list(_type="replica")] == ["S"]
 
 
-def test_psync_is_refused_for_a_user_who_cannot_read_all_keys(server: TCPServer) -> None:
+def test_psync_requires_permission_to_read_all_keys(server: TCPServer) -> None:
     with (ann := RawClient(server)).sock:
         ann.send_lines("ACL SETUSER ann on >pw +@all ~news:*", "AUTH ann pw", "PSYNC ? -1")
 
@@ -359,7 +359,7 @@ def test_replication_stream_ends_after_a_long_time_without_replicas(
     assert not node.machine.local.write_observers
 
 
-def test_replicas_get_a_full_resync_when_two_nodes_replication_streams_diverge(
+def test_replica_gets_a_full_resync_if_nodes_disagree_on_the_replication_stream(
     node: PromptNode, server: TCPServer, files: list[Path]
 ) -> None:
     """To go on would give them wrong data, which nobody would notice."""

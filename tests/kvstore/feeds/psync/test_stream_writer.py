@@ -83,7 +83,7 @@ def node(tmp_path: Path) -> Written:
     return node
 
 
-def test_replication_stream_begins_at_the_log_entry_that_sets_its_id(tmp_path: Path) -> None:
+def test_replication_stream_contains_only_writes_made_after_it_was_started(tmp_path: Path) -> None:
     node = Written(tmp_path)
     node.apply_entry(encode_payload(1, LEVEL))
     node.say("SET a 1")
@@ -94,7 +94,7 @@ def test_replication_stream_begins_at_the_log_entry_that_sets_its_id(tmp_path: P
     assert node.text.split("\n") == ["", "*3 SET b 2 "]
 
 
-def test_fast_path_sets_are_replicated_verbatim(node: Written) -> None:
+def test_plain_set_commands_are_replicated_verbatim(node: Written) -> None:
     data = b"".join(encode_request([b"set", key, b"1"]) for key in (b"a", b"b"))
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     assert sets is not None
@@ -104,7 +104,9 @@ def test_fast_path_sets_are_replicated_verbatim(node: Written) -> None:
     assert node.text.split("\n") == ["", "*3 set a 1 ", "*3 set b 1 "]
 
 
-def test_replication_stream_selects_database_0_again_after_a_write_elsewhere(node: Written) -> None:
+def test_replication_stream_switches_back_to_database_0_after_using_another_database(
+    node: Written,
+) -> None:
     """A replica that starts there after a full sync has selected no database."""
     node.apply((IN_DATABASE[3], [b"INCR", b"n"]))
 
@@ -132,7 +134,7 @@ def test_transaction_with_at_most_one_write_is_replicated_without_multi(node: Wr
     assert node.text.split("\n")[1:] == ["*2 INCR a "]
 
 
-def test_function_library_change_is_replicated_as_function_restore_or_flush(node: Written) -> None:
+def test_redis_replicas_receive_every_change_to_the_function_libraries(node: Written) -> None:
     code = b"#!lua name=a\nredis.register_function('f', function() return 1 end)"
     store = node.machine.store
 
@@ -187,7 +189,7 @@ def test_node_that_installs_a_snapshot_continues_the_senders_replication_stream(
     assert node.text.endswith("*2 INCR a ")
 
 
-def test_failed_command_rewrite_ends_the_replication_stream_but_not_the_write(
+def test_write_still_succeeds_if_it_cannot_be_rewritten_for_redis_replicas(
     node: Written, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def commands(*args: object) -> list[Argv]:
@@ -205,7 +207,9 @@ def test_failed_command_rewrite_ends_the_replication_stream_but_not_the_write(
     assert again.machine.store.stream is None, "a restarted node must not go on with it"
 
 
-def test_node_without_the_replication_offset_starts_no_stream_on_a_heartbeat(node: Written) -> None:
+def test_node_that_lost_the_replication_stream_waits_for_a_new_replication_id(
+    node: Written,
+) -> None:
     """A heartbeat begins no stream: only another id does."""
     store = node.machine.store
     store.stream = None
@@ -219,7 +223,7 @@ def test_node_without_the_replication_offset_starts_no_stream_on_a_heartbeat(nod
     assert store.stream is not None
 
 
-def test_renew_log_entry_discards_the_replication_stream(node: Written) -> None:
+def test_starting_a_new_cluster_history_discards_the_replication_stream(node: Written) -> None:
     """The old cluster may go on with the same id, and with other data."""
     node.say("RENEW 100000")
 
@@ -227,7 +231,9 @@ def test_renew_log_entry_discards_the_replication_stream(node: Written) -> None:
     assert not node.machine.store.system_value(REPLICA_STREAM)
 
 
-def test_restored_backup_has_no_replication_stream(node: Written, tmp_path: Path) -> None:
+def test_restoring_a_backup_discards_the_old_replication_stream(
+    node: Written, tmp_path: Path
+) -> None:
     node.say("SET a 1")
     node.save()
     backup = tmp_path / "backup"

@@ -99,7 +99,7 @@ def wire() -> Wire:
     return wire
 
 
-def test_idle_time_before_the_first_tracking_redirect_causes_no_timeout() -> None:
+def test_idle_node_does_not_time_out_a_new_redirect_of_invalidations() -> None:
     wire = Wire()
     wire.pass_time(100)
 
@@ -110,7 +110,9 @@ def test_idle_time_before_the_first_tracking_redirect_causes_no_timeout() -> Non
     wire.two._node.internal.note_activity.assert_called()
 
 
-def test_remote_redirect_target_gets_invalidations_in_its_own_resp_version(wire: Wire) -> None:
+def test_invalidations_redirected_to_another_node_use_the_resp_version_of_the_receiver(
+    wire: Wire,
+) -> None:
     wire.one.send_invalidations(TARGET, [[b"a"], [b"b", b"c"]])
     wire.one.send_invalidations(TARGET, [None])
     wire.deliver()
@@ -131,14 +133,14 @@ def test_remote_redirect_target_gets_invalidations_in_its_own_resp_version(wire:
     assert wire.listener.heard == [encode_push([b"message", CHANNEL, [b"a"]], 2)]
 
 
-def test_oversized_redirected_invalidation_becomes_a_full_cache_flush(wire: Wire) -> None:
+def test_invalidation_too_large_to_forward_becomes_a_full_cache_flush(wire: Wire) -> None:
     wire.one.send_invalidations(TARGET, [[b"x" * APPEND_BYTES_MAX]])
     wire.deliver()
 
     assert wire.listener.heard == [encode_push([b"invalidate", None], 3)]
 
 
-def test_busy_redirect_target_gets_one_cache_flush_for_missed_invalidations(wire: Wire) -> None:
+def test_client_that_missed_invalidations_while_busy_gets_one_full_cache_flush(wire: Wire) -> None:
     """It may be in the middle of a request."""
     wire.listener.receives_pushes = False
     wire.one.send_invalidations(TARGET, [[b"a"]])
@@ -163,7 +165,9 @@ def test_idle_tracking_redirect_between_nodes_stays_alive(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("more", [0, 1])
-def test_lost_invalidation_disconnects_the_redirect_target(wire: Wire, more: int) -> None:
+def test_receiver_of_redirected_invalidations_is_disconnected_if_a_message_is_lost(
+    wire: Wire, more: int
+) -> None:
     """With the next message, or when the other node says how many there were."""
     wire.one.send_invalidations(TARGET, [[b"a"]])
     wire.sent.clear()
@@ -178,7 +182,9 @@ def test_lost_invalidation_disconnects_the_redirect_target(wire: Wire, more: int
     assert wire.lost == [TARGET]
 
 
-def test_broken_peer_link_ends_a_tracking_redirect_on_both_nodes(wire: Wire) -> None:
+def test_invalidations_are_no_longer_redirected_once_the_link_between_nodes_breaks(
+    wire: Wire,
+) -> None:
     wire.is_up = False
     wire.pass_time(0.5)
 
@@ -186,7 +192,7 @@ def test_broken_peer_link_ends_a_tracking_redirect_on_both_nodes(wire: Wire) -> 
     assert wire.lost == [TARGET]
 
 
-def test_redirect_target_is_disconnected_when_the_tracking_node_stays_silent(
+def test_receiver_of_invalidations_is_disconnected_if_the_sending_node_goes_silent(
     wire: Wire,
 ) -> None:
     """It may hang, or be cut off by a network that says nothing. The connection still looks well."""
@@ -196,14 +202,14 @@ def test_redirect_target_is_disconnected_when_the_tracking_node_stays_silent(
     assert wire.listener.is_cut_off
 
 
-def test_tracking_redirect_survives_a_suspension_of_both_nodes(wire: Wire) -> None:
+def test_redirecting_invalidations_survives_a_pause_of_the_whole_cluster(wire: Wire) -> None:
     wire.now_s += 100 * TIMEOUT_S
     wire.pass_time(1)
 
     assert not (wire.listener.is_cut_off or wire.lost)
 
 
-def test_redirect_target_is_disconnected_when_the_tracking_node_restarts(wire: Wire) -> None:
+def test_receiver_of_invalidations_is_disconnected_if_the_sending_node_restarts(wire: Wire) -> None:
     """The tracking clients are gone, and the new process tracks no keys for them."""
     wire.one = wire._make("node1", {})
     wire.pass_time(1)
@@ -211,7 +217,9 @@ def test_redirect_target_is_disconnected_when_the_tracking_node_restarts(wire: W
     assert wire.listener.is_cut_off
 
 
-def test_tracking_node_soon_learns_that_a_remote_redirect_target_has_closed(wire: Wire) -> None:
+def test_node_soon_learns_that_a_remote_receiver_of_invalidations_has_disconnected(
+    wire: Wire,
+) -> None:
     del wire.clients[TARGET]
     wire.two.on_target_closed(TARGET)
     wire.deliver()

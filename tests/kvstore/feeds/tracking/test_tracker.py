@@ -138,7 +138,7 @@ def test_tracking_client_gets_the_same_invalidations_as_from_redis(
     reader.expect("+PONG")
 
 
-def test_transaction_that_turns_tracking_on_and_reads_gets_a_full_invalidation(
+def test_enabling_tracking_in_a_transaction_with_reads_invalidates_the_whole_cache(
     server: TCPServer,
 ) -> None:
     """They are done before that."""
@@ -177,7 +177,7 @@ def test_blocked_client_still_gets_invalidations(
     reader.expect("*2 $4 list $1 x")
 
 
-def test_noloop_clients_unblocked_together_get_only_each_others_invalidations(
+def test_noloop_option_hides_only_own_writes_when_two_clients_are_unblocked_together(
     server: TCPServer,
 ) -> None:
     """What they ask for is proposed at the same time."""
@@ -197,7 +197,7 @@ def test_noloop_clients_unblocked_together_get_only_each_others_invalidations(
     two.expect(invalidation("b") + " $1 y +PONG")
 
 
-def test_noloop_client_still_gets_invalidations_after_losing_a_blocked_pop_race(
+def test_blocked_client_still_gets_invalidations_after_another_client_takes_its_element(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Invalidations are held while it is about to get an element. But now it may wait for hours."""
@@ -260,7 +260,7 @@ def test_tracking_redirect_sends_invalidations_to_the_target_connection(
         assert flags == {"tR": str(number), "N": "-1"}
 
 
-def test_info_counts_tracking_clients_keys_and_prefixes(server: TCPServer) -> None:
+def test_info_command_reports_statistics_on_client_tracking(server: TCPServer) -> None:
     """And nothing follows the state when the last one has left."""
     one, two, all_keys = (RawClient(server, 3) for _ in range(3))
     for raw in (one, two):
@@ -288,7 +288,7 @@ def test_info_counts_tracking_clients_keys_and_prefixes(server: TCPServer) -> No
         )
 
 
-def test_sharply_lowered_tracking_limit_sends_one_full_invalidation(
+def test_lowering_the_limit_of_tracked_keys_sharply_invalidates_the_whole_cache(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log waits for that: key by key it would take seconds for a million."""

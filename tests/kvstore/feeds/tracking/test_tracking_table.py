@@ -68,7 +68,7 @@ def test_bcast_tracking_takes_one_lookup_per_prefix_length(
     assert len(spy.mock_calls) == len({*map(len, prefixes)})
 
 
-def test_invalidation_of_many_keys_lists_each_client_once_and_keeps_key_order(
+def test_each_client_gets_its_invalidated_keys_in_the_order_they_were_written(
     table: TrackingTable,
 ) -> None:
     keys = [b"%d" % number for number in range(100)]
@@ -78,7 +78,7 @@ def test_invalidation_of_many_keys_lists_each_client_once_and_keeps_key_order(
     assert ([*every.invalidated], [*some.invalidated]) == (keys, keys[::3])
 
 
-def test_noloop_skips_own_writes_but_reports_the_next_write_by_others(
+def test_noloop_client_keeps_tracking_a_key_after_writing_it(
     table: TrackingTable,
 ) -> None:
     """The client may keep what it has written, and must be notified when that is replaced."""

@@ -49,7 +49,7 @@ def data(tmp_path: Path) -> Iterator[mmap]:
         yield mapped
 
 
-def test_rdb_reader_returns_every_key_or_says_why_it_cannot_be_stored(data: mmap) -> None:
+def test_rdb_reader_returns_either_a_value_or_an_explanation_for_every_key(data: mmap) -> None:
     """What can't be stored says why."""
     verify_checksum(data)
     found = [*read_records(data, 0, 0)]
@@ -79,7 +79,7 @@ _WITH_SLOTS_COMING = (
 )
 
 
-def test_rdb_reader_expands_hashes_that_share_a_field_name_template(tmp_path: Path) -> None:
+def test_rdb_reader_decodes_hashes_whose_field_names_are_stored_only_once(tmp_path: Path) -> None:
     with written(tmp_path / "dump.rdb", _WITH_TEMPLATE) as data:
         _, *found = read_records(data, 0, 0)
 
@@ -99,7 +99,7 @@ def test_rdb_reader_skips_keys_of_slots_that_were_being_imported(tmp_path: Path)
 
 
 @pytest.mark.parametrize("content", [b"".join(_PARTS), _WITH_TEMPLATE, _WITH_SLOTS_COMING])
-def test_rdb_reader_can_resume_after_any_key(tmp_path: Path, content: bytes) -> None:
+def test_reading_an_rdb_file_can_be_resumed_after_any_key(tmp_path: Path, content: bytes) -> None:
     with written(tmp_path / "dump.rdb", content) as data:
         found = [*read_records(data, 0, 0)]
 
