@@ -187,14 +187,15 @@ class Code(StrEnum):
     # fmt: on
 
 
-# Replaces the cure of NODE_DOWN when a tool has found that neither it nor any node can reach the
-# node.
+# The advice to show for NODE_DOWN instead of the usual one, if no other node can reach the node
+# either. Without that check, the fault might lie with the machine that runs ``kv-cluster``.
 NOBODY_HEARS_CURE: Final = (
     "No other node reports contact with it. Read its log (`journalctl -u kv-store`, its "
     "container's log, or data/NAME.log): if the node has stopped, start it, or rebuild it if its "
     "disk has failed. If it runs, check the network, and kill it only if it hangs."
 )
-# Replaces the cure of NOT_JOINED when a restore waits for a node that still runs the old cluster.
+# The advice to show for NOT_JOINED instead of the usual one, if a restore from a backup can't
+# begin. The restore waits because some node is still running with its data from before the restore.
 OLD_MEMBER_CURE: Final = (
     "Stop the node with the old cluster, move its data aside, and start it like the others."
 )

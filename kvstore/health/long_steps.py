@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-# A step that reports no further progress for this long counts as stalled: it hangs, or keeps
-# starting over. The limit is high because some work reports no progress. For example, sqlite's
-# integrity check takes minutes with ten million keys.
+# A node's lengthy task, such as loading its data, counts as stalled after this long without
+# progress. The limit is high because some work reports no progress. For example, sqlite's integrity
+# check takes minutes with ten million keys.
 STALLED_S: Final = 300.0
 
 
@@ -27,8 +27,8 @@ class Step(StrEnum):
     # At its first start, a node may read the data files of a Redis, and then save their keys.
     READING_REDIS = "reading"
     SAVING_REDIS = "saving"
-    # A follower waits for the primary's snapshot, and then receives it. It does not report these
-    # two steps itself: tools derive them from the primary's list of members.
+    # A follower is waiting for the primary's snapshot, or is receiving it. The follower reports
+    # neither state itself. Tools such as ``kv-cluster`` read both from the primary's status.
     AWAITING_COPY = "awaiting_copy"
     RECEIVING = "receiving"
 

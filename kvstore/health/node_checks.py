@@ -24,7 +24,8 @@ CLIENTS_WARNING: Final = 0.9  # warn when this share of --max-clients is connect
 BACKUP_GRACE_S: Final = 60
 # A member counts as silent if nothing was heard from it for a heartbeat interval plus this long.
 LATE_S: Final = 1.0
-# A member that has not yet answered a new primary counts as silent after only this long.
+# A newly elected primary reports a member as silent if the member's first answer takes longer than
+# this.
 FIRST_ANSWER_S: Final = 0.25
 # Tools recognize a CLIENT PAUSE ALL by these words at the start of the problem's text.
 ALL_PAUSED: Final = "all requests are paused"
@@ -59,7 +60,7 @@ class BackupAge(NamedTuple):
 
     every_s: float
     age_s: float  # the age of the last good backup; the node's uptime if there is none
-    duty_s: float  # for how long this node has been the one that makes the backups
+    duty_s: float  # how long this node has been in charge of the cluster's backups
 
 
 class NodeFacts(NamedTuple):
@@ -70,7 +71,7 @@ class NodeFacts(NamedTuple):
     # well.
     alarms: Mapping[Code, str] = {}
     heartbeat_s: float = 2.0
-    data_bytes: int = 0  # the memory that the data takes, without the keys that may be evicted
+    data_bytes: int = 0  # the memory used by the data that eviction can't free
     data_bytes_max: int = 0  # 0: no limit
     # Whether the memory limit was exceeded in the last seconds, and no key can be evicted.
     was_memory_full: bool = False
@@ -111,10 +112,10 @@ def node_problems(facts: NodeFacts) -> list[Problem]:
 
 
 def trouble_text(problems: Iterable[Problem]) -> str:
-    """Join the problems' texts for the field ``trouble`` of STATUS.
+    """Join the problems' texts into the ``trouble`` field of the STATUS reply.
 
-    Members that are down or catching up are left out, because the field's readers do not expect
-    them in it.
+    Programs that read that field do not expect it to mention members that are down or catching up,
+    so those problems are omitted.
     """
     left_out = Code.NODE_DOWN, Code.CATCHING_UP
     texts = (each.text for each in problems if each.degrades and each.code not in left_out)
@@ -127,8 +128,8 @@ def raft_problems(status: NodeStatus) -> Iterator[Problem]:
     for kind, text, node_id in status.alarms:
         code = Code[kind.name]
         if kind is AlarmKind.NOT_SERVING and status.is_stranded:
-            # Managers before version 0.9.0 recognize this problem by the link to the manual in its
-            # text.
+            # Keep the link to the manual in the text. ``kv-cluster`` before version 0.9.0 looks for
+            # that link to recognize this problem.
             code, text = Code.STRANDED, f"{text}. See {manual_links.STRANDED}"
         elif kind is AlarmKind.NOT_SERVING and 0 < 2 * reached <= status.voters:
             code = Code.NO_MAJORITY
@@ -183,7 +184,7 @@ def preferred_primary_warning(status: NodeStatus, name: str | None) -> str:
 def explain_ignored_preference(
     name: str, *, is_member: bool = True, is_witness: bool = False, is_learner: bool = False
 ) -> str:
-    """Say why ``--preferred-primary`` has no effect for such a node; "" if the node can lead."""
+    """Say why the node ``name`` can't be the ``--preferred-primary``; "" if it can."""
     if is_member and not (is_witness or is_learner):
         return ""
     what = "the witness" if is_witness else "a learner" if is_learner else "no member"
@@ -191,9 +192,10 @@ def explain_ignored_preference(
 
 
 def _readiness(status: NodeStatus) -> tuple[Code, str]:
-    """Return the code and the text that say why this node is not ready.
+    """Return the problem code and a text that say why this node is not ready.
 
-    The text is "" if the node is ready, or if one of Raft's alarms already gives the reason.
+    The text is "" if the node is ready. It is also "" if the node does not serve or its disk is
+    stuck, because Raft's alarms report those problems already.
     """
     reason = unready_reason(status) if status.is_serving and not status.is_disk_stuck else ""
     return Code.NODE_SLOW if reason == _LATE_PRIMARY else Code.CATCHING_UP, reason
@@ -205,9 +207,9 @@ def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem.of(Code.CANT_CATCH_UP, f"{name} can't keep up with the log", name)
     for each in status.members:
         name = each.member.node_id
-        # Until a member first answers a new primary, the primary knows nothing of its log, and
-        # takes it to be behind. All members were asked at once, so that first answer should come
-        # quickly.
+        # A new primary takes a member to be behind until the member first answers. The primary
+        # contacts all members right after its election, so a live member answers within moments.
+        # That is why the first answer gets a shorter timeout.
         is_unheard = each.is_behind and not each.match_index
         is_silent = (each.silent_s or 0) > (FIRST_ANSWER_S if is_unheard else heartbeat_s + LATE_S)
         is_missed = _is_gone(each) or (each.link and is_silent and each.snapshot is None)
@@ -243,9 +245,11 @@ def _is_gone(member: MemberStatus) -> bool:
 def unready_reason(status: NodeStatus) -> str:
     """Return why this node is not ready, for ``/readyz``, ``kv_up`` and STATUS; "" if it is.
 
-    Serving requests is not enough to be ready. Kubernetes' rolling updates and disruption budgets
-    stop another node only while this one is ready, so the majority must be able to rely on it. A
-    problem that all nodes share, such as a pause or a full memory, does not make a node unready,
+    Once this node is ready, Kubernetes may stop another one, for example in a rolling update. The
+    cluster then needs this node for its majority. So serving requests is not enough: the node must
+    also have caught up, and be a voter unless it is a permanent learner.
+
+    A problem that all nodes share, such as a pause or a full memory, does not make a node unready,
     because no other node would serve better.
     """
     if not status.is_serving:

@@ -15,8 +15,8 @@ _CURES: Final[Mapping[str, str]] = {code: code.cure for code in Code}
 # accepts such a certificate, so the problem is critical.
 _INVALID: Final = re.compile(r"(certificate|refused): certificate (has expired|is not yet valid)")
 _RANKS: Final[Mapping[str, int]] = {code: rank for rank, code in enumerate(Code)}
-# Maps a code to the codes that explain it. A problem is left out of the merged list if one of its
-# nodes also has a problem that explains it. For example, a stuck disk explains NOT_SERVING.
+# Maps a symptom to its possible causes. If a node has both the symptom and a cause, ``merge``
+# reports only the cause. For example, DISK_STUCK hides the same node's NOT_SERVING.
 _EXPLAINED_BY: Final[Mapping[str, Sequence[Code]]] = {
     Code.NOT_JOINED: (Code.NODE_EMPTY,),
     Code.NODE_DOWN: (Code.LINK_CUT,),
@@ -42,14 +42,14 @@ class Problem:
 
     @classmethod
     def of(cls, code: Code, text: str, *nodes: str) -> Problem:
-        """Create a problem that affects ``nodes``, with the severity and cure of ``code``."""
+        """Create a problem that affects ``nodes``. Its severity and advice come from ``code``."""
         keeps_clients_out = code is Code.CERTIFICATE and _INVALID.search(text)
         severity = Severity.CRITICAL if keeps_clients_out else code.severity
         return cls(code.value, severity.value, nodes, text, code.cure, code.section)
 
     @property
     def key(self) -> tuple[str, tuple[str, ...]]:
-        """The code and the nodes, which identify a problem even while its text changes."""
+        """What identifies this problem even if its text changes: its error code and its nodes."""
         return self.code, tuple(sorted(self.nodes))
 
     @property
@@ -79,7 +79,8 @@ def to_json(problems: Iterable[Problem]) -> list[dict[str, Any]]:
 def from_json(objects: object) -> tuple[Problem, ...]:
     """Parse the list of problems in a node's reply; () if there is no list. Raises ValueError.
 
-    A known code gets this version's cure, because an older sender's advice may be out of date.
+    The node may be older than this program, and its advice (``cure``) out of date. So this program
+    uses its own advice for each problem code that it knows.
     """
     try:
         return tuple(
@@ -99,11 +100,11 @@ def from_json(objects: object) -> tuple[Problem, ...]:
 
 
 def merge(reports: Iterable[tuple[str, Iterable[Problem]]]) -> tuple[Problem, ...]:
-    """Merge the problems that several observers report into one list, the worst first.
+    """Merge the problems that several nodes or tools report into one list, the worst first.
 
-    ``reports`` are (observer's name, problems) pairs. If two reports have the same code and nodes,
-    the first one's text and the earlier ``since`` are kept. If several nodes report the same text
-    about themselves, that becomes one problem, such as "node1, node2 report: ...".
+    Each report is a pair: who reports, and the problems that it sees. A problem that is reported
+    twice is listed once, with the first report's text and the earliest start time. If several nodes
+    each say the same about themselves, they share one entry, such as "node1, node2 report: ...".
     """
     seen: dict[object, tuple[str, Problem]] = {}
     for observer, problems in reports:
@@ -130,8 +131,9 @@ def merge(reports: Iterable[tuple[str, Iterable[Problem]]]) -> tuple[Problem, ..
 def beside_a_majority(problem: Problem) -> Problem:
     """Turn a node's NO_MAJORITY into NOT_SERVING. Return any other problem unchanged.
 
-    Use this when a majority may be alive, and only that node cut off. The cure of NO_MAJORITY would
-    wrongly send the operator to disaster recovery.
+    A node that is cut off reports NO_MAJORITY, although the other nodes may still have a majority.
+    Call this in that case, because the advice for NO_MAJORITY would send the operator to disaster
+    recovery.
     """
     if problem.code != Code.NO_MAJORITY:
         return problem
@@ -165,7 +167,10 @@ def headline(problems: Sequence[Problem], state: str, *, serves: bool) -> str:
 
 
 def tolerance_text(well: int, voters: int, failures_tolerated: int) -> str:
-    """Return a phrase such as "2 of 3 nodes tolerate 0 failures". ``well`` voters are working."""
+    """Return a phrase such as "2 of 3 nodes tolerate 0 failures".
+
+    ``well`` is the number of healthy voters, 2 in this example.
+    """
     nodes = pluralize(voters, "node")
     if well < voters:
         nodes = f"{well} of {nodes}"

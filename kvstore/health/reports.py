@@ -54,7 +54,8 @@ class NodeReport:
     version: str | None = None  # the node's software version
     level: int | None = None  # the cluster level: the feature level that all members support
     knows_primary: bool = True  # whether the node knows a primary; false just after its start
-    serving: bool = True  # whether the node says that it serves; assumed for version 0.1.0
+    # Whether the node serves requests. Version 0.1.0 does not report this, and counts as serving.
+    serving: bool = True
     # The earliest Unix time to which this node's backups and archived log can restore.
     restorable_since_ms: int | None = None
     # The settings that CONFIG SET has changed for the whole cluster.
@@ -75,16 +76,17 @@ class NodeReport:
     loading: float | None = None  # the share of its saved keys that a starting node has loaded
     # The problems that this node itself observes. Versions before 0.9.0 do not send them.
     own_problems: tuple[Problem, ...] | None = None
-    # Set if the node's host name did not resolve: "unknown name", or "fails" if the lookup failed.
+    # Why the node's host name did not resolve, or None if it did. "unknown name" means that DNS has
+    # no such name. "fails" means that DNS itself did not work.
     dns: str | None = None
     # For each member that is starting, the share of its keys that it has loaded, as it has told
     # this node.
     loading_members: Mapping[str, float] = field(default_factory=dict)
     links_up: tuple[str, ...] = ()  # the names of the members that this node is connected to
-    # If this node does not answer the tool, the name of another node that can still reach it.
+    # If this node did not answer the status query: the name of another node that can reach it.
     heard_by: str | None = None
-    # Set while this node waits to restore a backup: the address of a node that still runs the old
-    # cluster, and must be stopped first.
+    # A node can't restore a backup while a member of the cluster that it replaces is still running.
+    # This is that member's address, or None.
     restore_waits_for: str | None = None
     # The node has data that ``keys`` does not count yet: log entries that it has not applied, or a
     # Redis dump that it is still loading.
@@ -98,9 +100,10 @@ class NodeReport:
 
     @property
     def is_unreachable_learner(self) -> bool:
-        """Whether this is a permanent learner on another machine that the tool can't query.
+        """Whether this is a permanent learner on another machine that gave us no status.
 
-        That does not harm the cluster: only applications on the learner's machine depend on it.
+        The learner is down, or refuses our login. Neither harms the cluster: only applications on
+        the learner's machine depend on it.
         """
         return self.learner and not self.managed and (self.locked or not self.alive)
 

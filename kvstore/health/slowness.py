@@ -1,12 +1,15 @@
 """Names the likely cause of slowness in one sentence, from what the nodes have measured.
 
-Rule 1: no cause is named for a healthy cluster. So each threshold is well above what sound hardware
-takes.
+Rule 1: no cause is named for a healthy cluster. So each threshold is well above the latency of
+working hardware.
+
 Rule 2: a problem that stops requests is named before anything that only delays them. Among delays,
-the longest is named. A delay that every write suffers, such as a slow disk, is weighted by
-LASTING_FACTOR against a single slow command or large reply.
+the longest is named. A slow disk or network delays every write, so its delay is multiplied by
+LASTING_FACTOR before it is compared with one slow command or large reply.
+
 Rule 3: an overloaded node measures its syncs and round trips as slow even if they are not. So its
 measurements are not used to blame its disk or the network.
+
 Rule 4: round trips to a node that does not answer are ignored, because they say nothing about the
 speed of the network.
 """
@@ -26,8 +29,8 @@ from kvstore.text.units import format_bytes, format_duration, format_latency
 SLOW_SYNC_MS: Final = 20  # a spinning disk takes about 10 ms for a sync
 SLOW_ROUND_TRIP_MS: Final = 20
 SLOW_COMMAND_MS: Final = 100
-# A reply of this size counts as a cause of slowness. A smaller one does if its command was slow
-# too.
+# A reply of at least this size is named as a cause of slowness. A smaller reply is named only if
+# its command also took SLOW_COMMAND_MS or more.
 LARGE_REPLY_BYTES: Final = 16 << 20
 REPLY_BYTES_PER_MS: Final = 125_000  # the speed of a gigabit link, to estimate a reply's delay
 OVERLOADED_PERCENT: Final = 85
@@ -74,8 +77,8 @@ def likely_cause(evidence: Evidence) -> Cause | None:
     return None
 
 
-# A candidate cause of slowness: its weighted delay in milliseconds, the sentence that describes it,
-# and the section of the manual that says what to do.
+# A possible cause of slowness: (delay in ms, description, section of the manual with advice). A
+# delay that affects every write is multiplied by LASTING_FACTOR, so that it ranks higher.
 _Delay = tuple[float, str, str]
 
 
@@ -100,8 +103,8 @@ def _single_delays(evidence: Evidence) -> Iterator[_Delay]:
     slow_ms = slow.amount if slow and slow.amount >= SLOW_COMMAND_MS else 0.0
     if reply is not None:
         reply_ms = reply.amount / REPLY_BYTES_PER_MS if reply.amount >= LARGE_REPLY_BYTES else 0.0
-        # The slow command is the one with the large reply, so blame the reply's size for both
-        # delays.
+        # The slowest command also had the largest reply. Report one cause, the reply's size, and
+        # add the command's run time to the time that sending the reply took.
         if slow is not None and slow.command == reply.command:
             reply_ms, slow_ms = reply_ms + slow_ms, 0.0
         if reply_ms:

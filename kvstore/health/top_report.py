@@ -22,9 +22,11 @@ class Writes(TypedDict):
     """The mean time that a write spends in each phase, measured on a sample of the writes."""
 
     count: int
-    queue_ms: float  # the wait until it was written to the log, including any script run
+    # The time from a write's arrival until it is appended to the Raft log. For a script, this
+    # includes running the script.
+    queue_ms: float
     disk_ms: float  # the log sync on the node that received the write
-    majority_ms: float  # the further wait until the write was committed, with all round trips
+    majority_ms: float  # the time from that log sync until the write is committed
     apply_ms: float
 
 
@@ -112,8 +114,8 @@ class BlockedClients(TypedDict):
 class TopReport(TypedDict):
     """The whole reply to TOP.
 
-    Some lists need the permission to run the command that their comment names. Such a list is None
-    if the user lacks that permission.
+    Some lists show what another command would show, such as CLIENT LIST. Such a list is None if the
+    user's ACL forbids that command.
     """
 
     window_s: int
@@ -126,11 +128,12 @@ class TopReport(TypedDict):
     writes: Writes | None
     commands: list[Command] | None  # needs INFO; the command with the most total time comes first
     slow_log: list[SlowCommand] | None  # needs SLOWLOG GET; the last hour's slowest commands
-    clients: list[BusyClient] | None  # needs CLIENT LIST
+    clients: list[BusyClient] | None  # None unless the user may run CLIENT LIST
     hot_keys: list[HotKey]  # only the keys that the user may read
-    blocked: list[BlockedClients] | None  # needs CLIENT LIST
-    errors: NotRequired[list[ErrorCount] | None]  # needs INFO
-    # Needs CLIENT LIST. The group with the most connections comes first.
+    blocked: list[BlockedClients] | None  # None unless the user may run CLIENT LIST
+    errors: NotRequired[list[ErrorCount] | None]  # None unless the user may run INFO
+    # The open connections, counted by host, client name and user, the largest count first. None
+    # unless the user may run CLIENT LIST.
     connections: NotRequired[list[ConnectionGroup] | None]
 
 

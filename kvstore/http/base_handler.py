@@ -107,9 +107,10 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             except AccessError as error:
                 raise HttpError(HTTPStatus.UNAUTHORIZED, str(error)) from None
         user = client.user
-        # Rule out DNS rebinding. A login does so only if the password was really checked: a user
-        # without a password accepts any. A client certificate does so too, because a TLS client has
-        # checked the host name in our certificate.
+        # Guard against DNS rebinding, in which a foreign web page reaches this port under its own
+        # host name. A correct password rules that out, unless the user is ``nopass`` and accepts
+        # any. A client certificate also rules it out, because a TLS client has checked our host
+        # name. Without either, the Host header must be an IP address or localhost.
         is_verified = client.socket.has_certificate or (
             login is not None and user is not None and user.has_password(login[1])
         )
@@ -151,10 +152,10 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         return origin is not None and origin.partition("://")[2] != self.headers.get("Host")
 
     def authorize(self, *args: bytes, is_probe: bool = False) -> Client:
-        """Authenticate the request, and return its client if it may run the command ``args``.
+        """Authenticate the request, check that its user may run ``args``, and return the Client.
 
-        Otherwise raise HttpError, and record the refusal in ACL LOG. Set ``is_probe`` to leave it
-        unrecorded, when the server only wants to know what the client is allowed to see.
+        A refusal raises HttpError and is recorded in ACL LOG. Set ``is_probe`` when the server only
+        tests what it may show to this user: the refusal is then not recorded.
         """
         client = self.authenticate()
         refusal = self.service.access.permission_error(client, registry.lookup(args), args)

@@ -2,14 +2,18 @@
 
 ``/command?database=3`` runs it in that database, for users who may run SELECT.
 
-Rule 1: until it has read the response, the caller counts as a client like those on the client port.
-CLIENT LIST and CLIENT KILL see it, and it does not use up the HTTP port's connections, which health
-checks need. The exception is an administration command such as CONFIG on a node that has reached
---max-clients: it runs without being counted (``kvstore/connections/reserved_connections.py``).
+Rule 1: until it has read the response, the caller is an ordinary client. CLIENT LIST and CLIENT
+KILL see it. Its connection counts toward --max-clients instead of the HTTP port's own limit, so
+health checks can still connect. A node that has reached --max-clients still runs administration
+commands such as CONFIG, and does not count their callers
+(``kvstore/connections/reserved_connections.py``).
+
 Rule 2: a command's result has status 200, even if it is an error: see
 ``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
+
 Rule 3: an executed command always gets its response, however long. The response is converted to
 JSON piece by piece while it is sent.
+
 Rule 4: if the client of a blocking pop disconnects before the response has reached its host, the
 popped element is put back (``kvstore/feeds/blocking/pop_acks.py``).
 
@@ -73,7 +77,10 @@ def prepare_client(client: Client, query: str) -> None:
 
 
 def select_database(client: Client, number: bytes) -> None:
-    """Select a database for a new client, if its user may run that SELECT. Raises HttpError."""
+    """Switch a new client to database ``number``, as SELECT would.
+
+    Raises HttpError if the ACL forbids that, or if the number is invalid.
+    """
     if number == b"0":
         return
     if refusal := client.service.access.refusal(client, [b"SELECT", number]):

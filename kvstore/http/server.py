@@ -62,8 +62,9 @@ IDLE_S: Final = 15.0
 class HttpServer(LimitedTCPServer):
     """The HTTP listener. It binds on creation and serves after ``start``."""
 
-    # HTTP connections may use half of the threads that are held in reserve. So health checks are
-    # still answered when the client port gets no more threads.
+    # If the OS limits the number of threads, the node keeps some in reserve, which Redis clients
+    # can't use. HTTP connections may use half of that reserve, so that health checks are still
+    # answered.
     task_reserve_share = 0.5
 
     def __init__(self, settings: Settings, certificates: Certificates | None, clock: Clock) -> None:
@@ -81,8 +82,8 @@ class HttpServer(LimitedTCPServer):
     def slots_max(self) -> int:
         """The most connections that this port may have at a time.
 
-        Connections that are registered as clients, such as ``/changes`` streams, are added to the
-        usual limit. So they never crowd out health checks.
+        Each connection that counts as a Redis client, such as a ``/changes`` stream, raises the
+        limit by one. So such connections can't take the slots that health checks need.
         """
         return super().slots_max + len(self._client_slots)
 
@@ -101,8 +102,9 @@ class HttpServer(LimitedTCPServer):
     def close_request(self, request: object) -> None:
         """Release the connection's slot and its client registration."""
         slot = self._slots.get(request)
-        # Free the connection's slot before removing it from ``_client_slots``, which lowers
-        # ``slots_max``. In the other order, the server could briefly seem to be over its limit.
+        # Close the connection first, and only then remove it from ``_client_slots``. That removal
+        # lowers the connection limit by one, so in the other order the server could briefly be over
+        # its limit.
         super().close_request(request)
         if slot is not None and slot in self._client_slots:
             assert self.service is not None

@@ -27,7 +27,7 @@ class Origin(StrEnum):
     """Whether this node has written a Redis data file, loaded it, or neither."""
 
     SAVED = "saved"  # the node wrote the file, and may overwrite it
-    ORIGINAL = "seen"  # the file was there when the node loaded Redis' data at its first start
+    ORIGINAL = "seen"  # Redis left the file, and the node found it at its first start
     IGNORED = "ignored"  # the node has not loaded the file, and warns of that at each start
     NEW = "new"  # the node has not seen the file before
 
@@ -43,9 +43,9 @@ class KnownFile(NamedTuple):
 
     @property
     def is_sent_copy(self) -> bool:
-        """Whether this describes a dump that the node has sent to a client (``redis-cli --rdb``).
+        """Whether this is a dump that the node has sent to a client (``redis-cli --rdb``).
 
-        The client may store that dump anywhere, so the entry has no modification time.
+        The node can't know when the client wrote its file, so ``modified_ns`` is 0 for such a dump.
         """
         return not self.modified_ns and self.origin is Origin.SAVED
 
@@ -56,17 +56,19 @@ class KnownFiles:
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / _RECORD_NAME
         self.files: list[KnownFile] = []
-        self.exists = False  # whether the record was found; versions up to 0.9.0 write none
+        # Whether ``redis-files.json`` was found. Versions up to 0.9.0 don't write that file.
+        self.exists = False
         with suppress(OSError, ValueError, TypeError):
             rows = map(KnownFile._make, json.loads(self._path.read_bytes()))
             self.files = [row._replace(origin=Origin(row.origin)) for row in rows]
             self.exists = True
 
     def identify(self, path: Path, name: str = "") -> KnownFile:
-        """Describe the file at ``path``, with the origin that the record has for its content.
+        """Return a ``KnownFile`` that describes the file at ``path``.
 
-        ``name`` is the name to use if the file is about to be renamed. Raises OSError if the file
-        is missing.
+        If a known file has the same name and content, the result has that file's ``origin``.
+        Otherwise the origin is NEW. If the file is about to be renamed, pass its future ``name``.
+        Raises OSError if the file is missing.
         """
         name, status = name or path.name, path.stat()
         stamp = name, status.st_size, status.st_mtime_ns
@@ -88,19 +90,19 @@ class KnownFiles:
         return KnownFile(path.name, status.st_size, status.st_mtime_ns, "", Origin.NEW)
 
     def sent_copies_among(self, files: Iterable[KnownFile]) -> list[KnownFile]:
-        """Return the entries for dumps sent to clients whose content matches one of ``files``."""
+        """Of the dumps that were sent to clients, return those identical to one of ``files``."""
         digests = {each.digest for each in files}
         return [each for each in self.files if each.is_sent_copy and each.digest in digests]
 
     def without_sent_copies(self, but: Iterable[KnownFile]) -> list[KnownFile]:
-        """Return all entries except those for dumps that were sent to clients.
+        """Return the known files, leaving out the dumps that were sent to clients.
 
-        The entry for a sent dump is kept if one of the files in ``but`` has its content.
+        A sent dump is still included if it is identical to one of the files in ``but``.
         """
         return [*(e for e in self.files if not e.is_sent_copy), *self.sent_copies_among(but)]
 
     def replace(self, files: Iterable[KnownFile]) -> None:
-        """Replace the record's entries by ``files``, and write it durably. Raises OSError."""
+        """Make ``files`` the new list of known files, and save it durably. Raises OSError."""
         files = [*files]
         if self.exists and files == self.files:
             return

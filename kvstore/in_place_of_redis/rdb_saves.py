@@ -4,9 +4,10 @@ The node does not need this file for durability, because its log has every write
 only at its first start. Each save writes a new file, which replaces the old one once it is complete
 and synced. After a failure, the old file and LASTSAVE are unchanged.
 
-Rule: a save overwrites only a dump that this node has saved, or an aborted copy of one. Any other
-dump is kept under a new name. A dump that ``redis-cli --rdb`` has fetched from this node is kept as
-``dump.rdb.fetched``, where it replaces the previous such dump.
+Rule: a save overwrites ``dump.rdb`` only if this node has saved that file, or if the file is an
+incomplete copy of this node's dump. Any other dump is kept under a new name. If ``redis-cli --rdb``
+has fetched the dump from this node, that name is ``dump.rdb.fetched``, and an older file of that
+name is overwritten.
 """
 
 from __future__ import annotations
@@ -66,9 +67,10 @@ class RdbSaver:
         self._began_s: float | None = None  # when the running save began; None if none is running
         self._tried_s = -RETRY_S
         self._has_caught_up = has_caught_up
-        # The store's revision (its count of changes) as of the last dump. Before the first dump, it
-        # is the revision at which this node caught up. Starting at 0 would report a huge number of
-        # changes, because a new cluster's revisions start from the Unix time.
+        # The store's revision, a counter of writes, at the last dump. ``unsaved_changes`` counts
+        # from here. Until the first dump, this is the revision at which the node caught up after
+        # its start. It can't start at 0, because a new cluster's revision starts at a huge number
+        # taken from the Unix time.
         self._revision: int | None = None
         # The Unix time of the last save. Before the first save it is the node's start time, as in
         # Redis.
@@ -91,8 +93,8 @@ class RdbSaver:
         """The number of changes since the last save."""
         store = self._machine.store
         if self._revision is None and self._has_caught_up():
-            # Start counting now. But clients may have written since the start, so count each key
-            # that is not yet in the state file as one change.
+            # The node has just caught up, so count changes from here on. Clients may have written
+            # already, so begin with one change for each key that is not yet in the state file.
             self._revision = store.revision - min(store.dirty_count, len(store))
         return 0 if self._revision is None else store.revision - self._revision
 
@@ -117,13 +119,15 @@ class RdbSaver:
         age_s, changes = time.time() - self.last_save_s, self.unsaved_changes
         is_due = any(age_s > seconds and changes >= count for seconds, count in self.points)
         if is_due and self._machine.clock.now_s() >= self._tried_s + RETRY_S:
-            with suppress(BadRequestError):  # already saving, or no thread; a later call retries
+            # A save may be running already, or the OS may refuse a thread. The next call retries.
+            with suppress(BadRequestError):
                 self.start_background_save()
 
     def save_at_shutdown(self) -> None:
         """Write a final dump if ``save`` points are set, as Redis does. Only log a failure."""
-        # Forget the dump that was last sent to a client. If someone puts that file in place while
-        # the node is stopped, they want to restore it, so the next start must not pass over it.
+        # A start ignores a ``dump.rdb`` that it recognizes as one that this node has sent to a
+        # client. But if someone copies that dump here while the node is stopped, they want to
+        # restore it. So forget the dump that was sent last.
         self.record_sent_copy(None)
         if not self.points:
             return
@@ -137,14 +141,15 @@ class RdbSaver:
             self.save()
 
     def record_sent_copy(self, copy: Path | None) -> None:
-        """Remember the content of ``copy``, a dump that is about to be sent to a client.
+        """Remember the checksum of ``copy``, a dump that is about to be sent to a client.
 
-        A backup job may store it as this node's ``dump.rdb``, and the node must then recognize it
-        as its own. The previously sent dump is forgotten, unless it has become ``dump.rdb``. With
-        ``copy=None``, nothing new is remembered.
+        A backup job may write the dump to this node's ``dump.rdb``. The checksum keeps the node
+        from mistaking that file for one that Redis has written. The dump that was sent before is
+        forgotten, unless it is now ``dump.rdb``. With ``copy=None``, this only forgets.
         """
         path = self._path
-        # Ignore disk errors, so that the client gets its dump even if the disk is full.
+        # Updating ``redis-files.json`` fails on a full disk. Ignore that, so that the client still
+        # gets its dump.
         with self._record_lock, suppress(OSError):
             record = KnownFiles(self._data_dir)
             if not record.exists or not (copy or any(each.is_sent_copy for each in record.files)):
@@ -187,7 +192,7 @@ class RdbSaver:
             self._mark_ended()
 
     def _write_file(self) -> int:
-        """Write the dump, move it into place, and return the store's revision that it contains."""
+        """Write a new ``dump.rdb``, and return the store's revision at the time of the dump."""
         reader = self._open_snapshot()
         try:
             with (
@@ -203,8 +208,8 @@ class RdbSaver:
     def _install(self, written: Path) -> None:
         """Move the finished file ``written`` into place as ``dump.rdb``.
 
-        The record of known files lists both the old and the new dump until the rename is durable.
-        So after a crash, the node recognizes whichever is there.
+        ``redis-files.json`` lists the dumps that this node has written. It lists both the old and
+        the new dump until the rename is durable, so after a crash the node recognizes either.
         """
         path, record = self._path, KnownFiles(self._data_dir)
         draft = path.with_name(f"{path.name}.new")
@@ -218,8 +223,8 @@ class RdbSaver:
                 # Keep the old dump's permissions, because a backup job may read it as another user.
                 with suppress(OSError):
                     shutil.copymode(path, draft)
-                # A client fetched the old dump from this node. Keep it, because it may have been
-                # put here in order to restore it.
+                # The old dump is a backup that a client once fetched from this node. Someone has
+                # copied it here, perhaps to restore it, so don't overwrite it.
                 if record.sent_copies_among([old]):
                     self._keep_as(path.with_name(f"{path.name}.fetched"))
                 elif old.origin is not Origin.SAVED and not is_aborted_copy(path):
@@ -230,8 +235,8 @@ class RdbSaver:
                 sync_directory(path.parent)
         finally:
             draft.unlink(missing_ok=True)
-        # Drop the replaced dump from the record. Keep other entries with the same name: if saves go
-        # to another directory than Redis' own, Redis' dump is still there.
+        # Remove the replaced dump from ``redis-files.json``. Don't remove every entry with its
+        # name: Redis' original ``dump.rdb`` may still exist in another directory.
         others = (
             each
             for each in record.files
@@ -265,7 +270,10 @@ class RdbSaver:
             )
 
     def _warn_of_field_expiry(self) -> None:
-        """Warn when dumps begin to have hash field expiries, which Redis would not restore."""
+        """Warn if any hash field has a TTL, because Redis would load the dump without that TTL.
+
+        The warning is not repeated if the previous dump had such fields too.
+        """
         before = self._has_field_expiry
         with self._machine.lock:
             databases = self._machine.store.databases

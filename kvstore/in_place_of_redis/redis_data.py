@@ -89,9 +89,9 @@ def discard_unfinished_load(settings: Settings, disk: ReplicationLog) -> None:
 def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool = False) -> bool:
     """Check Redis' data files at a start, and return whether ``load_redis_data`` must load them.
 
-    Files with data that this node lacks cause a warning or an error. A dry run writes nothing. For
-    a real run, the caller must have locked the data directory, and not yet opened the state file.
-    Raises RedisDataError, ConfigError or OSError.
+    If a dump or AOF is there but won't be loaded, this may log a warning or raise an error. A dry
+    run writes nothing. For a real run, the caller must have locked the data directory, and not yet
+    opened the state file. Raises RedisDataError, ConfigError or OSError.
     """
     files = settings.redis_files
     found = find_files(files)
@@ -107,8 +107,8 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
             _claim_store(settings, is_new=False, is_dry_run=is_dry_run)
         return False
     may_load = settings.redis.is_single_node and settings.restore_from is None
-    # Redis' files do not block the start if the node has a separate --data-dir. A cluster may be
-    # set up with the redis.conf of a Redis that is still running and using them.
+    # A node with its own --data-dir may start although there are Redis files that it won't load. It
+    # may have been given the redis.conf of a running Redis, which still uses those files.
     is_elsewhere = has_dir and files.dir != files.data_dir
     if settings.redis.is_given and found.paths and not (may_load or is_elsewhere):
         raise ConfigError(
@@ -133,8 +133,8 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
 def with_default_save_points(settings: Settings, *, will_load: bool = False) -> Settings:
     """Return the settings, with Redis' default ``save`` points if the data came from Redis.
 
-    That Redis rewrote its dump regularly by default, and a backup job may rely on it. An explicit
-    ``save`` directive is left as it is.
+    By default Redis rewrites ``dump.rdb`` regularly, and an existing backup job may rely on that.
+    An explicit ``save`` directive is left as it is.
     """
     files = settings.redis_files
     is_unset = settings.redis.is_given and not (files.has_save_directive or settings.in_memory)
@@ -179,10 +179,11 @@ def _claim_store(settings: Settings, *, is_new: bool, is_dry_run: bool) -> None:
 
 
 def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: bool) -> None:
-    """Look for data files that someone else has written, and update the record of known files.
+    """Look for a dump or AOF that someone else has written, and update ``redis-files.json``.
 
-    Such a file has data that this node lacks. If Redis would have loaded it and this is a single
-    node, raise RedisDataError. Otherwise log a warning.
+    The node loads such files only at its first start, so it would ignore their data. Raise
+    RedisDataError if this is a single node and Redis would have loaded the file. Otherwise log a
+    warning.
     """
     files, record = settings.redis_files, KnownFiles(settings.data_dir)
     paths = [*found.paths]
@@ -190,8 +191,8 @@ def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: boo
         paths.append(files.saved_dump)
     identify = record.recognize if is_dry_run else record.identify
     known = {path: identify(path) for path in paths}
-    # Versions up to 0.9.0 kept no record of the dumps that they saved, so recognize those dumps by
-    # their header.
+    # Versions up to 0.9.0 did not list their dumps in ``redis-files.json``. Recognize those dumps
+    # by their header, so that they are not mistaken for files that someone else has written.
     if not record.exists:
         own = [path for path in paths if path not in found.aof and is_written_by_this_store(path)]
         known |= {path: known[path]._replace(origin=Origin.SAVED) for path in own}
@@ -393,9 +394,9 @@ def _load_error(settings: Settings, found: FoundFiles, error: Exception) -> Redi
 
 
 def finish_load(settings: Settings) -> None:
-    """Remove the marker of an unfinished load, so that later starts keep the state.
+    """Record that Redis' data was loaded completely, by deleting the file ``unfinished-load``.
 
-    Raises OSError.
+    A start that finds that file discards the loaded data. Raises OSError.
     """
     if (unfinished := settings.data_dir / _UNFINISHED).exists():
         unfinished.unlink()
@@ -403,9 +404,10 @@ def finish_load(settings: Settings) -> None:
 
 
 def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> None:
-    """Raise RedisDataError if a node has already taken over from these append-only files.
+    """Raise RedisDataError if these append-only files may be older than a node's data.
 
-    Nodes write no AOF, so the files lack all writes that the node has accepted since.
+    A node does not write to the AOF. So once any node has loaded these files, they miss all later
+    writes.
     """
     aof = _names(_aof_roots(settings, found))
     for store in settings.redis_files.stores_of_other_names():
@@ -494,16 +496,17 @@ class _Load:
         """Save ``store`` to the state file; return its header. Raises StateDbError or OSError."""
         rows_count, flush = store.dirty_count, store.begin_flush()
         header = StateHeader.of(flush, applied_term=1, membership=b"", membership_index=0)
-        # First save just the header, which upgrades the new state file to the current format. If
-        # the same save also wrote the rows, it would compact them in place, in slow, small steps.
+        # Save the header alone first. The first save upgrades the new state file to the current
+        # format, and then compacts it in slow, small steps. That takes no time while the file has
+        # no keys.
         state.save(header, ())
         slices = self._reported(flush.slices(nullcontext()), rows_count)
         try:
             state.save(header, slices, flush.chunks, self._on_compaction_step)
         finally:
-            # The progress callback may have raised to abort the load. But inside sqlite, that only
-            # interrupts the statement, and the exception is lost. So call it again to raise it
-            # here.
+            # The progress callback aborts the load by raising an exception. If sqlite was the
+            # caller, it only interrupts its statement and swallows the exception. So call the
+            # callback once more, outside sqlite.
             self._on_compaction_step()
         took_s = self._clock.now_s() - self._began_s
         log.info("loaded Redis' data keys=%d took=%.1f", header.keys, took_s)
@@ -521,8 +524,8 @@ class _Load:
 
     def _on_read(self, offset: int) -> None:
         share = (self._done_bytes + offset) / max(self._total_bytes, 1)
-        # Check the memory limit early only for a dump. An append-only file may delete keys later,
-        # and so fit in the end.
+        # While reading a dump, fail as soon as it is clear that the keys won't fit into memory.
+        # Don't do that for an AOF, whose later commands may delete keys again.
         if self._is_dump and len(self._replay.store):
             self._check_memory(share)
         self._report("reading", share)

@@ -62,8 +62,9 @@ _REWRITE: Final = (
     f"{_START_REDIS}, delete any key that needs this command, send BGREWRITEAOF, and stop it once "
     "that has finished"
 )
-# Redis logs these commands to keep the ids by which XADD IDMP detects duplicates. They are skipped
-# with a warning. Those ids are also dropped when a dump is loaded.
+# Redis writes these commands to the AOF to save the deduplication state of XADD IDMP. This store
+# does not import that state, from an AOF or from a dump. So the commands are skipped with a
+# warning.
 _PRODUCER_COMMANDS: Final = (b"XCFGSET", b"XIDMPRECORD")
 _XADD_OPTION_ARGS: Final = {
     **dict.fromkeys((b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED"), 0),
@@ -179,7 +180,7 @@ class Replay:
             log.warning("%s", text)
 
     def _set_time(self, now_ms: int, *, unix_ms: int) -> None:
-        """Set the store's clock, the Unix time and the revision for the next write."""
+        """Prepare the store for the next write: set its two clocks, and the write's revision."""
         context = self.store.context
         context.now_ms, context.clock_offset_ms = now_ms, unix_ms - now_ms
         context.next_revision = context.revision + 1
@@ -261,25 +262,25 @@ class Replay:
             raise BadRequestError("it is no command on keys")
         if name.startswith(b"X"):
             # Stream commands need the real time, because consumer groups record delivery times. But
-            # no key may expire during the load, so stay just before the stream's expiry if that has
-            # passed.
+            # no key may expire during the load. So if the stream's TTL has already run out, set the
+            # clock to 1 ms before it did.
             self._set_time(0, unix_ms=0)
             expiries_ms = map(self._keys.expiry_ms, keys_of(lookup(argv), argv))
             now_ms = min([self._now_ms, *(ms - 1 for ms in expiries_ms if ms)])
             self._set_time(now_ms, unix_ms=now_ms)
         else:
-            # Redis logs expiries in Unix time, so keep the Unix time at 0, at which no key expires
-            # during the load. A relative TTL counts from the store's own clock, which is set to
-            # now.
+            # No key may expire during the load. The AOF gives expiries as Unix times, so pretend
+            # that the Unix time is 0, which is before all of them. A relative TTL still counts from
+            # the real time.
             self._set_time(self._now_ms, unix_ms=0)
         function(self._keys, argv)
 
     def _add_or_trim_entries(self, name: bytes, argv: Argv) -> None:
-        """Replay XADD or XTRIM, without the options that mattered only when Redis first ran it.
+        """Replay XADD or XTRIM from the AOF, without the options LIMIT and IDMP.
 
-        LIMIT is dropped: Redis logs an approximate trim as the exact trim that resulted, but leaves
-        the LIMIT in. IDMP is dropped too. Redis also logs an XADD that IDMP rejected as a
-        duplicate. Its id is still ``*``, and it is skipped.
+        Redis logs an approximate trim as an exact one, so a LIMIT that it leaves in must not apply
+        again. Redis even logs an XADD that IDMP rejected as a duplicate. Such an XADD still has
+        ``*`` as its entry id, and is skipped.
         """
         at, options, has_producer = 2, list[bytes](), False
         while at < len(argv) and (option := argv[at].upper()) in _XADD_OPTION_ARGS:

@@ -38,7 +38,7 @@ REPAIR_TIMEOUT_S: Final = 20.0  # for each ACL SETUSER, which may have to wait f
 
 
 class RepairUnsupportedError(ManagerError):
-    """All serving nodes run a version that does not accept ACL SETUSER with the cluster secret."""
+    """No serving node is new enough to let a tool set ACL users by proving the cluster secret."""
 
 
 # ---- The manager's own login ---------------------------------------------------------------------
@@ -128,8 +128,8 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
         f"{pluralize(len(lines), 'user')} imported: {len(lines) - replaced} new, {replaced} replaced."
     )
     for line in lines:
-        # ``own_name`` is not in ``before`` if only the nodes' ACL file defined it, and not the
-        # cluster. Then there is nothing to compare.
+        # Compare the importing user's old and new definition. ``before`` has no old one if that
+        # user was defined only in the nodes' ACL file.
         is_own = line.user.name == own_name and own_name in before
         if is_own and (note := _login_note(before[own_name], line.user)):
             report(note)
@@ -147,8 +147,9 @@ def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
     for done, line in enumerate(lines):
         command = f"ACL SETUSER {line.user.name} reset {b' '.join(_rules(line)).decode()}"
         try:
-            # A node that is too old for this replies with its list of commands. Then try the next
-            # node, because during an upgrade a secondary may be newer than the primary.
+            # A node that is too old to set users this way replies with a list of the commands that
+            # it knows. Try the next node then: during an upgrade, a secondary may be newer than the
+            # primary.
             while "commands" in query_node(nodes[0].address, command, REPAIR_TIMEOUT_S):
                 if not (nodes := nodes[1:]):
                     raise RepairUnsupportedError(
@@ -180,9 +181,9 @@ def _read_for_import(path: Path, level: int) -> list[AclLine]:
 def _rules(line: AclLine) -> list[bytes]:
     """Return the ACL SETUSER rules that define this line's user, with passwords as hashes.
 
-    For ``default``, the plain password is sent too. If only its hash were sent, and the node had
-    the same password in its own settings, the node would assume that the hash was copied from ACL
-    LIST, and would not store it.
+    The user ``default`` also gets its password in plain text. The reason: a node does not store the
+    hash of the password in its own settings, because it assumes that the hash was copied from ACL
+    LIST.
     """
     is_given = line.password and line.user.name == DEFAULT_USER
     return encode_arg(f"{line.user.text} >{line.password}" if is_given else line.user.text).split()

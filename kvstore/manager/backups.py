@@ -39,8 +39,8 @@ from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
 IDLE_TIMEOUT_S: Final = 60.0
-# A node makes a local copy of its state before it sends the first byte of a backup. As long as the
-# node answers STATUS, the copy may go this long without progress. The limit is generous because the
+# Before a node sends a backup, it copies its state to a local file. Give up if that copy makes no
+# progress for this long, although the node still answers STATUS. The limit is generous because the
 # copy may wait for a compaction, and older nodes don't report progress.
 COPY_STALLED_S: Final = 1800.0
 COPY_POLL_S: Final = 2.0
@@ -82,7 +82,7 @@ def _verified_header(path: Path, progress: Report) -> StateHeader:
 
 @contextmanager
 def _explaining_errors(path: Path) -> Iterator[None]:
-    """Turn the errors of reading a backup in the block into ManagerError."""
+    """Wrap code that reads the backup at ``path``, and re-raise its errors as ManagerError."""
     try:
         if not path.is_file():
             raise ManagerError(f"{path} is not a file")
@@ -114,7 +114,8 @@ def _verify_in_background(path: Path, progress: Report) -> str:
                 show(float(line))
             if child.wait() == 0:
                 return _describe(read_header(path))
-    # The backup is small, or the child has failed. In that case, this raises the error to report.
+    # Verify in this process. Either the backup is small, or the child process has failed, and
+    # verifying again raises an error that says why.
     return verify(path, progress)
 
 
@@ -194,7 +195,10 @@ def _download(
 def _share_reporter(
     step: str, progress: Report, clock: Callable[[], float] = time.monotonic
 ) -> Callable[[float], None]:
-    """Return a callback that takes the fraction done, and reports "STEP: 40%, about 9 s left"."""
+    """Return a callback that takes the fraction done, and passes a line to ``progress``.
+
+    ``step`` begins the line, as in "checking the backup: 40%, about 9 s left".
+    """
     time_left = TimeLeft(clock)
 
     def show(share: float) -> None:

@@ -78,8 +78,8 @@ def _load_or_create_ca(
     and vice versa, until the old one expires. The order in which files are copied does not matter.
     """
     certificate_path, key_path = directory / "ca.pem", directory / "ca-key.pem"
-    # The CA certificate that is being replaced. It stays in ca.pem, so that nodes can warn before
-    # it expires that clients need the new one.
+    # After a renewal, the old CA certificate stays in ca.pem. Clients may still trust only the old
+    # one, so nodes need its expiry date to warn in time.
     former = b""
     if certificate_path.exists():
         try:

@@ -5,9 +5,9 @@ Rule 1: the timeout counts from the last progress, so a large data set does not 
 Rule 2: only getting further than ever before counts as progress. So a node that keeps starting the
 same work over, such as loading its data, times out.
 
-Rule 3: a node in a *step*, which is slow work such as loading or copying data
-(``kvstore/health/long_steps.py``), may go STALLED_S without progress. A timeout that the caller
-gives applies to steps too.
+Rule 3: by default, the timeout is longer (STALLED_S) while a node does slow work such as loading or
+copying data. The code calls such work a *step* (``kvstore/health/long_steps.py``). If the caller
+gives a timeout, it replaces both defaults.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from kvstore.health.long_steps import STALLED_S, StepProgress, progress_text
 from kvstore.text.units import format_duration
 
 TIMEOUT_S_DEFAULT: Final = 60.0
-# Watch a step for this long before estimating its remaining time. A shorter sample is unreliable.
+# Estimate a task's remaining time only after it has run for this long. An earlier estimate is
+# unreliable.
 ESTIMATE_AFTER_S: Final = 2.0
 _APPLYING: Final = "applying"
 
@@ -96,23 +97,25 @@ class Deadline:
         for node in status.nodes:
             backlog = max(node.lag or 0, (node.commit_index or 0) - (node.applied_index or 0))
             if progress := long_step(status, node):
-                # Track progress separately for each primary. A new primary restarts a snapshot
-                # transfer from 0 %, which does not mean that the receiver is stuck.
-                # A restarted node may also load twice: its own state, and then a snapshot.
+                # A new primary restarts a snapshot transfer from 0 %, which does not mean that the
+                # receiver is stuck. So track progress separately for each primary. Loading the
+                # node's own state is tracked separately too (None), because loading a snapshot may
+                # follow, again from 0 %.
                 attempt = None if node.loading is not None else status.primary
                 self.extend_on_step(node.node_id, progress, attempt)
             elif node.unready_reason and backlog > 0:
                 self._extend_on_high((node.node_id, _APPLYING), -backlog)
 
     def extend_on_step(self, name: str, progress: StepProgress, attempt: str | None = None) -> str:
-        """Restart the timeout if this node has got further in its slow work than ever before.
+        """Restart the timeout if ``progress`` is the highest yet for this node and task.
 
         Returns a sentence such as "node2 is loading its data: 40%, about 9 s left".
         """
         self._in_step_s = self._clock()
         if self._extend_on_high((name, progress.step, attempt), progress.share or 0.0):
-            # Unapplied entries pile up during this work. Forget the node's smallest backlog, so
-            # that working off the new one counts as progress.
+            # While the node loads or copies data, unapplied log entries pile up. Applying them
+            # would count as progress only below the shortest backlog seen so far, so forget that
+            # minimum.
             self._highs.pop((name, _APPLYING), None)
         estimate = self._estimates.setdefault((name, progress.step), TimeLeft(self._clock))
         sentence = f"{name} {progress_text(progress)}"

@@ -124,7 +124,8 @@ def _text_or_base64_field(name: str, data: bytes) -> dict[str, object]:
 
 def _parse_single_line_json(value: bytes) -> str | None:
     """Return the value as text if it is a JSON object or array on one line, or else None."""
-    # It must begin and end with its brackets, because an import would lose surrounding whitespace.
+    # Don't treat a value with leading or trailing whitespace as JSON, because an import would lose
+    # that whitespace.
     if value[:1] + value[-1:] not in (b"{}", b"[]") or b"\n" in value or b"\r" in value:
         return None
     try:
@@ -142,9 +143,9 @@ def import_data(
 ) -> None:
     """Import from the URL of a running Redis, or from a ``dump.rdb``, JSON lines or an ACL file.
 
-    For a URL, ``force`` starts a first import even if the cluster already has some of the keys. For
-    a dump, ``force`` accepts one that is older than the append-only file beside it. Raises
-    ManagerError on failure, and also if some data was skipped.
+    ``force`` skips two safety checks. Without it, the first import from a URL is refused if the
+    cluster already has some of the keys. And a dump is refused if the append-only file beside it is
+    newer. Raises ManagerError on failure, and also if some data was skipped.
     """
     path = Path(source)
     if "://" not in source and path.is_dir():

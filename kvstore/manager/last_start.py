@@ -3,11 +3,12 @@
 A node writes its flags to the file ``last-flags``. Versions before 0.12.0 don't, so after a
 downgrade that file may describe an earlier start. These sources are tried in order:
 
-1. The file, if the last process has marked it as current (``kvstore/daemon/last_flags.py``).
+1. ``last-flags``, if the last process has confirmed that it wrote that file
+   (``kvstore/daemon/last_flags.py``).
 2. The command line and environment of the node's process, if it is still running.
-3. The file, if a manager started the node and the node's log shows version 0.12.0, which writes
-   the file but does not mark it. A log that shows no version, because it was rotated or not
-   copied, is accepted too.
+3. ``last-flags``, if the manager last started the node with version 0.12.0. That version writes the
+   file without confirming it. The version is read from the node's log, and 0.12.0 is assumed if the
+   log was rotated or is missing.
 
 Otherwise the last start is not known. Nothing here changes a file.
 """
@@ -39,7 +40,8 @@ from raft.util.json_input import parse_json
 
 _SERVER_PROGRAMS: Final = ("kv_store_server", "kv-store-server")
 _STARTING: Final = re.compile(rb"starting version=(?P<version>\S+) python=\S+( pid=(?P<pid>\d+))?")
-# This version writes ``last-flags``, but does not mark the file as current, as later ones do.
+# Only version 0.12.0 writes the file ``last-flags`` without confirming in its lock file that it has
+# done so.
 _WRITES_UNCONFIRMED: Final = b"0.12.0"
 
 
@@ -48,8 +50,8 @@ class LastStart(NamedTuple):
 
     flags: list[str] | None = None  # as ``last-flags`` stores them; None if none were found
     is_known: bool = True  # If False, ``flags`` may come from an earlier start.
-    # Whether the node may have been started by hand, by a version that did not write
-    # ``last-flags``.
+    # True if the node may have been started without the manager, with a version too old to record
+    # its flags.
     is_unrecorded: bool = False
 
 
@@ -57,7 +59,8 @@ def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
     """Work out a node's last start from its directory, its pid file and its log."""
     recorded = read_last_flags(directory)
     if recorded is None and not os.path.exists(directory / IDENTITY_NAME):
-        # The directory is new, so any start in the log belongs to an earlier node of this name.
+        # This node has never run. If its log file exists, an earlier node of the same name wrote
+        # it.
         return LastStart()
     if is_confirmed(directory):
         return LastStart(recorded, is_known=recorded is not None, is_unrecorded=recorded is None)
@@ -66,8 +69,8 @@ def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
         return LastStart(recorded) if recorded is not None and is_same else running
     version, logged_pid = _read_last_logged_start(log)
     pid = _read_lock_pid(directory)
-    # If the last start in the log has another pid than the lock file, then another process has run
-    # here since, without writing to this log. Versions up to 0.12.0 log no pid.
+    # Each start writes its pid to the lock file and, after version 0.12.0, to the log. If the two
+    # differ, the node was last started with its output going elsewhere, and so not by the manager.
     has_other_pid = logged_pid not in (None, pid)
     is_by_hand = has_other_pid or _was_started_by_hand(directory, log, recorded)
     if is_by_hand and not _has_managers_pid(directory, pid_file):
@@ -96,8 +99,9 @@ def inspect_running_node(directory: Path, pid_file: Path) -> LastStart | None:
         if not is_managed:
             ports = [each for each in flags if flag_name(each) in PORT_FLAGS]
             return LastStart([*select_own_flags(flags), *ports], is_unrecorded=True)
-        # A manager before 0.12.0 does not set SHARED_VARIABLE. It gives all nodes the same flags,
-        # so the whole command line counts as shared.
+        # The manager tells a node in an environment variable which of its flags all nodes share.
+        # Before 0.12.0 it sets no such variable, and gives all nodes the same flags. So by default
+        # all flags count as shared.
         shared = environ.get(SHARED_VARIABLE, " ".join(map(flag_name, argv))).split()
         return LastStart([SHARED, *select_own_flags(flags, shared)])
     return None
@@ -111,7 +115,10 @@ def _read_lock_pid(directory: Path) -> int | None:
 
 
 def _has_managers_pid(directory: Path, pid_file: Path) -> bool:
-    """Return whether the manager's pid file names the last process that ran in this directory."""
+    """Return whether the manager started the node's most recent process.
+
+    If so, the manager's pid file and the node's lock file hold the same pid.
+    """
     with suppress(OSError, ValueError):
         fields, pid = parse_json(pid_file.read_bytes()), _read_lock_pid(directory)
         return isinstance(fields, dict) and pid is not None and fields.get("pid") == pid
@@ -119,19 +126,21 @@ def _has_managers_pid(directory: Path, pid_file: Path) -> bool:
 
 
 def _was_started_by_hand(directory: Path, log: Path, recorded: list[str] | None) -> bool:
-    """Whether the files show that a stopped node was last started without a manager.
+    """Whether the files show that a stopped node was last started without the manager.
 
-    Each start rewrites ``lock``, but only a node that a manager has started writes to the log.
+    Every start rewrites the file ``lock``. But the node's output goes to ``log`` only if the
+    manager started it.
     """
     with suppress(OSError):
         paths = directory / IDENTITY_NAME, log, directory / "lock"
         joined_ns, logged_ns, started_ns = (path.stat().st_mtime_ns for path in paths)
-        # A start by hand leaves the lock file newer than the log. Also require the log to be newer
-        # than the identity file, to rule out a copied directory. Copying renews all times, and
-        # copies the log either before or after both other files.
+        # After a start by hand, the lock file is newer than the log. That can also be so in a
+        # copied directory, where the times only show the order of copying. But a copy never has the
+        # log's time between those of the identity file and the lock file, because those two are in
+        # one directory and the log is not.
         if joined_ns < logged_ns < started_ns:
             return True
-    # A node records --port in ``last-flags`` only if no manager has started it.
+    # The recorded flags include --port only if the node was started by hand.
     return any(flag_name(each) == "--port" for each in recorded or ())
 
 

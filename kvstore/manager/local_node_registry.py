@@ -74,12 +74,12 @@ MANAGED_FLAGS: Final = (
     # One value for all nodes would be wrong, because each node has its own ports.
     *("--advertise-port", "--advertise-peer-port"),
 )
-# A node may record these flags with another value than the user gave: each node gets its own HTTP
-# port and socket, and a backup command is omitted because it may hold a secret. So a different
-# value does not prove that the setting has changed.
+# For these flags, a node's recorded value can differ from the user's although nothing has changed.
+# The manager gives each node its own HTTP port and socket. A backup command is not recorded,
+# because it may hold a secret.
 _DERIVED_FLAGS: Final = frozenset(("--http-port", "--unix-socket", "--backup-command"))
-# The manager derives a different value for each node from these environment variables, as it does
-# from --http-port and --unix-socket.
+# The environment variables for --http-port and --unix-socket. Nodes can't share a port or a socket,
+# so the manager turns the user's value into a different one for each node.
 _PER_NODE_VARIABLES: Final = ("KV_HTTP_PORT", "KV_UNIX_SOCKET")
 
 
@@ -100,19 +100,19 @@ class LocalNode:
     unix_socket: Path | None = None
     page: str | None = None  # the URL of the node's status page
     witness: bool = False  # A witness votes, but holds no data.
-    # The flags that this node keeps from its last start, in addition to those that all nodes share.
-    # See ``kvstore/manager/own_flags.py``.
+    # Extra flags for this node only, which it had at its last start and will get again. See
+    # ``kvstore/manager/own_flags.py``.
     own_flags: tuple[str, ...] = ()
     # The flags of the node's last start that its next start will no longer have.
     dropped_flags: tuple[str, ...] = ()
-    # Whether the node may last have been started by hand, with flags that were not recorded.
+    # True if the flags of the node's last start are unknown, as it may have been started by hand.
     has_unknown_start: bool = False
     # Why the node can't be started with the settings of its last start; "" if it can.
     obstacle: str = ""
 
     @property
     def role(self) -> str:
-        """The role that the node has while it is not the primary."""
+        """The role to show for this node, unless it is the primary."""
         return "WITNESS" if self.witness else "LEARNER" if self.learner else "SECONDARY"
 
     @property
@@ -155,11 +155,12 @@ class LocalNode:
         try:
             return self.identity().get("cluster_id", "")
         except (OSError, ValueError, KeyError, TypeError):
-            # Don't report a damaged directory as empty. The node explains the damage at its start.
+            # Don't report a damaged directory as empty. When the node starts, its own error message
+            # says what is wrong.
             return None
 
     def holds_data(self) -> bool:
-        """Return whether the node's directory belongs to a cluster. A damaged one counts too."""
+        """Return whether the node has joined a cluster. Also True if its files can't be read."""
         return self.cluster_id() != ""
 
     def would_ignore_disk_data(self) -> bool:
@@ -366,12 +367,13 @@ class LocalNodes:
         self._wants_witness = witness
         self._base_port = base_port
         self._given_args = None if server_args is None else tuple(server_args)
-        # The flags for all nodes that cluster.json has from the last start.
+        # The flags that all nodes shared at the last start, as saved in cluster.json.
         self._recorded_args: tuple[str, ...] = ()
-        # The recorded flags merged with those given now. The next start records these.
+        # ``_recorded_args``, updated with the flags that the user gives now. The next start saves
+        # the result in cluster.json.
         self._server_args: tuple[str, ...] = ()
-        # ``_server_args`` without the recorded flags that an environment variable now overrides.
-        # These are passed on the nodes' command lines.
+        # The flags to put on every node's command line. They are ``_server_args``, minus any saved
+        # flag for which the user now sets an environment variable.
         self._shared_args: tuple[str, ...] = ()
         self.load()
 
@@ -459,10 +461,9 @@ class LocalNodes:
 
         With ``bootstraps`` the node creates the cluster, from the backup ``restore_from`` if given.
         """
-        # A bootstrapping node gets only its own address in --join. It would wait for every node
-        # listed there, but the others start after it. Omitting --join does not help, because the
-        # node would then ask the default ports. The only node of a cluster also gets its own
-        # address.
+        # A node's --join normally lists the other nodes. But a node that creates the cluster would
+        # wait for them, and they start only after it. Without --join it would try the default
+        # ports. So it gets its own address, as does the only node of a cluster.
         others = [other for other in self.nodes if other != node and not bootstraps] or [node]
         join = ",".join(str(other.address) for other in others)
         shared = self._parse_shared_settings(node.flags)
@@ -484,12 +485,14 @@ class LocalNodes:
     def environment(self, node: LocalNode) -> dict[str, str]:
         """Return the environment for this node's process.
 
-        SHARED_VARIABLE tells the node which of its flags are in ``cluster.json``, so that it leaves
-        them out of its own ``last-flags`` file.
+        A node saves its flags for its next start, except those that ``cluster.json`` already has.
+        The variable SHARED_VARIABLE tells it the names of the flags to leave out.
         """
         shared = {*map(flag_name, self._shared_args)}
         if "--config" in shared:
-            # ``server_arguments`` may have derived these two flags from the shared config file.
+            # The shared config file may set an HTTP port or a socket. ``server_arguments`` then
+            # passes a per-node value as a flag, which the node must not save as a setting of its
+            # own.
             shared |= {"--http-port", "--unix-socket"} - flags_set_by_variables(os.environ)
         shared -= {*map(flag_name, node.own_flags)}
         return node_environment() | {SHARED_VARIABLE: " ".join(sorted(shared))}
@@ -532,7 +535,8 @@ class LocalNodes:
     def describe_shared_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
         """Return a line of output that lists the flags which all nodes get.
 
-        Returns no line if there are no such flags, unless the user has given ``--``.
+        If there are none, return no line. But if the user's command has a ``--``, after which the
+        nodes' flags go, return a line that says "none".
         """
         own_names = [{*map(flag_name, node.own_flags)} for node in nodes]
         flags = [f for f in self._shared_args if not all(flag_name(f) in own for own in own_names)]
@@ -541,7 +545,7 @@ class LocalNodes:
         return [f"Flags of all nodes: {format_flags(flags) or 'none'}"]
 
     def describe_own_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
-        """Return lines that list the flags which these nodes keep or lose from their last start."""
+        """Return lines that say which flags of its last start each node keeps, and which not."""
         names_by_text: dict[str, list[str]] = {}
         for node in nodes:
             kept = [flag for flag in node.own_flags if flag not in ROLE_FLAGS]
@@ -592,9 +596,10 @@ class LocalNodes:
         ]
 
     def may_have_given_flags(self, node: LocalNode) -> bool:
-        """Return whether this node may already be running with the flags that the user gives now.
+        """Return whether the node may already have been started with the flags given now.
 
-        That is possible if the node was started by hand, so that ``cluster.json`` lacks its flags.
+        The flags can look new although they are not: ``cluster.json`` does not have the flags of a
+        node that was started by hand.
         """
         start = self._find_last_start(node.node_id)
         if start.is_unrecorded and not start.is_known:
@@ -605,10 +610,10 @@ class LocalNodes:
         return bool(added) and all(flag in last or f"{flag_name(flag)}=" in last for flag in added)
 
     def check_flags(self, *, may_change: bool) -> None:
-        """Check the flags for all nodes. Raises ConfigError if they are invalid.
+        """Check the flags that all nodes share. Raises ConfigError if they are invalid.
 
-        Raises ManagerError if they differ from the recorded flags and ``may_change`` is false, or
-        if they add ``--acl-file`` to an existing cluster.
+        Raises ManagerError if they add ``--acl-file`` to an existing cluster. Without
+        ``may_change``, also raises it if they differ from the flags in ``cluster.json``.
         """
         if not may_change and self._server_args != self._recorded_args:
             raise ManagerError(
@@ -635,8 +640,8 @@ class LocalNodes:
     def add_missing_nodes(self) -> None:
         """Record new nodes until there are as many as the caller asked for."""
         count = self._count or 0
-        # Asking for fewer nodes than are recorded is an error, except in a restore, which simply
-        # keeps all nodes of the old cluster.
+        # It is an error if --nodes is less than the number of nodes in cluster.json. A restore is
+        # the exception: it simply keeps all nodes of the old cluster.
         self._check_record(0 < count < len(self.nodes) and not self.old_data_directory)
         lacks_witness = self._wants_witness and not any(node.witness for node in self.nodes)
         if lacks_witness and len(self.nodes) >= count:
@@ -674,9 +679,10 @@ class LocalNodes:
         given = {"node-id": node_id, "port": port, "peer-port": peer_port}
         flags = [f"--{name}={value}" for name, value in given.items()]
         settings = self._parse_shared_settings(flags)
-        # The login is global to the process, and may still be that of another cluster, so set it.
-        # If neither cluster.json nor given flags describe the nodes, they may have been started by
-        # hand with any password. Then use the login from the environment.
+        # Set the login for this cluster's nodes. It is a global, and may still hold another
+        # cluster's password. The password normally comes from the nodes' flags. Without
+        # cluster.json or flags from the user, those are unknown, so take the login from the
+        # environment.
         is_ours = self.record is not None or bool(self._server_args)
         use_login(login_for(settings) if is_ours else Login.from_environment())
         directory = settings.data_dir
@@ -727,12 +733,14 @@ class LocalNodes:
         return find_last_start(directory, pid_file, log)
 
     def _find_start_to_repeat(self, node: LocalNode) -> LastStart:
-        """Return the start whose flags this node should get again.
+        """Return the flags to reuse for this node, as a ``LastStart``.
 
-        This is its own last start. A new node gets the flags that the other nodes have in common.
+        They are those of its own last start. A new node gets the flags that the other nodes have in
+        common.
         """
         if node.in_memory:
-            # Files left by an earlier in-memory process don't count, so only a running one is read.
+            # Take an in-memory node's flags only from its running process. Ignore any files that an
+            # earlier process has left.
             return inspect_running_node(node.directory, node.pid_file) or LastStart([])
         start = self._find_last_start(node.node_id)
         if start.flags is None and not node.holds_data():
@@ -742,7 +750,7 @@ class LocalNodes:
     def _explain_doubt(self, start: LastStart, own: Sequence[str]) -> str:
         """Return why the flags of the node's last start are uncertain, or "" if they are known.
 
-        ``own`` are the flags that the node would keep in addition to those that all nodes share.
+        ``own`` are this node's extra flags, beyond those that all nodes share.
         """
         is_unstated = self._given_args is None
         if (start.flags is None or SHARED in start.flags) and self.record is None and is_unstated:
@@ -767,9 +775,10 @@ class LocalNodes:
         return ""
 
     def _with_own_flags(self, node: LocalNode, shared: Settings) -> LocalNode:
-        """Return the node with the flags that it keeps from its last start, on top of ``shared``.
+        """Return a copy of ``node`` with the extra flags that it had at its last start.
 
-        If that start can't be repeated, the result has the reason in ``_obstacle``.
+        ``shared`` has the settings of all nodes. If the extra flags are unknown or can't be used
+        again, the copy's ``obstacle`` says why.
         """
         start, environ = self._find_start_to_repeat(node), node_environment()
         last = [flag for flag in start.flags or () if flag != f"--port={node.port}"]
@@ -817,8 +826,8 @@ class LocalNodes:
     def _find_dropped_flags(self, last: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
         """Return the flags that a node had at its last start, but will not have at its next one.
 
-        ``last`` are the flags that the node itself recorded, and ``own`` those of them that it
-        keeps.
+        ``last`` are the flags that the node saved at its last start. ``own`` is the part of
+        ``last`` that it will get again.
         """
         had = {flag_name(flag): flag for flag in (*self._recorded_args, *select_own_flags(last))}
         environ = node_environment()
@@ -839,8 +848,8 @@ class LocalNodes:
         Returns the directory's new path, or None if there was no directory.
         """
         node.clean_up()
-        # Update the file first. After a crash in between, a node that is still listed but has no
-        # directory would be started, and would join the cluster again.
+        # Update cluster.json before moving the directory. In the other order, a crash could leave
+        # the node listed but without data. It would then be started, and join the cluster again.
         self._save({name: at for name, at in self._node_records().items() if name != node.node_id})
         return node.move_aside(why)
 
@@ -901,11 +910,12 @@ class LocalNodes:
         for node in self.nodes:
             node.clean_up()
             node.check_unused()
-        # Don't use ``node.directory``. For an in-memory node it is elsewhere, but that node may
-        # still have data on disk from an earlier run.
+        # Don't use ``node.directory``, which points outside ``data_dir`` for an in-memory node.
+        # Such a node may still have data in ``data_dir`` from an earlier run on disk.
         for directory in (self.data_dir / node.node_id for node in self.nodes):
-            # Move an empty directory if the node has none. Its presence in ``aside`` shows that any
-            # directory later found at the old path was made by the restore.
+            # If the node has no directory, move an empty one as a placeholder. Undoing a restore
+            # relies on that: it deletes a node's new directory only if ``aside`` has an old one to
+            # put back.
             directory.mkdir(exist_ok=True)
             directory.rename(aside / directory.name)
         sync_directory(aside)
@@ -925,7 +935,7 @@ class LocalNodes:
             directory = self.data_dir / node.node_id
             if (kept := aside / node.node_id).exists():
                 if directory.exists():
-                    shutil.rmtree(directory)  # It holds only the unfinished restore.
+                    shutil.rmtree(directory)  # The unfinished restore has created this directory.
                 kept.rename(directory)
                 with suppress(OSError):
                     directory.rmdir()  # Remove it if it is only an empty placeholder.
@@ -954,7 +964,7 @@ class LocalNodes:
 
     def _save(self, records: Mapping[str, NodeRecord]) -> None:
         assert self.record is not None
-        # The caller's --nodes no longer applies, because nodes have been added or removed.
+        # Nodes have been added or removed, so forget the number that the user gave with --nodes.
         self._count = None
         # Sort the witness last. A restore bootstraps the cluster on the first node, which must be
         # able to hold data.

@@ -9,8 +9,8 @@ Rule 2: the nodes keep running after the manager exits. If the first start of a 
 all its nodes are stopped again. If a later start fails, only the failed node is stopped.
 
 Rule 3: a restore is complete once its first node has bootstrapped the new cluster. If the restore
-ends before that, the old data is moved back: at once, or by the next manager if this one was
-killed. Until then, only the restoring node can start.
+fails before that, the manager moves the old data back. If the manager is killed, its next run does
+so. While a restore is neither complete nor undone, only the node that loads the backup may start.
 
 Rule 4: a node starts with the settings of its last start, even if that was by hand, unless the
 caller changes them. If those settings are not known, the manager refuses to start the node.
@@ -197,13 +197,13 @@ class ClusterManager(ClusterOperator):
         record = self._local.record
         for node in status.nodes:
             is_ours = record is not None and record.cluster_id == node.cluster_id
-            # Require a role, which proves that the node has answered. A silent node can have a
-            # cluster id too, because ``inspect`` reads it from the node's directory.
+            # Only a node that has answered has a role, so check that too. The cluster id alone
+            # proves nothing, because ``inspect`` also reads it from a stopped node's directory.
             if node.managed and node.role and node.cluster_id and node.pid is None and not is_ours:
                 here = "" if record else f"There is no cluster in {self.data_dir.absolute()}. "
                 where = data_dir_of_port_owner(node.port)
                 if not record and (where is None or where.parent == self.data_dir.resolve()):
-                    # The other cluster's data may be in our directory, if it was started by hand.
+                    # Someone may have started that cluster by hand, with its data in our directory.
                     # So don't claim that there is no cluster here.
                     here = "This tool has started no cluster here. "
                 if where and (where.parent / RECORD_NAME).exists():
@@ -261,12 +261,14 @@ class ClusterManager(ClusterOperator):
         if not missing:
             self._confirm_running(deadline, report, progress)
             return
-        # If there is no cluster.json yet, this start creates it. The flags in it will apply to the
-        # running nodes too, so their settings must be known as well.
+        # If there is no cluster.json yet, this start creates it, and from then on it describes the
+        # running nodes too. So check that we know their settings, and not only those of the nodes
+        # to start.
         self._local.check_settings_known(missing if self.is_founded else [*missing, *running])
         report(self._describe_start(len(missing)))
         _report_each(self._local.describe_own_flags(missing), report)
-        # After a restart of all nodes, nobody knows yet which one will be the primary.
+        # If all nodes restart, any voter may win the election, so don't announce a node as
+        # SECONDARY.
         will_elect = len(missing) == count and not is_bootstrap
         started: list[LocalNode] = []
         try:
@@ -350,7 +352,10 @@ class ClusterManager(ClusterOperator):
         return True
 
     def _check_data_will_be_served(self) -> None:
-        """Raise ManagerError if the nodes' data would be ignored, or belongs to another cluster."""
+        """Raise ManagerError if starting the nodes would not serve the data that is on disk.
+
+        Either --in-memory would ignore that data, or ``cluster.json`` names another cluster.
+        """
         if any(node.would_ignore_disk_data() for node in self.nodes):
             raise ManagerError(
                 f"the cluster in {self.data_dir} has its data on disk, and --in-memory would start it "
@@ -515,7 +520,8 @@ class ClusterManager(ClusterOperator):
     def stop(self, report: Report = print) -> bool:
         """Stop the running nodes, the primary last. Return False if no node was running.
 
-        After False, ``running_elsewhere`` can find nodes that use another data directory.
+        In that case the user may have given the wrong data directory: call ``running_elsewhere`` to
+        look for other running nodes.
         """
         if not self.data_dir.is_dir():
             # Return before taking the lock, because that would create the data directory.
@@ -603,11 +609,12 @@ class ClusterManager(ClusterOperator):
         try:
             self._processes.terminate([node], silent)
         finally:
-            # Start it even after a Ctrl-C, because the user did not ask for it to stay down.
+            # The user asked for a restart. So start the node again even if Ctrl-C interrupts the
+            # stop.
             self._spawn(node)
 
     def _await_caught_up(self, node: LocalNode, progress: Report) -> None:
-        """Wait until the node is ready, and has also applied the writes committed meanwhile."""
+        """Wait until the node is ready, and has also applied the writes made during that wait."""
         for _ in range(CATCH_UP_ROUNDS_MAX):
             began_s = self._clock()
             self._await_ready([node], self._deadline(), progress)
@@ -631,7 +638,8 @@ class ClusterManager(ClusterOperator):
         """
         with self._locked_node(node_id, report) as node:
             if not self._processes.find(node):
-                # If the node has crashed, its pid file remains, and a monitor would restart it.
+                # Remove the pid file that a crashed node leaves behind. Otherwise a monitoring
+                # manager would restart the node.
                 node.clean_up()
                 report(f"{node_id} is stopped already.")
                 return
@@ -728,8 +736,9 @@ class ClusterManager(ClusterOperator):
     def _check_may_rejoin(self, node: LocalNode) -> None:
         """Raise ManagerError if the node can't be started again as a member of its cluster.
 
-        This is the case if its settings are not known, if its data would not be used, or if it has
-        no data and no other node runs here that it could join.
+        There are three such cases. Its settings are not known. Or its data on disk is another
+        cluster's, or --in-memory would ignore that data. Or it has no data, and no other node runs
+        here that it could join.
         """
         self._local.check_settings_known([node])
         self._check_data_will_be_served()
@@ -916,9 +925,10 @@ class ClusterManager(ClusterOperator):
         to a subdirectory instead.
         """
         progress("checking the backup")
-        # A full verification is slow, and the first node does one anyway as it loads the backup. So
-        # verify only the checksum, unless there is old data. The user should not have to stop a
-        # cluster and move its data aside only to learn that the backup can't be loaded.
+        # If there is old data, verify the backup fully now. The user should not stop a cluster and
+        # move its data away only to learn that the backup can't be loaded. Otherwise the checksum
+        # is enough: a full verification is slow, and the first node does one anyway as it loads the
+        # backup.
         if any(node.holds_data() or node.would_ignore_disk_data() for node in self.nodes):
             found = backups.verify(path, progress)
         else:
@@ -978,9 +988,9 @@ class ClusterManager(ClusterOperator):
         """Return the id of the cluster that an interrupted restore has bootstrapped, if any."""
         first_node, aside = self.nodes[0], self._local.old_data_directory
         if aside is None or (aside.exists() and not (aside / first_node.node_id).exists()):
-            return None  # The node's directory was not moved aside, so it holds the old data.
-        # Read the id from the disk instead of asking the node. A hung node would not answer, and
-        # would seem not to have bootstrapped a cluster.
+            return None  # The restore ended before it had moved the first node's old data away.
+        # Read the cluster id from the first node's disk instead of asking that node. If it hung, we
+        # would wrongly conclude that it has created no cluster.
         is_there = not first_node.in_memory or self._processes.find(first_node)
         return replace(first_node, in_memory=False).cluster_id() if is_there else None
 
@@ -1087,15 +1097,16 @@ class ClusterManager(ClusterOperator):
         """
         with suppress(ClusterBusyError), self._local.locked(wait_s=0):
             return [event for node in self.nodes for event in self._restart_if_dead_locked(node)]
-        # Another manager holds the lock, and is starting or stopping nodes. So a node that is not
-        # running now need not have failed.
+        # Another manager holds the lock, and may have stopped a node on purpose. So restart nothing
+        # this time.
         return []
 
     def _restart_if_dead_locked(self, node: LocalNode) -> Iterator[str]:
         restarts, now = self._restarts[node.node_id], self._clock()
         runs = self._processes.find(node)
         if not runs and self._processes.forget_started_by_hand(node):
-            # A pid file left from an earlier start by a manager would trigger a restart below.
+            # Don't restart a node that was started by hand. The code below restarts any node with a
+            # pid file, so remove one that an earlier start may have left.
             node.pid_file.unlink(missing_ok=True)
             yield (
                 f"{node.node_id} has ended. It was started by hand, and may have been stopped on "

@@ -68,7 +68,7 @@ def _awaiting_reply() -> Iterator[None]:
 def _login_hint(message: str) -> str:
     kind = error_kind(message)
     if kind in (ErrorKind.NODE_HAS_NO_PASSWORD, ErrorKind.WITNESS_HAS_NO_USERS):
-        return ""  # No variable of ours would help: the node's settings have to change.
+        return ""  # Only the node's settings can fix this, so don't suggest KV_PASSWORD_FILE.
     if kind is ErrorKind.TLS_REQUIRED:
         return _NEEDS_AUTHORITY
     return (
@@ -104,10 +104,11 @@ def query_node(
 
 
 def _status_of_waiting_node(address: Address, timeout_s: float) -> Mapping[str, object] | None:
-    """Ask a node without TLS whether it is still waiting to join a cluster. Raises OSError.
+    """Return the status of a node that still waits to join a cluster, or else None.
 
-    Such a node does not speak TLS on its client port yet. No password is sent. The answer is not
-    authenticated, so it is returned only if it claims no cluster. Otherwise this returns None.
+    Such a node does not speak TLS on its client port yet, so this connects without TLS and sends no
+    password. Anyone could forge the answer, so an answer that claims membership in a cluster is
+    ignored. Raises OSError.
     """
     with suppress(ValueError):
         status = _request(dial(address, timeout_s), "CLUSTER")
@@ -183,10 +184,10 @@ def use_login(login: Login, address: Address | None = None) -> None:
 
 
 def use_cluster_secret(secret: ClusterSecret | None) -> None:
-    """Make ``query_node`` authenticate with the cluster secret. None switches back to the login.
+    """Make ``query_node`` authenticate with the cluster secret instead of a user and password.
 
-    With the secret, nodes accept only STATUS, CLUSTER, MEMBER and ACL SETUSER. The TLS files still
-    come from the login.
+    Pass None to undo that. With the secret, nodes accept only STATUS, CLUSTER, MEMBER and ACL
+    SETUSER. The same TLS files are used either way.
     """
     global _secret
     _secret = secret
@@ -250,6 +251,6 @@ def parse_reply(line: bytes) -> Mapping[str, object]:
     if isinstance(answer, dict) and "code" in answer:
         raise RefusedError(str(answer["code"]), str(answer.get("message")))
     if line.startswith((b"$", b"-NOAUTH")):
-        # This is RESP, but a node answers a plain-text command with a line of JSON.
+        # The reply is RESP. A node would have answered our plain-text command with a line of JSON.
         raise ValueError("it may be kv-proxy or Redis: give the address of a node")
     raise ValueError(f"another program answers there: {line[:80]!r}")

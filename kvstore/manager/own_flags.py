@@ -64,9 +64,10 @@ def kept_flags(
     given: Sequence[str] | None,
     environ: Mapping[str, str],
 ) -> list[str]:
-    """Return the flags of a node's ``last`` start that it keeps in addition to the ``shared`` ones.
+    """Return the flags of the node's ``last`` start to pass again, besides the ``shared`` flags.
 
-    A flag is not kept if the user now sets it in ``given``, in a variable or in a config file.
+    ``shared`` are the flags that all nodes get. A flag is left out if the user now sets it anew: in
+    ``given``, in an environment variable or in a config file.
     """
     if given is not None and not given:
         # An empty list (``--`` with nothing after it) removes all flags except the node's role.
@@ -100,9 +101,10 @@ def format_flags(flags: Iterable[str]) -> str:
 
 
 def usable_settings(flags: Sequence[str], environ: Mapping[str, str]) -> Settings:
-    """Parse the flags into settings, skipping those whose value was not recorded.
+    """Parse the flags into settings.
 
-    Raises ConfigError if they are invalid, or name a file that can't be used.
+    A bare ``--name=`` is skipped. It stands for a value that was not saved, such as a secret.
+    Raises ConfigError if the flags are invalid, or name a file that can't be used.
     """
     settings = parse_settings([f for f in flags if f != SHARED and not is_unknown(f)], environ)
     try:

@@ -1,8 +1,8 @@
 """``PodCluster``: the cluster as the Helm chart's hooks see it, through Kubernetes' DNS.
 
-Rule 1: it authenticates with the cluster secret, so changing an ACL user can't lock the hooks out.
-It falls back to the password, because the NetworkPolicy of chart 0.9.0 blocks the hooks from the
-peer port, where the secret is used.
+Rule 1: the hooks authenticate with the cluster secret, so changing an ACL user can't lock them out.
+The secret works only on the peer port, which the NetworkPolicy of chart 0.9.0 blocks. So the hooks
+fall back to the password.
 
 Rule 2: if DNS says that a pod's name is unknown, the pod does not exist. If DNS itself fails, the
 pod may exist.
@@ -32,7 +32,7 @@ _API_SERVER_NAME: Final = "kubernetes.default.svc"
 
 
 def dns_failure(status: ClusterStatus) -> str:
-    """Return a message if a DNS failure hides whether the cluster serves, or else ""."""
+    """Return a message if the cluster seems down, but DNS failed for some node; else ""."""
     failed = [node for node in status.nodes if node.dns == "fails"]
     return f"DNS fails for {failed[0].host}" if failed and not status.healthy else ""
 
@@ -69,8 +69,9 @@ class PodCluster(ClusterOperator):
         super().__init__(endpoints, timeout_s=timeout_s)
         self._limit_at_s = self._clock() + limit_s
         self._secret_file = secret_file
-        # Whether the secret, rather than the password, worked last. That method is tried first,
-        # because each attempt on a blocked port costs a timeout.
+        # Whether the last successful query used the cluster secret (True) or the password (False).
+        # The next query tries the same first. The secret needs the peer port, and if that is
+        # blocked, each attempt costs a timeout.
         self._uses_secret = True
 
     def status(self) -> ClusterStatus:
@@ -116,16 +117,18 @@ class PodCluster(ClusterOperator):
     def _transfer_leadership(
         self, old: str, to: str | None, report: Report, progress: Report
     ) -> None:
-        """Do nothing, because the peer port does not accept FAILOVER.
+        """Do nothing: the hooks talk to the peer port, which does not accept FAILOVER.
 
-        No transfer is needed before a removal: a primary that is removed hands over by itself.
+        The primary can be removed from the cluster all the same, because it then gives up its
+        leadership by itself.
         """
 
     def set_users(self, path: Path, report: Report) -> None:
         """Set the users of an ACL file once the cluster serves. Raises ManagerError or KVError."""
         self.await_ready(())
         if self._uses_secret:
-            # If all nodes still run 0.9.0, fall back to an import with the password.
+            # Nodes of version 0.9.0 can't set users with the cluster secret. If no node is newer,
+            # log in with the password and import the file instead.
             with suppress(RepairUnsupportedError):
                 self.repair_users(path, report)
                 return

@@ -94,8 +94,8 @@ class PointInTimeRestore:
         self._replayed, self._base = _find_history(
             directories, endpoints, self.unix_ms, now_ms, report
         )
-        # Explains why the cluster has not confirmed which writes are committed. It is shown only if
-        # the replay reaches a write that the local files can't prove to be committed.
+        # The error text to show if the replay reaches a write that is not known to be committed. It
+        # is replaced below if asking the cluster fails.
         self._unconfirmed = "Try again in a minute"
 
         def reread() -> ClusterHistory:
@@ -228,8 +228,8 @@ def _older_backup_hint(
     if ours:
         path = max(ours, key=lambda base: base.unix_ms).path
         return f"\nThe last backup before it is {path}: {manual_links.cluster_command('restore', 'FILE', '--from')}"
-    # None of the backups is known to be this cluster's. List the others, but with a caveat, because
-    # several clusters may share the backup directory.
+    # No backup from before that time is known to be this cluster's. List the backups that were
+    # found anyway, with a warning that they may belong to another cluster.
     others = "".join(f"\n  {path}" for path in last_backups(directories, unix_ms))
     return others and (
         "\nOther clusters, or one that was here before, have left backups from before it. If one of "
@@ -248,8 +248,8 @@ def _describe_coverage(pasts: Iterable[ClusterHistory], unix_ms: int) -> str:
     text = "These periods can be restored:" + "".join(
         f"\n  {format_time(begin)} to {format_time(end)}" for begin, end in sorted(spans)
     )
-    # A time after all the periods occurs, for example, when a cluster was restored and has made no
-    # backup since.
+    # The requested time is later than all that can be restored. That happens, for example, if the
+    # cluster was restored and has made no backup since.
     if unix_ms > max(end for _, end in spans):
         text += "\nMoments after the next backup will be covered. Nodes with --backup-every make backups"
     return text
@@ -321,9 +321,9 @@ def _restore_page(
     done: Counter[str],
     refused: list[str],
 ) -> None:
-    """Restore those keys in ``page`` whose current value or expiry differs from that in ``keys``.
+    """Set each key in ``page`` back to its past value and expiry, if either has changed.
 
-    ``keys`` is the database as it was at the restore point. The outcomes are counted in ``done``,
+    ``keys`` is the database as it was at the time to restore. The outcomes are counted in ``done``,
     and keys that the cluster rejects are added to ``refused``. Raises KVError.
     """
     asked = [(command, key) for key in page for command in ("DUMP", "PEXPIRETIME")]
@@ -365,14 +365,20 @@ def _is_same_value(content: RdbValue, dump: Reply) -> bool:
 
 
 def _is_same_expiry(expires_ms: int, now: Reply) -> bool:
-    """Return whether ``now``, a reply to PEXPIRETIME, matches ``expires_ms`` within a tolerance."""
+    """Return whether a key's current expiry is about equal to ``expires_ms`` (0: no expiry).
+
+    ``now`` is the reply to PEXPIRETIME for the key.
+    """
     if not isinstance(now, int) or (now > 0) != (expires_ms > 0):
         return False
     return now < 0 or abs(now - expires_ms) < EXPIRY_TOLERANCE_MS
 
 
 def _count_keys_created_since(keys: Keyspace, pattern: str, client: KVStoreClient) -> int:
-    """Count the keys that match ``pattern`` now, but are not in the past database ``keys``."""
+    """Count the keys that match ``pattern`` and did not exist at the time to restore.
+
+    ``keys`` is the database as it was at that time.
+    """
     newer: set[bytes] = set()  # a set, because SCAN may return a key twice
     cursor: Reply = b"0"
     while True:

@@ -16,7 +16,8 @@ from raft.transport.sockets import AddressError, PortTakenError, listen
 # Linux begins to assign ports to outgoing connections.
 _BLOCKS: Final = range(10_000, 20_000, 10)
 _RESERVATIONS_MAX: Final = 16
-# The sockets that hold this process's most recent block reservations, oldest first.
+# This process reserves a block of ten ports by binding a UDP socket: see ``_reserve_block``. These
+# are the most recent such sockets, oldest first.
 _reservations: Final[deque[socket.socket]] = deque()
 
 

@@ -75,7 +75,7 @@ class NodeProcesses:
     ) -> None:
         """``stop_timeout_s`` is how long a node may take to stop before it is killed.
 
-        While it keeps using the CPU, that timeout is extended, up to ``busy_timeout_s``.
+        A node that is still using the CPU gets more time, up to ``busy_timeout_s``.
         """
         self._spawn = spawn
         self._clock = clock
@@ -84,7 +84,7 @@ class NodeProcesses:
         # All four dicts are keyed by node id. ``_children`` has the processes that this object has
         # started, which are the only ones whose exit status the OS tells us.
         self._children: dict[str, psutil.Popen] = {}
-        self._adopted: dict[str, psutil.Process] = {}  # processes that no manager started
+        self._adopted: dict[str, psutil.Process] = {}  # nodes that were started by hand
         self._log_offsets: dict[str, int] = {}  # where the last start's output begins in the log
         # The Process objects are reused, because psutil measures CPU usage between two calls on the
         # same object.
@@ -121,7 +121,8 @@ class NodeProcesses:
         else:
             process = self._find_started_by_hand(node)
         if process is not None:
-            # Somebody else started this process, so forget any child of ours that has exited.
+            # The node is running, but not as our child process. If we started it earlier, that
+            # child has exited, so forget it.
             self._children.pop(node.node_id, None)
         return process
 
@@ -148,8 +149,9 @@ class NodeProcesses:
     def exit_status(self, node: LocalNode) -> int | None:
         """Return the exit status of the node's process, or None if it is not known.
 
-        The OS reports the status only to the parent process. For other managers, a node writes it
-        to the file ``exit-status``, but only if the status means that it must not be restarted.
+        The OS reports the status only to the parent. If we are not the parent, read the file
+        ``exit-status``. A node writes that file only when restarting it would be useless, for
+        example after a configuration error.
         """
         if child := self._children.get(node.node_id):
             status: int | None = child.poll()
@@ -161,7 +163,7 @@ class NodeProcesses:
         return None
 
     def log_tail(self, node: LocalNode) -> str:
-        """The last lines of output since the node was started, for the end of a message."""
+        """Return the node's last log lines since its start, to append to an error message."""
         offset = self._log_offsets.get(node.node_id, 0)
         with node.log.open("rb") as file:
             file.seek(max(offset, file.seek(0, os.SEEK_END) - LOG_BYTES_READ))
@@ -405,7 +407,7 @@ class RestartBackoff:
     does not fill the disk with its log. It is reset after the node has run for ``STABLE_S``.
     """
 
-    pause_s: float = 0.0  # the delay that will follow the node's next exit
+    pause_s: float = 0.0  # how long to wait before a restart, the next time that the node exits
     due: float | None = None  # when to restart the node; None if no restart is pending
     started: float = 0.0
     given_up: bool = False

@@ -28,11 +28,12 @@ POLL_S: Final = 0.1
 def reread_confirmed_history(
     past: ClusterHistory, endpoints: Sequence[Address], reread: Callable[[], ClusterHistory]
 ) -> ClusterHistory:
-    """Reread the local logs until they contain the primary's latest committed entry.
+    """Ask the primary for its last committed entry, and wait until the local logs have it.
 
-    Returns the history, marked as confirmed up to that entry. The nodes are asked at ``endpoints``,
-    or else at the members' addresses in the log. Raises ManagerError with the reason if the cluster
-    can't confirm the local logs.
+    That proves that the local logs are committed up to that entry. Returns the last result of
+    ``reread``, updated to say so. The nodes are asked at ``endpoints``, or else at the members'
+    addresses in the log. Raises ManagerError if no primary answers, or the entry does not arrive in
+    time.
     """
     primary, term, index = _last_committed_entry(past.cluster_id, _addresses(past, endpoints))
     deadline = time.monotonic() + CATCH_UP_S
@@ -49,10 +50,11 @@ def reread_confirmed_history(
 def nodes_able_to_restore(
     past: ClusterHistory, endpoints: Sequence[Address], unix_ms: int
 ) -> list[str]:
-    """Return "name (address)" for each node whose machine has the files to restore this time."""
+    """Return "name (address)" for each node whose backups and logs reach back to ``unix_ms``."""
     try:
         if past.last_membership().has_quorum(past.members):
-            return []  # A majority's files are here already, so don't look elsewhere.
+            # This machine has the logs of a majority of the nodes, so no other machine can help.
+            return []
         nodes = _status(past.cluster_id, _addresses(past, endpoints)).nodes
     except ManagerError:
         return []
@@ -106,7 +108,7 @@ def _status(cluster_id: str, addresses: Sequence[Address]) -> ClusterStatus:
 
 
 def _await_commit(primary: Address, term: int, deadline: float) -> int | None:
-    """Wait until the entry that is now the primary's last is committed, and return its index.
+    """Get the primary's last log index, wait until that entry is committed, and return the index.
 
     Returns None on a timeout or an error, if the node's term is no longer ``term``, or if its last
     entry is from another term.

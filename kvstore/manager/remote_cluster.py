@@ -40,9 +40,9 @@ TRANSFER_TIMEOUT_S: Final = 15.0
 RETRYABLE_CODES: Final = ("BUSY", "NO_PRIMARY", "NOT_PRIMARY")
 POLL_S: Final = 0.1
 MONITOR_INTERVAL_S: Final = 0.5
-# A node counts as lagging if it needs longer than this to apply the entries that were committed
-# when the health check began. A fixed target is needed, because under load no secondary is ever
-# fully caught up.
+# A health check notes the commit index when it begins. A node counts as lagging if it takes longer
+# than this to apply that index. Comparing with the latest index would not work, because under load
+# every secondary is always a little behind.
 LAG_S: Final = 1.0
 
 
@@ -97,7 +97,7 @@ class ClusterOperator:
         return ()
 
     def check_founded(self) -> None:
-        """Raise ManagerError if no cluster has been created. Only a local manager can tell."""
+        """Do nothing here. ``ClusterManager`` raises ManagerError if it has created no cluster."""
 
     # ---- Status ----
 
@@ -110,8 +110,8 @@ class ClusterOperator:
         status = collect_status(
             list({node.node_id: node for node in seen if node.node_id}.values())
         )
-        # Also list the silent endpoints that are no member's address, named by their address. They
-        # may be nodes that have not joined yet.
+        # An endpoint may not answer, and not be a member's address either. It may be a node that
+        # has not joined yet, so list it too, with its address as its name.
         known = {node.address for node in status.nodes}
         unknown = [n for n in seen if not n.node_id and n.address not in known]
         nodes = [*status.nodes, *(replace(n, node_id=str(n.address)) for n in unknown)]
@@ -154,14 +154,17 @@ class ClusterOperator:
 
         ``ClusterStatus.unready_reasons`` defines "ready". ``check`` is called with each status, and
         may raise an error to end the wait. Raises ManagerError after ``within_s``, which defaults
-        to this operator's ``timeout_s``. If both are None, it waits for as long as the nodes make
-        progress.
+        to the constructor's ``timeout_s``. If both are None, the wait lasts as long as the nodes
+        make progress.
         """
         deadline = self._deadline(self._timeout_s if within_s is None else within_s)
         return self._await_ready_until(deadline, node_ids, progress, check)
 
     def _deadline(self, within_s: float | None = None) -> Deadline:
-        """Return a fixed deadline of ``within_s``, or by default one that progress extends."""
+        """Return a deadline that ends after exactly ``within_s``.
+
+        If ``within_s`` is None, the deadline is extended whenever the nodes make progress.
+        """
         if within_s is None:
             return Deadline(self._clock, self._timeout_s)
         return Deadline(self._clock, within_s, limit_s=within_s)
@@ -323,8 +326,8 @@ class ClusterOperator:
                 f"the cluster does not serve: {status.stranded_reason}{otherwise}. See {manual_links.STRANDED}"
             )
         if not status.healthy or not status.members:
-            # Check this only after asking the nodes, because nodes that were started by hand can
-            # serve without a cluster.json.
+            # Complain about a missing cluster.json only now that the nodes are known not to serve.
+            # Nodes that were started by hand can serve without that file.
             self.check_founded()
             if outage(status).code != Code.NO_MAJORITY:
                 raise ManagerError(
@@ -414,9 +417,9 @@ class ClusterOperator:
         import_export.import_data(source, nodes, current_login(), report, force=force)
 
     def repair_users(self, path: Path, report: Report = print) -> None:
-        """Set the users of an ACL file, authenticating with the cluster secret instead of a login.
+        """Create or replace the users listed in an ACL file, without needing a working login.
 
-        Call ``use_cluster_secret`` first.
+        This authenticates with the cluster secret, so call ``use_cluster_secret`` first.
         """
         acl_users.repair_users(path, self._require_primary(), report)
 

@@ -4,15 +4,15 @@ This makes OBJECT give the same answers on all nodes. It also lets the primary, 
 the keys to evict, take reads on other nodes into account.
 
 A message has a kind, a flag that says whether the sender uses LFU, and two arrays of numbers. Keys
-are sent as *fingerprints*, which are short hashes. The kinds are:
+are sent as *fingerprints*, which are short hashes. There are three kinds:
 
-    NEW    the keys that were accessed just now; under LFU, also how often
-    KNOWN  keys, each with its last access time or its access count
-    SINCE  the time from which the access data is complete, and samples of which revision the
-           store had at which time (``RevisionTimes``), to estimate when a key was written
+- NEW lists the keys that were accessed just now. Under LFU it also says how often.
+- KNOWN lists keys with their last access time or their access count.
+- SINCE says since when the sender has tracked all accesses. It also has some (revision, time)
+  pairs, from which a node estimates when a key was written (``RevisionTimes``).
 
-A message can be lost when a connection breaks. The node then resends everything that it knows, in
-chunks. That also informs a node that has just started.
+A message can be lost when a connection breaks. The node then resends everything that it knows, as
+KNOWN messages and a final SINCE. That also informs a node that has just started.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class KeyAccessGossip:
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
         self._machine = machine
-        # The transport counts, for each peer, how often messages to it may have been lost. These
-        # are the counts when the last resend began. If they change, all access data is sent again.
+        # For each peer, how often messages to it may have been lost, as last read from the
+        # transport. When a count changes, this node sends the LRU/LFU data of all keys again.
         self._gaps: Mapping[MemberId, int] = {}
         self._to_resend: Iterator[int] | None = None  # the fingerprints left to resend, if any
 
     @property
     def is_resending(self) -> bool:
-        """Whether the access history is still being resent to peers that may have missed messages."""
+        """Whether the LRU/LFU data of all keys is still being resent after lost messages."""
         return self._to_resend is not None
 
     def cron(self) -> None:
@@ -62,8 +62,9 @@ class KeyAccessGossip:
             return
         used = key_access.flush(clock.now_ms(), store.revision, len(store))
         if store.cluster_level.level < KEY_ACCESS_LEVEL:
-            # Some members may be too old for these messages, and would crash on them. They don't
-            # report their own key accesses either, so this node's access data is incomplete.
+            # Some members may be too old to exchange key accesses, and would crash on such a
+            # message. We don't learn which keys are read there, so mark our LRU/LFU data as
+            # incomplete.
             key_access.invalidate()
             return
         gaps = self._node.peers.message_gaps

@@ -4,15 +4,16 @@ A node is *full* when it is out of memory or disk space. It then refuses writes 
 allows pops. A worker that has popped a job holds the only copy, and needs a write to put it back.
 
 Rule 1: only a connection that has just popped a job may use the reserve, because any other write
-could come from a producer. Some queue libraries must write before they pop, for example to register
-the worker. That write is refused, as in Redis. Otherwise the library would go on to pop jobs that
-it then can't put back.
+could come from a producer. Some queue libraries write before they pop, for example to register the
+worker. That write is refused, as in Redis, which stops the worker early. If it were accepted, the
+worker would pop jobs that it then can't put back.
 
 Rule 2: that connection may make WRITES_PER_JOB writes of any kind, including pushes. More would do
 harm: RQ's worker would keep popping jobs, and each would fail, because its child process writes on
 another connection and is refused.
 
-Rule 3: a connection that has popped no job may not acknowledge one: see ``is_acknowledgment``.
+Rule 3: Celery deletes a finished job with a transaction. A full node refuses that transaction from
+a connection that has popped no job. ``is_acknowledgment`` explains why.
 
 Each node decides this from its own state, like every check of whether to accept a request. Any
 thread may call this module. See docs/adr/0051.
@@ -37,7 +38,9 @@ from raft.node import RaftNode
 # How much the data may grow on an almost full disk. The disk needs twice this amount, because both
 # the log and the state file get a copy.
 DISK_GROWTH_BYTES: Final = 2 << 20
-WRITES_PER_JOB: Final = 2  # one to record the job or its error, and one to push it back
+# After a pop, a worker may make this many writes on a node that is out of memory or disk space. It
+# needs one write to record the job or its error, and one to push the job back.
+WRITES_PER_JOB: Final = 2
 
 _TAKING: Final = frozenset(
     name.encode() for name, spec in registry.COMMANDS.items() if "takes" in spec.flags
@@ -47,13 +50,14 @@ _ENCODED_WITHOUT_ELEMENT: Final = (b"-", b"_", b"$-1", b"*-1", b"*0")
 
 
 def is_acknowledgment(commands: Iterable[Argv]) -> bool:
-    """Return whether a transaction is the one with which Celery acknowledges a job.
+    """Return whether a transaction is the one with which Celery deletes a finished job.
 
-    A node that is out of memory or disk space normally accepts a transaction that only deletes. But
-    it must refuse this one from a connection that has popped no job, which is how Celery sends it.
-    Otherwise Celery would delete a job whose retry was just refused, and so lose it. It would then
-    pop another job, and fail to record that one too. A full Redis 7.0 prevents both losses by
-    refusing every transaction.
+    A node that is out of memory or disk space normally accepts a transaction that only deletes.
+    Accepting this one would lose jobs. Celery sends it even if the node has just refused to requeue
+    the job for a retry. Celery would then pop another job, and fail to record that one too.
+
+    So the node refuses this transaction, unless the connection has popped a job. Celery pops on a
+    different connection. A full Redis 7.0 avoids the problem by refusing every transaction.
     """
     match [argv for argv in commands if "write" in registry.lookup(argv).flags]:
         case [[b"ZREM", bytes(index), *_], [b"HDEL", bytes(jobs), *_]]:
@@ -64,8 +68,8 @@ def is_acknowledgment(commands: Iterable[Argv]) -> bool:
 class ReserveClaim:
     """Tracks whether a connection has just popped a job from a queue.
 
-    Such a connection may make a few writes even if the node is out of memory or disk space, so that
-    it can put the job back.
+    The worker then has the only copy of the job, and may need to push it back. So its next
+    WRITES_PER_JOB writes are accepted even if the node is out of memory or disk space.
     """
 
     __slots__ = ("has_taken_job", "writes_left")
@@ -84,9 +88,8 @@ class ReserveClaim:
             return  # the common case
         has_added = False
         for wrapped, (reply, _) in zip(commands, results, strict=False):
-            # Skip failed commands, and replies that are computed only when they are sent
-            # (LazyReply). The latter belong to reads or to commands that have not run yet, so
-            # nothing was popped.
+            # Skip commands that can't have popped anything. These are failed commands, and those
+            # with a LazyReply, which are reads or have not run yet.
             if isinstance(reply, KVError | LazyReply):
                 continue
             argv = registry.unwrap_session(wrapped)
@@ -122,18 +125,18 @@ class ConsumerReserve:
         self._machine = machine
         self._memory = memory
         self._node = node
-        # The reserve is measured from the size that the data had when the node became full, which
-        # the next two fields record. Measuring from the limit would not work, because the last
-        # accepted write may have exceeded the limit by more than the whole reserve.
+        # On a full node, queue workers may still add a fixed amount of data. That amount counts
+        # from the data's size when the node became full. It can't count from the limit, because the
+        # last accepted write may have overshot the limit by more than that amount.
         self._bytes_at_disk_alarm: int | None = None  # the data size when the disk became full
-        # The fewest bytes by which the data has exceeded the memory limit since the node became
-        # full.
+        # How far the data is over the memory limit: the lowest value seen since memory ran out.
         self._least_excess_bytes = sys.maxsize
 
     def left_bytes(self, claim: ReserveClaim) -> int:
-        """Return how many bytes a connection's next write may add while the node is full.
+        """Return how many bytes a connection may write although memory or disk is full.
 
-        The result is 0 unless ``claim`` shows that the connection has just popped a job.
+        Only a queue worker that has just popped a job may write, so that it can push the job back.
+        ``claim`` tracks that for the connection. Any other connection gets 0.
         """
         if not claim.writes_left:
             return 0
@@ -145,11 +148,10 @@ class ConsumerReserve:
         return max(0, left_bytes)
 
     def script_ceilings(self) -> Ceilings:
-        """Return how large a script may make the data, in memory and on disk.
+        """Return the limits, for memory and disk, up to which a running script may grow the data.
 
+        They are enforced while the script runs, because even a short script can write a lot.
         Scripts that pop or remove elements get higher limits, so that a queue can still be drained.
-        Checking a script's size before it runs is not enough, because a short script can write a
-        lot.
         """
         memory, disk_bytes = self._memory, self._disk_end_bytes()
         producer_bytes = consumer_bytes = memory.command_bytes_max(self._machine.level)
@@ -163,21 +165,24 @@ class ConsumerReserve:
         )
 
     def cron(self) -> None:
-        """Note the data size when the disk becomes full, and forget old sizes once there is room.
+        """Record the data size when the disk becomes full. Reset the records once there is room.
 
-        The extra room for queue workers is measured from those sizes.
+        On a full disk or memory, queue workers may add a fixed amount on top of the recorded size.
         """
         self._disk_end_bytes()
         if self._memory.excess_bytes <= 0:
             self._least_excess_bytes = sys.maxsize
 
     def _memory_end_bytes(self) -> int:
-        """Return by how many bytes queue workers may take the data over its memory limit."""
+        """Return how far the data may exceed the memory limit when workers push jobs back."""
         self._least_excess_bytes = max(0, min(self._least_excess_bytes, self._memory.excess_bytes))
         return self._least_excess_bytes + self._memory.reserve_bytes
 
     def _disk_end_bytes(self) -> int:
-        """Return how large queue workers may make the data on a full disk; 0 if it has room."""
+        """Return the data size up to which workers may push jobs back while the disk is full.
+
+        Returns 0 if the disk is not full.
+        """
         began_bytes = self._bytes_at_disk_alarm
         if not self._node.internal.disk_space_alarm:
             began_bytes = None

@@ -7,9 +7,9 @@ lock. The replicated state does not change.
 
 A run has two passes. In the first, the copies fill the holes in some pools, which empties the other
 pools. But the full pools may still be spread over all arenas. So the second pass copies all objects
-again, but frees the old ones only later. The copies then need new pools, which Python takes from
-its fullest arenas. That empties the other arenas. For arenas that still can't be freed,
-``free_pools.py`` returns most of the memory.
+again, and keeps the originals alive for a while. With no holes to fill, the copies need new pools,
+and Python takes those from its fullest arenas. Freeing the originals then empties the other arenas.
+For arenas that still can't be freed, ``free_pools.py`` returns most of the memory.
 
 A run uses the thread ``defragmenter``, or a client's thread for MEMORY PURGE.
 """
@@ -36,14 +36,15 @@ from kvstore.text.units import format_bytes
 
 log = logging.getLogger(__name__)
 
-# Both numbers are fractions of --max-memory. Defragmentation starts if the process, with the data
-# grown to its limit, would come within _NEAR_SHARE of the most memory that it may use
-# (``memory_budget.peak_bytes``). It starts again only after the process has grown by another
-# _GROWTH_SHARE.
+# ``Defragmenter.cron`` predicts the size of the process once the data has reached its limit.
+# Defragmentation starts if the prediction is within _NEAR_SHARE of the allowed peak
+# (``memory_budget.peak_bytes``). It starts again only after the prediction has risen by
+# _GROWTH_SHARE. Both constants are fractions of --max-memory.
 _NEAR_SHARE: Final = 1 / 8
 _GROWTH_SHARE: Final = 1 / 16
-# The second pass of a defragmentation keeps the copied objects alive, so that the copies can't
-# reuse their memory. It frees them once the process has grown by this fraction of its size.
+# The second pass of a defragmentation delays freeing the objects that it has copied. That forces
+# the copies into other memory, but makes the process grow. Once it has grown by this fraction, the
+# originals are freed.
 _KEPT_SHARE: Final = 1 / 64
 _BALANCE_S_MAX: Final = 0.1  # the time limit for ``_balance_pools`` in each cron call
 _LOCK_HANDOVER_S: Final = 0.0001  # a pause that lets other threads get the store lock
@@ -61,13 +62,14 @@ class Defragmenter:
         self._machine, self._activity, self._measure = machine, activity, measure
         self._running = threading.Lock()
         self._limit_bytes = 0
-        # ``cron`` estimates how large the process would be with the data grown to its limit. This
-        # is the lowest estimate since the last defragmentation began.
+        # ``cron`` predicts the size of the process once the data has reached its limit. This is the
+        # lowest prediction since the last defragmentation began. The next one waits until the
+        # prediction is well above it.
         self._lowest_bytes = 0
         self._began_bytes = 0  # the size of the process when the last defragmentation began
         self._pools = FreePools()
-        # The size of the process when ``FreePools`` last found no memory to release. It is not
-        # asked again until the process has grown beyond that.
+        # The size of the process when ``_pools`` last found no unused memory to return to the OS.
+        # The next search waits until the process has grown beyond this size.
         self._exhausted_bytes = 0
         self._problem = ""
 
@@ -82,9 +84,10 @@ class Defragmenter:
     # ---- Thread server-cron ----
 
     def cron(self, limit_bytes: int) -> str:
-        """Start a defragmentation if one is due under this ``--max-memory``.
+        """Start a defragmentation if one is due. ``limit_bytes`` is --max-memory.
 
-        Returns a message for the health checks if the process stays too large, and "" otherwise.
+        Returns a warning to show in the node's health report if defragmenting has not made the
+        process small enough. Otherwise returns "".
         """
         self._limit_bytes = limit_bytes
         self._balance_pools()
@@ -104,10 +107,11 @@ class Defragmenter:
         return self._problem
 
     def _balance_pools(self) -> None:
-        """Return the unused pools of Python's allocator to the OS while the process is too large.
+        """Move the unused memory of Python's allocator to the OS, or back, as needed.
 
-        That begins when the process gets close to ``memory_budget.peak_bytes``. Once the process is
-        below --max-memory again, the pools are handed back to Python's allocator.
+        Near the allowed peak size (``memory_budget.peak_bytes``), take the allocator's unused pools
+        and let the OS discard their pages. Once the process is below --max-memory again, let the
+        allocator reuse those pools.
         """
         limit_bytes, is_bounded = self._limit_bytes, memory_budget.covers_process(self._limit_bytes)
         until_s = self._machine.clock.now_s() + _BALANCE_S_MAX
@@ -150,8 +154,8 @@ class Defragmenter:
         others = self._activity, self._machine.slow_log, self._machine.key_access
         for originals in chain(*(each.defragment() for each in others), self._move_data()):
             kept.append(originals)
-            # If the process has grown, Python's allocator has run out of free space for the copies.
-            # From now on, free the objects that were copied whenever ``kept_max`` batches are held.
+            # ``kept`` holds the originals of the copied objects, so their memory can't be reused.
+            # If that makes the process grow, hold at most half as many from now on.
             if kept_max and self._measure() > limit_bytes:
                 kept_max = len(kept) // 2
                 limit_bytes = (1 + _KEPT_SHARE) * self._measure()
@@ -162,9 +166,10 @@ class Defragmenter:
         memory_budget.release_freed_memory_to_os()
 
     def _move_data(self) -> Iterator[Originals]:
-        """Replace the store's objects by copies, a few at a time, and yield the replaced objects.
+        """Copy the store's objects, so that they move into the holes of fragmented memory.
 
-        Each step holds the store lock. Stops early if a snapshot replaces the store.
+        Copies a few objects at a time under the store lock, and yields their originals. Stops early
+        if a snapshot replaces the store.
         """
         machine, store = self._machine, self._machine.store
         steps = chain(
@@ -182,9 +187,10 @@ class Defragmenter:
     def _can_wait(self) -> bool:
         """Return whether defragmentation may pause in favor of clients.
 
-        It must hurry instead if the process is close to ``memory_budget.peak_bytes``, or has grown
-        beyond both --max-memory and its size at the start. It may always pause if --max-memory is
-        unset, or too small to cover the whole process.
+        It must not pause when memory is running out. That is so if the process is close to its
+        allowed peak (``memory_budget.peak_bytes``), or is above --max-memory and has grown during
+        this run. Neither applies if --max-memory is unset, or so small that it limits only the
+        data.
         """
         if not (self._limit_bytes and memory_budget.covers_process(self._limit_bytes)):
             return True
@@ -199,9 +205,9 @@ def _free(kept: list[Originals], cycle: DutyCycle) -> None:
 
 
 def _describe(size_bytes: int, limit_bytes: int) -> str:
-    """Return a message if the process exceeds its memory bound, and "" otherwise.
+    """Return a warning if the process is larger than --max-memory allows at its peak; else "".
 
-    A --max-memory that is too small to cover the whole process sets no such bound.
+    There is no warning if --max-memory is so small that it limits only the data, not the process.
     """
     is_beyond = size_bytes > memory_budget.peak_bytes(limit_bytes)
     if not (is_beyond and memory_budget.covers_process(limit_bytes)):

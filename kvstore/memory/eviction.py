@@ -25,9 +25,9 @@ from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state.entry_payload import IN_DATABASE, Write
 
-# How many keys are sampled for each eviction. Redis samples five, but they are neighbors in its
-# hash table and so not independent. These numbers give the same hit rates as Redis: see
-# ``benchmarks/eviction.py``.
+# How many keys are sampled for each eviction, by policy. The numbers are tuned to give the same hit
+# rates as Redis: see ``benchmarks/eviction.py``. They differ from Redis' five, because Redis
+# samples neighboring keys, while our samples are independent.
 SAMPLES: Final = {"lru": 4, "lfu": 6, "ttl": 5, "random": 1}
 POOL_SIZE: Final = 16  # as in Redis
 # If the data is far over the limit, for example because the limit was lowered, the cron evicts it
@@ -66,8 +66,7 @@ class Evictor:
     ) -> Iterator[Write]:
         """Yield EVICT commands that free about ``wanted_bytes``, or as much as possible.
 
-        If that needs fewer than BACKLOG_KEYS_MAX keys, choose more keys up to that number, to free
-        up to ``backlog_bytes`` in addition.
+        Then go on to free up to ``backlog_bytes`` more, but stop at BACKLOG_KEYS_MAX keys in all.
         """
         populated = {keys.number: keys for keys in databases if len(keys)}
         samplers = {
@@ -87,8 +86,8 @@ class Evictor:
                     samplers[keys.number].remove(key)
                     wanted_bytes -= keys.memory_usage(key)
         finally:
-            # Put the chosen keys back into the samplers. The keys exist until their EVICT commands
-            # are applied, and those commands may never be committed.
+            # The loop took each chosen key out of its sampler, so as not to draw it twice. Put the
+            # keys back, because their EVICT commands may never be committed.
             for number, key in chosen:
                 samplers[number].add(key)
         for (number, key), version in chosen.items():
@@ -109,7 +108,8 @@ class Evictor:
         """Pop the best candidate that can still be evicted, and was not used since it was sampled."""
         pool = self._pool
         if self._kind == "random":
-            # The random policy draws new keys for each eviction, so start with an empty pool.
+            # Other policies keep the unused candidates for the next eviction. The random policy
+            # must draw new keys each time, so it drops them.
             self._pool = []
         while pool:
             rank, number, key = pool.pop(0)

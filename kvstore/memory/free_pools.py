@@ -35,7 +35,8 @@ _OFFSETS: Final = range(_HEADER_BYTES, POOL_BYTES - _BLOCK_BYTES + 1, _BLOCK_BYT
 # takes a few milliseconds.
 BATCH_POOLS: Final = 64
 _BATCH_BLOCKS: Final = BATCH_POOLS * len(_OFFSETS)
-# The memory that one batch of pools returns to the OS. The first page of each pool must stay.
+# The memory that the OS gets back from BATCH_POOLS pools. Each pool keeps its first page, which
+# holds the allocator's header.
 BATCH_BYTES: Final = BATCH_POOLS * (POOL_BYTES - mmap.PAGESIZE)
 # ``renew`` frees this many neighboring pools at a time. Python unmaps an arena only if all its
 # pools are free at once, so the number must be large enough to span whole arenas.
@@ -48,13 +49,16 @@ class FreePools:
     """Holds unused pools of Python's allocator, whose pages were returned to the OS. Thread-safe."""
 
     def __init__(self) -> None:
-        self._batches: list[array[int]] = []  # the addresses of each batch's pools
+        # The addresses of the memory pools taken from Python's allocator: one array for each
+        # successful ``take_batch``.
+        self._batches: list[array[int]] = []
         self._lock = threading.Lock()
 
     def take_batch(self) -> bool:
-        """Allocate a batch of Python's unused pools, and let the OS discard their pages.
+        """Return about 1 MiB of the unused memory in Python's allocator to the OS.
 
-        Returns False if no unused pool was found.
+        This allocates some unused pools, so that Python can't put objects there, and lets the OS
+        discard their pages. Returns False if no unused pool was found.
         """
         if not (IS_SUPPORTED and _has_calls()):
             return False
@@ -67,13 +71,15 @@ class FreePools:
                 blocks.extend(map(allocate, repeat(_BLOCK_BYTES, _BATCH_BLOCKS)))
                 return blocks[-_BATCH_BLOCKS:]
 
-            # Python's allocator first hands out the free blocks of partly used pools. Keep
-            # allocating until we own every block of some pools.
+            # A pool's pages may be discarded only if we own every block in it. Python's allocator
+            # first hands out the free blocks of partly used pools, so keep allocating until we get
+            # whole pools.
             while not pools and not has_mapped_arena():
                 pools = _find_whole_pools(allocate_batch())
-            # Python keeps one empty arena as a spare, and uses it last. If our pools came from that
-            # arena, Python would just map a new one, and nothing would be saved. To find out,
-            # allocate two more batches, and give up if that makes Python map new memory.
+            # Python keeps one empty arena as a spare, and uses it last. Taking pools from the spare
+            # saves nothing, because Python would just map a new arena. To detect that, allocate
+            # about 2 MiB more. If Python has to map new memory for it, give up the pools found
+            # above.
             allocate_batch()
             allocate_batch()
             if has_mapped_arena():
@@ -88,7 +94,10 @@ class FreePools:
             return bool(pools)
 
     def give_back_batch(self) -> bool:
-        """Free one batch of pools, so that Python can reuse them. Returns False if none is held."""
+        """Undo one ``take_batch``, so that Python can use that memory again.
+
+        Returns False if there is nothing to undo.
+        """
         with self._lock:
             if not self._batches:
                 return False
@@ -96,10 +105,10 @@ class FreePools:
             return True
 
     def renew(self) -> Iterator[None]:
-        """Hand all held pools back to Python's allocator, and then allocate the unused ones again.
+        """Free all pools that ``take_batch`` has allocated, and then take the unused pools again.
 
-        In between, Python can unmap the arenas in which our pools were the last ones in use. Yields
-        after each batch, so that the caller can pause.
+        A taken pool keeps its whole arena mapped. Freeing the pools lets Python unmap each arena
+        that holds nothing else. Yields after each ``take_batch``, so that the caller can pause.
         """
         with self._lock:
             pools, self._batches = sorted(chain.from_iterable(self._batches)), []
@@ -117,28 +126,32 @@ def _give_back(pools: Iterable[int]) -> None:
 
 
 def _watch_for_new_arena() -> Callable[[], bool]:
-    """Return a function that tells whether this thread has touched new memory since this call."""
+    """Start watching for newly mapped memory. Return a function that tells if there is any.
+
+    The function must be called on the same thread, because it counts the thread's page faults.
+    """
 
     def count_faults() -> int:
         return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
 
     faults_max = count_faults() + BATCH_BYTES // 2 // mmap.PAGESIZE
-    # Watch the resident size too, because a huge page adds 2 MiB with a single page fault.
+    # Counting page faults is not enough, because one fault can map a huge page of 2 MiB. So watch
+    # the resident size too.
     limit_bytes = resident_bytes() + _HUGE_PAGE_BYTES
     return lambda: count_faults() > faults_max or resident_bytes() >= limit_bytes
 
 
 def _find_whole_pools(blocks: Iterable[int]) -> set[int]:
-    """Return the addresses of the pools all of whose blocks are among ``blocks``."""
+    """Return the addresses of the memory pools that consist entirely of these ``blocks``."""
     counts = Counter(each - each % POOL_BYTES for each in blocks if each % POOL_BYTES in _OFFSETS)
     return {pool for pool, count in counts.items() if count == len(_OFFSETS)}
 
 
 @cache
 def _has_calls() -> bool:
-    """Return whether the allocator's functions and per-thread page fault counts are available.
+    """Return whether we can call Python's C allocator, and count a thread's page faults.
 
-    A statically linked Python exports no functions, and a sandbox may not count page faults.
+    A statically linked Python does not export the allocator, and a sandbox may not count faults.
     """
     try:
         _functions()

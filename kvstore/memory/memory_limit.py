@@ -24,12 +24,14 @@ from kvstore.state.memory_budget import data_bytes_max
 from kvstore.version import MEMORY_GUARD_LEVEL
 from raft.node import RaftNode
 
-# A write may normally evict twice its own size, but always up to this many bytes. A small key takes
-# many times more memory than the command that creates it.
+# One write may evict keys worth twice its own size, or this many bytes if that is more. Twice the
+# size is too little for a small write, whose key takes many times more memory than the command.
 EVICTED_BYTES_MIN: Final = 1024 * 1024
-# The longest wait for the store lock. It is short because all clients may be waiting meanwhile.
+# The longest that a memory check waits for the store lock. It is short because the wait may hold up
+# all clients.
 EVICT_WAIT_S: Final = 0.05
-# After a command was refused for lack of memory, eviction keeps room for its retry this long.
+# After a command is refused for lack of memory, extra keys are evicted so that a retry will fit.
+# That goes on for this long.
 RETRY_WAIT_MS: Final = 10_000
 # To estimate the total size of the keys with a TTL, at most this many of them are measured. The
 # others are assumed to be similar.
@@ -53,15 +55,16 @@ class MemoryLimit:
         self._bytes_max = 0
         self.is_set = False  # lets requests skip all memory checks when there is no limit
         self._has_caught_up = has_caught_up
-        # The total size of the writes that secondaries had forwarded to this node at the last call
-        # of ``due_evictions``. The next call makes room for the writes that came since.
+        # The node's running total of bytes in writes forwarded by secondaries, as ``due_evictions``
+        # last saw it. Its next call evicts keys for the increase.
         self._forwarded_bytes = 0
-        # The size of the data when the limit last changed, lowered as the data shrinks. After the
-        # limit was reduced, writes only have to evict down to this size, and the cron evicts the
-        # rest.
+        # The smallest size that the data has had since --max-memory last changed. Right after the
+        # limit is lowered, a write only has to evict down to this size. The cron evicts the rest,
+        # down to the new limit.
         self._left_bytes = 0
-        # The size of the element that each client has popped, if this node keeps a copy in case it
-        # has to put the element back. Only clients of batch sessions (``ONCE BATCH``) appear here.
+        # For each client, the size of the element that it has popped but not yet acknowledged. The
+        # node keeps a copy, to requeue the element if the client dies. Only clients that use ``ONCE
+        # BATCH`` acknowledge pops.
         self.popped_bytes: dict[object, int] = {}
         # The size of the data without a TTL, which a volatile-* policy can't evict.
         self._lasting_bytes = 0
@@ -87,15 +90,15 @@ class MemoryLimit:
 
     @property
     def _counted_bytes(self) -> int:
-        """The size of the data, plus the popped elements that are put back if their clients die."""
+        """The size of the data, plus the copies of popped elements not yet acknowledged."""
         return self._machine.store.memory_bytes + sum(self.popped_bytes.copy().values())
 
     @property
     def excess_bytes(self) -> int:
-        """The number of bytes by which the data exceeds its share of the limit.
+        """How many bytes the data is over the part of --max-memory that is meant for data.
 
-        A starting node may yet learn from the log that CONFIG SET raised the limit. Until it has
-        caught up it reports no excess, or it could evict keys needlessly.
+        A starting node reports no excess until it has caught up with the log. The log may have a
+        CONFIG SET that raises the limit, which would make any eviction needless.
         """
         limit = self._bytes_max
         excess_bytes = self._counted_bytes - data_bytes_max(limit) if limit else 0
@@ -104,7 +107,9 @@ class MemoryLimit:
     def command_bytes_max(self, level: int) -> int:
         """Return the memory limit to put into this node's log entries, or 0 for none.
 
-        ``kvstore/data/engine/memory_guard.py`` enforces it when the entries are applied.
+        A command such as COPY is refused while it is applied, if it would exceed the limit. All
+        nodes must decide alike, so they take the limit from the entry, not from their own settings.
+        See ``kvstore/data/engine/memory_guard.py``.
         """
         limit = self._bytes_max
         if not limit or level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
@@ -114,9 +119,9 @@ class MemoryLimit:
     def _ceiling_bytes(self) -> int:
         """Return the size of the data above which writes must evict keys.
 
-        This is normally the data's share of --max-memory. But just after the limit was lowered, the
-        data may be far above its share. The result is then the smallest size that the data has had
-        since, so that writes need not wait for the whole surplus to be evicted.
+        This is normally --max-memory minus the node's own overhead. But just after --max-memory was
+        lowered, the data may be far larger, and a write should not wait until all of that is
+        evicted. So the threshold starts at the data's current size, and follows it down.
         """
         data_bytes = data_bytes_max(self._bytes_max)
         if self._left_bytes > data_bytes:
@@ -125,9 +130,9 @@ class MemoryLimit:
 
     @property
     def overflow_bytes(self) -> int:
-        """The bytes by which writes have taken the data over its limit.
+        """How many bytes the data is over its limit as a result of writes.
 
-        If the data is over the limit because the limit was lowered, that part does not count.
+        Unlike ``excess_bytes``, this leaves out any excess that comes from lowering the limit.
         """
         if self.excess_bytes <= 0:
             return 0
@@ -135,14 +140,18 @@ class MemoryLimit:
 
     @property
     def reserve_bytes(self) -> int:
-        """The size of the consumer reserve: see ``kvstore/memory/consumer_reserve.py``."""
+        """How far a queue worker may exceed the memory limit to push a popped job back.
+
+        See ``kvstore/memory/consumer_reserve.py``.
+        """
         return memory_budget.consumer_reserve_bytes(self._bytes_max)
 
     @property
     def _bytes_to_evict(self) -> int:
-        """The bytes over the limit, plus the room that a recently refused command needs.
+        """How many bytes eviction should free.
 
-        If a command was refused for lack of memory, evicting more lets its retry succeed.
+        This is the excess over the limit. If a command was just refused for lack of memory, the
+        bytes that it needs are added, so that a retry can succeed.
         """
         guard = self._machine.store.keys.blocks.memory_guard
         if (
@@ -151,8 +160,9 @@ class MemoryLimit:
             and self._has_caught_up()
             and self._node.cluster_clock.now_ms() < guard.wanted_ms + RETRY_WAIT_MS
         ):
-            # Commands may exceed the data limit by a margin. Let the retried command use half of
-            # that margin, and evict for the rest of its need. The other half is for other writes.
+            # A command may exceed the data limit by a margin, so eviction need not free all that
+            # the refused command wants. Count on half of the margin, and leave the other half to
+            # other writes.
             spare_bytes = memory_budget.command_margin_bytes(self._bytes_max) // 2
             return self.excess_bytes + max(0, guard.wanted_bytes - spare_bytes)
         return self.excess_bytes
@@ -189,9 +199,9 @@ class MemoryLimit:
         """Return whether evicting all evictable keys would get the data below the limit.
 
         Under a volatile-* policy, only keys with a TTL are evictable. If there are very many, their
-        size is estimated from a sample. The estimate then only has to cover what writes have added
-        (``overflow_bytes``). Otherwise a low estimate could make a cache refuse writes after its
-        limit was lowered.
+        size is estimated from a sample, and may come out too low. A cache whose limit was just
+        lowered would then refuse writes. So in that case the question is only whether eviction can
+        free what writes have added (``overflow_bytes``).
 
         This may take the store lock.
         """
@@ -201,9 +211,11 @@ class MemoryLimit:
         count = sum(keys.expiring_count for keys in store.databases)
         wanted_bytes = self.excess_bytes if count <= _MEASURED_KEYS_MAX else self.overflow_bytes
         if count * store.keys.overheads.key_bytes >= wanted_bytes:
-            return True  # the common case in a cache
+            return True  # The keys' fixed overhead alone is enough, as is usual in a cache.
         if not self._machine.try_lock(EVICT_WAIT_S):
-            return True  # the lock is busy, so allow this write; the next one checks again
+            # The keys can't be measured without the lock. Allow this write rather than wait longer.
+            # The next write tries again.
+            return True
         try:
             # Evictions may have been applied while we waited for the lock, so less may be needed.
             wanted_bytes = min(wanted_bytes, self.excess_bytes)
@@ -219,7 +231,10 @@ class MemoryLimit:
         return int(scale * sum(islice(sizes, _MEASURED_KEYS_MAX)))
 
     def cron(self) -> None:
-        """Keep ``unevictable_bytes`` up to date. It measures keys only if the memory is filling up."""
+        """Keep ``unevictable_bytes`` up to date.
+
+        To save work, keys are measured only while the data is above half of its limit.
+        """
         if (now_s := self._node.clock.now_s()) < self._measured_s + _MEASURE_INTERVAL_S:
             return
         is_filling = 0 < data_bytes_max(self._bytes_max) // 2 < self._counted_bytes
@@ -234,7 +249,11 @@ class MemoryLimit:
 
     @property
     def unevictable_bytes(self) -> int:
-        """The size of the data that the policy may not evict. May be 0 while memory is ample."""
+        """The size of the data that the eviction policy may not evict.
+
+        This may be 0 while the data is below half of its limit, because ``cron`` does not measure
+        it then.
+        """
         if has_candidates(self.evictor.policy, self._machine.store.databases):
             return min(self._lasting_bytes, self._counted_bytes)
         return data_bytes_max(self._bytes_max) + self.excess_bytes
@@ -245,10 +264,12 @@ class MemoryLimit:
         With TTLs in use a few expired keys always exist, so their mere presence is not enough.
         """
         if not self._machine.try_lock(EVICT_WAIT_S):
-            return True  # the lock is busy, so allow this write; the next one checks again
+            # The expired keys can't be measured without the lock. Allow this write rather than wait
+            # longer. The next write tries again.
+            return True
         try:
             excess_bytes, now_ms = self.excess_bytes, self._node.cluster_clock.now_ms()
-            if excess_bytes <= 0:  # a deletion was applied before this thread had the lock
+            if excess_bytes <= 0:  # keys were deleted while we waited for the lock
                 return True
             return self._machine.store.expired_bytes(now_ms, excess_bytes) >= excess_bytes
         finally:
@@ -272,10 +293,10 @@ class MemoryLimit:
     def due_evictions(self) -> list[Write]:
         """Return the EVICT commands that the primary's cron should propose.
 
-        Secondaries don't evict, so these commands make room for the writes that secondaries have
-        forwarded since the last call. If the data is still over the limit, for example because the
-        limit was lowered, they evict a limited number of further keys. The caller holds the store
-        lock.
+        Secondaries forward writes to the primary without evicting for them. So the commands first
+        make room for the writes forwarded since the last call. If the data is still over the limit,
+        for example because the limit was lowered, a limited number of further keys are evicted. The
+        caller holds the store lock.
         """
         before, self._forwarded_bytes = (
             self._forwarded_bytes,
@@ -286,10 +307,10 @@ class MemoryLimit:
     def _choose_evictions(self, bytes_max: int, *, with_backlog: bool = False) -> list[Write]:
         """Return EVICT commands that bring the data toward the limit, if the policy allows any.
 
-        They free what writes have added above the limit (``overflow_bytes``), but at most
-        ``bytes_max``. Callers pass twice the size of their writes, so eviction keeps up, and no
-        write waits long. ``bytes_max`` is raised by twice the data that commands such as COPY have
-        created since the last call, and to at least EVICTED_BYTES_MIN.
+        The commands free ``overflow_bytes``, up to a cap that keeps a write from waiting long. The
+        cap is ``bytes_max``, for which callers pass twice the size of their writes, so that
+        eviction keeps up. Commands such as COPY create more data than their own size, so twice that
+        data is added to the cap. The cap is never below EVICTED_BYTES_MIN.
 
         With ``with_backlog``, a limited number of further keys are evicted if the data is still
         over the limit, for example because the limit was lowered.

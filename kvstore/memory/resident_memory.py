@@ -1,8 +1,8 @@
-"""The process's resident memory: measures it, and returns free pages near ``--max-memory``.
+"""Measures the process's resident memory, and trims the heap when it exceeds ``--max-memory``.
 
 When the sizes of values change, deleted values leave holes in the heap that new ones don't fit
-into. The heap then grows although the data does not, and the holes stay resident until they are
-trimmed.
+into. The heap then grows although the data does not. Trimming returns the free pages in those holes
+to the OS.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from kvstore.state.memory_budget import release_freed_memory_to_os
 from raft.util.libc import IS_LINUX
 
 _PAGE_BYTES: Final = resource.getpagesize()
-# A trim stops all threads that allocate, and takes longer the more holes there are. So the next one
-# waits until the process has grown by this share of the limit.
+# Returning free heap pages to the OS stops all threads that allocate, and is slow on a fragmented
+# heap. So it is repeated only after the process has grown by --max-memory divided by this number.
 _GROWTH_SHARE: Final = 32
 
 
@@ -44,7 +44,7 @@ def read_proc_file(path: str) -> bytes:
 
 
 class HeapTrimmer:
-    """Returns free heap pages to the OS while the process grows above the limit.
+    """Returns free heap pages to the OS whenever the process is over --max-memory and growing.
 
     It runs on the thread ``server-cron``.
     """

@@ -15,10 +15,10 @@ class ClientPacers:
     """Token buckets that limit how fast a node wakes client threads and closes connections."""
 
     def __init__(self, loop: EventLoop) -> None:
-        self.requests = Pacer(loop)  # paces waking the threads that have a request to answer
+        self.requests = Pacer(loop)  # Limits how fast client threads are woken to answer a request.
         self.exits = Pacer(loop)  # paces waking the threads that only have to close or exit
-        # Closes connections directly on the event loop, without waking a thread. It gets a high
-        # rate because it must keep up with new connections.
+        # Limits how fast the event loop closes connections itself, without waking a thread. This
+        # limit is high, because closing must keep up with the arrival of new connections.
         self.closes = Pacer(loop, iteration_tokens_min=TOKENS_MAX)
 
     def close(self) -> None:

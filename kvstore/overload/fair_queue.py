@@ -2,8 +2,10 @@
 
 This is start-time fair queuing with a bounded depth (Goyal et al., SIGCOMM 1996; Jin et al.,
 SIGMETRICS 2004). Work is measured in estimated processor time: see
-``kvstore/execution/request_cost.py``. A *quantum* is the most work that one request may hold, and a
-*turn* is a client's right to have one request in flight. docs/adr/0058 has the reasons.
+``kvstore/execution/request_cost.py``. docs/adr/0058 has the reasons. Two terms are used here:
+
+- A *quantum* is a time slice, normally 15 ms: the most processor time that one request may cost.
+- A *turn* is the permission to run one request. Clients queue for it.
 
 Rule 1: while other clients are active, a pipeline is cut into requests of one quantum each. A
 client has only one request in flight, so the rest of its pipeline waits in its connection, in
@@ -12,13 +14,13 @@ order.
 Rule 2: every request needs a turn, unless it is short. The requests in flight cost at most DEPTH
 quanta in total. The next turn goes to the client that has used the least processor time.
 
-Rule 3: no request is refused, and no client waits for another's stuck request. So a request that
-runs too long stops counting as in flight. While there is no primary, any request may get stuck, so
-none has to wait for a turn.
+Rule 3: no request is refused, and a stuck request must not hold up other clients. A request that
+runs too long therefore stops counting toward DEPTH. While there is no primary, any request may get
+stuck, so all run without waiting for a turn.
 
 Rule 4: a wrong estimate has no lasting effect. A client is never charged more than the time that
-its turn really took. The cost of a client's reads is estimated from its last ones, and that
-estimate is halved with each request until it is measured again.
+its turn really took. The cost of a client's reads is estimated from its last measured reads. An old
+measurement fades, because each further request halves it.
 
 Any thread may call the methods. ``start`` callbacks run without the lock, and must not block.
 """
@@ -34,28 +36,32 @@ from typing import Final
 
 from raft.transport.event_loop import EventLoop
 
-# The *quantum*: a pipeline is cut into requests that each cost at most this much processor time. A
-# shorter one would shorten other clients' waits, but a pipeline would need more commits.
+# The *quantum*, or time slice: a pipeline is cut into requests that each cost at most this much
+# processor time. With a smaller value, other clients would wait less, but a pipeline would need
+# more commits.
 QUANTUM_S: Final = 0.015
-# If the network or the disk is slow, the quantum (the processor time allowed for one request) grows
-# to this multiple of their latency. A pipeline then spends at most a fifth of its time waiting for
-# them.
+# Each slice of a pipeline waits for one commit. If commits are slow, the slices are enlarged to
+# take this many times the commit latency in processor time. With 4, a pipeline works four times as
+# long as it waits.
 LATENCIES_PER_QUANTUM: Final = 4
-# The processor time allowed for one request of a client that has the node to itself. Only a
-# pipeline of very slow commands reaches this. It limits the wait of a client that arrives
-# meanwhile.
+# The most processor time that one slice of a pipeline may cost while no other client is active. A
+# client that arrives during the slice waits no longer than this. Only very slow commands fill such
+# a slice.
 LONE_QUANTUM_S: Final = 1.0
-# A client has the node to itself if no other client was served for this long.
+# If no other client was served for this long, a client's pipeline is cut into larger slices
+# (LONE_QUANTUM_S).
 LONE_AFTER_S: Final = 2.0
-# The limit on the total cost of the requests in flight, as a multiple of the largest request (one
-# quantum). One large request is executed while another is replicated, and small requests fit into
-# the remaining 0.3.
+# The requests in flight may together cost this many times as much as the largest allowed request.
+# 2.3 leaves room for one large request that is executing, a second that is being replicated, and
+# some small ones.
 DEPTH: Final = 2.3
-# A request that runs on a client's own thread counts as at least this much processor time. However
-# little the thread has to do, the event loop must wait for it to release the GIL.
+# The least processor time that the fair queue assumes for a request that runs on a client's own
+# thread. Even if the thread has little to do, it takes the GIL, and the event loop must wait to get
+# the GIL back.
 THREAD_S: Final = 0.004
-# A request that has been in flight for this many quanta stops counting toward the limit, so that it
-# can't block other clients. This is also the most that a client is charged for one request.
+# A request that is still in flight after this many time slices (quanta) is taken to be stuck. It
+# then stops counting toward DEPTH, so that other clients can go ahead. No request adds more than
+# this to its client's recorded processor time.
 EXPIRY_QUANTA: Final = 20
 
 
@@ -69,7 +75,7 @@ class Flow:
         # Each request adds its cost, so a client that has used more is queued further back.
         self.finish_s = 0.0
         self.read_s = 0.0  # the processor time per read command in the client's last request
-        self.turn: Turn | None = None  # the turn that the client holds or waits for
+        self.turn: Turn | None = None  # the client's request that is queued or running
 
 
 class Turn:
@@ -94,20 +100,22 @@ class FairQueue:
         self._clock, self._has_leader = loop.clock, has_leader
         self._expiry = loop.call_at(math.inf, self._expire_turns)  # a timer, set while clients wait
         self.quantum_s = QUANTUM_S
-        # The client that was served last, when that was, and when any other client was last served.
-        # They show whether a client has the node to itself. They need no lock, because a race only
-        # changes where one pipeline is cut into requests.
+        # These three fields tell ``quantum_for`` whether only one client is active. They hold the
+        # client that was served last, the time of that, and the last time that any other client was
+        # served. They need no lock, because a race only changes the size of one slice of a
+        # pipeline.
         self._last_flow: Flow | None = None
         self._last_s = self._other_s = -math.inf
         self._lock = threading.Lock()  # guards the fields below, and those of each Flow and Turn
         # The virtual time of fair queuing: roughly the processor time that each busy client has
         # had.
         self._virtual_s = 0.0
-        # The waiting requests, as a heap ordered by virtual start time and then by arrival.
+        # A heap of the waiting requests. The client that has used the least processor time comes
+        # first, and ties go by arrival.
         self._waiting: list[tuple[float, int, Turn]] = []
         self._arrivals = itertools.count()
         self._in_flight: dict[Turn, None] = {}  # the running requests, oldest first
-        self._in_flight_s = 0.0  # the sum of ``size_s`` over ``_in_flight``
+        self._in_flight_s = 0.0  # the running requests' total cost, which DEPTH limits
         self._is_closed = False
 
     @property
@@ -116,7 +124,7 @@ class FairQueue:
         return len(self._waiting)
 
     def set_latency(self, latency_s: float) -> None:
-        """Allow larger requests if commits are slow, so that a pipeline needs fewer commits.
+        """Cut pipelines into larger slices if commits are slow, as each slice needs a commit.
 
         ``latency_s`` is the time that a commit waits for the network and the disk.
         """
@@ -125,7 +133,7 @@ class FairQueue:
     def record_served(self, flow: Flow) -> None:
         """Record that a client's request was answered.
 
-        ``quantum_for`` uses this to tell whether a client has the node to itself.
+        ``quantum_for`` allows a client larger requests if no other client was answered recently.
         """
         if flow is not self._last_flow:
             self._last_flow, self._other_s = flow, self._last_s
@@ -143,13 +151,13 @@ class FairQueue:
     ) -> bool:
         """Return True if the client's request may run now. Otherwise queue it, and return False.
 
-        ``start`` is called when a queued request may run. In both cases, the caller must call
-        ``end_turn`` when the request is over.
+        If the request is queued, ``start`` is called once it may run. Whatever this method returns,
+        call ``end_turn`` when the request is over.
         """
         size_s = min(max(cost_s, THREAD_S * is_on_thread), self.quantum_s)
         turn = flow.turn = Turn(flow, cost_s, size_s, start)
-        # Halve the client's measured cost per read with each request. Reads in a transaction or
-        # between writes are not measured, so one high measurement might otherwise stay forever.
+        # Let the client's last measured cost per read fade. Reads in a transaction or between
+        # writes are not measured, so one high measurement might otherwise never be replaced.
         flow.read_s /= 2
         with self._lock:
             start_s = max(self._virtual_s, flow.finish_s)
@@ -163,7 +171,7 @@ class FairQueue:
         return False
 
     def end_turn(self, flow: Flow) -> None:
-        """Record that the client's request is over, and start the waiting requests that now fit."""
+        """Record that the client's request is over, and start queued requests in its place."""
         if (turn := flow.turn) is None:
             return
         flow.turn = None
@@ -176,9 +184,10 @@ class FairQueue:
             self._grant_due()
 
     def _expire_turns(self) -> None:
-        """Stop counting requests that have run too long, so that waiting clients can go ahead.
+        """Let queued requests overtake those that have been running for too long.
 
-        Runs on the event loop.
+        The slow requests go on, but stop counting toward the limit on work in flight. Runs on the
+        event loop.
         """
         if not self._waiting:
             return
@@ -217,10 +226,11 @@ class FairQueue:
         charge_s = self._charge_s(turn)
         self._virtual_s = max(self._virtual_s, start_s)
         turn.flow.finish_s = self._virtual_s + charge_s
-        # Advance the virtual time a little with each request, as WF2Q+ does. New connections are
-        # queued at the current virtual time, so if it stood still, a stream of them could starve
-        # the older clients. Advancing by only half of the cost per active client still keeps new
-        # connections near the front of the queue.
+        # A new connection enters the queue at the current virtual time, ahead of clients that have
+        # used more. If that time stood still, a stream of new connections could starve the older
+        # clients. So each request advances it, as in the WF2Q+ algorithm. A fair step would be the
+        # request's cost divided by the number of active clients. Half of that still keeps new
+        # connections near the front.
         self._virtual_s += charge_s / (2 * (1 + len(self._waiting) + len(self._in_flight)))
         turn.start, turn.granted_s = None, self._clock.now_s()
         self._in_flight[turn] = None

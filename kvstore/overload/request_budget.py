@@ -10,13 +10,13 @@ request of any size gets through, and a lane holds at most its limit plus one re
 
 Rule 2: connections are served in the order in which they first asked, so none starves.
 
-Rule 3: a reservation is a lease: it expires after a while, and its bytes then no longer count. So
+Rule 3: a reservation expires after a while, and its bytes then stop counting toward the limit. So
 nobody waits long for a client that is slow to send or to read, is paused, or leaves a transaction
 open. If a command such as BLPOP blocks, its reservation ends at once.
 
-Rule 4: requests with long values have their own lane, so that other requests don't wait seconds for
-them. A third lane is for long replies that copy the data. A connection reserves there before it
-builds such a reply.
+Rule 4: one lane is for ordinary requests. The second is for requests with long values, so that
+ordinary ones don't wait seconds for them. The third is for long replies that need a copy of the
+data in memory. A connection reserves bytes in the third lane before it builds such a reply.
 
 Any thread may call the methods. Only ``reserve`` and ``build_reply`` block.
 """
@@ -33,8 +33,8 @@ from kvstore.protocol.replies import ChunkedBytes
 from raft.transport.event_loop import EventLoop
 
 LEASE_S: Final = 1.0
-# A connection's reservation of bytes expires after LEASE_S, plus the time that it takes to receive
-# and commit those bytes at this rate.
+# The speed that is assumed for receiving and committing a large request. Memory that is reserved
+# for a request stays reserved for LEASE_S plus the request's size divided by this speed.
 SLOW_BYTES_PER_S: Final = 4 << 20
 LEASE_S_MAX: Final = 20.0
 # A command with a longer value is slow, because it is written to the Raft log one chunk at a time.
@@ -44,13 +44,14 @@ LONG_VALUE_BYTES: Final = 1 << 20
 
 @dataclass(slots=True)
 class _Reservation:
-    """The bytes that one connection has reserved in a lane."""
+    """The memory that one connection has reserved for its requests or its reply."""
 
-    # When the reservation was made, which determines when it expires. Time spent waiting for room
-    # is added, so that it does not count.
+    # The time from which the reservation's expiry is computed. It starts as the time of creation,
+    # and moves later by each wait for more memory.
     began_s: float
     size_bytes: int = 0
-    expires_s: float = math.inf  # when the reservation expires; never while it waits for room
+    # When the reservation expires. This is infinite while the connection waits for more memory.
+    expires_s: float = math.inf
     wanted_bytes: int = 0  # the additional bytes that the connection waits for
     granted: threading.Event | None = None  # wakes the connection once ``wanted_bytes`` fit
 
@@ -60,7 +61,8 @@ class RequestBudget:
 
     def __init__(self, loop: EventLoop) -> None:
         self.is_limited = False
-        # Whether a limit was ever set. If so, reservations may exist although the limit is gone.
+        # Whether a limit was ever set. Connections may still hold reserved memory after the limit
+        # is removed, and must release it.
         self.was_limited = False
         self._short, self._long, self.replies = Lane(loop), Lane(loop), Lane(loop)
         self._lanes = self._short, self._long, self.replies
@@ -68,7 +70,7 @@ class RequestBudget:
         self._unbuilt_reply_bytes = 0
 
     def set_limit(self, bytes_max: int) -> None:
-        """Set the limit of each lane; 0: no limit."""
+        """Set the byte limit of each budget: short requests, long ones and replies. 0: no limit."""
         self.is_limited = bytes_max > 0
         self.was_limited |= self.is_limited
         self._unbuilt_reply_bytes = bytes_max // 2
@@ -76,11 +78,17 @@ class RequestBudget:
             lane.set_limit(bytes_max)
 
     def lane(self, owner: Hashable, value_bytes: int) -> Lane:
-        """Return the lane in which ``owner`` must reserve for an argument of this size."""
+        """Return the budget, for short or for long requests, that an argument of this size uses.
+
+        A connection ``owner`` that already uses the budget for long requests stays there.
+        """
         return self._long if value_bytes > LONG_VALUE_BYTES or owner in self._long else self._short
 
     def build_reply(self, owner: Hashable, build: Callable[[], ChunkedBytes]) -> ChunkedBytes:
-        """Wait until a long reply may be built, and build it. Call ``release`` when it is sent."""
+        """Reserve memory for a long reply, waiting if others use it all, and then call ``build``.
+
+        Call ``release`` when the reply has been sent.
+        """
         if not (reserved_bytes := self._unbuilt_reply_bytes):
             return build()
         self.replies.reserve(owner, reserved_bytes)
@@ -90,34 +98,34 @@ class RequestBudget:
         return reply
 
     def on_idle(self, owner: Hashable, *, keeps: bool) -> None:
-        """Give up the reserved bytes of a connection that has gone idle, now or soon.
+        """Release the memory that the connection ``owner`` has reserved, as it has gone idle.
 
-        ``owner`` is waiting for its client's next request, for a key (as in BLPOP), or for the end
-        of CLIENT PAUSE. ``keeps`` says that it still has requests in memory, such as those queued
-        by MULTI. Its reservations then expire within LEASE_S. Otherwise they end now.
+        It is waiting for its client's next request, for a key (as in BLPOP), or for the end of
+        CLIENT PAUSE. Set ``keeps`` if it still holds requests in memory, such as those queued by
+        MULTI. The release is then delayed by up to LEASE_S.
         """
         for lane in self._lanes:
             if owner in lane:
                 (lane.await_client if keeps else lane.release)(owner)
 
     def release(self, owner: Hashable) -> None:
-        """End ``owner``'s reservations, if it has any."""
+        """Release any memory that the connection ``owner`` has reserved."""
         self.on_idle(owner, keeps=False)
 
 
 class Lane:
-    """One budget of bytes, with the connections that hold a part of it or wait for one."""
+    """A memory budget. Connections reserve bytes from it, and wait if too few are left."""
 
     def __init__(self, loop: EventLoop) -> None:
         self._clock = loop.clock
-        # a timer for the earliest lease's end
+        # This timer fires when the next reservation of memory expires.
         self._expiry = loop.call_at(math.inf, self._expire_leases)
         # Guards the fields below. It is never held during I/O or a wait.
         self._lock = threading.Lock()
         self._bytes_max = 0
         self._reserved_bytes = 0
         self._holders: dict[Hashable, _Reservation] = {}  # oldest first
-        # The connections that wait for their first reservation, in order of arrival.
+        # The connections that wait for memory and have none reserved yet, in order of arrival.
         self._newcomers: dict[Hashable, _Reservation] = {}
 
     def __contains__(self, owner: Hashable) -> bool:
@@ -151,7 +159,7 @@ class Lane:
             return True
 
     def reserve(self, owner: Hashable, size_bytes: int) -> None:
-        """Add to ``owner``'s reservation. Waits until the limit allows it."""
+        """Reserve more memory for the connection ``owner``. Blocks until the budget has room."""
         if self.try_reserve(owner, size_bytes):
             return
         granted = threading.Event()
@@ -159,25 +167,26 @@ class Lane:
             held = self._holders.get(owner)
             if held is None:
                 held = self._newcomers[owner] = _Reservation(self._clock.now_s())
-            # The wait must not count toward the reservation's expiry, so move ``began_s`` forward
-            # by its length: subtract the current time here, and ``_wake_locked`` adds the end time.
+            # A reservation expires some time after ``began_s``, and time spent waiting must not
+            # count. So the length of this wait is added to ``began_s`` in two halves: this line
+            # subtracts the start time, and ``_wake_locked`` adds the end time.
             held.began_s -= self._clock.now_s()
             held.wanted_bytes, held.granted, held.expires_s = size_bytes, granted, math.inf
             self._grant_locked()
         granted.wait()
 
     def adjust(self, owner: Hashable, added_bytes: int) -> None:
-        """Correct ``owner``'s reservation by ``added_bytes``, which may be negative. Never waits."""
+        """Change the memory reserved for ``owner`` by ``added_bytes`` (+ or -). Never waits."""
         with self._lock:
             if (held := self._holders.get(owner)) is not None:
                 self._add_locked(held, added_bytes)
                 self._grant_locked()
 
     def await_client(self, owner: Hashable) -> None:
-        """Make ``owner``'s reservation expire within LEASE_S, because it now waits for its client.
+        """Release the memory reserved for ``owner`` within LEASE_S, as it waits for its client.
 
-        A large reservation normally lasts longer. If ``owner`` reserves more, it gets that time
-        back.
+        Memory for a large request normally stays reserved for longer. That longer time applies
+        again if ``owner`` reserves more.
         """
         with self._lock:
             if (held := self._holders.get(owner)) is not None:

@@ -36,7 +36,7 @@ class Work(NamedTuple):
 
 class _Tick(NamedTuple):
     at_s: float
-    busy_s: float  # the tick's length; only busy ticks are kept
+    busy_s: float  # the length of this cron tick, during which the node was busy
     sample: Counter[tuple[str, str]]  # microseconds of work, by client and command
 
 

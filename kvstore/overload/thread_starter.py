@@ -17,8 +17,8 @@ from typing import Final
 
 log = logging.getLogger(__name__)
 
-# These two durations are measured on the real clock, because they wait for the operating system.
-LINGER_S: Final = 0.1  # a burst has ended when no thread was deferred for this long
+# LINGER_S and RETRY_S use the real clock, not an injected one, because they wait for the OS.
+LINGER_S: Final = 0.1  # the background thread exits after this long without work
 RETRY_S: Final = 0.1
 
 Start = Callable[[], None]  # starts one thread, or raises RuntimeError
@@ -35,7 +35,10 @@ class ThreadStarter:
 
     @property
     def is_active(self) -> bool:
-        """Whether thread starts are deferred: a burst is going on, and the last start did not fail."""
+        """Whether ``start`` leaves starting a thread to the background thread.
+
+        It does during a burst of connections, unless the OS has just refused a thread.
+        """
         return self._is_running and not self._is_failing
 
     @property
@@ -44,7 +47,7 @@ class ThreadStarter:
         return len(self._deferred) + len(self._urgent)
 
     def activate(self) -> None:
-        """Launch the background thread, so that later calls of ``start`` only queue their thread.
+        """Launch the background thread, which from now on starts threads on behalf of ``start``.
 
         Does nothing if the system refuses another thread. This may block.
         """
@@ -63,15 +66,15 @@ class ThreadStarter:
         start()
 
     def hurry(self, start: Start) -> None:
-        """Move this deferred thread to the front of the queue, because it has work to do."""
+        """If this thread has yet to be started, start it before the others: it has work to do."""
         with self._changed:
             if start in self._deferred:
                 self._urgent[start] = self._deferred.pop(start)
 
     def cancel(self, start: Start) -> bool:
-        """Remove a thread from the queue of those to start, and return whether it was removed.
+        """Cancel the start of a thread, and return whether that succeeded.
 
-        It is too late if the thread was already started, or moved to the front by ``hurry``.
+        Returns False if the thread has already started, or if ``hurry`` was called for it.
         """
         with self._changed:
             if start not in self._deferred:

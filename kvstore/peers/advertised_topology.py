@@ -1,8 +1,9 @@
-"""Routing information: the advertised master, and the target shards after a migration.
+"""Where clients should connect: the data behind the replies to SENTINEL and CLUSTER commands.
 
-A node with data reads both from its store. A witness has no data, but must give the same Sentinel
-and Cluster replies. So the leader sends the information to the witness in an app message, which is
-a message between nodes outside the log. Such a message can be lost, so the leader repeats it.
+There are two items: the node to advertise as the master, and the shards of another store if all
+keys have migrated there. A node with data reads both from its store. A witness has no data, but
+must give the same replies. So the leader sends both to the witness, in a message outside the Raft
+log. Such a message can be lost, so the leader repeats it.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Routing:
 
     @property
     def other_shards(self) -> Sequence[Shard]:
-        """The shards of the store that all keys have migrated to. Empty if the keys are here."""
+        """After a migration to another cluster, that cluster's shards. Otherwise empty."""
         return (
             self._machine.store.migrated_shards
             if self._received is None
@@ -68,7 +69,10 @@ class Routing:
         )
 
     def send_to_witness(self) -> None:
-        """If this node leads, send the routing to the witness. Called several times a second."""
+        """If this node leads, tell the witness which master and shards to name to clients.
+
+        Called several times a second.
+        """
         witness_id = self._node.membership.witness_id
         if witness_id is None or not self._node.is_leader:
             return
@@ -83,9 +87,10 @@ class Routing:
             self._node.peers.send(witness_id, message, level=WITNESS_LEVEL)
 
     def on_message(self, applied_index: bytes, master: bytes, encoded_migration: bytes) -> None:
-        """Store the routing that a leader has sent to this witness.
+        """On a witness, store which master and shards to name to clients, as sent by the leader.
 
-        A message with a lower applied index is ignored, because it may come from a deposed leader.
+        A message with a lower applied index than the last is ignored, because it may come from a
+        deposed leader.
         """
         if self._received is None or self._received.applied_index <= int(applied_index):
             migration = MigrationState.decode(encoded_migration)

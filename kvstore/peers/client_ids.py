@@ -1,13 +1,13 @@
 """Client ids that are unique across the cluster and increase over time.
 
 An id combines cluster time, in TICKS_PER_MS ticks per millisecond, with the node number
-(``kvstore/state/node_numbers.py``), so nodes need no coordination. JavaScript represents ids
-exactly until the year 2109.
+(``kvstore/state/node_numbers.py``), so nodes need no coordination. Until the year 2109, ids stay
+below 2**53, so JavaScript clients read them without rounding.
 
-A node has no number right after it joins, or while a member is older than 0.6.0. It then counts up
-from a random value. If two such nodes have a million clients each, the chance that their ids
-overlap is about one in a billion. These ids are smaller than those with a node number, and larger
-than those of older versions, which count from 1.
+A node has no number right after it joins, or while a member is older than 0.6.0. Such a node takes
+its ids from a counter that starts at a random value. If two such nodes have a million clients each,
+the chance that their ids overlap is about one in a billion. These ids are smaller than those with a
+node number, and larger than those of older versions, which count from 1.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class ClientIdGenerator:
 
     def next(self) -> int:
         """Return a new client id. Any thread; the store lock is not needed."""
-        # Ids are normally built from the cluster's clock. Until that clock is synchronized it may
-        # be behind, and would repeat ids from before this node's restart. So use the fallback
-        # counter until then.
+        # An id normally contains the time. But until this node has synchronized its clock with the
+        # leader's, the clock may be behind, and would repeat ids from before a restart. So take ids
+        # from a counter with a random start until then.
         node_number = self._node_number() if self._clock.is_synchronized else None
         if node_number is None:
             return next(self._fallback_ids)
@@ -52,7 +52,7 @@ class ClientIdGenerator:
             return self._last_tick * NODE_NUMBERS_MAX + node_number
 
     def is_own(self, client_id: int) -> bool:
-        """Return whether the id has this node's number, so the client can only be here."""
+        """Return whether the id shows that this node issued it, so the client can only be here."""
         return (
             client_id >= FALLBACK_START_RANGE.stop
             and client_id % NODE_NUMBERS_MAX == self._node_number()

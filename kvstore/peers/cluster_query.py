@@ -38,7 +38,8 @@ log = logging.getLogger(__name__)
 
 QUERY_MESSAGE: Final = b"ASK"  # the app message types
 ANSWER_MESSAGE: Final = b"TELL"
-# The chunk index and chunk count of a keepalive, a message that only says that an answer is coming.
+# A chunk that has this value as both its index and its count is a keepalive. It has no data, and
+# only says that an answer is coming.
 _KEEPALIVE: Final = -1
 # Precedes an answer's values, so that an answer without values can still be encoded.
 _ANSWERED: Final = b"OK"
@@ -51,7 +52,8 @@ SLOW_BYTES_S: Final = 1 << 20
 CHUNK_BYTES: Final = 64 << 10
 WAITING_MAX: Final = 1000  # queued queries per node; more are dropped
 
-# The object from which a node computes its answers. In the server it is the ``Service``.
+# The type of the first argument of a query's ``answer`` function. The server passes its
+# ``Service``.
 ContextT = TypeVar("ContextT")
 
 _QUERIES: Final[dict[bytes, ClusterQuery[Any]]] = {}
@@ -63,11 +65,11 @@ class ClusterQuery(Generic[ContextT]):
     def __init__(
         self, name: str, answer: Callable[[ContextT, Argv], Iterable[bytes]], *, reads: bool = False
     ) -> None:
-        """Register a type of query.
+        """Register a type of query that one node can send to all others.
 
         ``answer`` computes one node's answer. If it is slow, it must yield its values one by one,
-        so that keepalives can be sent in between. ``reads`` says that the query changes nothing, so
-        identical queued queries can share one answer.
+        so that keepalives can be sent in between. Set ``reads`` if the query changes nothing. A
+        node that has several identical such queries waiting then computes the answer only once.
         """
         self.name = name.encode()
         self.answer = answer
@@ -89,14 +91,14 @@ class QueryAnswers(NamedTuple):
 
 
 def unanswered_error(names: Iterable[str]) -> OutcomeUnknownError:
-    """Return the error for a search that found nothing while these nodes did not answer."""
+    """Return the error for when something was not found, but the nodes ``names`` were silent."""
     return OutcomeUnknownError(
         f"{', '.join(sorted(names))} did not answer, and may have what you look for"
     )
 
 
 class _Chunk(NamedTuple):
-    """One app message of a query or an answer."""
+    """One piece of a query or an answer, which is sent to another node as one message."""
 
     sender: MemberId
     number: bytes  # the query's id on the originating node
@@ -112,7 +114,7 @@ class _Chunk(NamedTuple):
 
     @classmethod
     def decode(cls, args: Argv) -> _Chunk:
-        """Decode a chunk from an app message's arguments, without the type."""
+        """Decode a chunk from a message's arguments, not counting the leading ASK or TELL."""
         sender, number, until_ms, index, count, data = args
         return cls(sender.decode(), number, int(until_ms), int(index), int(count), data)
 
@@ -135,14 +137,14 @@ class _PendingQuery:
     """A local client's query that awaits answers."""
 
     number: bytes
-    timeout_s: float  # for the first chunk of an answer
+    timeout_s: float  # how long to wait for a node to begin its answer
     others: dict[MemberId, str]  # the names of the members that have not answered
     awaited: set[MemberId] = field(default_factory=set)  # the members that were sent the query
     chunks: SimpleQueue[_Chunk] = field(default_factory=SimpleQueue)
 
 
 class ClusterQueries(Generic[ContextT]):
-    """Sends cluster queries to the peers, and answers theirs."""
+    """Asks the other nodes for their local state, such as clients, and answers when they ask."""
 
     def __init__(self, context: ContextT, node: RaftNode) -> None:
         self._context = context
@@ -304,8 +306,8 @@ class ClusterQueries(Generic[ContextT]):
                 if (query := self._queries.get()) is None:
                     return
                 queries.append(query)
-            # Identical read-only queries share one answer. That is not stale, because it is
-            # computed after all of them have arrived.
+            # Compute the answer to identical read-only queries only once. Every query in
+            # ``queries`` has arrived before that computation, so none gets a stale answer.
             shared: dict[bytes, bytes] = {}
             for chunk, text in queries:
                 now_ms = self._node.cluster_clock.now_ms()
@@ -335,9 +337,7 @@ class ClusterQueries(Generic[ContextT]):
         return answer
 
     def _with_keepalives(self, pending: _Chunk, args: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the values of an answer. While that takes long, tell the asking node to keep
-        waiting.
-        """
+        """Yield the values of an answer, and send keepalives if they are slow to compute."""
         me = self._node.identity.member_id
         keepalive = _Chunk(
             me, pending.number, pending.until_ms, _KEEPALIVE, _KEEPALIVE, b""

@@ -33,11 +33,11 @@ SECRET_CHARS_MIN: Final = 16  # the minimum length of a hand-written secret
 # A node without --cluster-secret-file keeps these two files in its data directory.
 PATH_FILE: Final = "cluster-secret-path"  # holds the path of the secret file
 COPY_FILE: Final = "cluster-secret"  # a copy, in case the secret file is lost
-# The caller id with which a tool authenticates when it is going to repair an ACL user. Only this id
-# may change users. The reason is a relay attack: a tool or node proves the secret to whoever
-# answers at a member's address, and an impostor there could pass that proof on to a real member.
-# The proof includes the caller id, so one that was made for an ordinary request can't be used to
-# change users.
+# A tool authenticates with this caller id to repair an ACL user, and no other id may change users.
+# This limits a relay attack. Tools and nodes send a proof that they know the cluster secret to
+# whoever answers at a member's address. An impostor there could forward the proof to a real member.
+# But a proof is valid only for its caller id, so the proof of an ordinary request can't change
+# users.
 REPAIR_CALLER_ID: Final = "f" * 16
 
 
@@ -73,7 +73,7 @@ class SecretFile:
             raise SecretFileError(self._error_text)
 
     def secrets(self) -> tuple[bytes, ...]:
-        """Return all accepted secrets, with the one that this node uses first.
+        """Return all secrets that this node accepts. The first is the one that it uses itself.
 
         If the file can't be read at the moment, returns the secrets that were last read from it.
         """
@@ -99,9 +99,9 @@ class SecretFile:
         if content is None or content == self._recorded or self._is_given:
             return
         self._recorded = content
-        # If the original secret file is gone, the node is using its own copy, and ``path`` is that
-        # copy. Record that path too, because a file that later appears at the old path is another
-        # cluster's secret.
+        # If the original secret file is gone, ``path`` points to the node's own copy. Save ``path``
+        # even then, so that the old location is forgotten. A file that appears there later would be
+        # another cluster's secret.
         records = {COPY_FILE: content, PATH_FILE: os.fsencode(path)}
         try:
             for name, text in records.items():
@@ -122,7 +122,8 @@ def check_secret_file(given: Path | None, data_dir: Path) -> None:
             _check_owner(path.parent)
             _check_owner(path)
         except OSError:
-            return  # a real start would create the file, or try the next location
+            # No error: at its start, the node would create the file, or use another default path.
+            return
     try:
         parse_secrets(path.read_bytes())
     except (OSError, ValueError) as error:
@@ -137,13 +138,13 @@ def _explain_unusable(path: Path, error: Exception) -> str:
 
 
 def parse_secrets(content: bytes) -> tuple[bytes, ...]:
-    """Parse the secrets in a file, with the one that this node uses first. Raises ValueError."""
+    """Parse a secret file. The node itself uses the first secret returned. Raises ValueError."""
     found = tuple(filter(None, map(bytes.strip, strip_bom(content).splitlines())))
     if not found or min(map(len, found)) < SECRET_CHARS_MIN:
         raise ValueError(f"a secret needs at least {SECRET_CHARS_MIN} characters")
-    # Older nodes treat a byte order mark as part of the secret. Accept the first secret both with
-    # and without one, so that old and new nodes work together, even if only some of their files
-    # have the mark.
+    # Older nodes treat a byte order mark (BOM) at the start of the file as part of the secret. So
+    # accept the file's first line both with and without a BOM. Old and new nodes then work
+    # together, even if only some of their files have a BOM.
     marked = codecs.BOM_UTF8 + found[0]
     return (marked, *found) if content.startswith(codecs.BOM_UTF8) else (*found, marked)
 
@@ -152,8 +153,8 @@ class PeerAuthPolicy:
     """Records whether peers must authenticate with the cluster secret.
 
     Authentication is optional only while a cluster from before 0.4.0 is being upgraded. A log entry
-    makes it mandatory. A marker file records that too, because after a crash the log is applied
-    only once there is a leader.
+    then makes it mandatory. After a crash, a node applies that entry again only once there is a
+    leader, and it must check its peers before that. So it also remembers the rule in a marker file.
     """
 
     def __init__(self, data_dir: Path) -> None:
@@ -176,7 +177,10 @@ def _known_secret_path(given: Path | None, data_dir: Path) -> Path | None:
 
 
 def _recorded_secret_path(data_dir: Path) -> Path | None:
-    """Return the secret file that this data directory's node used before, or its copy, or None."""
+    """Return the path of the secret file that the node used at its last start.
+
+    If that file can't be read, return the node's copy in ``data_dir``, or None if there is none.
+    """
     copy = data_dir / COPY_FILE
     try:
         path = Path(os.fsdecode((data_dir / PATH_FILE).read_bytes()))
@@ -188,13 +192,13 @@ def _recorded_secret_path(data_dir: Path) -> Path | None:
 def _sibling_recorded_path(data_dir: Path) -> Path | None:
     """Return the secret file used by a node whose data directory is next to this one, or None.
 
-    Call this only if this node has not recorded a secret file itself, because reading other
-    directories may hang.
+    This reads all neighboring directories, and one of them may hang. So call it only as a last
+    resort, if this node has not recorded a secret file itself.
     """
     parent = data_dir.parent
     if not parent.is_dir() or parent.stat().st_mode & 0o002:
-        # The parent is missing, or world-writable so that any user could point us to a secret of
-        # their own.
+        # Don't trust a parent directory that anyone can write to. An attacker could create a fake
+        # data directory in it, and so choose our secret.
         return None
     others = [
         _recorded_secret_path(directory.parent)

@@ -56,13 +56,13 @@ class HealthMonitor:
     def __init__(self, node: RaftNode) -> None:
         self._node = node
         self._clock = node.clock
-        # For the health checks that other threads run: the text of the problem that each last
-        # found, by problem code. "" means no problem.
+        # The latest results of the health checks that run on other threads. Maps a problem code to
+        # the problem's text, or to "" if all is well.
         self.alarms: dict[Code, str] = {}
         # For each member that is starting, by name, the fraction of its keys that it has loaded.
         # The mapping is replaced, never changed in place.
         self.loading_members: Mapping[str, float] = {}
-        # Since when this node has been responsible for the backups, or None if it is not.
+        # The time at which this node took charge of the backups, or None if it is not in charge.
         self.backup_duty_since_s: float | None = None
         self._since: dict[object, int | None] = {}  # when each current problem began, by its key
         self._logged: dict[object, Problem] = {}
@@ -87,7 +87,7 @@ class HealthMonitor:
         return {name: each for name, each in reports if each.received_s > oldest_s}
 
     def on_message(self, node_id: bytes, failures_tolerated: bytes, problems: bytes) -> None:
-        """Keep another node's report."""
+        """Store the health report (its problems and failure tolerance) that another node sent."""
         report = from_json(parse_json(problems)), int(failures_tolerated), self._clock.now_s()
         self._peer_reports[node_id.decode()] = PeerReport(*report)
 

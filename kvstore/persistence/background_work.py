@@ -50,8 +50,8 @@ class BackgroundWork:
         now_s = self.clock.now_s()
         if now_s > self._updated_s:
             idle_share = max(0.0, 1 - (busy_s - self._busy_s) / (now_s - self._updated_s))
-            # The idle share is squared, so background work backs off early: clients' waiting times
-            # rise ever more steeply as a server nears its capacity.
+            # Use the square of the idle fraction: at 70 % idle, background work gets 49 %. It has
+            # to back off early, because latency rises steeply as a server nears its capacity.
             self.share = max(SHARE_MIN, min(1.0, idle_share) ** 2)
         self._updated_s, self._busy_s = now_s, busy_s
 
@@ -82,7 +82,7 @@ class Compactions:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether this node is compacting, so that ``cron`` must keep telling the other nodes."""
+        """Whether ``cron`` has work: during a compaction, it keeps notifying the other nodes."""
         return self._is_running
 
     def cron(self) -> None:
@@ -105,10 +105,10 @@ class DutyCycle:
         self._began_s = work.clock.now_s()  # when the current step of work began
 
     def pause_if_due(self) -> None:
-        """Sleep, if the thread has worked for STEP_S since its last pause and the work can wait.
+        """Sleep, so that this thread's background work takes only its allowed fraction of time.
 
-        Call this often during the work. With a share of a quarter, 2 ms of work are followed by 6
-        ms of sleep.
+        Call this often during the work. If the fraction is a quarter, 2 ms of work are followed by
+        6 ms of sleep. There is no sleep before STEP_S of work, or if ``can_wait`` returns False.
         """
         took_s = self._work.clock.now_s() - self._began_s
         if took_s < STEP_S:

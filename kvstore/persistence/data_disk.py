@@ -35,7 +35,7 @@ class ArchiveCut(NamedTuple):
 
     end_index: int  # the index of the first log entry after the deleted part
     size_bytes: int
-    since_ms: int  # when the first deleted segment was written, in Unix time
+    since_ms: int  # when the oldest of the deleted log segments was written, in Unix time
 
 
 class NoRoomError(OSError):
@@ -58,14 +58,15 @@ class DataDisk:
     def __init__(self, directory: Path, measure_state: Callable[[Disk], Disk]) -> None:
         """Read the record of any archived log segments that were deleted for lack of space.
 
-        ``measure_state`` gets each measurement of the disk, and returns it completed with the
-        figures that only ``StateDb`` knows, such as the size of the state file.
+        ``measure_state`` takes a ``Disk`` measurement, and returns a copy with the numbers that
+        only ``StateDb`` knows, such as the size of the state file.
         """
         self.directory = directory
         self._measure_state = measure_state
-        # The node replaces these two callbacks once it has a log and a store. The first returns the
-        # log's size and its size limit. The second returns the size of the unsaved rows.
-        self.measure_log: Callable[[], tuple[int, int]] = lambda: (0, 0)  # its size, and its limit
+        # The node replaces these two placeholders once it has a log and a store. ``measure_log``
+        # returns the Raft log's size and its size limit. ``count_unsaved`` returns the bytes of
+        # changed data that the next save must write.
+        self.measure_log: Callable[[], tuple[int, int]] = lambda: (0, 0)
         self.count_unsaved: Callable[[], int] = lambda: 0
         # The size of each archived log segment by file name, as of the last ``measure_archive``.
         self._segment_sizes: dict[str, int] = {}
@@ -76,8 +77,9 @@ class DataDisk:
         self._granted_bytes = 0
         self.archive_cut = _read_cut(directory / CUT_FILE)
         self.last = Disk(0, 0)  # the latest measurement
-        # Whether the disk is so short of space that an early save may soon be needed. This is
-        # cached, because it is read whenever log entries are applied.
+        # Whether disk space is so short that the state may soon have to be saved ahead of time,
+        # while the changes still fit. This is cached, because it is read whenever log entries are
+        # applied.
         self.is_tight = self.last.is_tight
 
     def measure(self) -> Disk:
@@ -144,17 +146,18 @@ class DataDisk:
     def _excess_archive_bytes(self, copy_bytes: int = 0) -> int:
         if not self.measure_archive():
             return 0
-        # Ignore the space that is reserved for copies in progress. What they have written is
-        # already missing from the free space, and counting it twice would delete too many segments.
+        # A running backup or snapshot has reserved disk space, and has already filled part of it.
+        # Subtracting the reservation from the free space would count that part twice, and too much
+        # of the log archive would be deleted. So ignore the reservations.
         return self._measure_for_files()._replace(granted_bytes=0).excess_archive_bytes(copy_bytes)
 
     @contextmanager
     def grant(self, copy_bytes: int, purpose: Purpose, freed_bytes: int = 0) -> Iterator[None]:
-        """Reserve disk space for a copy of the state, which the ``with`` block writes.
+        """Reserve disk space while the caller writes a copy of the state, such as a backup.
 
-        Archived log segments are deleted if that is needed to make room. ``freed_bytes`` is the
-        size of any files that the block deletes before it writes the copy. Raises NoRoomError if
-        the copy does not fit, or another OSError.
+        Archived log segments are deleted if that is needed to make room. If the caller will delete
+        files before it writes the copy, ``freed_bytes`` is their size. Raises NoRoomError if the
+        copy does not fit, or another OSError.
         """
         growth_bytes = copy_bytes - freed_bytes
         with self._lock:
@@ -170,9 +173,10 @@ class DataDisk:
                 self._granted_bytes -= copy_bytes
 
     def forget_cut(self, needed_index: int) -> None:
-        """Forget that archived segments were deleted for lack of space, once no restore needs them.
+        """Clear ``archive_cut``, the note of a gap in the log archive, once the gap is harmless.
 
-        ``needed_index`` is the first log entry that a restore may still need. Raises OSError.
+        The gap comes from deleting segments for lack of space. It is harmless if it ends before
+        ``needed_index``, the first log entry that a restore may still need. Raises OSError.
         """
         with self._lock:
             if self.archive_cut is not None and self.archive_cut.end_index <= needed_index:
@@ -197,7 +201,8 @@ class DataDisk:
             cut = self.archive_cut or ArchiveCut(0, 0, segment.written_ms())
             segment.path.unlink()
             self.archive_cut = ArchiveCut(segment.end, cut.size_bytes + size_bytes, cut.since_ms)
-            # If the file can't be written, the only harm is that a restart forgets this deletion.
+            # Ignore a failed write. The only harm is that after a restart, the node does not know
+            # that this segment was deleted for lack of space.
             with suppress(OSError):
                 (self.directory / CUT_FILE).write_text(" ".join(map(str, self.archive_cut)))
 

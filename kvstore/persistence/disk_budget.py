@@ -1,12 +1,15 @@
 """The budget of one disk: what may take its space, and what is deleted to make room.
 
 Rule 1: a node begins a copy of its state (a snapshot, backup or RDB file) only if the copy will
-fit. If it will not, nothing is deleted for it.
+fit. It deletes files to make room only if that will be enough.
+
 Rule 2: the budget deletes only the *log archive*, the old log segments that are kept for
 point-in-time recovery. It never deletes a backup. Because the archive can be deleted, its space
-counts as available to writes and copies. The archive must leave more space free than it takes.
-Rule 3: the next save of the state must always fit. So as the unsaved rows grow, the save begins
-early, and if they grow further, the node stops applying log entries until the save is done.
+counts as available to writes and copies. The archive is kept smaller than the remaining free space.
+
+Rule 3: the next save of the state must always fit on the disk. A save writes the *unsaved rows*:
+the keys, or parts of large values, that have changed since the last save. If they grow large, the
+save begins early. If they grow further, the node stops applying log entries until the save is done.
 
 This module does no I/O. ``data_disk.py`` measures a node's disk, and carries these decisions out.
 The reasons are in docs/adr/0064.
@@ -30,15 +33,17 @@ from raft.storage.disk_health import (
 # A save needs disk space for its rows twice: they are in sqlite's write-ahead log (the -wal file)
 # and in the state file at the same time.
 SAVE_COPIES: Final = 2
-# A save begins early when it would take this share of the free disk space. At twice this share, the
-# node stops applying entries until the save is done. That includes deletions: removing an element
-# from a large collection changes one of its blocks, which then has to be saved.
+# Once saving the changed data would take this fraction of the free disk space, the node saves it at
+# once. At twice this fraction, the node stops applying log entries until the save is done. Even
+# deletions wait then, because removing an element from a large collection also leaves changed data
+# to save.
 SAVE_FREE_SHARE_MAX: Final = 1 / 8
-# Apart from backups, the disk needs room for the data this many times: for the state file, for a
-# copy of that file, and for the rows that a save writes.
+# Apart from backups, the disk needs room for three times the data: the state file, a copy of that
+# file, and the changes that a save is writing.
 STATE_COPIES: Final = 3
-# The log archive must leave this much disk space free, plus as much as its own size. So even if it
-# grows fast between two checks, it causes no low-disk warning, and other programs have room.
+# Archived log segments are deleted when the free disk space falls below the archive's size plus
+# this margin. With that much room, even an archive that grows fast between two checks causes no
+# low-disk warning, and other programs have space too.
 ARCHIVE_SPARE_BYTES: Final = 2 * DISK_WARNING_BYTES
 # A compaction needs free space for the state twice: for the new file, and for the temporary files
 # in which sqlite sorts that file's index.
@@ -57,10 +62,10 @@ def required_disk_bytes(
 
 
 class Purpose(Enum):
-    """What a copy of the state is for."""
+    """Why a node writes a full copy of its data to disk."""
 
-    # A copy for a follower, an operator or a compaction. It can't be put off, so it may take even
-    # the space that clients' writes need.
+    # A copy of the data for a follower, an operator or a compaction. It can't be put off, so it may
+    # even use the disk space that is kept for clients' writes.
     SNAPSHOT = auto()
     BACKUP = auto()  # a scheduled backup
     DUMP = auto()  # an RDB file
@@ -97,10 +102,10 @@ class Disk(NamedTuple):
         return self.free_bytes < self._reserve_bytes + SAVE_COPIES * self.unsaved_bytes
 
     def _log_growth_bytes(self, factor: int, total_share: float) -> int:
-        """Return how much the log may still grow until it is ``factor`` times its size limit.
+        """Return how many more bytes the Raft log may grow.
 
-        On a small disk Raft keeps the log shorter than that, so the log is assumed to take at most
-        ``total_share`` of the disk.
+        The log is assumed to reach ``factor`` times its size limit, but no more than the fraction
+        ``total_share`` of the disk. On a small disk, Raft keeps the log that short.
         """
         size_bytes = min(factor * self.log_bytes_max, int(total_share * self.total_bytes))
         return max(0, size_bytes - self.log_bytes)
@@ -127,7 +132,7 @@ class Disk(NamedTuple):
 
     @property
     def spare_bytes(self) -> int:
-        """The free space below which the state file is shrunk, to give its unused pages back.
+        """How much disk space should stay free. With less, the state file is shrunk.
 
         This is a little above the threshold of the low-disk warning.
         """
@@ -156,7 +161,7 @@ class Disk(NamedTuple):
 
     @property
     def unsaved_bytes_max(self) -> float:
-        """The size of the unsaved rows above which a save must begin early.
+        """How many bytes of changed data may wait for a save, before the save must begin at once.
 
         Above twice this size, the node stops applying entries until the save is done.
         """
@@ -166,26 +171,27 @@ class Disk(NamedTuple):
     def entry_commands_max(self) -> int:
         """The most commands that one log entry may hold, given the free disk space.
 
-        No save can begin in the middle of an entry, so all rows that the entry changes must fit
-        into one save. Even a short command, such as EXPIRE, may change a row of the largest size.
+        The state is saved only between entries, so the disk needs room to save all that one entry
+        changes. The worst case is assumed: even a short command, such as EXPIRE, can make the save
+        rewrite a value of STRING_BYTES_MAX.
         """
         return max(1, int(2 * self.unsaved_bytes_max) // STRING_BYTES_MAX)
 
     @property
     def rewrite_bytes_max(self) -> int:
-        """The total size of the existing rows that one transaction, script or SWAPDB may change.
+        """How many bytes of existing data one transaction, script or SWAPDB may change.
 
-        Saving these rows must leave the disk's reserve free. Otherwise the writes of other clients
-        would be refused during the save.
+        The next save has to rewrite that data. It must not leave the disk almost full, or the
+        writes of other clients would be refused during the save.
         """
         kept_bytes = self._reserve_bytes + self._claimed_bytes
         return max(0, self.free_bytes + self.archive_bytes - kept_bytes) // SAVE_COPIES
 
     @property
     def is_tight(self) -> bool:
-        """Whether the disk is so short of space that an early save may soon be needed.
+        """Whether disk space is so short that the state may soon have to be saved ahead of time.
 
-        That is so if little space is free, or if changing all existing rows would exceed
+        That is so if little space is free, or if the whole data set is larger than
         ``unsaved_bytes_max``.
         """
         size_bytes = self.state_bytes + self.unsaved_bytes

@@ -23,10 +23,12 @@ from kvstore.persistence import state_schema
 
 # One transaction may take a quarter of the free disk space. The Raft log needs some space too.
 _FREE_SPACE_DIVISOR: Final = 4
-# This limits the memory of one step: sqlite keeps a copy of each page that a statement overwrites.
+# A compaction runs as a series of small transactions, which each write at most about this much.
+# That limits memory use, because sqlite keeps a copy of each page that a statement overwrites.
 _STEP_BYTES_MAX: Final = 8 << 20
-# The most and the least disk space that processing one row is assumed to take. The first step
-# assumes the most. Each later step is sized by the space that the step before it took.
+# A compaction works through the rows in small transactions, each of which must fit on the disk. So
+# it estimates the disk space needed per row, within these bounds. The first transaction assumes the
+# maximum. Each later one uses the space per row that the previous one took.
 _ROW_COST_BYTES_MAX: Final = 32 << 10
 _ROW_COST_BYTES_MIN: Final = 512
 _STEP_GROWTH_MAX: Final = 4
@@ -50,11 +52,12 @@ class InPlaceCompaction:
         transaction: Callable[[], AbstractContextManager[None]],
         checkpoint: Callable[[], int],
     ) -> None:
-        """Prepare a compaction, which shrinks the file while less than ``wanted_bytes`` are free.
+        """Prepare a compaction, which also shrinks the file if disk space is short.
 
-        ``transaction`` opens a transaction, which raises OSError if it does not fit on the disk.
-        ``checkpoint`` empties sqlite's write-ahead log (the -wal file), and returns the size that
-        it had.
+        The file is shrunk until the disk has ``wanted_bytes`` free. ``transaction()`` returns a
+        context manager for one sqlite transaction, which raises OSError if the changes do not fit
+        on the disk. ``checkpoint()`` empties sqlite's write-ahead log (the -wal file), and returns
+        the size that the log had.
         """
         self._connection = connection
         self._free_bytes = free_bytes
@@ -66,9 +69,9 @@ class InPlaceCompaction:
         self.can_shrink = self._number("PRAGMA auto_vacuum") > 0
 
     def run(self) -> None:
-        """Merge the table ``change`` into ``key``, and shrink the file if space is short.
+        """Merge the appended updates (table ``change``) into the main table, ``key``.
 
-        Raises sqlite3.Error or OSError.
+        Also shrink the file if disk space is short. Raises sqlite3.Error or OSError.
         """
         connection = self._connection
         self._release_free_pages()
@@ -93,7 +96,7 @@ class InPlaceCompaction:
             self._checkpoint()
 
     def _pack_rows(self, first: int, last: int) -> None:
-        """Insert these rows again, which packs them into full pages at the table's end."""
+        """Move the rows with these rowids to the end of the table, where they fill whole pages."""
         self._connection.execute(
             "INSERT OR REPLACE INTO key SELECT * FROM key WHERE rowid BETWEEN ? AND ?",
             (first, last),

@@ -61,7 +61,7 @@ def report_load_progress(
         with suppress(OSError):
             path.unlink()
 
-    remove()  # a process that was killed may have left its file behind
+    remove()  # a killed process may have left its progress file behind
     report(0, 1)  # report 0 % at once, because loading the first keys may take a while
     try:
         yield report
@@ -85,7 +85,7 @@ def own_load_step(directory: Path) -> StepProgress | None:
 
 
 def own_loading_text(directory: Path) -> str:
-    """Return the text by which the HTTP port says that this node is still loading its keys."""
+    """Return the message for HTTP clients while this node is still loading its keys."""
     return f"this node {loading_text(read_load_progress(directory, os.getpid()) or 0.0)}"
 
 
@@ -100,9 +100,9 @@ def loading_reply(directory: Path, member_id: str, request: bytes) -> bytes:
 
 
 def share_in_reply(reply: Mapping[str, object], member_id: str) -> float | None:
-    """Return the share of its keys that a member has loaded, according to its ``reply``.
+    """Return the fraction of its keys that a starting member has loaded, as ``reply`` says.
 
-    Returns None unless the reply is a ``loading_reply`` of that member.
+    Returns None if the reply has no such figure for ``member_id``.
     """
     shares = reply.get("loading")
     share = shares.get(member_id) if isinstance(shares, dict) else None

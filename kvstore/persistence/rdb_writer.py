@@ -65,7 +65,8 @@ _URGENT: Final = "urgent"
 class Dialect(StrEnum):
     """The RDB variant to write. The variants differ only in how they store hash fields' expiry."""
 
-    # Stores the expiry of hash fields in auxiliary fields, which Redis and Valkey skip.
+    # This format has no TTLs for hash fields. So we write them as AUX entries, which Redis and
+    # Valkey skip.
     REDIS_7_0 = "redis-7.0"
     REDIS_7_4 = "redis-7.4"
     VALKEY_9 = "valkey-9"
@@ -179,7 +180,8 @@ class _SavedBlocks(Blocks):
     def __init__(self, connection: sqlite3.Connection) -> None:
         super().__init__(BLOCK_TABLE)
         self._connection = connection
-        # Caches the list of each large value's blocks, by the pointer that refers to the value.
+        # A large value is stored in blocks, and its key holds only a pointer to the list of those
+        # blocks. This caches the lists, by pointer.
         self.directories: dict[bytes, BlockDirectory] = {}
 
     def _between(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -1,12 +1,13 @@
 """Refuses a transaction, script or SWAPDB that would change more data than the disk can save.
 
 A save writes each changed key with its whole value, even if only its expiry or its database has
-changed. So a short command can make the next save very large. Between single commands, the node can
-save early. In the middle of an atomic write it can't, and the save after it might never fit on the
-disk. Then even deleting keys would free no space, because only a successful save does that.
+changed. So a short command can make the next save very large. Normally the node saves before the
+changes outgrow the disk. But it can't save in the middle of an atomic write, whose changes might
+then be too large to save at all. Even deleting keys would not help, because only a successful save
+frees their disk space.
 
-The blocks in which large collections are stored are not counted, because most commands that touch
-many blocks delete them.
+The elements of large collections are not counted. A command that touches many of them usually
+deletes them, which leaves little to write.
 
 Any thread may call these functions. Without the store lock, the sizes are approximate.
 """
@@ -26,19 +27,21 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.store import KeyValueStore
 from kvstore.text.units import format_bytes
 
-SWAP_COMMANDS: Final = ("SWAPDB", "SESSION")  # SESSION may wrap a SWAPDB.
+# The commands that may swap databases. ``SESSION DO`` runs any other command, including SWAPDB.
+SWAP_COMMANDS: Final = ("SWAPDB", "SESSION")
 _DELETIONS: Final = frozenset(("DEL", "DELETE", "UNLINK", "GETDEL", "DELEX", "DELIFEQ"))
 
 
 def rewrite_error(
     store: KeyValueStore, disk: Disk, commands: Iterable[tuple[int, Argv]]
 ) -> NoSpaceError | None:
-    """Return an error if the disk could not save all that these commands change; otherwise None.
+    """Return an error if these commands change more data than the disk has room to save.
 
-    ``commands`` are the (database number, arguments) pairs of one atomic write.
+    Otherwise return None. ``commands`` are the (database number, arguments) pairs of one atomic
+    write.
     """
     if disk.state_bytes + disk.unsaved_bytes <= disk.rewrite_bytes_max:
-        return None  # the common case: the save would fit even if every key changed
+        return None  # the common case: the disk has room to save every key again
     size_bytes = _rewritten_bytes({keys.number: keys for keys in store.databases}, commands)
     if size_bytes <= max(disk.rewrite_bytes_max, 2 * disk.unsaved_bytes_max):
         return None
@@ -49,7 +52,7 @@ def rewrite_error(
 
 
 def is_swap(spec: CommandSpec, argv: Argv) -> bool:
-    """Whether the command is SWAPDB, either by itself or wrapped in a SESSION command."""
+    """Whether the command is SWAPDB, or a ``SESSION DO`` that runs SWAPDB."""
     return spec.name in SWAP_COMMANDS and registry.unwrap_session(argv)[0].upper() == b"SWAPDB"
 
 

@@ -1,9 +1,12 @@
 """``Saves``: decides when a node saves its state early, and when log entries wait for a save.
 
-Raft asks for a save when the log has grown large. This module asks earlier if memory or disk space
-runs short: the list of changed rows takes memory, and writing those rows will take disk space. It
-also slows down the applying of entries when a running save falls behind, because the store keeps
-the old value of each row that changes before the save has written it.
+A save writes the *rows* that have changed. A row is a key, or a part of a large value. Raft asks
+for a save when the log has grown large. This module asks earlier if memory or disk space runs
+short: the list of changed rows takes memory, and writing those rows will take disk space.
+
+A save writes the state as it was when the save began. If a client changes a row that is not written
+yet, the store must keep the old value in memory. When too many old values pile up, this module
+slows down the applying of log entries.
 
 Only one thread saves at a time. Any thread may read the properties.
 """
@@ -24,16 +27,18 @@ from raft.core.entries import Entry
 # The estimated memory for tracking one changed row until it is saved: its entry in the set of
 # changed rows and, if the row was deleted, its key.
 DIRTY_ROW_BYTES: Final = 100
-# While a running save keeps too many overwritten values in memory, log entries are applied at only
-# this rate. Applying never stops altogether for this reason, because writes would time out.
+# During a save, the store keeps the old values of keys that change before they are saved. If those
+# take too much memory, log entries are applied at only this rate. The rate is not 0, because writes
+# would time out.
 THROTTLED_BYTES_PER_S: Final = 2 << 20
-THROTTLE_S_MAX: Final = 0.5  # the longest that ``throttle`` waits for each of its two conditions
-# A save pauses in favor of clients only while it is well ahead of them: it must have written this
-# many rows for each row that clients have changed since it began.
+# The longest that ``throttle`` waits for disk space, and then again for memory, during a save.
+THROTTLE_S_MAX: Final = 0.5
+# A save may pause in favor of clients only while it writes keys much faster than they change keys.
+# Since it began, it must have written this many keys or blocks for each one that was changed.
 LEAD_FACTOR: Final = 2
-# A failed save is retried as soon as deletions have shrunk the data to this share of its size at
-# the failure. Log entries wait for that retry. Only a save frees the disk space of deleted keys,
-# and if new writes were applied first, the save might never fit.
+# After a save has failed, it is retried as soon as deletions have shrunk the data to this fraction
+# of its former size. No log entries are applied during the retry. Only a save frees the disk space
+# of deleted keys, and new writes could make the save too large again.
 RETRY_SHARE: Final = 7 / 8
 
 
@@ -45,14 +50,15 @@ class Saves:
     ) -> None:
         """``store`` is a function, because installing a snapshot replaces the node's store."""
         self._store, self._disk, self._background = store, disk, background
-        # The memory limit for the list of changed rows, and separately for the old values that a
-        # running save keeps. See ``memory_budget.save_bytes_max``.
+        # One limit for each of two uses of memory. One is the list of keys changed since the last
+        # save. The other is the old values of keys that change while a save runs. See
+        # ``memory_budget.save_bytes_max``.
         self.memory_bytes_max = sys.maxsize
         self._flush: Flush | None = None  # the rows that the running save writes; None if none runs
         # The size of the data in memory when the last save began, if that save failed; otherwise
         # None.
         self._bytes_at_failure: int | None = None
-        # Notified when the running save has written more rows, and so freed their old values, or
+        # Notified whenever the running save has written more data, which frees memory, and when it
         # ends.
         self._progress = threading.Condition()
 
@@ -81,16 +87,16 @@ class Saves:
     def pace_copy(self) -> Callable[[], None]:
         """Return a function that slows down a copy of the state file, to leave time for clients.
 
-        The copying thread calls it often. No save can run during the copy, so the function does not
-        sleep while a save is urgent.
+        The copying thread calls the function often, and it sleeps briefly. But the copy blocks all
+        saves. So if a save is urgent, the function does not sleep, and the copy ends sooner.
         """
         return DutyCycle(self._background, self._can_wait).pause_if_due
 
     def on_ended(self, bytes_at_failure: int | None = None) -> None:
         """Record that the save has ended, or that a snapshot has replaced the store.
 
-        If the save has failed, ``bytes_at_failure`` is the size of the data in memory when it
-        began.
+        Pass ``bytes_at_failure`` only if the save has failed. It is the store's memory use at the
+        start of that save.
         """
         self._flush, self._bytes_at_failure = None, bytes_at_failure
         self._notify()
@@ -106,16 +112,17 @@ class Saves:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the running save keeps too many old values in memory.
+        """Whether the running save is so slow that old values take too much memory.
 
-        The store keeps the old value of each row that changes before the save has written it.
+        A save writes the state as of its start. So if a key changes before it is saved, the store
+        must keep its old value.
         """
         flush = self._flush
         return flush is not None and sum(t.copied_bytes for t in flush.keys) > self.memory_bytes_max
 
     @property
     def is_due(self) -> bool:
-        """Whether the unsaved rows need so much memory or disk that a save should begin now."""
+        """Whether so much data has changed that a save should begin now, for memory or disk."""
         names_bytes = self._store().dirty_count * DIRTY_ROW_BYTES
         return names_bytes > self.memory_bytes_max or (
             self._disk.is_tight and self._outgrows_disk(1)
@@ -129,7 +136,7 @@ class Saves:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether log entries must wait, or else the next save might not fit on the disk."""
+        """Whether to stop applying log entries, so that the next save still fits on the disk."""
         if self._bytes_at_failure is not None:
             return self.is_retry_due
         return self._disk.is_tight and self._outgrows_disk(2)
@@ -138,7 +145,7 @@ class Saves:
         return self._store().unsaved_bytes > factor * self._disk.last.unsaved_bytes_max
 
     def until_overdue(self, entries: Sequence[Entry]) -> Iterator[Entry]:
-        """Yield ``entries`` to be applied, but stop as soon as the rest must wait for a save.
+        """Yield ``entries`` to be applied, but stop once a save is needed first (``is_overdue``).
 
         At least one entry is yielded.
         """
@@ -148,7 +155,7 @@ class Saves:
                 return
 
     def throttle(self, entries: Sequence[Entry]) -> None:
-        """Wait briefly before these entries are applied, if a save has to catch up."""
+        """Wait briefly before applying these entries, if data changes faster than it is saved."""
         if self.is_overdue:
             with self._progress:
                 self._progress.wait_for(lambda: not self.is_overdue, THROTTLE_S_MAX)

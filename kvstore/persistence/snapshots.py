@@ -98,7 +98,7 @@ def load_state_from_db_file(path: Path) -> tuple[StateHeader, KeyValueStore]:
 
 
 def read_header(path: Path) -> StateHeader:
-    """Read only the header of a database that no node uses."""
+    """Read only the header of a state file that no node has open, such as a backup."""
     with _open_read_only(path) as connection:
         state_schema.check_format(connection, path, state_schema.DAMAGED_COPY_ADVICE)
         return state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
@@ -110,7 +110,8 @@ def read_system_version(path: Path, name: bytes) -> int:
     A system key is a replicated value outside all databases. Raises StateDbError.
     """
     with _open_read_only(path) as connection:
-        # A backup is compacted: its table ``change`` is empty, so only ``key`` has to be searched.
+        # A live state file also has recent updates in a second table, ``change``. In a backup that
+        # table is empty, so this query can ignore it.
         query = "SELECT version FROM key WHERE database = ? AND key = ?"
         row = connection.execute(query, (SYSTEM_TABLE, name)).fetchone()
         return int(row[0]) if row else 0
@@ -161,13 +162,15 @@ def verify_backup_checksum(path: Path) -> None:
 
 
 class StateCopy(NamedTuple):
-    """Instructions for a child process to copy the state file, while the node does not save.
+    """A job for a child process: copy the state file. The node does not save until it is done.
 
-    ``StateDb.pause_saves`` creates them.
+    ``StateDb.pause_saves`` creates the job.
     """
 
     source: Path
-    target: Path  # the node unlinks this file when it resumes saving; the child keeps it open
+    # Where to write the copy. The node soon unlinks this path, so the child process must keep the
+    # file open.
+    target: Path
     cache_bytes: int
 
     def write(self) -> tuple[StateHeader, int]:

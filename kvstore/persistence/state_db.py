@@ -51,8 +51,8 @@ from raft.util.libc import write_back
 # compaction, provided that it is larger than _COMPACT_BYTES_MIN.
 _COMPACT_FACTOR: Final = 1.5
 _COMPACT_BYTES_MIN: Final = 4 << 20
-# While another node is compacting its state file, this factor replaces _COMPACT_FACTOR. So nodes
-# take turns, unless this node's file has doubled in size.
+# Nodes avoid compacting their state files at the same time. While another node compacts, this node
+# waits until its file has grown by this factor instead of _COMPACT_FACTOR.
 _OVERDUE_FACTOR: Final = 2.0
 # The size of sqlite's page cache for work that rarely reads a page twice, such as appending rows. A
 # larger cache would not help there, and would cost page faults.
@@ -91,7 +91,9 @@ class StateDb:
         self._fsync = fsync
         self.cache_bytes = cache_bytes  # if it is changed, that takes effect at the next save
         self.used_bytes = 0  # the size of the state file without its free pages
-        self._compacted_bytes = 0  # an estimate of ``used_bytes`` without the table ``change``
+        # An estimate of ``used_bytes`` without the updates that were appended since the last
+        # compaction.
+        self._compacted_bytes = 0
         # The file's size before the current save's checkpoint, which moves the saved rows from
         # sqlite's -wal file into it. None at all other times.
         self._file_bytes_before_save: int | None = None
@@ -145,11 +147,14 @@ class StateDb:
 
     @contextmanager
     def open_for_reload(self) -> Iterator[tuple[int, Reload]]:
-        """Yield the log index of the saved state, and a function that loads its keys again.
+        """Prepare to load the saved state again, in case a snapshot turns out to be damaged.
 
-        That function needs no lock, no new file descriptor and no thread. It skips the integrity
-        check, which the file has already passed. No save may run during the block. Raises
-        StateDbError or OSError.
+        Yields the saved state's log index, and a function that loads the state. The node has no
+        data in memory when it calls that function, so the function must not fail for lack of
+        resources. It needs no lock, no new file descriptor and no thread. It skips the integrity
+        check, which the file has already passed.
+
+        No save may run during the ``with`` block. Raises StateDbError or OSError.
         """
         with self._locked():
             self._checkpoint()  # A save that failed may have left its commit in the -wal.
@@ -169,10 +174,10 @@ class StateDb:
         return self.disk.measure().free_bytes
 
     def _add_to_measurement(self, disk: Disk) -> Disk:
-        """Return the measurement ``disk``, with the state's size and a corrected free space.
+        """Return a copy of ``disk`` with the size of the state, and with corrected free space.
 
-        The space that a running save has already written is added to the free space. The disk
-        budget still counts all rows of that save as unsaved, so they would otherwise count twice.
+        Callers subtract the whole size of a running save from the free space. But the part that the
+        save has already written is missing from the free space too. So add that part back here.
         """
         free_bytes = disk.free_bytes + self._wal_bytes()
         if (before_bytes := self._file_bytes_before_save) is not None:
@@ -212,15 +217,16 @@ class StateDb:
         pause: Callable[[], None] | None = None,
         on_saved: Callable[[], None] = lambda: None,
     ) -> None:
-        """Save the header and the changed rows in one transaction, then compact the file if due.
+        """Save the changed rows and the state's metadata in one transaction. Then compact if due.
 
-        ``chunks`` are all pieces received so far of commands that are too long for one log entry.
-        ``on_saved`` is called once the state is durable, before any compaction. During a
+        ``slices`` yields the changed rows, and ``header`` has the metadata. A very long command is
+        split over several log entries: ``chunks`` are the parts received so far of such unfinished
+        commands. ``on_saved`` is called once the state is durable, before any compaction. During a
         compaction, ``pause`` is called often, and may sleep.
 
-        Raises OSError, StateDbError, and whatever ``slices`` raises. After an error the file has
-        either the old state, or the new one, which may not be synced. Either way the save can be
-        retried.
+        Raises OSError or StateDbError, and passes on any error from iterating ``slices``. After an
+        error the file has either the old state, or the new one, which may not be synced. Either way
+        the save can be retried.
         """
         with self._locked() as connection:
             saved = self._read_header().applied_index
@@ -230,8 +236,8 @@ class StateDb:
             self._limit_write_cache(_SMALL_CACHE_BYTES if has_changes else self.cache_bytes)
             # sqlite keeps a copy of the pages that a statement overwrites. By default it uses a
             # temporary file, whose disk space it does not free until the connection closes. So keep
-            # those pages in memory. The exception is a large file in format 1: upgrading it
-            # rewrites all rows in one statement, which would take too much memory.
+            # those pages in memory. Don't do that for a large file in the oldest format: one
+            # statement rewrites all its rows to upgrade it, which would take too much memory.
             fits_in_memory = has_changes or self.used_bytes <= _SMALL_CACHE_BYTES
             connection.execute(f"PRAGMA temp_store = {'MEMORY' if fits_in_memory else 'DEFAULT'}")
             snapshots.failpoint("save-begun")
@@ -295,8 +301,8 @@ class StateDb:
         """
         path = self._directory / "outgoing.db"
         with self._locked():
-            # The child reads only ``state.db``. If the last save failed in its checkpoint, a part
-            # of that save is still in sqlite's -wal file, so complete the checkpoint first.
+            # The child process copies only ``state.db``, and not sqlite's -wal file. After a failed
+            # checkpoint, the -wal file still holds a part of the last save, so checkpoint again.
             self._checkpoint()
             try:
                 yield StateCopy(self._path, path, self._snapshot_cache_bytes())
@@ -488,8 +494,8 @@ class StateDb:
                 "FROM pragma_page_count, pragma_page_size, pragma_cache_size"
             ).fetchone()
             growth_bytes = size_bytes - self._path.stat().st_size
-            # The commit still has to write the cached pages. Leave the same amount again for the
-            # Raft log.
+            # The commit still has to write sqlite's cached pages. Require twice the cache size, so
+            # that some space is left for the Raft log.
             needed_bytes = growth_bytes + 2 * (cache_kib << 10)
             if growth_bytes > 0 and needed_bytes > bytes_free(self._directory):
                 raise OSError(errno.ENOSPC, "the disk is too full for this save", str(self._path))

@@ -61,8 +61,8 @@ from raft.util.clock import REAL_CLOCK, Clock
 log = logging.getLogger(__name__)
 
 # Matches a log entry that starts a migration, pauses clients or changes a user. Each of these can
-# cause later writes to be refused. In such an entry, the name of the system key that it sets
-# directly follows the command name SYSTEM.
+# cause later writes to be refused. Such an entry contains the command name SYSTEM, directly
+# followed by one of these three key names.
 _REFUSING_COMMAND: Final = re.compile(b"SYSTEM(?:%b|%b|%b)" % (MIGRATION_KEY, PAUSE_KEY, USER))
 # A write fails with StaleAdmissionError if users change or a pause begins while it is in flight.
 # The node then retries it, up to this many attempts in all, before the client gets that error.
@@ -91,8 +91,9 @@ class _EntryInProgress:
         slow_log = local.slow_log
         clock, times = slow_log.clock, slow_log.command_times
         now_s, slow_s = clock.now_s(), slow_log.slower_than_s
-        # Until this time, no command can have exceeded the slow log's threshold or the deadline. So
-        # one comparison for each command covers both.
+        # The loop has two things to check: whether a command was slow, and whether ``until_s`` has
+        # passed. Neither can be true before ``next_check_s``, so most commands need only one
+        # comparison.
         next_check_s = min(until_s, now_s + slow_s)
         for result in self._steps:
             self.results.append(result)
@@ -137,7 +138,8 @@ class StoreMachine(StateMachine):
         self._applied_term = 0
         # The observers have been notified of all log entries up to this index.
         self.notified_index = self.store.applied_index
-        # WATCHes that clients have ended. They are unregistered as soon as ``lock`` is free.
+        # The keys that clients have stopped watching, for example with UNWATCH. They wait here
+        # until a thread gets ``lock`` and can remove them from the store's watch lists.
         self._unwatched: deque[WatchedKeys] = deque()
         self.background = BackgroundWork(clock)
         self.compactions = file.compactions = Compactions(clock)
@@ -168,7 +170,7 @@ class StoreMachine(StateMachine):
 
     @property
     def started_index(self) -> int:
-        """The index of the last entry that is applied, or partly applied. Observers read it."""
+        """The index of the last log entry that is applied, even if only in part."""
         return self.store.applied_index + (self._in_progress is not None)
 
     def _apply_locked(self, entries: Iterable[Entry]) -> list[Sequence[Result]]:
@@ -198,8 +200,8 @@ class StoreMachine(StateMachine):
                     raise StateError(f"half of entry {index} was applied: {error}") from error
                 self._in_progress = None
                 if applied:
-                    # Return the results so far. Raft then passes this entry again as the first of a
-                    # call, and that call raises the error.
+                    # Don't lose the results of the earlier entries: return them. Raft's next call
+                    # begins with this entry, and raises the error then.
                     break
                 raise
             applied.append(self._in_progress.results)
@@ -224,8 +226,8 @@ class StoreMachine(StateMachine):
     ) -> None:
         is_saved = False
 
-        # Called as soon as the state is durable. Entries that wait for the save can then go on,
-        # without also waiting for a compaction that may follow.
+        # Called as soon as the state is durable. If applying log entries was paused for this save,
+        # it can resume now, without waiting for a compaction that may follow.
         def on_saved() -> None:
             nonlocal is_saved
             is_saved = True
@@ -280,10 +282,10 @@ class StoreMachine(StateMachine):
 
     @contextmanager
     def metadata_lock(self) -> Iterator[None]:
-        """Take the store lock, unless a snapshot is being loaded. For work that reads no keys.
+        """Lock the store for work that reads no keys, without waiting for a snapshot to load.
 
-        A load holds the store lock for a long time. Meanwhile this takes only ``_loading_lock``,
-        which keeps the store from being replaced during the ``with`` block.
+        Normally this takes the store lock. But loading a snapshot holds that lock for a long time.
+        During a load, this takes only ``_loading_lock``, which keeps the store from being replaced.
         """
         with self._loading_lock, nullcontext() if self.is_loading else self.lock:
             yield
@@ -304,8 +306,8 @@ class StoreMachine(StateMachine):
         return with_timestamp(command, now_ms)
 
     def may_refuse_others(self, command: bytes) -> bool:
-        # The pattern may also match inside a value. That does no harm: it only keeps later writes
-        # from being acknowledged before they are applied.
+        # The regex can also match by chance, inside a value. That is harmless: later writes are
+        # then acknowledged only after they are applied, instead of earlier.
         return _REFUSING_COMMAND.search(command) is not None
 
     def may_refuse(self, command: bytes) -> bool:
@@ -321,7 +323,8 @@ class StoreMachine(StateMachine):
 
     @property
     def protocol(self) -> int:
-        # Up to CHUNKS_LEVEL, cluster level N implies Raft protocol N. No higher level implies more.
+        # The Raft library's protocol version equals the store's cluster level (its feature
+        # version), up to CHUNKS_LEVEL. Higher levels need nothing new from Raft.
         return min(self.level, CHUNKS_LEVEL)
 
     @property
@@ -434,8 +437,9 @@ class StoreMachine(StateMachine):
     def bytes_free(self) -> int:
         """Return the free disk space, minus the space that the next save will need.
 
-        Raft refuses writes when this figure is low. So if the disk is almost full, first delete
-        archived log segments. Writes then wait for that deletion instead of being refused.
+        Raft refuses writes when the result is low. To avoid that, this method first deletes
+        archived log segments if the disk is almost full. Writes then wait for the deletion instead
+        of being refused.
         """
         disk = self.disk.measure()
         if disk.is_almost_full:
@@ -489,10 +493,11 @@ class _IncomingSnapshot:
         state.
         """
         machine = self._machine
-        # The fast way is to load the snapshot unchecked, and to reload the old state if it is
-        # damaged. That needs the old state to be fully saved, and clients wait during both loads.
-        # So after one damaged snapshot, verify the next one first: it probably comes from the same
-        # damaged file.
+        # There are two ways to guard against a damaged snapshot. The fast one loads the snapshot
+        # unchecked, and reloads the old state from disk if that fails. It needs the old state to be
+        # fully saved, and a failure blocks clients for two loads. The slow one verifies the
+        # snapshot first. It is also used if the last snapshot was damaged, because the next
+        # probably comes from the same file.
         with ExitStack() as stack:
             reload = None if machine.has_refused_snapshot else self._prepare_reload(stack)
             if reload is not None:
@@ -502,12 +507,16 @@ class _IncomingSnapshot:
         machine.has_refused_snapshot = bool(self._damage)
         if self._damage:
             raise SnapshotRefusedError(self._damage)
-        # The file is replaced after the store lock is released, because that takes the file's lock.
-        # Until then the node applies and saves nothing, so a crash leaves its old state and log.
+        # Replace the state file only now. That needs the file's lock, which must not be taken while
+        # the store lock is held. The node applies and saves nothing before this line, so a crash
+        # leaves its old state and log.
         self._file.install()
 
     def _prepare_reload(self, stack: ExitStack) -> Reload | None:
-        """Return a function that loads the present state again; None unless all of it is saved."""
+        """Return a function that reloads the node's current state from its state file.
+
+        Returns None if the file lacks the latest changes, or can't be opened.
+        """
         try:
             saved_index, reload = stack.enter_context(self._saved.open_for_reload())
         except (OSError, StateError):
@@ -515,7 +524,7 @@ class _IncomingSnapshot:
         return reload if saved_index == self._machine.store.applied_index else None
 
     def _verify(self) -> bool:
-        """Check the snapshot while the node keeps its present keys. Return whether it is intact."""
+        """Return whether the snapshot is intact. The data in memory is not touched."""
         try:
             self._file.verify(self._begin_step(Step.CHECKING))
         except (OSError, StateError) as error:
@@ -523,7 +532,7 @@ class _IncomingSnapshot:
         return not self._damage
 
     def _load_or_go_back(self, reload: Reload) -> KeyValueStore:
-        """Load the snapshot. If that fails, load the node's old state again."""
+        """Load the snapshot. If that fails, note why, and call ``reload`` to get the old state."""
         try:
             return self._file.load(self._begin_step(Step.LOADING))
         except (OSError, StateError) as error:
@@ -532,7 +541,7 @@ class _IncomingSnapshot:
         return reload(self._begin_step(Step.LOADING))
 
     def _begin_step(self, step: Step) -> LoadProgress:
-        """Set ``snapshot_progress`` to the start of ``step``; return a callback to update it."""
+        """Report that a task such as loading is 0 % done. Return a callback to report progress."""
 
         def publish(done: int, total: int) -> None:
             self._machine.snapshot_progress = StepProgress(step, share_done(done, total))
@@ -553,16 +562,16 @@ def write_results(pending: PendingRequest, count: int) -> Sequence[Result]:
     # reply is known to be OK.
     if not pending.results:
         return [(OK, 0)] * count
-    # ``pending.results`` has one list for each log entry. Evictions may have been proposed after
-    # the writes, so drop any results beyond ``count``.
+    # ``pending.results`` has one list for each log entry. Only the first ``count`` results belong
+    # to the writes. Any others belong to EVICT commands that were proposed with them.
     return list(itertools.chain.from_iterable(pending.results))[:count]
 
 
 def needs_new_admission(results: Sequence[Result]) -> bool:
-    """Whether all these writes were refused because users changed or a pause began meanwhile.
+    """Whether all these writes were refused as stale.
 
-    None of them was executed, so they can be checked against the ACL and the pause again, and
-    retried.
+    A write is stale if ACL users changed, or CLIENT PAUSE began, between its permission check and
+    its execution. None of the writes was executed, so they can be checked again and retried.
     """
     first, last = results[0][0], results[-1][0]
     return isinstance(first, StaleAdmissionError) and isinstance(last, StaleAdmissionError)
@@ -585,8 +594,9 @@ def restore_backup(path: Path, file: StateDb, progress: LoadProgress | None = No
     # old cluster, which may have written more since the backup.
     header = header._replace(membership=b"", membership_index=0, stream=None)
     file.save(header, ())
-    # The save has removed the replication stream and the chunks of unfinished long commands from
-    # the file. Remove them from the store too, so that it matches the file.
+    # That save left two things out of the file: the stream for Redis replicas, and the parts of
+    # long commands that were not fully logged. Clear them in the store too, so that it matches the
+    # file.
     store.stream, store.parts = None, ChunkAssembler()
     file.restored_store = store
     return header

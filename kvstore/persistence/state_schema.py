@@ -38,8 +38,9 @@ from kvstore.version import BATCH_SESSIONS_LEVEL, BLOCKS_LEVEL, CHUNKS_LEVEL, PR
 from raft.core.chunks import CHUNK_KEY_BYTES
 from raft.core.errors import StateError
 
-# Maps each format version of the state file to the lowest cluster level at which it is written. The
-# cluster level rises only once all members support it, so all of them can read that format.
+# Maps each format version of the state file to the cluster level from which nodes write it. The
+# cluster level is a feature version that rises only once all members support it. So no node writes
+# a format that another can't read.
 _FIRST_LEVELS: Final = {1: 1, 4: 2, 5: BLOCKS_LEVEL, 6: CHUNKS_LEVEL, 7: BATCH_SESSIONS_LEVEL}
 FORMATS: Final = tuple(_FIRST_LEVELS)
 _APPLICATION_ID: Final = 0x4B565354  # "KVST" in sqlite's file header, where file(1) can show it
@@ -53,14 +54,14 @@ _STATEMENT_BYTES_MAX: Final = 1 << 20
 # together. That halves the time to save a million new keys in random order. Sorting one group takes
 # 3 ms.
 _SORT_ROWS: Final = 10_000
-# A group of rows to sort also ends at this many bytes, because it keeps its values in memory even
-# after clients have overwritten them.
+# Rows are collected in groups to be sorted before they are written. This limits a group's size in
+# bytes, because a group keeps its values in memory even if clients overwrite them.
 _SORT_BYTES: Final = 2 << 20
 # A value of this size or more counts as large: two of them do not fit into one of sqlite's pages.
 _LARGE_VALUE_BYTES: Final = 2000
-# Estimated costs of updating rows in place, each given as the number of bytes that take as long to
-# write. The first is for updating or deleting one small row. The second is for each row of the
-# table ``change``, all of which must be searched for older versions of the updated keys.
+# Two estimates of what updating rows in place costs. The unit is the time to write one byte.
+# Updating or deleting one small row costs _SMALL_ROW_COST_BYTES. An update must also search the
+# whole table ``change`` for older versions of its keys, at _SEARCH_COST_BYTES per row.
 _SMALL_ROW_COST_BYTES: Final = 1000
 _SEARCH_COST_BYTES: Final = 16
 # How many prepared statements sqlite3 caches. Each keeps a copy of its last values, up to 1 MiB, so
@@ -132,17 +133,17 @@ CREATE TABLE stream(
     tail BLOB NOT NULL, digest BLOB NOT NULL)
 """,
     6: "CREATE TABLE part(name BLOB NOT NULL UNIQUE, digest BLOB NOT NULL, data BLOB NOT NULL)",
-    # Format 7 adds no table. But ``session`` may hold a new kind of row, batch sessions, which
-    # older versions would report as damage.
+    # Format 7 adds no table. It allows rows for ``ONCE BATCH`` sessions in the table ``session``,
+    # which older versions would report as damaged.
     7: "",
 }
 # A row of the table ``change`` with this version marks its key as deleted. No real key has version
 # 0.
 _TOMBSTONE: Final = 0
-# A row of the table ``key`` with this database number is a *range tombstone*: it marks a whole
-# database as flushed. Its key is that database's number, and all rows of that database in ``key``
-# count as deleted. A save writes one only if the disk is short of space, because deleting all those
-# rows in one transaction might not fit.
+# After FLUSHDB, deleting all of a database's rows in one transaction might not fit on a nearly full
+# disk. A save then writes a single row instead, a *range tombstone*, which marks them all as
+# deleted. That row is in the table ``key``. It has this value in the column ``database``, and the
+# flushed database's number in the column ``key``.
 _RANGE_TOMBSTONES: Final = -1
 _CLEARED: Final = f"SELECT key FROM main.key WHERE database = {_RANGE_TOMBSTONES}"
 _KEY_COLUMN: Final = {Table.KEY: "key", Table.SESSION: "id"}
@@ -230,7 +231,7 @@ class StateHeader(NamedTuple):
     def of(
         cls, flush: Flush, applied_term: int, membership: bytes, membership_index: int
     ) -> StateHeader:
-        """Return the header for a save. ``flush`` is the store's view of the state being saved."""
+        """Return the header for a save. ``flush`` describes the store at the start of that save."""
         return cls(
             flush.applied_index,
             applied_term,
@@ -305,7 +306,7 @@ def upgrade_format(connection: sqlite3.Connection, to: int) -> None:
 
 
 def has_change_table(connection: sqlite3.Connection) -> bool:
-    """Whether the file has format 4 or later, which has the table ``change``."""
+    """Whether the file has the table named ``change``, to which saves append (format 4 and up)."""
     return _format_version(connection) >= 4
 
 
@@ -441,8 +442,8 @@ def keep_temporary_files_in(directory: Path) -> None:
     sqlite unlinks these files at once, so none is left behind.
     """
     quoted = str(directory.absolute()).replace("'", "''")
-    # A path that is not valid UTF-8 can't be written in SQL. sqlite then keeps its default
-    # directory.
+    # A path that is not valid UTF-8 can't be written in SQL. In that case sqlite goes on using the
+    # system's temporary directory.
     with closing(sqlite3.connect(":memory:")) as connection, suppress(UnicodeError, sqlite3.Error):
         connection.execute(f"PRAGMA temp_store_directory = '{quoted}'")
 
@@ -534,7 +535,8 @@ def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[No
     with closing(connect(path, "mode=ro&immutable=1")) as connection:
         connection.execute(f"PRAGMA cache_size = {cache_size}")
         connection.set_progress_handler(is_cancelled.is_set, _CANCEL_CHECK_STEPS)
-        # If no thread can be started, this thread runs the check after the ``with`` block.
+        # If the OS refuses a new thread, the integrity check runs on this thread, after the
+        # caller's ``with`` block.
         with suppress(RuntimeError):
             thread.start()
         try:
@@ -553,9 +555,9 @@ def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[No
         raise StateDbError(path, f"sqlite finds {outcome[0]!r}", advice)
 
 
-# A ``text_factory`` for reading values. Short strings are stored as BLOB, and all other values as
-# TEXT, which must be read as ``str``. With plain ``str`` as the factory, invalid UTF-8 would raise
-# a sqlite3 error. This way it raises a ValueError, which is reported as a damaged row.
+# A sqlite3 ``text_factory`` that decodes TEXT columns as UTF-8. (Short strings are stored as BLOB,
+# and all other values as TEXT.) It differs from the default only for invalid UTF-8: it raises
+# ValueError instead of a sqlite3 error, and callers report a ValueError as a damaged row.
 VALUES_AS_TEXT: Final = partial(str, encoding="utf-8")
 
 
@@ -617,8 +619,9 @@ def _with_progress(
 
     def slices(rows: Iterator[KeyRow]) -> Iterator[Iterable[KeyRow]]:
         nonlocal loaded
-        # Do not collect the rows in a list to count them, because their values may be large.
-        # ``compress`` advances ``counter`` once for each row, without running Python code.
+        # Count the rows without collecting them in a list, because their values may be large.
+        # ``itertools.compress`` takes one number from ``counter`` for each row. All those numbers
+        # are true, so every row passes, and the counting is done in C.
         for first in rows:
             counter = itertools.count(1)
             yield compress(chain((first,), islice(rows, _PROGRESS_ROWS - 1)), counter)
@@ -632,7 +635,10 @@ def _with_progress(
 
 
 def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
-    """Return every key's current row by database number, with the table ``change`` applied."""
+    """Return the latest row of every key, grouped by database number.
+
+    An update in the table ``change`` overrides the row in the main table, ``key``.
+    """
     if not has_change_table(connection):
         return {0: connection.execute("SELECT * FROM key")}
     databases = {
@@ -677,7 +683,8 @@ def rows_between(
 ) -> Iterator[KeyRow]:
     """Return the rows with ``first <= key < end``.
 
-    The file must be compacted, because the table ``change`` is not searched.
+    Use this only on a compacted file. It ignores the updates that saves have appended since the
+    last compaction.
     """
     return connection.execute(
         "SELECT key, version, deadline_ms, value FROM key "
@@ -742,7 +749,7 @@ def _slices_to_verify(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
 
 
 def coalesce_slices(slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
-    """Merge consecutive slices of rows into fewer and larger ones, to save calls into sqlite."""
+    """Merge consecutive small batches of rows into larger ones, to make fewer sqlite calls."""
     table, database, size_bytes = Table.KEY, 0, 0
     rows: list[KeyRow | SessionRow] = []
     gone: list[bytes | int] = []
@@ -766,7 +773,11 @@ def coalesce_slices(slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
 
 
 class RowWriter:
-    """Writes the rows of one save: it either updates ``key`` in place, or appends to ``change``."""
+    """Writes the rows of one save to sqlite.
+
+    A row is either updated in the main table, ``key``, or appended to the table ``change``, which a
+    compaction merges into the main table later.
+    """
 
     def __init__(self, connection: sqlite3.Connection, *, defers_clears: bool = False) -> None:
         """Prepare to write the rows of one save.
@@ -777,9 +788,9 @@ class RowWriter:
         self._connection = connection
         self._defers_clears = defers_clears
         self._cleared = {*cleared_databases(connection)}
-        # A budget for the extra work of updates in place: searching ``change``, and updating small
-        # rows. Each large value that is written adds its size, and the extra work is subtracted. So
-        # the extra work never takes longer than writing the large values does.
+        # Updating a row in place costs more than appending it. This credit limits that extra cost
+        # to the time that the save spends on large values anyway. Each large value adds its size to
+        # the credit, and each update in place subtracts its estimated cost.
         self._credit_bytes = 0
 
     def write(self, row_slice: RowSlice) -> None:
@@ -793,8 +804,8 @@ class RowWriter:
         _, rows, deleted, clear, database = row_slice
         if clear:
             self._clear(database)
-        # This database has a range tombstone, which marks all its rows in ``key`` as deleted. That
-        # would include new ones, so they have to go to ``change``.
+        # This database was flushed, and a tombstone hides all its rows in the main table. It would
+        # hide newly written rows too, so append them to the table ``change`` instead.
         if database in self._cleared:
             _append_changes(connection, database, rows, deleted)
             return
@@ -803,8 +814,8 @@ class RowWriter:
         search_bytes = _SEARCH_COST_BYTES * change_count(connection)
         small_bytes = _SMALL_ROW_COST_BYTES * (len(rows) - len(large) + len(deleted))
         if (rows or deleted) and self._credit_bytes >= search_bytes + small_bytes:
-            # The budget allows updating the small rows in place too. That keeps the table
-            # ``change`` from growing, and while it is empty the file needs no compaction.
+            # There is enough credit to update all these rows in place, even the small ones. That is
+            # better than appending them, because appended rows need a compaction later.
             self._credit_bytes -= search_bytes + small_bytes
             _update_in_place(connection, database, rows, deleted)
             return
@@ -854,8 +865,8 @@ def _update_in_place(
     rows: Sequence[KeyRow | SessionRow],
     deleted: Sequence[bytes | int],
 ) -> None:
-    # Delete these keys' older rows from ``change``, because they would override the rows in
-    # ``key``.
+    # A row in the table ``change`` overrides the main table's row for the same key. So first delete
+    # any such rows for the keys that are written here.
     if change_count(connection):
         _delete_keys(connection, "change", database, [*deleted, *(row[0] for row in rows)])
     for part in _rows_by_statement(sorted(rows, key=itemgetter(0))):
@@ -927,7 +938,10 @@ def _delete(table: Table, count: int) -> str:
 
 
 def _merge_changes(connection: sqlite3.Connection, schema: str, first: int, last: int) -> None:
-    """Apply the rows of ``change`` with these rowids to the table ``key`` of ``schema``."""
+    """Apply a range of the appended updates to the main table of the sqlite database ``schema``.
+
+    The updates are the rows of the table ``change`` with rowids from ``first`` to ``last``.
+    """
     changes = f"main.change WHERE rowid BETWEEN {first} AND {last}"
     connection.execute(
         f"INSERT INTO {schema}.key SELECT * FROM {changes} ORDER BY rowid {_ON_KEY_CONFLICT}"
@@ -939,26 +953,26 @@ def _merge_changes(connection: sqlite3.Connection, schema: str, first: int, last
 
 
 def merge_oldest_changes(connection: sqlite3.Connection, first: int, last: int) -> None:
-    """Move the rows of ``change`` with rowids from ``first`` to ``last`` into the table ``key``.
+    """Move the appended updates with rowids from ``first`` to ``last`` into the main table.
 
-    Delete all range tombstones first: they mark all rows of a database in ``key`` as deleted, and
-    would hide the moved rows.
+    The caller must first finish any deferred FLUSHDB, with ``delete_cleared_rows`` and
+    ``delete_range_tombstones``. A remaining tombstone would hide the moved rows of its database.
     """
     _merge_changes(connection, "main", first, last)
     connection.execute("DELETE FROM change WHERE rowid BETWEEN ? AND ?", (first, last))
 
 
 def cleared_databases(connection: sqlite3.Connection) -> list[int]:
-    """Return the databases that were flushed, but whose old rows may still be in the table ``key``.
+    """Return the numbers of the flushed databases whose old rows may still be in the file.
 
-    Each of them has a range tombstone, a row that marks those old rows as deleted.
+    For each such database, one tombstone row marks all its old rows as deleted.
     """
     rows = connection.execute(_CLEARED) if has_change_table(connection) else ()
     return [database for (database,) in rows]
 
 
 def delete_cleared_rows(connection: sqlite3.Connection, first: int, last: int) -> None:
-    """Delete the leftover rows of flushed databases from ``key``, within this range of rowids."""
+    """Delete the old rows that a deferred FLUSHDB has left, among rowids ``first`` to ``last``."""
     connection.execute(
         f"DELETE FROM key NOT INDEXED WHERE rowid BETWEEN ? AND ? AND database IN ({_CLEARED})",
         (first, last),
@@ -979,7 +993,7 @@ def change_count(connection: sqlite3.Connection) -> int:
 
 
 def change_table_bytes(connection: sqlite3.Connection) -> int:
-    """The approximate size of the table ``change``."""
+    """The approximate size of the updates that saves have appended since the last compaction."""
     if not has_change_table(connection):
         return 0
     size = "length(key) + length(value) + 16"
@@ -988,7 +1002,7 @@ def change_table_bytes(connection: sqlite3.Connection) -> int:
 
 
 def write_compacted_copy(connection: sqlite3.Connection, path: Path, cache_bytes: int) -> None:
-    """Copy the state to a new database at ``path``, with ``change`` merged into ``key``.
+    """Copy the state to a new sqlite file at ``path``, with only the latest row of each key.
 
     The copy is not synced.
     """

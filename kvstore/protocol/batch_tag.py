@@ -1,7 +1,7 @@
-"""``BatchTag``, and the received command that carries one.
+"""``BatchTag``: a command's unique id, which keeps a retry from executing the command twice.
 
-``kvstore/client_state/batch_session.py`` tags commands, and ``kvstore/state/batch_sessions.py`` checks
-the tags.
+``kvstore/client_state/batch_session.py`` tags commands, and ``kvstore/state/batch_sessions.py``
+checks the tags.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ class BatchTag(NamedTuple):
 
 # The flags of a BatchTag follow. IS_RESP3: the command's reply is kept in RESP3, not RESP2.
 IS_RESP3: Final = 1
-# A later command in the same batch is a write. A retry that ran this command again would see that
-# write, so this command's reply is stored for the retry, even if it is a read-only script.
+# Set if a write follows this command in its batch. On a retry, that write may already have
+# happened, and running this command again could give a different reply. So its reply is stored,
+# even if the command is a read-only script.
 PRECEDES_WRITE: Final = 2
-# The command is a blocking one, such as BLPOP. It is recorded as executed only once it has popped
-# an element, so it can be tried again until then.
+# Set for a blocking command, such as BLPOP. Such a command runs again and again until it finds an
+# element. Only the run that pops an element counts as its one execution.
 IS_BLOCKING: Final = 4
 
 
@@ -38,13 +39,16 @@ class TaggedArgv(list[bytes]):
     """A command's arguments together with its BatchTag. Copying the list loses the tag."""
 
     __slots__ = ("tag",)
-    # None for an EXEC that only reads and has no write after it in its batch. A retry can simply
-    # run such a transaction again.
+    # The tag is None if a retry can safely run the command again. That is so for the EXEC of a
+    # read-only transaction, unless a write follows in the same batch.
     tag: BatchTag | None
 
 
 def tagged(argv: Iterable[bytes], tag: BatchTag | None) -> TaggedArgv:
-    """Return a copy of the command with this tag. This is twice as fast as an ``__init__``."""
+    """Return a copy of the command, with ``tag`` attached.
+
+    This function is twice as fast as giving ``TaggedArgv`` an ``__init__``.
+    """
     command = TaggedArgv(argv)
     command.tag = tag
     return command

@@ -33,7 +33,9 @@ class Command(list[bytes]):
     # The result of ``spec.parse``. For SESSION DO, which wraps another command, this is that
     # Command.
     options: Any
-    tag: BatchTag | None  # copied from a ``TaggedArgv``; unset for other requests
+    # The command's id for safe retries. The attribute is set only for a command in an ``ONCE
+    # BATCH``.
+    tag: BatchTag | None
 
 
 def options_of(argv: Argv, parse: Callable[[Argv], _Options]) -> _Options:
@@ -43,5 +45,5 @@ def options_of(argv: Argv, parse: Callable[[Argv], _Options]) -> _Options:
 
 
 def inner_command(session_do: Argv) -> Argv:
-    """The command inside a SESSION DO."""
+    """Return the command that a ``SESSION DO`` request wraps to make it safe to retry."""
     return session_do.options if type(session_do) is Command else session_do[SESSION_PREFIX_ARGS:]

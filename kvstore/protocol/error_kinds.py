@@ -17,8 +17,8 @@ from typing import Final
 class ErrorKind(Enum):
     """What an error means. Each value is a regular expression for the text; the first match wins."""
 
-    # These errors are matched at the start of the text. They come first because their text may
-    # quote a request, which could match one of the later patterns.
+    # The patterns in this group match only at the start of the text. They must be tried first:
+    # these errors may quote the client's request, and a later pattern could match the quote.
     EXPIRED_BATCH = r"^EXPIRED .*the batch is older than a session"
     INTERRUPTED_BATCH = r"^RESUME .*continue with ONCE RESUME"
     REPLY_LOST_OUTCOME_UNKNOWN = r"^REPLYLOST .*not at all"

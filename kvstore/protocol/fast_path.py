@@ -55,7 +55,7 @@ class FastPathCommands(Sequence[list[bytes]]):
 
 
 class FastPathSets(FastPathCommands):
-    """``SET key value`` requests, both in wire format and in columns."""
+    """A run of ``SET key value`` requests: the raw RESP bytes, and lists of keys and values."""
 
     __slots__ = ("data", "tag", "values")
     name = "SET"
@@ -68,8 +68,8 @@ class FastPathSets(FastPathCommands):
         self._names = names  # set here to save a call of ``super().__init__``
         self.keys = keys
         self.values = values
-        # If these SETs are one whole batch of a batch session (``ONCE BATCH``), this identifies the
-        # first of them for retries. The tags of the others follow from it.
+        # If these SETs make up a whole ``ONCE BATCH``, this is the id by which a retry of the first
+        # SET is recognized. The ids of the other SETs differ only in ``position``.
         self.tag: BatchTag | None = None
 
     def __iter__(self) -> Iterator[list[bytes]]:
@@ -102,7 +102,7 @@ class FastPathSets(FastPathCommands):
 
 
 class FastPathGets(FastPathCommands):
-    """``GET key`` requests, in columns."""
+    """A run of ``GET key`` requests, stored as one list of keys."""
 
     __slots__ = ()
     name = "GET"
@@ -175,10 +175,10 @@ def _all_match(names: list[bytes], spellings: tuple[bytes, bytes]) -> bool:
 
 
 def _are_complete_requests(parts: list[bytes], step: int, argc: bytes) -> bool:
-    """Return whether a buffer holds only complete requests whose command name has three bytes.
+    """Return whether a buffer holds only complete requests that look like GET or SET.
 
-    ``parts`` is the buffer split at CRLF. Each request must begin with the array header ``argc``,
-    and take ``step`` parts.
+    ``parts`` is the buffer split at CRLF. Each request must have ``step`` lines. Its first line
+    must be ``argc``, such as ``*3``, and its second ``$3``.
     """
     count, rest = divmod(len(parts), step)
     return (

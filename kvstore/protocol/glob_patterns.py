@@ -1,7 +1,8 @@
 """Glob patterns, as KEYS takes them.
 
-A pattern is compiled to regular expressions, which hold the GIL while they match. So matching must
-not take time proportional to pattern length times name length.
+A pattern is compiled to regular expressions. These hold the GIL while they match, so one slow match
+stalls the whole node. This module therefore avoids the usual worst case, in which the time grows
+with the pattern's length times the key's length.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from typing import Final
 
 from kvstore.errors import TooLargeError
 
-# Each byte of a pattern costs time and memory to compile. Real keys are hardly longer than this.
+# The longest allowed pattern. Each byte costs time and memory to compile, and a pattern need not be
+# longer than the keys that it matches.
 PATTERN_BYTES_MAX: Final = 4096
 # The length limit for a segment (the text between two stars) that contains ``?`` or ``[...]``. Each
 # of its characters is compared with every position of a name. The longest such segment in practice
@@ -85,9 +87,10 @@ def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
 
         return find_literal
 
-    # For each character or class in the segment, build a ``bytes.translate`` table that turns the
-    # bytes it matches into 1 and all others into 0. Map that table to the positions where the
-    # character occurs in the segment, times 8, because ``find`` uses them as bit shifts.
+    # ``segment`` is the part of a pattern between two stars. For each of its characters or
+    # ``[...]`` classes, build a ``bytes.translate`` table that maps matching bytes to 1 and others
+    # to 0. ``offsets`` lists where in the segment each table applies. The offsets are in bits,
+    # because ``find`` shifts by them.
     offsets: dict[bytes, list[int]] = {}
     for number, char in enumerate(segment):
         if char != b".":
@@ -96,10 +99,11 @@ def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
             offsets.setdefault(table, []).append(8 * number)
 
     def find(text: bytes, at: int) -> int:
-        """Search the text in windows, and test all start positions of a window at once.
+        """Return where the first match at or after ``at`` ends, or -1 if there is none.
 
-        ``found`` is a big integer with one byte for each start position. Each character of the
-        segment clears the bytes of the positions at which it does not match.
+        The text is searched _WINDOW_BYTES start positions at a time. ``found`` is a big integer
+        with one byte for each of these positions, nonzero while a match may start there. For each
+        character of the pattern, one AND zeroes the positions where that character does not match.
         """
         for begin in range(at, len(text) - len(segment) + 1, _WINDOW_BYTES):
             window = text[begin : begin + _WINDOW_BYTES + len(segment) - 1]

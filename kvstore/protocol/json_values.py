@@ -24,11 +24,11 @@ from raft.util.json_input import DEPTH_MAX, parse_json
 
 
 class FloatWithSourceText(float):
-    """A float that remembers its original spelling, such as the trailing zero of 19.90.
+    """A float that remembers how it was written: ``str`` of 19.90 is "19.90", not "19.9".
 
-    This lets the price 19.90 be read as a number, while ``str`` of the version 1.10 is still
-    "1.10". It compares equal to the plain float, and arithmetic on it gives plain floats.
-    ``Decimal(str(price))`` keeps all digits.
+    A stored value that looks like a number may really be text, such as the version 1.10. This class
+    suits both uses. It compares equal to the plain float, and arithmetic on it gives plain floats.
+    ``Decimal(str(value))`` keeps all digits.
     """
 
     __slots__ = ("_spelling",)
@@ -36,8 +36,8 @@ class FloatWithSourceText(float):
 
     def __new__(cls, spelling: str | SupportsFloat) -> FloatWithSourceText:
         """Raise ValueError unless ``spelling`` is a JSON number within the range of a float."""
-        # The ``statistics`` module converts its results to the type of its input, so it calls this
-        # with a number.
+        # Accept a number too, and return a plain float for it. ``statistics.mean`` and similar
+        # functions pass their result to the type of their input.
         if not isinstance(spelling, str):
             return float(spelling)  # type: ignore[return-value]
         number = super().__new__(cls, spelling)
@@ -76,9 +76,10 @@ def text_or_json_bytes(value: object) -> bytes:
     if isinstance(value, str) and (data := _encode_unless_json(value)) is not None:
         return data
     if isinstance(value, FloatWithSourceText) and not _DECIMAL.fullmatch(str(value)):
-        value = float(value)  # a bare 1e3 would be read back as text
-    # This call also checks the depth. It must come first, because encoding a very deep value can
-    # crash the process.
+        # A value such as 1e3 counts as text when it is read back, so store it as 1000.0.
+        value = float(value)
+    # ``_has_float_with_source_text`` also rejects values that are nested too deeply. Call it before
+    # encoding, because encoding such a value can crash the process.
     holds_spelling = _has_float_with_source_text(value)
     try:
         text = _dump_keeping_float_text(value) if holds_spelling else _COMPACT_JSON.encode(value)
@@ -103,7 +104,10 @@ def _dump_keeping_float_text(value: object) -> str:
 
 
 def _encode_unless_json(text: str) -> bytes | None:
-    """Encode text as UTF-8. Returns None if the bytes would be read back as JSON or other text."""
+    """Encode text as UTF-8. Return None if reading the bytes back would not give this string.
+
+    For example, the text "12" would be read back as a number.
+    """
     try:
         data = text.encode("utf-8", "surrogateescape")
         if data.decode("utf-8", "surrogateescape") != text:
@@ -118,7 +122,7 @@ def _encode_unless_json(text: str) -> bytes | None:
 
 
 def read_json(text: str) -> object:
-    """Parse ``text`` as JSON. Raises ValueError if it counts as text by this module's rules.
+    """Parse ``text`` as strict JSON, or raise ValueError. NaN and a bare 1e3 are refused too.
 
     Duplicate keys are allowed here, because callers show ``text`` itself and so lose nothing.
     """
@@ -129,7 +133,8 @@ def _parse_strict(text: str, decoder: json.JSONDecoder) -> object:
     found = _parse(text, decoder)
     if isinstance(found, str | dict | list) or text in (repr(found), *_LITERALS):
         return found
-    # Only a bare decimal keeps its spelling. Inside a document it is a plain float, as usual.
+    # If the whole value is a decimal such as 19.90, remember how it was written. A number inside a
+    # JSON array or object becomes a plain float.
     if isinstance(found, float) and _DECIMAL.fullmatch(text):
         return FloatWithSourceText(text)
     raise ValueError("not the canonical spelling of a JSON value")

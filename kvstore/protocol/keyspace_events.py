@@ -1,11 +1,13 @@
 """Keyspace notifications: messages about changes of keys.
 
-Redis' setting ``notify-keyspace-events`` chooses them by letters. K and E choose the channels:
-``__keyspace@0__:KEY`` gets the name of the event, ``__keyevent@0__:EVENT`` the name of the key. The
-other letters are classes of events, most of them about one type of value.
+As in Redis, the setting ``notify-keyspace-events`` is a string of letters that selects the
+messages. K and E select the channels: ``__keyspace@0__:KEY`` gets the name of the event, and
+``__keyevent@0__:EVENT`` the name of the key. Each other letter selects a class of events, such as
+those on lists.
 
-Pure. The commands name their events (``kvstore/data/engine/keyspace.py``), and ``kvstore/feeds/feeds.py`` publishes
-them after the commit, in the order of the log.
+This module does no I/O. Commands record their events while they run
+(``kvstore/data/engine/keyspace.py``). ``kvstore/feeds/feeds.py`` publishes the events after the
+commit, in the order of the log.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """``LineClient``: sends a request to a node's client port, and reads the reply line by line.
 
-The manager, the test cluster, the container's health check and a joining node all use it. Each
-opens the connection itself, because they trust different certificates. ``LineClient`` never
-retries, and follows no redirect. Commands on data go through the client library instead, which a
-node may not import.
+The manager, the test cluster, the container's health check and a joining node all use it. Each of
+them needs different TLS settings, so the caller opens the connection. ``LineClient`` never retries,
+and follows no redirect.
+
+For commands on data, use the full client library instead. The server's own code may not import that
+library.
 """
 
 from __future__ import annotations

@@ -31,7 +31,8 @@ class Parser:
         # dropped.
         self.broken = False
         self._buffer = b""
-        # The bytes that were fed after ``_buffer``. This is empty whenever ``_buffer`` is.
+        # Input that has arrived but is not yet appended to ``_buffer``. While ``_buffer`` is empty,
+        # new input goes directly there, and this stays empty.
         self._tail = bytearray()
         self._tail_has_newline = False
         # An incomplete request is parsed again once this many bytes are buffered. If this is 0, it

@@ -108,7 +108,8 @@ class ChunkedList:
     __slots__ = ("lists",)
 
     def __init__(self, lists: Iterator[Reply]) -> None:
-        self.lists = lists  # yields at least one list; all have the same type
+        # The parts of the reply. There is at least one part, and all parts are of the same class.
+        self.lists = lists
 
 
 class NullArray:
@@ -122,7 +123,7 @@ NULL_ARRAY: Final = NullArray()
 
 @dataclass(frozen=True, slots=True)
 class DeduplicatedReply:
-    """The original reply and revision of a write that was retried with the same serial."""
+    """The saved result of a write, returned when a client retries that write in its session."""
 
     reply: Reply
     revision: int
@@ -156,7 +157,7 @@ Reply = (
 
 
 def concatenated(rows: Iterable[Iterable[_Item]]) -> list[_Item]:
-    """Concatenate all rows into one list, without a Python-level loop over the elements."""
+    """Flatten lists into one list, without a Python-level loop over the elements."""
     return reduce(iadd, rows, [])
 
 
@@ -200,8 +201,8 @@ def _items_size_bytes(items: Collection[Any]) -> int:
         return 0
     if types <= ARRAY_TYPES:
         flat = concatenated(items)
-        # In pairs such as (member, score), each column has one type, so measure the columns
-        # separately.
+        # For pairs such as (member, score), measure all first items together, and then all second
+        # items. Each of these lists has a single type, and so takes a fast path above.
         if {*map(len, items)} == {2}:
             return _items_size_bytes(flat[::2]) + _items_size_bytes(flat[1::2])
         return _items_size_bytes(flat)

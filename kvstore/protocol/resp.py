@@ -81,7 +81,8 @@ def _find_header_end(buffer: bytes, at: int, what: str) -> int:
 
 # ---- Requests ----------------------------------------------------------------------------------
 
-_ARGC_ALWAYS_ALLOWED: Final = 1024  # this many arguments pass under any size limit
+# A request may have this many arguments, however low the limit on its size is set.
+_ARGC_ALWAYS_ALLOWED: Final = 1024
 # The array headers that the fast scanner (``_scan_short_requests``) knows; see also BULK_HEADER.
 _ARGC = {b"*%d" % argc: argc for argc in range(1, _ARGC_ALWAYS_ALLOWED + 1)}
 _SPLIT_BYTES_MAX: Final = 2 * LINE_BYTES_MAX
@@ -116,8 +117,8 @@ class RequestScanner:
     def rewind(self) -> int:
         """Discard the request at which ``scan`` raised, and return its offset in the buffer.
 
-        Use this only if that call had appended at least one request. Only then is it certain that
-        the failed request began in that buffer.
+        Use this only if that call of ``scan`` had parsed at least one complete request before it
+        raised. Otherwise the failed request may have begun in an earlier buffer.
         """
         self._argv, self._missing, self._bulk_bytes = [], 0, -1
         return self._request_start
@@ -333,8 +334,8 @@ def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) ->
             left_bytes -= len(reply.data)
             parts.append(reply.data)
         elif isinstance(reply, (list, dict)):
-            # Measure all replies before encoding the first list, so that no work is wasted if they
-            # turn out to be too large.
+            # Encoding an array or map is costly, and is wasted if the replies turn out to be too
+            # large. So at the first such reply, check the total size of all replies.
             if not is_measured and sum(map(result_size_bytes, results)) > _SHORT_BYTES_MAX:
                 return b""
             is_measured = True
@@ -461,9 +462,9 @@ def _encode_aggregate(reply: Sequence[Any], protocol: int, slot: int) -> list[by
 
 # ---- The elements of wide replies, in bulk -------------------------------------------------------
 
-# Many elements of one type are encoded as a table with one row for each element. A column holds the
-# same part of every element, such as its header, and is built by one pass in C. A column that is a
-# single ``bytes`` has that value in every row.
+# To encode many elements quickly, each part is built for all of them at once, by one pass in C. For
+# bulk strings there are three such *columns*: the headers, the values and the CRLFs. A column has
+# one item for each element, or is a single ``bytes`` if all items are the same.
 _Column = bytes | Sequence[bytes]
 
 _BULK_HEADER_LINES: Final = tuple(header + _CRLF for header in BULK_HEADER.values())  # by length
@@ -472,10 +473,10 @@ _ARRAY_COLUMNS_MAX: Final = 16  # longer nested arrays are faster to encode one 
 
 
 def _encode_items(items: Sequence[Any], protocol: int, slot: int, period: int = 1) -> list[bytes]:
-    """Encode the elements of an aggregate, and return the result in several pieces.
+    """Encode the elements of an array, set or map, and return the result in several pieces.
 
-    ``period`` is the length of the pattern in which the elements' types repeat, such as 2 for the
-    keys and values of a map.
+    Pass ``period=2`` if two types alternate in ``items``, as the keys and values of a map do. In
+    general, every ``period``-th element should have the same type.
     """
     if len(items) < BULK_ITEMS_MIN * period:
         return _encode_each(items, protocol, slot)
@@ -508,7 +509,11 @@ def _encode_each(items: Sequence[Any], protocol: int, slot: int) -> list[bytes]:
 def _interleaved_columns(
     items: Sequence[Any], period: int, protocol: int, slot: int
 ) -> list[_Column]:
-    """Encode ``items`` as the columns of a table with ``period`` consecutive elements per row."""
+    """Encode ``items`` in groups of ``period``, and return one column for each encoded part.
+
+    For a map, ``period`` is 2. The columns for all keys then come first, and those for all values
+    follow.
+    """
     columns = []
     for at in range(period):
         columns += _columns(items[at::period], protocol, slot)
@@ -538,7 +543,7 @@ def _columns(items: Sequence[Any], protocol: int, slot: int) -> list[_Column]:
 
 
 def _string_columns(items: Sequence[Any]) -> list[_Column]:
-    """Return the header, value and CRLF columns for two or more bulk strings.
+    """Encode two or more bulk strings as three columns: their headers, their values and CRLF.
 
     Returns [] if an element is long or is not ``bytes``.
     """
@@ -708,7 +713,8 @@ class ReplyParser(Parser):
             header = parts[taken]
             length = _SHORT_LENGTHS.get(header)
             if length is not None:
-                # Stop if the string is incomplete, or if it contains a CRLF and so was split.
+                # ``parts`` is the input split at each CRLF, so a string that contains CRLF has the
+                # wrong length here. Stop at such a string, or an incomplete one.
                 if taken + 1 == last or len(parts[taken + 1]) != length:
                     break
                 items.append(parts[taken + 1])

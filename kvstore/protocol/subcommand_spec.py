@@ -20,14 +20,16 @@ class Subcommand:
     ``CommandSpec``. If ``arity`` is not given, it is derived from ``usage``, in which the words
     before the first bracket are the required ones.
 
-    Flags:
+    The flags are:
 
-    ``admin``       is for operators
-    ``write``       needs write permission, although its command has no flag ``write``
-    ``node``        is handled by this node, while the command's other subcommands go to the store
-    ``blocking``    may block, so it never runs on the event loop, even if its command is ``on_loop``
-    ``allow_oom``   is allowed while memory or disk is short
-    ``unsupported`` exists only in Redis. ACL rules may name it, but a request for it is refused
+    - ``admin``: the subcommand is for operators.
+    - ``write``: ACL checks treat it as a write, although its parent command is not one.
+    - ``node``: the server answers it by itself, although the parent command runs in the store.
+    - ``blocking``: it may block, so it never runs on the event loop, even if its parent has the
+      flag ``on_loop``.
+    - ``allow_oom``: it is allowed while memory or disk is short.
+    - ``unsupported``: it exists only in Redis. ACL rules may name it, but a request for it is
+      refused.
     """
 
     def __init__(

@@ -28,7 +28,8 @@ _MISSING_FROM_REDIS_7: Final = _categories_by_name(
         "read fast": "LOLWUT",
     }
 )
-# Missing commands and subcommands that Redis 8.8 or Valkey 9.1 have added. Source: their COMMAND.
+# Commands and subcommands that this server lacks, and that are newer than Redis 7. The list was
+# taken from the output of COMMAND in Redis 8.8 and Valkey 9.1.
 _ADDED_LATER: Final = _categories_by_name(
     {
         "array read fast": "ARCOUNT ARGET ARLEN ARMGET ARNEXT",
@@ -54,7 +55,7 @@ _ADDED_LATER: Final = _categories_by_name(
     }
 )
 MISSING_COMMANDS: Final[Mapping[str, frozenset[str]]] = _MISSING_FROM_REDIS_7 | _ADDED_LATER
-# The missing commands, without subcommands.
+# MISSING_COMMANDS without its entries for subcommands, whose names contain a ``|``.
 MISSING_TOP_LEVEL_COMMANDS: Final = {
     name: each for name, each in MISSING_COMMANDS.items() if "|" not in name
 }

@@ -7,18 +7,19 @@ application gets errors, or retries and writes twice. ``kvstore.redis`` solves t
 and a port to every language would repeat the hardest code of the project.
 
 **The design.** The proxy runs beside the application, holds no data, and drives
-``kvstore/failover/`` on one asyncio event loop. Read that package's docstring first: it explains
-batches, fences and verdicts. Each connection of an application is a *client* (``ProxyClient``).
-Each client has an *upstream* (``Upstream``), its own connection to a node. So users, databases,
-WATCH and blocking commands need no emulation. Requests and replies are passed on undecoded. When a
-node fails, the upstream moves to another node and resumes its batch, while the client's connection
-stays open (ADR 47).
+``kvstore/failover/`` on one asyncio event loop. That package sends requests in *batches*, which can
+be retried on another node without executing a write twice. Read its docstring first.
 
-Libraries draw conclusions from how a single Redis behaves, and the proxy keeps those true (ADR 56).
-It closes a connection that may have missed a message, so that the library subscribes again. If a
-client disconnects with a write in flight, the *write barrier* holds back later requests until that
-write is answered or fenced. If the element of a blocking pop does not reach its client, the proxy
-puts it back.
+Each connection of an application is a *client* (``ProxyClient``). Each client has an *upstream*
+(``Upstream``), its own connection to a node. So users, databases, WATCH and blocking commands need
+no emulation. Requests and replies are passed on undecoded. When a node fails, the upstream moves to
+another node and resumes its batch, while the client's connection stays open (ADR 47).
+
+Redis libraries rely on some behavior of a single Redis, which the proxy preserves (ADR 56). It
+closes a connection that may have missed a pub/sub message, so that the library subscribes again. If
+a client disconnects with a write in flight, the *write barrier* holds back later requests until
+that write is answered or cancelled. If the element of a blocking pop does not reach its client, the
+proxy puts it back.
 
 With ``--pool``, clients borrow their connections to nodes, so that far fewer connections have to
 move after a failure (ADR 67). ``pool.py`` explains that.

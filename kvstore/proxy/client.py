@@ -5,19 +5,26 @@ The application's bytes wait in ``_input``, then as parsed requests in ``_backlo
 event. ``client_states.py`` has the states of a client.
 
 Rule 1: while the application does not read its replies, the proxy does not read from the node.
-Rule 2: normally the proxy reads requests only as fast as the node answers. It buffers more, within
-a budget for all clients, in two cases. One is an application that does not read, because most
-libraries send a whole pipeline before they read a reply. The other is a silent node, because only
-by reading can the proxy notice that the client has disconnected.
+
+Rule 2: normally the proxy reads requests only as fast as the node answers. In two cases it reads
+further, up to a limit that all clients share. First, most libraries send a whole pipeline before
+they read a reply, and would deadlock. Second, a client may disconnect while its node is silent, and
+the proxy notices that only if it reads on to the EOF.
+
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
-Rule 4: a client that has closed its side still gets the replies that are due. But its requests do
-not block and are not retried on another node, because it may have timed out and sent them again.
-Other clients' requests wait for its writes: see ``write_barrier.py``.
+
+Rule 4: a client that has closed its side still gets the replies that are due. But it may have timed
+out, and sent its requests again on a new connection. So the proxy does not retry them on another
+node, and does not let a command such as BLPOP keep waiting. Other clients' requests wait for its
+writes: see ``write_barrier.py``.
+
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. If it closed in the middle,
 a library would send the whole pipeline again.
-Rule 6: ``kvstore/system/keepalive.py`` decides when a client's host is gone. A client that stalls
-in the middle of a request or a reply is closed after STALL_S, as at a node. That limit does not
-apply while it is behind with pub/sub messages, or a popped element is on its way to it.
+
+Rule 6: ``kvstore/system/keepalive.py`` decides when a client's host is gone. A client that stops
+sending in the middle of a request, or stops reading a reply, is closed after STALL_S, as at a node.
+Exempt are a subscriber with unread messages, and a client that has yet to receive an element from a
+blocking pop.
 """
 
 from __future__ import annotations
@@ -63,10 +70,11 @@ from kvstore.system.keepalive import (
 # The proxy normally stops reading from a client that has this much unparsed input.
 INPUT_BYTES_MAX: Final = 128 * 1024
 # The most input that the proxy buffers for all clients together, while their requests cannot be
-# passed on. A client may buffer only as much as is still free, so one client gets at most half.
+# passed on. The proxy stops reading from a client whose buffer is as large as the unused rest of
+# this budget. So no client can take more than half.
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024
-# How long a closing connection waits for its last replies to be read, or for its last requests to
-# find a node.
+# How long a closing connection waits for the application to read its last replies. It waits equally
+# long for a connection to a node, if it still has requests to send.
 LINGER_S: Final = 2.0
 # Before the proxy closes a connection in the middle of a pipeline that writes, it waits this long
 # for the rest of the pipeline.
@@ -98,8 +106,9 @@ class ProxyClient(asyncio.Protocol):
         self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when the state changed from OPEN to ENDING
         self._is_at_eof = self._is_lost = False
-        # Used after EOF to detect a half-close: the total bytes written to the client as of the
-        # last check, and the number of checks at which that total had grown.
+        # A client that still accepts output after its EOF has only half-closed.
+        # ``_check_is_reading`` detects that with this pair: the bytes written up to its last call,
+        # and how many of its calls have seen new output.
         self._written_at_eof = 0, 0
         # When the proxy last checked that the client's host answers TCP keepalive probes. None
         # until the client sends a blocking command.
@@ -203,11 +212,14 @@ class ProxyClient(asyncio.Protocol):
         return True
 
     def _is_between_replies(self) -> bool:
-        """Whether no reply from the node is due or half sent, so the proxy may write its own."""
+        """Whether the proxy may send a reply of its own, as none from the node must come first."""
         return not (self.upstream.session.awaits_reply or self.upstream.relay.long_frame_head)
 
     def _must_send_alone(self) -> bool:
-        """Whether pipelining is suspended, as before the login or after CLIENT REPLY SKIP."""
+        """Whether the next request must be sent by itself, and not in a pipeline.
+
+        That is so until the client has logged in, and after CLIENT REPLY SKIP, for example.
+        """
         upstream = self.upstream
         return not upstream.session.is_logged_in or self._special.is_exclusive
 
@@ -256,9 +268,9 @@ class ProxyClient(asyncio.Protocol):
     def _regulate_reading(self) -> None:
         """Pause or resume reading from the application, depending on how much input is buffered.
 
-        The limit is higher in two cases. An application that does not read its replies may be
-        sending a long pipeline, and would deadlock. And while the node is silent, the proxy must
-        read on to notice if the client disconnects.
+        Reading normally pauses at INPUT_BYTES_MAX, but goes on longer in two cases. An application
+        may send a whole pipeline before it reads any reply, and then both sides would wait forever.
+        And while the node is silent, the proxy must read on to notice if the client disconnects.
         """
         limit_bytes = INPUT_BYTES_MAX
         upstream = self.upstream
@@ -273,9 +285,10 @@ class ProxyClient(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _waited_s(self, time_s: float) -> float:
-        """Return how long the client has waited for a silent node, or for another client's write.
+        """Return how long the client's current request has been held up.
 
-        The latter happens if that client disconnected before its write was answered.
+        Either the node is silent, or the request waits until a disconnected client's last write is
+        settled.
         """
         held_s = self._writer.held_s
         return self.upstream.silent_s(time_s) if held_s is None else time_s - held_s
@@ -299,8 +312,9 @@ class ProxyClient(asyncio.Protocol):
     def _write(self, data: bytes) -> None:
         if data:
             self._transport.write(data)
-            # A closing transport discards the data, so do not count it as written. Otherwise a
-            # popped element in it would seem delivered, and would not be put back.
+            # A closing transport discards the data, so do not count it as written. If the data is
+            # the reply to a blocking pop, the element would seem delivered, and would not be
+            # requeued.
             if self._is_ordinary or not self._transport.is_closing():
                 self._deliveries.written_bytes += len(data)
 
@@ -335,8 +349,9 @@ class ProxyClient(asyncio.Protocol):
             self._transition("end")
             self._ending_s = time_s
         has_write = self.upstream.relay.has_sent_write or self._has_unanswered_write()
-        # If part of a pipeline is buffered, wait for the rest. Otherwise wait only briefly, in case
-        # more of the pipeline is still on its way.
+        # Try not to close in the middle of a pipeline that writes. If some of its input is
+        # buffered, wait up to PIPELINE_END_S. If none is, more may still be in transit, so wait
+        # briefly.
         wait_s = PIPELINE_END_S if self._has_unsent_input() else PROMPT_S
         goes_on = has_write and time_s < self._ending_s + wait_s
         if self._state is ENDING and (self._is_at_eof or not goes_on):
@@ -368,7 +383,10 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _only_listens(self) -> bool:
-        """Whether the client gets pushed messages, and awaits no write or popped element."""
+        """Whether the client only waits for pushed messages, such as those of pub/sub.
+
+        False if a write is unanswered, or the reply to a blocking pop has yet to arrive.
+        """
         is_owed = self.upstream.session.is_in_write or self._deliveries
         return self.upstream.relay.is_listening and not is_owed
 
@@ -387,8 +405,8 @@ class ProxyClient(asyncio.Protocol):
     def eof_received(self) -> bool:
         self._is_at_eof = True
         self._watch()
-        # The client's FIN also acknowledges the data that it has received, so check again which
-        # popped elements have arrived.
+        # The client's FIN also acknowledges the data that it has received. So check again which
+        # replies to blocking pops have reached the client.
         self._settle_pops()
         upstream = self.upstream
         upstream.may_resume = False
@@ -441,7 +459,10 @@ class ProxyClient(asyncio.Protocol):
         requeue(self._shared, self.upstream.close())
 
     def _finish(self, last_replies: bytes = b"") -> None:
-        """Close the node's connection, drop all requests, and close after the last replies."""
+        """Drop all requests, and close the connection to the node.
+
+        Close the application's connection too, once ``last_replies`` have been sent.
+        """
         if self._state is FINISHED:
             return
         self._transition("finish")
@@ -466,7 +487,8 @@ class ProxyClient(asyncio.Protocol):
     def abort(self) -> None:
         """Close at once with a TCP reset, which discards the unsent output.
 
-        A popped element in that output is put back in its list, so it must not also be delivered.
+        That output may hold the reply to a blocking pop. The proxy requeues such an element, so the
+        client must not receive it as well.
         """
         with suppress(OSError):
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -475,9 +497,9 @@ class ProxyClient(asyncio.Protocol):
     def close_at_exit(self) -> None:
         """Close at once, because the proxy exits.
 
-        Normally a TCP reset discards any undelivered popped element, which is then put back in its
-        list. If no node is available for that, close without a reset, so that the kernel keeps
-        trying to deliver the element.
+        The reply to a blocking pop may still be in the socket's send buffer. Normally a TCP reset
+        discards that reply, and the proxy requeues the element. If no node is available to requeue
+        it, close without a reset, so that the kernel keeps trying to deliver it.
         """
         if self._deliveries and not self._shared.is_ready:
             self._transport.abort()
@@ -537,7 +559,10 @@ class ProxyClient(asyncio.Protocol):
         self._check_deliveries(time_s)
 
     def _check_deliveries(self, time_s: float) -> None:
-        """Reset the connection if a popped element cannot be delivered, so that it is requeued."""
+        """Close the connection if a blocking pop's reply can't reach the client.
+
+        The popped element is then requeued.
+        """
         shared, deliveries = self._shared, self._deliveries
         if not deliveries:
             self._transit_watch.check(self._socket, shared.dead_host_s, is_in_transit=False)
@@ -552,8 +577,9 @@ class ProxyClient(asyncio.Protocol):
             self.close_at_exit()
         else:
             deliveries.renew_sessions(shared, undelivered_bytes, time_s)
-            # On a Unix socket, only the close reveals whether the client has read the element. So
-            # keep tracking the element until then.
+            # A Unix socket has no acknowledgments. Whether the client has read a blocking pop's
+            # reply shows only when it closes the socket. So keep tracking the popped elements until
+            # then.
             if self._socket.family != socket.AF_UNIX:
                 deliveries.settle(undelivered_bytes)
 
@@ -585,10 +611,10 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _may_stall(self) -> bool:
-        """Whether the client may stall without being closed.
+        """Whether the client is exempt from the timeout for clients that stop sending or reading.
 
-        It may while a popped element is on its way to it, and if it is a subscriber that is behind
-        with its messages.
+        Exempt are a client that has yet to receive the reply to a blocking pop, and a subscriber
+        with unread messages.
         """
         if self._deliveries.is_in_transit(self._undelivered_bytes()):
             return True
@@ -597,21 +623,22 @@ class ProxyClient(asyncio.Protocol):
     def _check_is_reading(self) -> None:
         """After EOF, find out whether the client has only half-closed and is still reading.
 
-        After a full close, the second write to the socket would fail. So a client that keeps
-        accepting writes is still there.
+        A fully closed socket answers our first write with a TCP reset, which makes later writes
+        fail. So if writes keep succeeding, the client is still there.
         """
         (last_bytes, count), written_bytes = self._written_at_eof, self._deliveries.written_bytes
         self._written_at_eof = written_bytes, count + (written_bytes > last_bytes)
-        # Require new output at three checks. Two would prove nothing, because those two writes may
-        # have come in quick succession, before the client's reset could arrive.
+        # The client counts as reading once three calls have each seen new output. Two are not
+        # enough: both writes may have happened before a closed client's TCP reset could arrive.
         if self._written_at_eof[1] > 2:
             self._writer.on_reading()
 
     def _is_blocked(self) -> bool:
         """Whether the request in flight is a blocking command that may never be answered.
 
-        A closing connection waits only briefly for such a request. WAIT and WAITAOF depend only on
-        the nodes, so they count as blocking only if the client has closed its side.
+        A closing connection waits only briefly for such a request. WAIT and WAITAOF normally end
+        without another client's help, so they are worth waiting for. They count here only if the
+        client has closed its side.
         """
         session = self.upstream.session
         if not session.in_flight or session.state.transaction:
@@ -620,7 +647,10 @@ class ProxyClient(asyncio.Protocol):
         return may_block(request) and (self._is_at_eof or not request[0].startswith(b"WAIT"))
 
     def _stalled_s(self, time_s: float) -> float:
-        """Return how long the application has neither sent nor read, while it was expected to."""
+        """Return how long the application has neither sent nor read any bytes.
+
+        Returns 0 while the application is waiting for the proxy or the node.
+        """
         is_own_turn = self._state is FINISHED or self._is_output_full
         if not is_own_turn and (self._input or self.upstream.session.awaits_reply):
             self._progress = None

@@ -20,7 +20,7 @@ class ClientState(IntEnum):
 
 OPEN, ENDING, DRAINING, FINISHED = ClientState
 
-# For each event, the next state. Any other combination is a bug.
+# Maps each event to {current state: next state}. An event in a state that is not listed is a bug.
 TRANSITIONS: Final[Mapping[str, Mapping[ClientState, ClientState]]] = {
     "end": {OPEN: ENDING},
     "last_request": {ENDING: DRAINING},

@@ -142,8 +142,8 @@ def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFile
         raise ValueError("--tls-key needs --tls-cert")
     has_tls = files.authority or args.tls_cert or "rediss://" in text.lower()
     nodes = dict.fromkeys(shared_node(each.address) for each in endpoints)
-    # Keep a client certificate from the environment even while TLS is off, and use it if a node
-    # demands TLS. Configurations written for 0.9.0 and earlier set only KV_TLS_CERT to get TLS.
+    # If a client certificate is set but TLS is off, keep the certificate, and switch to TLS if a
+    # node demands it. Configurations written for 0.9.0 and earlier set only KV_TLS_CERT to get TLS.
     files = replace(files, is_on=bool(has_tls))
     return DiscoveringCluster([*nodes]), files if has_tls or certificate else None
 
@@ -251,8 +251,8 @@ async def _listen(
     if args.http_port and args.http_port not in places:
         server = await health.listen(args.http_host or args.host, args.http_port)
         stack.enter_context(closing(server))
-    # Adopt systemd's sockets last. If the start fails before this, their waiting connections remain
-    # for the next process.
+    # Start accepting on systemd's sockets last. If startup fails before this point, the clients
+    # stay in the sockets' listen queues, and the restarted proxy serves them.
     for sock, place in zip(inherited, places, strict=True):
         if place == args.http_port:
             stack.enter_context(closing(await health.adopt(sock)))

@@ -27,7 +27,8 @@ class Greeting(NamedTuple):
     is_logged_in: bool
     is_serving: bool
     dead_host_s: int  # a client whose host is silent this long is gone: twice ``tcp-keepalive``
-    admits_newcomers: bool  # whether a new connection would be logged in as this user without AUTH
+    # Whether the node would log in a new connection from this client without AUTH.
+    admits_newcomers: bool
 
 
 def greeting_request(remote_address: str = "") -> bytes:
@@ -38,9 +39,10 @@ def greeting_request(remote_address: str = "") -> bytes:
 
 
 def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> Greeting | None:
-    """Parse the reply to ONCE PROXY. Return None if the node is older than 0.9.0, and lacks it.
+    """Parse a node's reply to ONCE PROXY, the first request on each of the proxy's connections.
 
-    Raises a LinkError.
+    Returns None if the node is older than 0.9.0, and so does not know that request. Raises a
+    LinkError.
     """
     match reply:
         case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *rest]:
@@ -55,8 +57,9 @@ def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> G
             raise ReplyError(f"ERR kv-proxy: {node} speaks TLS: start kv-proxy with --tls-ca")
         case ReplyError() if error_kind(reply) is not ErrorKind.UNKNOWN_SUBCOMMAND:
             raise reply
-        # A node before 0.9.0 cannot be told that the client is on another host. It would give the
-        # client the same trust as the proxy's host, so refuse the client (G10).
+        # A node before 0.9.0 cannot be told that the client is on another host. The node would
+        # trust the client as much as the proxy's host, so refuse the client. Remote clients must
+        # authenticate: see guarantee G10 in README.md.
         case ReplyError() if is_remote:
             raise ReplyError("DENIED kv-proxy serves other hosts only with nodes of 0.9.0 or newer")
         case ReplyError():

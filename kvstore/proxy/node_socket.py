@@ -49,8 +49,8 @@ class NodeSocket(asyncio.Protocol):
         self._handler: FrameHandler | None = None
         self._scanner = ReplyScanner()
         self._frames: deque[bytes] | None = deque()
-        # A function that tells pushed messages from replies. ``read`` returns only replies.
-        # Messages are kept until ``hand_to`` sets a handler.
+        # Returns True if a frame is a pushed message, such as a pub/sub message, and not a reply.
+        # ``read`` skips such messages. They wait in ``_messages`` until ``hand_to`` passes them on.
         self.is_message: Callable[[bytes], bool] | None = None
         self._messages: list[bytes] = []
         self._failure: LinkError | None = None
@@ -99,8 +99,8 @@ class NodeSocket(asyncio.Protocol):
         """Return the next reply, decoded. Raises a LinkError on a failure or an error reply."""
         assert self._frames is not None
         loop = asyncio.get_running_loop()
-        # Do not use ``asyncio.timeout``. If this process was paused, it would time out even though
-        # the reply has arrived meanwhile.
+        # Do not use ``asyncio.timeout``. After this process has been suspended, that would raise a
+        # timeout even if the reply is already waiting in the socket.
         if not self._frames and self._failure is None:
             self._waiter = loop.create_future()
             timer = loop.call_later(timeout_s, self._wake)
@@ -136,11 +136,14 @@ class NodeSocket(asyncio.Protocol):
             handler.on_link_lost(self._failure)
 
     def set_handler(self, handler: FrameHandler) -> None:
-        """Give all further replies and messages to this handler. No request may be unanswered."""
+        """Pass all further replies and messages to ``handler``.
+
+        Call this only when all requests have been answered.
+        """
         self._frames, self._handler = None, handler
 
     def take_back(self) -> None:
-        """Remove the handler, so that replies are queued for ``read`` again."""
+        """Undo ``set_handler``, so that replies are queued for ``read`` again."""
         self._frames, self._handler = deque(), None
 
     def set_reading(self, is_reading: bool) -> None:
@@ -277,6 +280,9 @@ class Connector:
 
 
 def limit_reads(transport: asyncio.BaseTransport) -> None:
-    """Shrink the transport's read buffer, so that malloc needs no system call for it."""
+    """Shrink the buffer that asyncio allocates for each read.
+
+    The default buffer is so large that malloc makes a system call to get it.
+    """
     if hasattr(transport, "max_size"):
         transport.max_size = READ_BYTES

@@ -1,4 +1,8 @@
-"""``OrderedWriter``: keeps a client's requests from overtaking a disconnected client's write."""
+"""``OrderedWriter``: delays a client's requests while another has left a write unanswered.
+
+A library that times out reconnects and goes on. Its old write must not take effect after its later
+requests.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,10 @@ log = logging.getLogger(__name__)
 class OrderedWriter:
     """One client's interface to the ``WriteBarrier``.
 
-    If another client has disconnected with a write unanswered, this client's reads and writes are
-    held back until that write has finished or been cancelled. If this client disconnects in that
-    way, it makes the others wait.
+    A client may disconnect before its write is answered, and go on using a new connection. Its old
+    write must not take effect after its new requests. So all clients' reads and writes wait until
+    that write has finished or been cancelled. This class makes its own client wait, and tells the
+    barrier when its own client leaves a write behind.
     """
 
     __slots__ = ("_end", "_has_left", "_passed_at", "_shared", "_upstream", "held_s")
@@ -28,30 +33,33 @@ class OrderedWriter:
     def __init__(self, shared: Shared, upstream: Upstream, end: Callable[[], None]) -> None:
         """``end`` closes the application's connection."""
         self._shared, self._upstream = shared, upstream
-        self._end: Callable[[], None] | None = end  # None once the client is closed
-        # Since when this client has waited for a disconnected client's write, or None if it does
-        # not wait.
+        # Closes the application's connection. None once that connection is closed.
+        self._end: Callable[[], None] | None = end
+        # When ``WriteBarrier`` began to hold back this client's requests, or None if it does not
+        # hold them.
         self.held_s: float | None = None
-        # The session's ``sent_count`` when this client was last allowed to stop waiting. The
-        # permission holds until the client sends, which changes the count.
+        # The session's ``sent_count`` when ``WriteBarrier`` last let this client through. While the
+        # count is still the same, the client has not sent its requests yet, and need not wait
+        # again.
         self._passed_at = -1
         self._has_left = False
 
     @property
     def is_at_barrier(self) -> bool:
-        """Whether the client waits for another's write, or has stopped waiting but not sent.
+        """Whether ``WriteBarrier`` holds this client's requests, or has only just released them.
 
-        No further request may be queued then. It would be sent along with the earlier ones, without
-        waiting for the clients that have disconnected since.
+        No further request may be queued until the released ones are sent. It would go out with
+        them, and so overtake the write of any client that has disconnected in the meantime.
         """
         session = self._upstream.session
         is_passing = self._passed_at == session.sent_count and bool(session.queued)
         return is_passing or self.held_s is not None
 
     def must_wait(self) -> bool:
-        """Whether the queued requests must wait for the write of a client that has disconnected.
+        """Whether the queued requests must wait until a disconnected client's write is settled.
 
-        If so, ``pass_barrier`` sends them later.
+        That client may be this one, on an earlier connection, so its write must come first. If the
+        requests must wait, ``pass_barrier`` sends them later.
         """
         barrier, session = self._shared.barrier, self._upstream.session
         if self._passed_at == session.sent_count:
@@ -61,7 +69,11 @@ class OrderedWriter:
         return self.held_s is not None
 
     def on_left(self, waited_s: float) -> None:
-        """Make other clients wait, because this one has disconnected with a write unanswered."""
+        """Record that this client has disconnected before its write was answered.
+
+        Other clients' requests then wait for that write, because the same application may have
+        reconnected and must not overtake it.
+        """
         if self._end is None:
             return
         self._shared.barrier.add_leaver(self)
@@ -77,16 +89,17 @@ class OrderedWriter:
             )
 
     def on_reading(self) -> None:
-        """Stop treating the client as gone, because its socket still accepts replies.
+        """Undo ``on_left``, because the client turns out to be still reading its replies.
 
-        It has only half-closed the connection. A fully closed socket would have sent a reset.
+        It has only half-closed the connection, so other clients need not wait for its writes.
         """
         self._shared.barrier.remove_leaver(self)
 
     def close(self) -> None:
-        """Stop waiting, and arrange that an unanswered write of this client cannot execute late.
+        """Remove this client from ``WriteBarrier``, and have any unanswered write of it cancelled.
 
-        Call this just before closing the client's connection to the node.
+        Otherwise that write could still execute after later requests. Call this just before closing
+        the client's connection to the node.
         """
         session, barrier = self._upstream.session, self._shared.barrier
         self._end = self.held_s = None
@@ -95,7 +108,7 @@ class OrderedWriter:
             barrier.fence_soon(partial(own_requests.fence, self._shared, session.state.logins))
 
     def check(self, time_s: float) -> None:
-        """Fail the requests if they have waited too long for a disconnected client's write."""
+        """Answer this client's requests with errors if ``WriteBarrier`` has held them too long."""
         waited_s = time_s - (time_s if self.held_s is None else self.held_s)
         if waited_s:
             self._shared.barrier.end_first_leaver_if_silent()
@@ -106,10 +119,10 @@ class OrderedWriter:
     # ---- For the barrier ----
 
     def pass_barrier(self, *, is_fenced: bool) -> None:
-        """Send the requests that were held back.
+        """Send the requests that ``WriteBarrier`` has held back.
 
-        Unless ``is_fenced``, they are preceded by ONCE FENCE, which keeps the unanswered writes of
-        closed connections from executing later.
+        ONCE FENCE is sent first, which cancels the unanswered writes of closed connections. Set
+        ``is_fenced`` to skip it if another client has already sent it.
         """
         session = self._upstream.session
         self.held_s, self._passed_at, session.is_fenced = None, session.sent_count, is_fenced

@@ -17,7 +17,10 @@ _NO_OPERATION: Final = pack(b"ONCE", b"ID")
 
 
 async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
-    """Send a subcommand of ONCE on a new connection. Return the reply, or an error reply."""
+    """Send one of the proxy's own ``ONCE ...`` requests to a node, on a new connection.
+
+    Returns the reply, which may be an error reply.
+    """
     caller = _OneReply()
     upstream = Upstream(shared, caller)
     upstream.session.state.logins = logins
@@ -31,8 +34,8 @@ async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
 async def fence(shared: Shared, logins: list[bytes]) -> None:
     """Keep the unanswered writes of closed connections from executing later.
 
-    It is enough to send a no-op, because a session sends ONCE FENCE for those writes before its
-    next request.
+    The request ONCE FENCE does that. Every connection sends it automatically before its next
+    request, so this function only has to send a no-op.
     """
     await ask(shared, logins, _NO_OPERATION)
 

@@ -4,24 +4,31 @@ Without a pool, each client has its own connection to a node, and all of them mu
 failure. With the pool, even 9,000 clients need only about as many connections as there are requests
 in flight. As in PgBouncer's transaction mode, a connection serves one client at a time (ADR 67).
 
-Clients can share connections if they have the same login, database and options. These settings are
-a ``Profile``, and its clients form a ``Group``. A client that has all its replies keeps its
-connection, but *offers* it to the group. So the pool costs a lone client nothing. A *spare* is a
-stand-in for a client: it opens a new connection, or holds one whose client has left.
+The code uses these terms:
+
+- A ``Profile`` is a login, a database and connection options.
+- A ``Group`` is all clients with the same profile. Only they can share connections.
+- A client *offers* its connection when it has all its replies. It keeps the connection until
+  another client of the group takes it, so the pool costs a lone client nothing.
+- A *spare* is a connection that belongs to no client. It is new, or its client has left.
 
 For example, A sends GET, gets the reply, and offers its connection. B takes that for a BLPOP. When
-A sends again, nothing is on offer. So A waits, and a spare connects. A gets whichever connection is
-offered first, that of the spare or that of B.
+A sends again, nothing is on offer. So A waits, and the pool opens a spare. A gets whichever
+connection is free first, the spare or B's.
 
 Rule 1: a new connection is opened for each waiting client, so nobody waits for another's BLPOP.
+
 Rule 2: a connection that nobody has borrowed for IDLE_S is closed, but a group with clients keeps
-its last one. Their password may have been removed since, so a new connection could not log in.
-As in Redis, removing a password must not disconnect the clients that have used it.
-Rule 3: for each login, an ``Anchor`` connection represents the clients that hold no connection. If
-the node kills the anchor, the proxy closes those clients.
-Rule 4: spares connect only with a profile that a node has accepted. Until then one client, the
-*pioneer*, tries the profile on a connection of its own. So a wrong password fails once, as it would
-without the pool.
+its last one. Their password may have been removed since, so a new connection could not log in. As
+in Redis, removing a password must not disconnect the clients that have used it.
+
+Rule 3: a node can't see a client that holds no connection, so CLIENT KILL USER would miss it. The
+pool therefore keeps one extra connection for each login, the ``Anchor``. If the node kills the
+anchor, the proxy closes those clients.
+
+Rule 4: the pool opens spares only for a profile that a node has accepted. Until then one client,
+the *pioneer*, tries the profile on a connection of its own. So a wrong password fails once, as it
+would without the pool.
 
 ``pooled_upstream.py`` has a client's side of this, ``pool_connections.py`` has the spares and
 anchors, and ``pool_rules.py`` says what may be shared. This module does no I/O.
@@ -44,11 +51,12 @@ IDLE_S: Final = 10.0
 # handshakes would compete and delay the first connection. With only one, an attempt that hangs
 # would stall the whole group.
 DIALS_MIN: Final = 2
-# The pause after a failed connection attempt. A refused login is not retried at all.
+# How long the pool waits before it tries to connect again after a failure. If the node refused the
+# password, the pool does not try again.
 REDIAL_S: Final = 1.0
-# How often to ping an ``Anchor``, the idle connection that represents a login at the node, while
-# clients use that login. This keeps the node's idle ``timeout``, which is at least a second, from
-# closing it.
+# The pool keeps one idle connection for each login, the ``Anchor``, to notice CLIENT KILL USER. It
+# pings that connection this often while clients use the login. Otherwise the node's idle
+# ``timeout``, which is at least a second, could close it.
 ANCHOR_PING_S: Final = 0.5
 
 Login = tuple[str, tuple[bytes, ...]]  # the client's host ("" if local) and its AUTH request
@@ -103,25 +111,28 @@ class Group:
 
     def __init__(self, profile: Profile, state: ConnectionState) -> None:
         self.profile, self.state = profile, state
-        self.members: dict[Borrower, None] = {}  # all clients of the group
-        # The owners of the group's connections: clients, and stand-ins for unused connections.
+        self.members: dict[Borrower, None] = {}  # all clients that share these connections
+        # Whoever holds one of the shared connections: a client, or a ``_Spare`` if no client has
+        # it.
         self.holders: dict[Borrower, None] = {}
-        # The owners of the connections that are idle and can be borrowed, the longest idle first.
+        # The ``holders`` whose connection is idle, so that another client may take it. The one that
+        # has been idle longest comes first.
         self.offers = OrderedDict[Borrower, None]()
         self.waiters = OrderedDict[Borrower, None]()
         self.dialers: dict[Borrower, None] = {}
-        # The limit on concurrent connection attempts. A few are enough for a burst of short
-        # requests, because the waiting clients use each new connection one after the other. The
-        # limit rises only while no client returns a connection, as when many workers begin a BLPOP.
+        # The limit on concurrent connection attempts. It starts low: short requests return their
+        # connection quickly, so a few connections serve many waiting clients. It rises if no
+        # connection is returned, as when many workers each begin a BLPOP and so each need their
+        # own.
         self.dials_max = DIALS_MIN
-        # Whether a client has returned a connection since the last new one was opened. If so,
-        # ``dials_max`` need not rise.
+        # Whether a client has returned a connection since the pool last opened one. If so,
+        # connections are being reused, and the pool need not open them any faster.
         self.has_got_one_back = False
-        # The one client that is testing, on its own connection, whether the nodes accept the
-        # group's login and settings.
+        # The client that connects first, to test whether the nodes accept this login, database and
+        # options. The other clients with the same settings wait for the result.
         self.pioneer: Borrower | None = None
-        # The pool may open connections for this group from this time on. It is infinite until a
-        # node has accepted the group's login and settings.
+        # The earliest time at which the pool may open another connection with these settings. The
+        # value is infinite until a node has accepted the settings, including the login.
         self.dial_after_s = math.inf
         # Whether the node said, on the last new connection, that it admits clients without a
         # password.
@@ -142,10 +153,10 @@ class Group:
         return not (self.members or self.holders or self.waiters or self.dialers or self.pioneer)
 
     def expects_offer(self, time_s: float) -> bool:
-        """Whether one of the group's connections is likely to become free soon.
+        """Whether one of these shared connections is likely to become free soon.
 
-        That is so if it is used for an ordinary request, or for a blocking command or transaction
-        that was active within the last IDLE_S.
+        A connection with an ordinary request in flight counts. One with a blocking command or a
+        transaction counts only if it was active within the last IDLE_S.
         """
         return any(
             each.hold_reason is KeepReason.REQUEST or each.silent_s(time_s) < IDLE_S
@@ -154,14 +165,15 @@ class Group:
 
 
 class _Account:
-    """The groups that share a login, and the ``Anchor`` connection that represents that login."""
+    """The pool's state for one login (user and password), whatever the database and options."""
 
     def __init__(self) -> None:
         self.groups: dict[Group, None] = {}
-        # Created when the first client with this login is about to be left without a connection.
+        # An extra connection that lets the proxy notice CLIENT KILL USER for clients without a
+        # connection. It is opened before any client with this login gives up its connection.
         self.anchor: Anchor | None = None
-        # True if the nodes have refused the login of the ``Anchor`` connection. The pool then lends
-        # connections without waiting for one.
+        # True if the nodes have refused to log ``anchor`` in. Clients then share connections
+        # without an anchor.
         self.is_refused = False
         self.pinged_s = -math.inf
 
@@ -175,11 +187,12 @@ class Pool:
         self.make_spare, self._make_anchor = make_spare, make_anchor
         self._groups: dict[Profile, Group] = {}
         self._accounts: dict[Login, _Account] = {}
-        # The groups that ``cron`` has to check. The value is True if the group was used since the
-        # last keepalive ping for its login, so that another ping is needed.
+        # The groups of clients that ``cron`` has to check. The value is True if the group has been
+        # used since its login's ``Anchor`` connection was last pinged. ``cron`` then pings the
+        # anchor again.
         self.active: dict[Group, bool] = {}
-        # For each reason, the number of clients that have stopped sharing their connection for
-        # good.
+        # The number of clients that have left the pool and keep a connection of their own, by
+        # reason.
         self.kept_counts = Counter[KeepReason]()
 
     def find_group(self, host: str, state: ConnectionState) -> Group:
@@ -192,7 +205,7 @@ class Pool:
         return group
 
     def activate(self, group: Group) -> None:
-        """Have ``cron`` look at a group whose clients or connections have changed."""
+        """Mark ``group`` for the next ``cron``, because its clients or connections have changed."""
         self.active.setdefault(group, False)
 
     # ---- Lending ----
@@ -204,8 +217,8 @@ class Pool:
         group.is_serving = True
         try:
             while group.waiters and group.offers:
-                # Take the most recently used connection, so that surplus ones stay idle and are
-                # closed.
+                # Reuse the connection that was used last. If there are too many connections, the
+                # others then stay idle long enough to be closed.
                 holder = next(reversed(group.offers))
                 if holder.is_outdated:
                     holder.drop_connection()
@@ -218,7 +231,8 @@ class Pool:
             else:
                 group.dials_max = DIALS_MIN
                 for dialer in [each for each in group.dialers if not each.has_socket]:
-                    # No client is waiting any more, so cancel the attempts that have not started.
+                    # No client needs a connection any more, so cancel the connection attempts that
+                    # have no socket yet.
                     dialer.drop_connection()
         finally:
             group.is_serving = False
@@ -233,13 +247,14 @@ class Pool:
             group.pioneer.dial()
 
     def on_accepted(self, group: Group) -> None:
-        """Allow the pool to open connections for this group, as a node has accepted its login."""
+        """Record that a node has accepted the login of ``group``, so the pool may use it."""
         group.dial_after_s, self._accounts[group.login].is_refused = -math.inf, False
 
     def on_pioneer_done(self, group: Group) -> None:
-        """Serve the waiting clients, now that one client has tested the group's login and settings.
+        """Serve the clients that waited while the first client of ``group`` tried its login.
 
-        If the node refused them, each waiting client connects by itself, and so gets its own error.
+        If the node refused that login or the other settings, each waiting client connects by
+        itself, and so gets its own error.
         """
         group.pioneer = None
         self.activate(group)
@@ -254,9 +269,10 @@ class Pool:
         group.has_got_one_back = False
 
     def on_dial_failed(self, group: Group, *, is_login_refused: bool) -> None:
-        """Pause opening connections after a failed attempt. The group's open ones stay in use.
+        """After a failed connection attempt, open no new connection for ``group`` for REDIAL_S.
 
-        The pool does not retry a refused login, because nodes throttle failed logins.
+        Existing connections stay in use. A refused login is not retried at all, because nodes
+        throttle failed logins.
         """
         group.dial_after_s = math.inf if is_login_refused else now_s() + REDIAL_S
         self.serve(group)
@@ -264,10 +280,12 @@ class Pool:
     # ---- Anchors ----
 
     def ensure_anchor(self, group: Group) -> bool:
-        """Open the ``Anchor`` connection for this group's login, unless it exists or was refused.
+        """Open an ``Anchor`` connection for this login, unless it exists or was refused.
 
-        Returns False while it is still connecting. Clients must keep their connections until then,
-        or CLIENT KILL USER could miss them.
+        A node can't see a client that has lent its connection out, so CLIENT KILL USER can't close
+        that client. It closes the anchor instead, and the proxy then closes the client. Returns
+        False while the anchor is still connecting, and clients must keep their connections until
+        then.
         """
         account = self._accounts[group.login]
         if account.anchor is None and not account.is_refused:
@@ -278,7 +296,11 @@ class Pool:
         return [each for group in self._accounts[login].groups for each in group.members]
 
     def on_anchor_settled(self, login: Login) -> None:
-        """Resume lending for this login, now that its ``Anchor`` has connected or has ended."""
+        """Let the clients with this login share connections again.
+
+        Sharing was on hold while the login's ``Anchor`` was connecting. That attempt has now
+        succeeded or failed.
+        """
         for group in [*self._accounts[login].groups]:
             self.serve(group)
 
@@ -288,7 +310,10 @@ class Pool:
         self.on_anchor_settled(login)
 
     def restart_anchor(self, login: Login) -> None:
-        """Replace an ``Anchor`` connection that reached no node, if its login still has clients."""
+        """Open a new ``Anchor`` for this login after the last one could not reach any node.
+
+        Does so only if some client still uses the login.
+        """
         account = self._accounts[login]
         account.anchor = None
         for group in account.groups:
@@ -298,11 +323,12 @@ class Pool:
     # ---- For the watchdog and the metrics ----
 
     def cron(self, time_s: float) -> None:
-        """Retry failed connection attempts, close idle connections, and forget unused groups."""
+        """Retry failed connection attempts, close idle connections, and delete empty ``Group``s."""
         for group, was_used in [*self.active.items()]:
             if group.pioneer is not None and group.waiters:
-                # These clients wait while another one tests the group's login. That test may hang
-                # on a dead network route, so let one more of them connect by itself at each tick.
+                # The waiters depend on the first client (``pioneer``), which tests their login. Its
+                # attempt may hang on a dead network route. So at each tick, let one waiter open its
+                # own connection.
                 group.waiters.popitem(last=False)[0].dial()
             self.serve(group)
             self._close_idle(group, time_s)
@@ -351,6 +377,6 @@ class Pool:
         return anchors + sum(len(group.holders) for group in self._groups.values())
 
     def count_kept(self) -> Counter[KeepReason]:
-        """The connections that no other client can borrow now, by reason."""
+        """Count the connections that can't be shared right now, for each ``KeepReason``."""
         holders = (each for group in self._groups.values() for each in group.holders)
         return self.kept_counts + Counter(filter(None, (each.hold_reason for each in holders)))

@@ -1,7 +1,7 @@
 """The pool's connections that have no client.
 
-A *spare* waits to be borrowed. An *anchor* is never lent, and represents the clients of one login
-at the node. ``pool.py`` explains both.
+A *spare* waits to be borrowed. An *anchor* is never lent. It stays logged in as one user, so that
+the proxy notices when a node kills that user's connections. ``pool.py`` explains both.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ from kvstore.proxy.upstream_states import CLOSED
 
 log = logging.getLogger(__name__)
 
-# The request that keeps an idle connection open. It is really ONCE ID, because an ACL may forbid
-# PING. It is labelled PING so that the session treats it as a read, and adds no ONCE BATCH header.
+# The request that keeps an idle connection open, as (name, bytes to send). The bytes are the
+# harmless ONCE ID, because an ACL may forbid PING. The name is still PING, so that ``Session``
+# treats the request as a read, and sends it without the header that makes writes retryable.
 _PING: Final[Request] = b"PING", pack(b"ONCE", b"ID")
 _NEEDS_LOGIN: Final = "NOAUTH Authentication required."
 
 
 def make_pool(shared: Shared) -> Pool:
-    """Create the pool, with the factories for its connections that have no client."""
+    """Create the connection pool, and tell it how to create a ``_Spare`` and an ``_Anchor``."""
     return Pool(partial(_Spare, shared), partial(_Anchor, shared))
 
 
@@ -39,7 +40,7 @@ def _address_of(group: Group) -> str:
 
 
 class _Spare(PooledUpstream):
-    """A stand-in for a client, which opens or holds one connection until a client borrows it."""
+    """A pooled connection to a node that belongs to no client, and waits to be borrowed."""
 
     is_spare = True
 
@@ -51,7 +52,7 @@ class _Spare(PooledUpstream):
         return self._group
 
     def _set_membership(self, group: Group | None) -> None:
-        """Do nothing, because only clients are members of a group."""
+        """Do nothing: ``Group.members`` lists only real clients, and a spare is not one."""
 
     def dial(self) -> None:
         self.session.state = self._group.state.copy_settings()
@@ -61,7 +62,7 @@ class _Spare(PooledUpstream):
         """Offer a new connection for borrowing. Close it if the node sends anything unrequested."""
         if self not in self._group.dialers or frames:
             self.drop_connection()
-        # The node demands a password, which it did not when the group's clients connected.
+        # The node now demands a password, but the clients that wait for this connection have none.
         elif not self.session.is_logged_in:
             self.give_up(ReplyError(_NEEDS_LOGIN))
         else:
@@ -90,17 +91,18 @@ class _Spare(PooledUpstream):
 
 
 class _Pinger(NoCaller):
-    """Receives and discards the replies to the keepalive pings of an ``_Anchor``."""
+    """Discards the replies to the pings that keep an idle connection to a node open."""
 
     def must_wait(self) -> bool:
         return False
 
 
 class _Anchor(Upstream):
-    """The connection that represents all idle clients with one login at the node.
+    """An idle connection that lets the proxy notice when a node disconnects a user.
 
-    If CLIENT KILL or ACL DELUSER closes it, the proxy closes those clients. After a failure it
-    reconnects to another node, like any idle connection.
+    A node can't see pooled clients that hold no connection. So the pool keeps one anchor for each
+    login. If CLIENT KILL or ACL DELUSER closes the anchor, the proxy closes the idle clients with
+    that login. After a node failure the anchor reconnects, like any idle connection.
     """
 
     def __init__(self, shared: Shared, group: Group) -> None:
@@ -109,8 +111,9 @@ class _Anchor(Upstream):
         self._pool, self._login = shared.pool, group.login
         self.session.state.logins = group.state.logins
         self.is_starting = True
-        # The login's clients at the moment when the connection was lost. If it turns out that the
-        # node killed the connection, only these are closed, and not clients that came later.
+        # The clients that were using this login when the anchor lost its connection. If it turns
+        # out that the node killed the connection, only these clients are closed, and not those that
+        # came later.
         self._members_at_loss: list[Borrower] | None = None
         self.connect()
 
@@ -133,7 +136,10 @@ class _Anchor(Upstream):
         super().on_link_lost(failure)
 
     def _end(self, reason: str) -> None:
-        """Close all clients with this login, because the node has killed this connection."""
+        """Close the clients with this login, because the node has killed their anchor.
+
+        The kill, such as CLIENT KILL USER, was meant for them too, but the node can't see them.
+        """
         members = self._members_at_loss
         for member in self._pool.list_members(self._login) if members is None else members:
             member.end_as_killed()

@@ -41,7 +41,8 @@ STATELESS: Final = KEY_READS | parse_names(
     """
 )
 # The commands, and the subcommands of CLIENT, that change a connection's login, database or
-# options. After one of them, the client shares connections with a different group of clients.
+# options. Only clients with equal settings share connections, so these commands move a client to
+# another ``Group``.
 _SETTINGS: Final = parse_names("AUTH HELLO SELECT")
 _CLIENT_SETTINGS: Final = parse_names("setinfo no-evict no-touch")
 # The subcommands of CLIENT that leave no state on the connection. MAINT_NOTIFICATIONS, which
@@ -54,20 +55,20 @@ _POPS: Final = parse_names("LPOP RPOP LMPOP LMOVE RPOPLPUSH SPOP ZPOPMIN ZPOPMAX
 
 
 class KeepReason(StrEnum):
-    """Why a client's connection cannot be lent to others. The values are labels in /metrics."""
+    """Why a client can't share its connection to a node. The values are labels in /metrics."""
 
-    # Reasons that end with the request or the transaction.
+    # The client keeps its connection only until its request or transaction ends.
     REQUEST = auto()
     BLOCKED = auto()
     TRANSACTION = auto()
-    # Reasons that last until the client disconnects.
+    # The client keeps its connection until it disconnects.
     SUBSCRIPTION = auto()  # pub/sub, MONITOR or FOLLOW
     TRACKING = auto()
     NAME = auto()
     CLIENT_ID = auto()
-    # The client has popped an element, so it is probably a queue worker. A node that is out of
-    # memory still accepts some writes on a connection that has popped, so that workers can drain
-    # their queues (ADR 51). The client would lose that privilege on another connection.
+    # The client has popped an element, so it is probably a queue worker. After a pop, a node that
+    # is out of memory still accepts a few writes, so that workers can drain their queues (ADR 51).
+    # It accepts them only on the connection that did the pop, so the client must keep that one.
     WORKER = auto()
     OTHER_COMMAND = auto()
 
@@ -81,10 +82,11 @@ _CLIENT_KEEP_REASONS: Final = {
 
 
 def find_keep_reason(request: Request, *, may_be_in_transaction: bool) -> KeepReason | None:
-    """Return why this request stops its client from ever sharing a connection again, or None.
+    """Return why, after this request, the client needs a connection of its own for good.
 
-    The result is None for a blocking pop outside a transaction. Such a client stops sharing only
-    once it has actually received an element.
+    Returns None if the client can go on sharing. That includes a blocking pop outside a
+    transaction, which may time out. Its client gets its own connection later, if it does receive an
+    element.
     """
     name, data = request
     if name in BLOCKING_POPS:
@@ -108,7 +110,7 @@ class Profile(NamedTuple):
 
     host: str  # the application's host if it is remote, because nodes trust remote hosts less
     logins: tuple[bytes, ...]
-    settings: tuple[bytes, ...]  # the requests that set the login, the protocol and the options
+    settings: tuple[bytes, ...]  # the setup requests, such as AUTH, HELLO and CLIENT NO-TOUCH
     database: int
 
     @classmethod

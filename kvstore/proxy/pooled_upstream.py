@@ -6,14 +6,16 @@ requests, exactly as without the pool.
 
 Rule 1: a connection is lent only while no reply is due on it, and it has no WATCH or MULTI. If a
 client leaves sooner, its connection is closed. So a reply never reaches another client.
-Rule 2: a single AUTH, HELLO, SELECT or similar request is sent on a connection that already has the
-settings which the request would produce. For example, SELECT 3 goes to a connection that is in
-database 3, where it changes nothing. So the node checks each client's own login, and yet a client
-that connects for one request needs no new connection. If the request fails, the client must not
-have those settings, so it returns the connection before it sends anything else.
+
+Rule 2: AUTH, HELLO and SELECT need no new connection. For SELECT 3, for example, the client borrows
+a connection that is already in database 3, and sends the request there. The request changes nothing
+on that connection, but the node still checks it, including any password. If the request fails, the
+client has no right to that connection, and returns it before it sends anything else.
+
 Rule 3: a new client without a login is admitted only if the node would admit a new connection now.
-Rule 4: before a client sends on a borrowed connection, the node gets its scripts if it may lack
-them. Before a WAIT, the node is told that the client has written on other connections.
+
+Rule 4: a borrowed connection may lead to a node that lacks the client's Lua scripts, so the proxy
+loads them first. Before a WAIT, it tells the node that the client has written on other connections.
 """
 
 from __future__ import annotations
@@ -51,32 +53,37 @@ class PooledUpstream(Upstream):
         assert shared.pool is not None
         self._pool, self._host = shared.pool, remote_address.rpartition(":")[0]
         self.relay.hides_client_id = True
-        # Why the client has stopped sharing its connection for good, for example after SUBSCRIBE.
-        # Once this is set, it acts like an ``Upstream`` without a pool.
+        # Why the client has left the pool and keeps its own connection, for example after
+        # SUBSCRIBE. Once this is set, this object behaves like a plain ``Upstream``.
         self._keep_reason: KeepReason | None = None
-        # The pool's groups in which this client has a role, or None. In order: the group that
-        # matches its settings, the group whose connection it holds, the group for whose connection
-        # it waits, and the group whose login it is testing. They can differ around AUTH or SELECT.
+        # A ``Group`` is the pooled clients with the same login, database and options. Around AUTH
+        # or SELECT, a client can be involved with several groups. Each of these may be None:
+        # - ``_member_of`` matches the client's current settings.
+        # - ``_holder_in`` owns the connection that the client holds.
+        # - ``_waiter_in`` has the client in its queue for a connection.
+        # - ``_pioneer_of`` waits for the client to test its login.
         self._member_of: Group | None = None
         self._holder_in: Group | None = None
         self._waiter_in: Group | None = None
         self._pioneer_of: Group | None = None
-        self._wait: Outage | None = None  # measures how long it has waited for a connection
-        # Whether the client has sent a request that may change its settings, a MULTI, or a WAIT,
-        # since it last made its connection available to others.
+        self._wait: Outage | None = None  # times the client's wait for a pooled connection
+        # These three flags describe what the client has sent since it last offered its connection
+        # to others. In order: a request such as SELECT that may change its settings, a MULTI, and a
+        # WAIT.
         self._may_have_new_profile, self._may_be_in_transaction = True, False
         self._may_wait_for_replicas = False
         # When the connection that this client currently holds was opened.
         self._opened_s = math.inf
-        # A pending request such as SELECT 3, for which the client has borrowed a connection that
-        # already has the resulting settings. If the request fails, that connection must be
-        # returned.
+        # To send SELECT 3, the client borrows a connection that is already in database 3, and
+        # likewise for AUTH. This is that request, until it is answered. If it fails, the client
+        # must return the connection.
         self._predicted: Request | None = None
         # True if the connection's state at the node is uncertain, so that it must not be lent
         # again.
         self._is_spoiled = False
-        # False after borrowing a connection, until it is checked that the node would accept this
-        # client and has its scripts.
+        # Whether the borrowed connection is ready for this client. A newly borrowed one is not:
+        # ``_check_connection`` must first make sure that the node admits the client and has its Lua
+        # scripts.
         self._is_checked = True
         self._knows_writes = True
         # The member id of a node that was known to have all of this client's scripts, and the time
@@ -93,7 +100,11 @@ class PooledUpstream(Upstream):
         Upstream.send(self, requests)
 
     def _classify(self, requests: list[Request]) -> None:
-        """Note whether these requests change settings, open a transaction, or rule out sharing."""
+        """Note how these requests affect the pooling of the client's connection.
+
+        They may change its settings, open a transaction, or need a connection of their own for
+        good.
+        """
         self._may_have_new_profile = True
         for request in requests:
             self._may_be_in_transaction |= request[0] == b"MULTI"
@@ -107,12 +118,14 @@ class PooledUpstream(Upstream):
         """Leave the pool for good, and keep the current connection if there is one."""
         self._keep_reason, self.relay.hides_client_id = reason, False
         self._pool.kept_counts[reason] += 1
-        # Later requests are no longer inspected, so assume that any of them may be a WAIT.
+        # The proxy inspects only the requests of pooled clients, so it would not see a later WAIT.
+        # Assume that one may come.
         self._may_wait_for_replicas = True
         self._stop_waiting()
         self._set_membership(None)
-        # Take the connection out of the pool, unless it was borrowed for a pending AUTH or SELECT.
-        # It would have to be returned if that request fails.
+        # Take the connection out of the pool. But wait if an AUTH or SELECT is unanswered: the
+        # connection already has the new settings, and must go back to the pool if the request
+        # fails.
         if self._predicted is None:
             self._stop_holding()
 
@@ -141,10 +154,9 @@ class PooledUpstream(Upstream):
             self._check_connection()
 
     def _find_predicted_group(self) -> Group | None:
-        """Return the group of clients that this one would join if its queued request succeeds.
+        """Return the ``Group`` for the settings that the client's queued AUTH or SELECT asks for.
 
-        Returns None unless exactly one request is queued, and it changes a setting as AUTH or
-        SELECT do.
+        Returns None unless exactly one request is queued, and that request changes a setting.
         """
         session = self.session
         if len(session.queued) == 1 and (state := predict_state(session.state, session.queued[0])):
@@ -154,7 +166,8 @@ class PooledUpstream(Upstream):
     def _settle_prediction(self) -> None:
         """After AUTH or SELECT, return the borrowed connection to the pool if the request failed.
 
-        That connection has the login or database that the client asked for and did not get.
+        The client had borrowed a connection that already has the requested login or database. After
+        a failure, the client has no right to use those.
         """
         self._predicted = None
         if self._holder_in is not self._find_own_group():
@@ -166,7 +179,8 @@ class PooledUpstream(Upstream):
         if self._predicted is None:
             super()._on_logged_in()
             return
-        # A borrowed connection has sent ONCE HELLO already, so there is nothing more to set up.
+        # The borrowed connection did its handshake with the node when it was opened, so there is
+        # nothing more to set up.
         self.session.is_logged_in = True
         if self._holder_in is not None and not self._holder_in.is_accepted:
             self._pool.on_accepted(self._holder_in)
@@ -174,14 +188,15 @@ class PooledUpstream(Upstream):
     # ---- What a borrowed connection has to learn first (rules 3 and 4) ----
 
     def _check_connection(self) -> None:
-        """Send the internal requests that a borrowed connection needs before its first use."""
+        """Run ``_introduce_client`` if a newly borrowed connection is not ready for this client."""
         session = self.session
         needs_admission = not (self._is_checked or session.is_logged_in or self._is_logging_in)
         needs_scripts = not (self._is_checked or self._predicted or self._has_scripts())
         needs_writes = self._may_wait_for_replicas and not (self._knows_writes or self._predicted)
         self._is_checked = self._predicted is None
-        # Before a WAIT, the node must be told of the client's writes on other connections. Inside
-        # MULTI it would only queue that request, so reconnect: the handshake tells it too.
+        # Before a WAIT, the proxy sends ONCE FROM, which tells the node of the client's writes on
+        # other connections. Inside MULTI, the node would queue ONCE FROM instead of running it. So
+        # reconnect, because a new connection's handshake tells the node the same.
         if needs_writes and session.state.transaction:
             self._disconnect()
         elif needs_admission or needs_scripts or needs_writes:
@@ -200,9 +215,9 @@ class PooledUpstream(Upstream):
     def _has_scripts(self) -> bool:
         """Whether the node behind the borrowed connection is sure to have the client's scripts.
 
-        It is, if that node had them at a time when this connection was already open, because the
-        node cannot have restarted since. If it has evicted a script meanwhile, it closes the
-        connection when the script is called.
+        A node loses its scripts when it restarts, but a restart also breaks its connections. So it
+        is enough that the node had the scripts at some time since this connection was opened. If
+        the node has evicted a script, it closes the connection when that script is called.
         """
         member_id = self._member_id
         if self.session.scripts.is_empty:
@@ -212,11 +227,12 @@ class PooledUpstream(Upstream):
     async def _introduce_client(
         self, needs_admission: bool, needs_scripts: bool, needs_writes: bool
     ) -> None:
-        """Prepare a borrowed connection for this client, with up to three steps.
+        """Prepare a borrowed connection for this client. Each argument enables one step.
 
-        Check that the node still accepts clients without a password. Load the client's scripts. And
-        tell the node of the client's earlier writes, so that WAIT covers them. If this raises a
-        LinkError, the client opens a connection of its own.
+        ``needs_admission`` checks that the node still admits clients without a password, because
+        one may have been set since the connection was opened. ``needs_scripts`` loads the client's
+        scripts. ``needs_writes`` tells the node of the client's earlier writes, so that WAIT covers
+        them. If this raises a LinkError, the client opens a connection of its own.
         """
         session, deadline = self.session, NO_DEADLINE
         if needs_admission:
@@ -259,7 +275,11 @@ class PooledUpstream(Upstream):
             self._is_spoiled = True
 
     def _is_connection_clean(self) -> bool:
-        """Whether the connection has no reply due, transaction, WATCH or unacknowledged pop."""
+        """Whether nothing is in progress on the connection.
+
+        In progress would be a reply that is due, a MULTI, a WATCH, or a pop that is not yet
+        acknowledged.
+        """
         session, state = self.session, self.session.state
         has_element = bool(session.queued) and session.queued[0][0] == ACK
         has_state = state.transaction or state.watches or has_element
@@ -309,7 +329,10 @@ class PooledUpstream(Upstream):
             self._member_of = group
 
     def _file_connection(self) -> Group:
-        """Register the connection in the group for the client's settings, and return the group."""
+        """Add the connection to the ``Group`` with this client's login, database and options.
+
+        Returns that group.
+        """
         group = self._find_own_group()
         if self._holder_in is not group:
             self._stop_holding()
@@ -330,9 +353,10 @@ class PooledUpstream(Upstream):
         self._waiter_in = self._wait = None
 
     def _check_pioneer(self, *, has_answer: bool) -> None:
-        """Tell the pool whether the node has accepted the login that this client is testing.
+        """Tell the pool whether the node has accepted this client's login and settings.
 
-        Other clients with the same settings are waiting for that. Does nothing until it is known.
+        This client is the first to try them, and others with the same settings wait for the result.
+        Does nothing if there is no result yet.
         """
         group, session = self._pioneer_of, self.session
         assert group is not None
@@ -357,7 +381,8 @@ class PooledUpstream(Upstream):
             return
         if self._keep_reason or self._outage or not self._is_connection_clean():
             super().connect()
-        # A client that must wait for a disconnected client's write needs no connection yet.
+        # Don't borrow a connection while ``WriteBarrier`` holds the client's requests back, because
+        # nothing could be sent on it yet.
         elif not (session.queued and self._caller.must_wait()):
             group = self._find_predicted_group() if self._may_have_new_profile else None
             group = group or self._find_own_group()
@@ -380,8 +405,9 @@ class PooledUpstream(Upstream):
     async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
         await super()._handshake(outage, deadline)
         self._is_checked = self._knows_writes = True
-        # Do not share a connection to a node before 0.9.0. Such a node cannot say why it has closed
-        # a connection, so the proxy could not pass a CLIENT KILL on to the right clients.
+        # Do not share a connection to a node before 0.9.0. After such a node has closed a
+        # connection, the proxy cannot ask it whether CLIENT KILL was the reason. So the proxy would
+        # not know whether to close the clients that share the connection.
         self._is_spoiled = self._greeting is None
 
     async def _begin_session(
@@ -394,7 +420,7 @@ class PooledUpstream(Upstream):
             self._find_own_group().admits_newcomers = self._greeting.admits_newcomers
 
     def take_connection(self, holder: Borrower, group: Group) -> None:
-        """Take over the idle connection of ``holder``, and send the queued requests."""
+        """Take the idle connection that ``holder`` has, and send this client's requests on it."""
         assert isinstance(holder, PooledUpstream)
         self._stop_waiting()
         self._move_connection_from(holder, group)
@@ -405,7 +431,8 @@ class PooledUpstream(Upstream):
         self._is_checked, self._knows_writes = False, not session.writer_token
         if session.queued or not session.is_logged_in:
             self._send_batch()
-        # Nothing is queued. The client has connected only to learn the node's request size limit.
+        # There is nothing to send. ``ProxyClient`` asked for a connection only to learn the node's
+        # limit on request size.
         else:
             asyncio.get_running_loop().call_soon(self._report_ready)
 
@@ -433,7 +460,7 @@ class PooledUpstream(Upstream):
             spare._offer()
 
     def drop_connection(self) -> None:
-        """Close this client's idle connection to the node, unless another client has taken it."""
+        """Close this client's idle connection to the node, if it still has one."""
         self._disconnect()
 
     def _close_socket(self) -> None:
@@ -468,9 +495,13 @@ class PooledUpstream(Upstream):
         super().give_up(error)
 
     def end_as_killed(self) -> None:
-        """Close this client, because the node has killed the ``Anchor`` connection of its login."""
-        # Skip a client with a request in flight or an open transaction. It has a connection to the
-        # node, so the node has either killed that one too or deliberately spared it.
+        """Close this pooled client, because a node has killed its user's connections.
+
+        The proxy learns of that when the node closes the ``Anchor``, an idle connection with the
+        same login.
+        """
+        # Skip a client with a request in flight or an open transaction. The node can see such a
+        # client's connection, and so has decided for itself whether to kill it.
         is_in_transaction = self._is_ready and not self._is_connection_clean()
         if self._member_of is not None and not (self.session.in_flight or is_in_transaction):
             self._end(CLOSED_BY_NODE)
@@ -487,7 +518,7 @@ class PooledUpstream(Upstream):
 
     @property
     def hold_reason(self) -> KeepReason | None:
-        """Why other clients cannot borrow this client's connection now, or None if they can."""
+        """Why this client needs its connection to the node right now; None if it can be shared."""
         session = self.session
         if session.in_flight and session.is_blocked:
             return KeepReason.BLOCKED

@@ -1,12 +1,18 @@
-"""Returns the element of a blocking pop to the cluster if it did not reach the application (G12).
+"""Requeues the element of a blocking pop if it did not reach the application.
+
+Two requests to the node are involved. ONCE ACK confirms that the proxy has received an element, and
+ONCE NACK puts a confirmed element back.
 
 Rule 1: an element is put back only if it was certainly not read. A TCP reset alone does not prove
 that, because some libraries close every connection with a reset.
+
 Rule 2: the proxy confirms each element with ONCE ACK before passing it on. Until then, the node
 puts it back by itself after a failure. From then on, the proxy has to send ONCE NACK for that.
-Rule 3: no element may depend on a later ONCE NACK, because the proxy may exit first. So if ONCE ACK
-gets no answer, the application gets the element, although it may then be delivered twice. And a
-stopping proxy puts back the elements that have not reached their clients.
+
+Rule 3: the proxy never postpones ONCE NACK, because it may exit first and lose the element. So if
+ONCE ACK gets no answer, the application gets the element, although it may then be delivered twice.
+And a stopping proxy puts back the elements that have not reached their clients.
+
 Rule 4: ONCE NACK works only while the session that popped the element exists. That session would
 expire before an unresponsive client is declared gone (``kvstore/system/keepalive.py``). So the
 proxy renews the session while the element is on its way.
@@ -35,7 +41,8 @@ from kvstore.system.keepalive import unanswered_count
 
 log = logging.getLogger(__name__)
 
-# A stopping proxy reserves this long before its exit to put back undelivered popped elements.
+# This long before it exits, a stopping proxy requeues the popped elements that have not reached
+# their clients.
 RETURN_S: Final = 2.0
 _ARRIVAL_S: Final = 0.5  # a host may delay its TCP acknowledgment for this long (RFC 1122)
 _RETRY_S: Final = 1.0
@@ -47,13 +54,13 @@ class _Delivery:
     """A popped element that was written to an application's socket, but may not have arrived."""
 
     pop: Pop
-    end_bytes: int  # the offset in the client's output at which its reply ends
+    end_bytes: int  # where the pop's reply ends, as an offset in all output to the client
     sent_s: float
-    renewed_s: float  # when the session that popped the element was last kept from expiring
+    renewed_s: float  # When the proxy last renewed the session that can requeue this element.
 
 
 class Deliveries:
-    """Tracks the popped elements sent to one application until its host has received them."""
+    """Tracks the replies to one application's blocking pops until they have reached its host."""
 
     __slots__ = ("_pops", "written_bytes")
 
@@ -65,14 +72,17 @@ class Deliveries:
         return bool(self._pops)
 
     def add(self, pop: Pop, end_bytes: int) -> None:
-        """Track a popped element whose reply ends at offset ``end_bytes`` of the next write."""
+        """Track a popped element whose reply is about to be written to the client.
+
+        The reply ends ``end_bytes`` into the data of the next socket write.
+        """
         time_s = now_s()
         self._pops.append(_Delivery(pop, self.written_bytes + end_bytes, time_s, time_s))
 
     def settle(self, undelivered_bytes: int) -> None:
-        """Stop tracking the popped elements that have reached the client's host.
+        """Stop tracking the replies to blocking pops that have reached the client's host.
 
-        All output has arrived, except for its last ``undelivered_bytes``.
+        ``undelivered_bytes`` is how much of the socket's output has not reached that host yet.
         """
         self._pops = self._in_transit(undelivered_bytes)
 
@@ -85,15 +95,18 @@ class Deliveries:
         return bool(self._in_transit(undelivered_bytes))
 
     def is_too_late(self, undelivered_bytes: int, time_s: float, exit_s: float) -> bool:
-        """Whether the proxy exits so soon that undelivered elements must be put back now."""
+        """Whether to give up on delivering a popped element, because the proxy is about to exit.
+
+        The element must then be requeued while there is still time.
+        """
         return time_s >= exit_s - RETURN_S and any(
             time_s >= each.sent_s + _ARRIVAL_S for each in self._in_transit(undelivered_bytes)
         )
 
     def renew_sessions(self, shared: Shared, undelivered_bytes: int, time_s: float) -> None:
-        """Keep the sessions that popped the undelivered elements from expiring.
+        """Renew the session of each popped element that has not reached the client yet.
 
-        An element can be put back only while its session exists.
+        If the session expired, the element could not be requeued.
         """
         for each in self._in_transit(undelivered_bytes):
             if time_s >= each.renewed_s + SESSION_RENEWAL_S:
@@ -114,8 +127,8 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
     if sock.family == socket.AF_UNIX:
         return int(isinstance(error, ConnectionResetError))
     if isinstance(error, ConnectionResetError) and not unanswered_count(sock):
-        # Nothing was retransmitted before the reset. So the data may have arrived, with only its
-        # TCP acknowledgment delayed.
+        # The peer has reset the connection, but TCP had not retransmitted anything. So the data may
+        # have arrived, with only its acknowledgment delayed. No byte is certainly lost.
         return 0
     with suppress(OSError, ValueError, struct.error):
         if sys.platform == "darwin":
@@ -125,9 +138,10 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
 
 
 async def _renew(shared: Shared, pop: Pop) -> None:
-    """Keep the session that popped this element from expiring.
+    """Renew the session in which ``pop`` ran, so that its element can still be requeued.
 
-    A failure is ignored, because there will be further attempts before the session expires.
+    A failure is ignored, because this function is called several more times before the session
+    would expire.
     """
     await ask(shared, pop.logins, pop.renewal)
 

@@ -2,9 +2,11 @@
 
 A *frame* is one reply or pushed message. It is normally passed on only when it is complete, so that
 after a failure another node can send it again. To bound memory, a frame of more than
-WHOLE_FRAME_BYTES_MAX is passed on in parts. A failure in the middle of such a frame ends the
-connection, and libraries then repeat their whole pipeline. So a pipeline that contains a write gets
-only complete frames.
+WHOLE_FRAME_BYTES_MAX is passed on in parts.
+
+If the node fails in the middle of such a frame, the proxy has to close the application's
+connection. Libraries then send their whole pipeline again, which would execute its writes twice. So
+if a pipeline contains a write, even its long frames are passed on only when complete.
 """
 
 from __future__ import annotations
@@ -46,9 +48,9 @@ class Relay:
         # Set when ``take`` returns the element of a blocking pop. The caller clears it.
         self.pop: Pop | None = None
         self.long_frame_head = b""  # the first bytes of a frame that is being passed on in parts
-        # The session's ``batch_count`` when the current pipeline began. If the count has grown
-        # since, the pipeline has sent a write. A pipeline begins when the application sends while
-        # no reply is due.
+        # The value of ``session.batch_count`` when the current pipeline began. Each batch with a
+        # write raises that count, so comparing the two tells whether the pipeline has sent a write.
+        # A pipeline begins when the application sends while no reply is due.
         self.pipeline_start = 0
         self._edit_reply: ReplyEditor | None = None
 
@@ -79,14 +81,17 @@ class Relay:
 
     @property
     def only_subscribes(self) -> bool:
-        """Whether it receives pub/sub messages, but no MONITOR, FOLLOW or invalidation messages."""
+        """Whether the client is a pub/sub subscriber that gets no other kind of pushed message.
+
+        The other kinds come from MONITOR, CLIENT TRACKING and this server's change feed, FOLLOW.
+        """
         found = self.subscriptions
         return found is not None and found.only_subscribes and not self._gets_invalidations
 
     def expect(self, request: Request, edit_reply: ReplyEditor | None) -> None:
         """Prepare for the reply to a request that is sent with no other request in flight.
 
-        If ``edit_reply`` is given, the application gets its result in place of the reply.
+        If ``edit_reply`` is given, the application gets ``edit_reply(reply)`` instead of the reply.
         """
         self._edit_reply = edit_reply
         if request[0] in STREAMING:
@@ -95,13 +100,17 @@ class Relay:
             self._edit_reply = self._keep_confirmation
 
     def _keep_confirmation(self, reply: bytes) -> bytes:
-        """Pass a subscription's confirmation on even after CLIENT REPLY OFF, as it is a push."""
+        """Return what the application gets of the reply to SUBSCRIBE or a similar command.
+
+        CLIENT REPLY OFF drops an error, but not the confirmation, which counts as a pushed message.
+        """
         return b"" if self.drops_replies and reply[0] == ERROR else reply
 
     def takes_unchanged(self, frames: list[bytes]) -> bool:
-        """The fast path of ``take``: consume the replies to all requests in flight, unedited.
+        """Return True if ``frames`` answer all requests in flight, and need no changes.
 
-        Returns False, and consumes nothing, if the frames have to go through ``take``.
+        The requests then count as answered. On False nothing has changed, and the caller must call
+        ``take`` for each frame.
         """
         if self.subscriptions or self.drops_replies or self._edit_reply or self.long_frame_head:
             return False
@@ -120,8 +129,9 @@ class Relay:
             return frame if self.take(head) else b""
         session, subscriptions = self._session, self.subscriptions
         ends_reply = subscriptions.ends_reply(frame) if subscriptions else frame[0] != PUSH
-        # Pass on a frame that completes no request. That is a pushed message, or an unrequested
-        # error, as when the node ends a subscription or is about to close the connection.
+        # This frame is not the final reply to any request, so just pass it on. It is a pushed
+        # message, or an error that the node has sent unasked, for example before it closes the
+        # connection.
         if not (ends_reply and session.in_flight):
             return frame
         name = session.in_flight[0][0]
@@ -137,10 +147,11 @@ class Relay:
         return b"" if self.drops_replies else frame
 
     def _take_decoded(self, frame: bytes) -> bytes:
-        """Consume a reply that the session has to inspect, and return the bytes to pass on.
+        """Handle a reply that can affect the session, such as an error or the reply to EXEC.
 
-        The result is empty if the application must not get a reply yet. A popped element, for
-        example, is held back until the node has answered the ONCE ACK that confirms its receipt.
+        Returns the bytes for the application, or b"" if it must not get the reply yet. For example,
+        a blocking pop's reply is held back until the proxy has confirmed its receipt to the node
+        (ONCE ACK).
         """
         session = self._session
         name, value = session.in_flight[0][0], frame
@@ -160,7 +171,10 @@ class Relay:
         return value if reply is decoded else b"+%b\r\n" % reply
 
     def _needs_value(self) -> bool:
-        """Whether the next reply must be decoded for the session, even if it is not an error."""
+        """Whether ``Session`` needs the content of the next reply, so that it must be decoded.
+
+        Errors are always decoded, whatever this returns.
+        """
         name, transaction = self._session.in_flight[0][0], self._session.state.transaction
         if name == b"EXEC":
             return any(queued in STATEFUL for queued, _ in transaction[1:])
@@ -191,15 +205,18 @@ class Relay:
     def forget_feeds(self) -> bool:
         """Forget the subscriptions and the CLIENT TRACKING state of a lost connection.
 
-        Returns whether the unanswered requests can still be retried on another node.
+        Returns whether the unanswered requests can be retried on another node. They can't if their
+        replies depend on the lost subscriptions, or if the application already has part of a reply.
         """
         subscriptions, session = self.subscriptions, self._session
         session.state.is_tracking = self.is_redirect_target = False
         if subscriptions is None or not subscriptions.is_listening:
-            # The client has no subscription yet, so even a pending SUBSCRIBE can be sent again.
+            # No subscription was lost, so any request can be retried, even a SUBSCRIBE. The
+            # exception is one whose long reply was already passed on in part.
             return not self.long_frame_head
         self.subscriptions = None
-        # A node without the subscriptions would answer differently: in RESP2 a subscriber's PING
-        # has a special reply, and each confirmation contains the number of subscriptions.
+        # The next node won't have this client's subscriptions, so some retried requests would get
+        # the wrong reply. In RESP2, PING has a special reply while subscribed. And the reply to
+        # SUBSCRIBE or UNSUBSCRIBE counts the subscriptions.
         has_own_replies = subscriptions.is_resp2 and not session.is_in_write
         return not (self.long_frame_head or has_own_replies or subscriptions.is_changing)

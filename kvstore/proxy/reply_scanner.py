@@ -1,6 +1,7 @@
-"""``ReplyScanner``: finds the frames in a node's bytes, and leaves them encoded. No I/O.
+"""``ReplyScanner``: splits a node's output into frames, without decoding them. No I/O.
 
-A *frame* is one whole reply or push, in RESP2 or RESP3. Few have to be decoded.
+A *frame* is one whole reply or push, in RESP2 or RESP3. The proxy passes most frames on as they
+are.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ PUSH: Final = ord(">")
 NULLS: Final = (b"$-1\r\n", b"*-1\r\n", b"_\r\n")
 _LINES: Final = b"+-:_,#("
 _BULKS: Final = b"$=!"
-# For each aggregate type, how many values follow per element in its header: two for a map. RESP3's
-# attribute type is left out, because nodes never send it.
+# An aggregate's header has a count. This is how many values follow per counted item, by type: a map
+# has two, a key and a value. RESP3's attribute type is left out, because nodes never send it.
 _AGGREGATES: Final = {ord("*"): 1, ord("~"): 1, PUSH: 1, ord("%"): 2}
 _HEADER_BYTES_MAX: Final = 24
 # Maps the header of a short bulk string to the size of the whole value: 9 for "$3" with its CRLF.
@@ -39,14 +40,19 @@ class ReplyScanner:
         # The received part of the incomplete frame. If the caller empties this, ``feed`` returns
         # only the rest of that frame.
         self.begun = bytearray()
-        self._header = b""  # an incomplete header line, which comes after ``begun``
-        self._missing = 0  # how many values of the current frame, nested ones too, are yet to begin
+        self._header = b""  # a header line such as "$12" whose end has not arrived yet
+        # How many more values the current reply needs, not counting the one being read. Nested
+        # values count too.
+        self._missing = 0
         self._bulk_left_bytes = 0
         self._is_in_line = False  # inside a one-line value, such as a long simple string
 
     @property
     def has_rest(self) -> bool:
-        """Whether a frame is incomplete, even if the caller has emptied ``begun``."""
+        """Whether the input so far ends in the middle of a reply or push.
+
+        This stays True even if the caller has taken the received part out of ``begun``.
+        """
         return bool(self._missing or self._bulk_left_bytes)
 
     def feed(self, data: bytes) -> list[bytes]:
@@ -119,11 +125,13 @@ class ReplyScanner:
 def _short_strings(data: bytes, count_max: int) -> tuple[int, int, bool]:
     """Measure the run of short bulk strings at the start of ``data``, up to ``count_max`` of them.
 
-    Returns their number, their total size, and whether ``split`` found nothing but such strings.
+    Returns (count, total size, is_regular). ``is_regular`` is False if there was no such string, or
+    if the run ended at some other kind of value.
     """
     parts = data.split(b"\r\n", min(2 * count_max, len(data)))
     count = (len(parts) - 1) // 2
-    # A string may contain CRLF itself, so each must have the length that its header says.
+    # Splitting at CRLF also cuts any string that contains CRLF. Detect that by comparing each
+    # part's length with its header.
     headers = parts[: 2 * count : 2]
     expected = [*map(_BULK_HEADERS.get, map(len, parts[1 : 2 * count : 2]))]
     if not (is_regular := headers == expected):

@@ -38,7 +38,9 @@ def short_requests(data: bytes) -> list[Request] | None:
     """The fast path: return the requests in ``data``, or None unless all are short and complete."""
     parts = data.split(b"\r\n")
     # An argument may contain CRLF itself, so each must have the length that its header says.
-    if len(parts) == 2 * _COUNTS.get(parts[0], -1) + 2 and not parts[-1]:  # exactly one request
+    # The common case: ``data`` is exactly one request, with a header line and two lines per
+    # argument.
+    if len(parts) == 2 * _COUNTS.get(parts[0], -1) + 2 and not parts[-1]:
         for at in range(2, len(parts), 2):
             if parts[at - 1] != _HEADERS.get(len(parts[at])):
                 return None

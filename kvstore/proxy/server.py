@@ -1,8 +1,8 @@
 """``Proxy``: accepts applications' connections, and stops without dropping a request in flight.
 
-A listening socket that was inherited from systemd outlives this process, and the connections in its
-queue go to the next process. They have to wait until this process has exited. So while a slow
-client delays the exit, this process goes on accepting connections.
+If systemd owns the listening socket, new connections queue there during a restart, and the next
+proxy serves them. But that proxy starts only after this one has exited, which a slow client can
+delay. So a stopping proxy goes on accepting connections until its slow clients are done.
 """
 
 from __future__ import annotations
@@ -44,8 +44,9 @@ _FILES_MAX: Final = 65_536
 _LAST_REPLIES_S: Final = 0.5
 _DRAIN_POLL_S: Final = 0.02
 
-# The phases of a stop must come in this order: pipelines end, undelivered elements are requeued,
-# and the remaining requests get errors.
+# When the proxy stops, three deadlines must come in this order. First, clients finish their
+# pipelines. Then popped elements that have not reached their clients are requeued. Last, unanswered
+# requests get errors.
 assert NEW_CLIENT_S + PIPELINE_END_S < DRAIN_S - RETURN_S < DRAIN_S - _LAST_REPLIES_S
 
 
@@ -63,7 +64,9 @@ class Proxy:
         self.monitor = Monitor(shared)
         self.watchdog = Watchdog(shared)
         self.is_stopping = False
-        self._has_successor = False  # systemd holds a listening socket for the next process
+        # True if systemd owns a listening socket, so that new clients can queue there during a
+        # restart.
+        self._has_successor = False
         self._servers = shared.servers
         self._socket_file: tuple[Path, os.stat_result] | None = None
 
@@ -94,7 +97,8 @@ class Proxy:
 
     async def adopt(self, sock: socket.socket) -> None:
         """Accept clients on a listening socket that systemd has passed."""
-        # Do not use ``create_unix_server``. Since Python 3.13 it removes the socket file on close.
+        # systemd's socket must outlive this process, for the next proxy. So do not use
+        # ``create_unix_server`` below: since Python 3.13, it deletes the socket file on close.
         self._has_successor = True
         loop = asyncio.get_running_loop()
         self._servers.append(
@@ -138,9 +142,9 @@ class Proxy:
         self.shared.exit_s = now_s() + DRAIN_S
         until_s = self.shared.exit_s - _LAST_REPLIES_S
         log.info("stopping clients=%d", len(self.clients))
-        # systemd keeps the listening socket for the next process, but new clients would wait until
-        # this one has exited. So keep serving them while the slow clients finish. Skip that if no
-        # node serves, because the new clients would then be slow too.
+        # With systemd's socket, new clients would wait in its queue until this process has exited.
+        # So close the slow clients first, and keep accepting new ones during that time. Don't do
+        # that if no node serves, because the new clients would then delay the exit too.
         if self._has_successor and self.shared.is_ready:
             await self._stop_slow_clients(until_s - 2 * NEW_CLIENT_S)
         await self._stop_accepting()
@@ -152,8 +156,8 @@ class Proxy:
             len(self.shared.cleanups),
         )
         for client in [*self.clients]:
-            # Answer with errors, because after a bare close the library would send the requests
-            # again.
+            # Send an error for each unanswered request. If the connection just closed, the
+            # application's Redis library would send the requests again.
             if client.upstream.session.awaits_reply:
                 client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
         await self._stop_clients(_LAST_REPLIES_S)
@@ -161,17 +165,18 @@ class Proxy:
             client.close_at_exit()
 
     def hand_out_elements(self) -> None:
-        """Before an immediate exit, give the clients the popped elements that are still held back.
+        """Before an immediate exit, send out any replies to blocking pops that we still hold.
 
-        The proxy has confirmed their receipt with ONCE ACK, but has no answer yet. If the cluster
-        has applied the ACK, this process has the only copy.
+        Such a reply normally waits until the node has answered ONCE ACK, the proxy's receipt for
+        the element. But the node may already have applied the ACK, and would then never requeue the
+        element. Exiting without sending the reply would lose it.
         """
         for client in [*self.clients]:
             if client.upstream.session.is_acknowledging:
                 client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
 
     async def _stop_slow_clients(self, until_s: float) -> None:
-        """Close the clients that will take long to finish, while still serving all others."""
+        """Close the clients that read slowly or wait for a node, while still serving all others."""
         slow = [each for each in self.clients if each.is_slow_to_stop]
         while now_s() < until_s and (slow := [each for each in slow if each in self.clients]):
             for client in slow:

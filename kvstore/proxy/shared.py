@@ -44,7 +44,10 @@ class Counters:
 
 
 class NamedUpstream(Protocol):
-    """The interface of ``Upstream`` for commands that name a client by id, such as CLIENT KILL."""
+    """What the proxy needs of another client's ``Upstream`` when a request gives that client's id.
+
+    Examples are CLIENT KILL ID and CLIENT TRACKING REDIRECT.
+    """
 
     @property
     def client_id(self) -> bytes: ...
@@ -54,7 +57,7 @@ class NamedUpstream(Protocol):
 
 @dataclass(eq=False)
 class Shared:
-    """The state of the proxy beyond one connection. Only the event loop's thread uses it."""
+    """The state that all connections of the proxy share. Only the event loop's thread uses it."""
 
     cluster: DiscoveringCluster
     options: FailoverOptions
@@ -65,7 +68,8 @@ class Shared:
     node: KnownNode | None = None  # the node that most recently accepted a connection
     last_failure: LinkError | None = None  # why ``node`` has failed, for the log
     request_bytes_max: int = REQUEST_BYTES_MAX  # as last reported by a node
-    # A client counts as gone when its host has not answered for this long. Nodes report the value.
+    # A client counts as gone when its host has not answered for this long. The proxy takes this
+    # setting from the nodes.
     dead_host_s: int = DEAD_HOST_S
     input_bytes: int = 0  # the unparsed input of all clients
     pool: Pool | None = None  # with --pool
@@ -132,8 +136,8 @@ class Shared:
         if self.node is None or (self.node in self.cluster.balancers and node is not self.node):
             log.info("using node=%s", node)
         elif node is not self.cluster.node_in_use:
-            # This is not the node that new connections use: it has failed since, or only this
-            # connection has chosen it.
+            # The proxy as a whole has not moved to ``node``, so log nothing. Either ``node`` has
+            # already failed again, or only this one connection uses it.
             return
         elif node is not self.node:
             self.counters.moves += 1

@@ -20,8 +20,8 @@ from kvstore.proxy.upstream import Upstream
 OK: Final = b"+OK\r\n"
 _NO_STREAM: Final = "ERR kv-proxy does not pass on {}: connect to a node itself"
 _REFUSALS: Final = {
-    # This reads like the error of a server without ONCE, so kvstore.redis treats the proxy as plain
-    # Redis.
+    # ``kvstore.redis`` sends ONCE to find out whether a server is one of our nodes. Answer "unknown
+    # command" as Redis would, so that it treats the proxy as plain Redis.
     b"ONCE": encode_error("ERR unknown command 'ONCE': this is kv-proxy, which sends it itself"),
     **{
         name.encode(): encode_error(_NO_STREAM.format(name))
@@ -30,12 +30,14 @@ _REFUSALS: Final = {
 }
 MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", b"XREAD", *_REFUSALS}
 # The proxy replaces each ``$`` in a blocking XREAD by the stream's last id, so that a failover
-# skips no entry. Each costs a round trip, so an XREAD with more of them than this is left as it is.
+# skips no entry. Looking up one id costs a round trip. So an XREAD with more than this many ``$``
+# arguments is sent unchanged.
 STREAMS_MAX: Final = 16
 # For each mode of CLIENT REPLY, how many of the following replies are suppressed.
 _REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
 _REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
-# The subcommands of CLIENT that take a client id, each with the keyword that precedes the id.
+# Maps each CLIENT subcommand that takes a client id to the word before that id. For example, it is
+# ID in ``CLIENT KILL ID 7``.
 _BEFORE_ID: Final = {
     b"UNBLOCK": b"UNBLOCK",
     b"KILL": b"ID",
@@ -58,20 +60,22 @@ class SpecialRequests:
         self._shared, self._upstream = shared, upstream
         self._replies_to_drop: float = 0
         self._known_ids: list[bytes] = []  # the ids that CLIENT ID has returned to this client
-        # Whether the next request must go through ``execute``, even if it is an ordinary one.
+        # Whether the next request must be sent alone, by ``execute``, even if it needs no special
+        # handling itself. That is so after CLIENT REPLY SKIP, for example.
         self.is_exclusive = False
 
     def execute(self, request: Request) -> bytes:
-        """Send a request, or answer it in the proxy. No other request may be unanswered.
+        """Send a request to the node, or answer it in the proxy.
 
-        Returns the proxy's own reply, or b"" if there is none.
+        Call this only when all earlier requests have been answered. Returns the proxy's own reply,
+        or b"" if there is none.
         """
         name, relay = request[0], self._upstream.relay
         relay.drops_replies = bool(self._replies_to_drop)
         self._replies_to_drop = max(self._replies_to_drop - 1, 0)
-        # Route the next request through this method too, in two cases. A special request may be a
-        # CLIENT REPLY, which affects the next reply. And after the one reply that CLIENT REPLY SKIP
-        # suppresses, ``drops_replies`` has to be turned off again.
+        # ``execute`` sets ``drops_replies``, so it must also see the next request if that flag may
+        # have to change. One case is that this request may be CLIENT REPLY. The other is that this
+        # is the one request whose reply CLIENT REPLY SKIP drops.
         self.is_exclusive = is_special(request) or (
             relay.drops_replies and not self._replies_to_drop
         )
@@ -189,7 +193,9 @@ def send_from_last_ids(
 
     def take(reply: bytes) -> bytes:
         _, at = streams.pop()
-        match decode(reply):  # after an error such as NOPERM, "$" is left as it is
+        # Replace XREAD's "$" by the stream's last id. If the lookup has failed, for example with
+        # NOPERM, keep the "$".
+        match decode(reply):
             case []:
                 arguments[at] = b"0-0"
             case [[bytes(entry_id), _]]:

@@ -28,7 +28,7 @@ class Subscriptions:
         self.is_monitor = self._follows = False
         self.is_resp2 = False  # whether the last confirmation of a subscription came in RESP2
         self._command = b""  # the subscribing command in flight, in lower case
-        self._missing = 0  # how many confirmations of that command are still due
+        self._missing = 0  # how many more confirmations the node will send for ``_command``
 
     @property
     def is_subscribed(self) -> bool:

@@ -36,8 +36,9 @@ class FoundFiles(NamedTuple):
         paths = [
             self.manifest.with_name(name) for name in manifest_files(self.manifest.read_bytes())
         ]
-        # Redis 7 upgrades the single AOF of Redis 6 by first writing the manifest, and then moving
-        # the file next to it. If it was interrupted in between, the file is still in its old place.
+        # Redis 7 converts the single AOF of Redis 6 in two steps: it writes a manifest, and then
+        # moves the AOF into the manifest's directory. If Redis stopped between the steps, the AOF
+        # is still in its old place.
         if self.single_aof and [path.name for path in paths] == [self.single_aof.name]:
             return paths if paths[0].exists() else [self.single_aof]
         return paths

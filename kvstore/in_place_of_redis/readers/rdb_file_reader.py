@@ -37,7 +37,7 @@ AOF_IMPORT_ADVICE: Final = (
     "import from the running Redis. If none runs, start one with a copy of that folder "
     "(redis-server --appendonly yes --dir FOLDER)"
 )
-# The reason that a ``Record`` gives for an empty collection, which can't be stored.
+# Why a key is skipped if its value is an empty collection, which this store can't hold.
 EMPTY: Final = "it is empty, as old versions of Redis left some"
 _CHUNK_BYTES: Final = 1 << 20
 _EOF_MARK_BYTES: Final = 40
@@ -93,8 +93,8 @@ def check_dump_is_complete(path: Path) -> None:
             raise RdbError("it is no dump of Redis" if header else "it is empty")
         with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
             end = _dump_size_bytes(data) - rdb.CHECKSUM_BYTES - 1
-            # Check for the end marker before the checksum. Files from before Redis 2.6 have no
-            # checksum, and are not checked.
+            # A dump ends with an end marker and then a checksum. Check that the marker is there.
+            # Dumps from before Redis 2.6 have no checksum, and are not checked.
             if header >= b"REDIS0005" and data[max(end, 0)] != rdb.END:
                 raise RdbError("it is damaged or cut off: its end is missing")
 
@@ -193,9 +193,9 @@ class RdbParser:
         try:
             while (code := reader.read_uint(1)) != rdb.END:
                 if code < rdb.FIRST_OPCODE and reader.at <= start:
-                    # This is the first key, and the caller wants to resume at ``start``. The part
-                    # before it had to be read, because it applies to all keys. Jump to ``start``
-                    # now.
+                    # The caller wants to resume reading at the offset ``start``. The metadata
+                    # before the first key applies to all keys, so it had to be read anyway. This is
+                    # the first key, so jump to ``start`` now.
                     reader.at, number, expires_ms = start, database, 0
                     self._field_expiry = b""
                 elif code < rdb.FIRST_OPCODE:
@@ -248,7 +248,10 @@ class RdbParser:
         return any(first <= crc16_slot(key) <= last for first, last in self._importing_slots)
 
     def _skip_opcode(self, code: int) -> None:
-        """Skip the payload of an opcode that is not a key, but remember what later keys need."""
+        """Read past an RDB opcode that is not a key.
+
+        Keep any data in it that affects the following keys, such as the TTLs of hash fields.
+        """
         reader = self._reader
         if code == rdb.FREQUENCY:
             reader.take(1)

@@ -22,8 +22,9 @@ CREATE TABLE IF NOT EXISTS key(
     PRIMARY KEY (database, key)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS coming(database INTEGER NOT NULL, key BLOB NOT NULL, digest BLOB NOT NULL);
 """
-# The table ``coming`` has the writes that were in flight when the last import stopped. This moves
-# their digests into the column ``coming`` of the table ``key``.
+# Runs when the file is opened. Each write that was in flight when the last import stopped has a row
+# in the table ``coming``, with a hash of its value. This SQL moves each hash to the key's own row
+# in the table ``key``.
 _MERGE_PENDING_SQL: Final = """
 INSERT INTO key SELECT database, key, 0, x'', 0, 0, digest FROM coming WHERE true
     ON CONFLICT (database, key) DO UPDATE SET coming = excluded.coming;
@@ -81,15 +82,16 @@ class ImportRecord:
         self._db.close()
 
     def mark_complete(self) -> None:
-        """Record that this run has seen all keys, by saving the source's run ids."""
+        """Record that this import has seen all keys, and save Redis' current ``run_id`` values."""
         with self._db:
             self._db.execute("DELETE FROM source")
             self._db.execute("INSERT INTO source VALUES (?)", (self._process,))
 
     def is_same_source(self, process: str) -> bool:
-        """Return whether all run ids in ``process`` were already there at the last complete import.
+        """Return whether the source has the same masters as at the last complete import.
 
-        A new run id means that a master was restarted or replaced, and may have lost keys.
+        ``process`` has each master's ``run_id``, separated by spaces. A new id means that a master
+        was restarted or replaced, and may have lost keys.
         """
         return {*process.split()} <= self._known
 
@@ -118,8 +120,8 @@ class ImportRecord:
 
     def record_pending(self, database: int, digests: Mapping[bytes, bytes]) -> None:
         """Record that values with these digests are about to be written to the cluster."""
-        # Append to a separate table, which is cheap. Updating the key table in random order both
-        # before and after each write would take twice as long.
+        # ``record_imported`` updates each key's row after the write. Such updates are slow, because
+        # the keys come in random order. So don't do them here too, but append to a separate table.
         with self._db:
             self._db.executemany(
                 "INSERT INTO coming VALUES (?, ?, ?)",
@@ -127,7 +129,7 @@ class ImportRecord:
             )
 
     def record_imported(self, database: int, rows: Mapping[bytes, ImportedKey]) -> None:
-        """Replace the records of these keys, and clear all pending writes."""
+        """Record that these keys were imported, and that no write is in flight any more."""
         with self._db:
             self._db.execute("DELETE FROM coming")
             self._db.executemany(

@@ -46,9 +46,9 @@ class ImportSource(ShardRouter, KeyReader):
         self._report = report
         self._database = 0
         self._is_interrupted = False  # whether a scan stopped before it had seen all keys
-        # Whether the source's key count may include expired keys that SCAN does not return. A Redis
-        # master deletes them during SCAN, but a Redis replica or a KV Store node goes on counting
-        # them.
+        # Whether the source's key count can be higher than what SCAN returns, because it includes
+        # expired keys. That is so for a Redis replica, and for a KV Store node, which is the only
+        # source with a cluster id. A Redis master deletes expired keys during SCAN.
         self._counts_expired = self.cluster_id is not None
         try:
             super().__init__(first, "Redis")

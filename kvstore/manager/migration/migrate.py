@@ -136,7 +136,8 @@ class _Migration:
                 stopped_s = self._cut_over(processes)
                 break
             except (StaleComparisonError, OSError) as error:
-                # An OSError must be from the target, because the source retries its own.
+                # An OSError can only be from the target. Requests to the source are retried instead
+                # of raising it.
                 why = f"the target fails: {error}" if isinstance(error, OSError) else error
                 self._report(f"All keys are compared again, as {why}.")
         self._report(
@@ -158,7 +159,10 @@ class _Migration:
         )
 
     def _target_only_keys(self) -> Iterator[Mapping[bytes, KeyCopy]]:
-        """Yield pages of the keys that only the target has, each with the value "missing"."""
+        """Yield pages of the keys that the target has but the source lacks.
+
+        Each key maps to a ``KeyCopy`` that stands for a missing key.
+        """
         for names in self._target.scan_pages():
             yield from self._source.read(self._source.missing_keys(names))
 
@@ -210,9 +214,9 @@ class _Migration:
     def _cut_over(self, processes: Collection[str]) -> float:
         """Pause writes, copy the last changes, and switch to the target.
 
-        Returns the length of the pause in seconds. ``processes`` are the run ids that the target's
-        masters had before the comparison. Raises StaleComparisonError if they have changed, because
-        a new master may lack keys.
+        Returns the length of the pause in seconds. ``processes`` has the ``run_id`` of each master
+        of the target, from before its keys were compared with ours. Raises StaleComparisonError if
+        a master has changed since, because the new one may lack keys.
         """
         for _ in range(CUTOVER_ATTEMPTS_MAX):
             self._target.await_replicas()
@@ -232,7 +236,8 @@ class _Migration:
                     self._source.ask("HANDOVER", "FINISH", stop, shards)
                     return time.monotonic() - began_s
             except MismatchError:
-                continue  # The pause expired before FINISH, and writes have resumed.
+                # The write pause ran out before HANDOVER FINISH, and clients write again. So retry.
+                continue
             except BaseException:
                 self._source.ask("HANDOVER", "END")
                 raise

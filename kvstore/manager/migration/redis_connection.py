@@ -43,7 +43,7 @@ def _access_error(error: AccessError) -> ManagerError:
 def connect_redis(url: str, option: str) -> RedisConnection:
     """Connect to the Redis at a URL. Raises ManagerError.
 
-    ``option`` begins the error message for an invalid URL, and names the flag that gave it.
+    ``option`` is the prefix of the error message for an invalid URL, such as "--to:".
     """
     ours, password = Login.from_environment(), os.environ.get("REDISCLI_AUTH", "")
     login = Login(password=password, certificate=ours.certificate, key=ours.key)
@@ -98,8 +98,8 @@ class KeyReader(ABC):
 
         ``command`` is GET for strings, and DUMP for collections.
         """
-        # Collect all TTLs before asking for any value. A TTL is added to the time at which its
-        # reply arrives, so it must not be delayed behind values that take minutes to transfer.
+        # A key's expiry time is computed as its TTL plus the time at which the PTTL reply arrives.
+        # Large values could delay that reply by minutes, so fetch all TTLs before any value.
         ends = self.pipeline([(b"PTTL", key) for key in keys])
         left_ms = [(reply, int(time.time() * 1000)) for reply in ends]
         replies = self.pipeline([(command, key) for key in keys])
@@ -216,7 +216,8 @@ class RedisConnection(KeyReader):
         """All keys of the selected database, in pages."""
         cursor = "0"
         while True:
-            # SCAN may return a few more keys than COUNT. Ask for fewer, so the reply fits one page.
+            # SCAN may return a few more keys than COUNT. Ask for less than PAGE_KEYS, so that a
+            # reply rarely has to be split.
             reply = self.ask("SCAN", cursor, "COUNT", PAGE_KEYS - 50)
             found, names = cast("tuple[bytes, list[bytes]]", reply)
             cursor = found.decode()

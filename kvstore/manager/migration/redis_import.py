@@ -110,8 +110,8 @@ def import_keys(
                 _import_functions(redis, client, report)
             evicted = redis.evicted_count()
             for number in sorted(redis.databases().keys() | record.databases()):
-                # The keys of a database that this cluster lacks are only reported as skipped, so
-                # any client will do for them.
+                # If this cluster has no database with this number, its keys are only reported as
+                # skipped. Nothing is written, so a client for database 0 will do.
                 there = number if number < databases else 0
                 its_client = to_close.enter_context(client.in_database(there))
                 why = "" if number < databases else f"there are {databases} databases here"
@@ -148,8 +148,8 @@ def _connect_source(url: str, report: Report) -> ImportSource:
 def _record_path(redis: ImportSource, cluster_id: object) -> Path:
     """Return the path of the file that records what was imported from this Redis.
 
-    The file's name has the source's address. An earlier import may have used another node of the
-    same Redis Cluster, so all its addresses are tried.
+    The file's name contains the source's address. An earlier import may have connected to another
+    node of the same Redis Cluster, so look for an existing file under each node's address.
     """
     paths = [
         Path(f"redis-{address.host}-{address.port}-to-{cluster_id}.imported")
@@ -174,8 +174,9 @@ def _check_first_import(
 ) -> None:
     """Raise ManagerError if a sample of Redis' keys shows that some are in this cluster already.
 
-    That suggests an earlier import, whose record file is in another directory. Without that file,
-    keys that were deleted in this cluster since then would be imported again.
+    Probably an earlier import ran in another directory, and left its list of imported keys there.
+    Without that list, this import would bring back keys that clients have since deleted in this
+    cluster.
     """
     for number in redis.databases():
         if number >= databases:
@@ -300,8 +301,9 @@ class LocalKey(NamedTuple):
 
     content: RdbValue = b""
     version: int = 0  # 0 if the key does not exist; _COLLECTION for a collection
-    # These two are set only for a collection. A collection is compared by its content and expiry,
-    # because asking for its version would transfer the whole value again.
+    # ``expires_at_ms`` and ``dump`` are set only for a collection. They are used instead of a
+    # version to detect changes, because GETS would return the version only together with the whole
+    # value.
     expires_at_ms: int = 0
     dump: bytes = b""
 
@@ -310,11 +312,11 @@ class LocalKey(NamedTuple):
         return value_digest(self.content)
 
     def matches_record(self, row: ImportedKey) -> bool:
-        """Return whether nobody has changed this key in the cluster since the import in ``row``.
+        """Return whether this key is unchanged in the cluster since it was last imported.
 
-        A missing key counts as unchanged in two cases. Either the import was interrupted before it
-        wrote the key, or the imported expiry has passed. In the second case Redis may have extended
-        the TTL, so the key may have to be imported again.
+        ``row`` describes that import. A missing key counts as unchanged if the import stopped
+        before it wrote the key. It also counts as unchanged if it has simply expired here. The key
+        can then be imported again if its TTL was extended in Redis.
         """
         if not self.version:
             return not row.version or 0 < row.expires_at_ms <= time.time() * 1000
@@ -325,10 +327,11 @@ class LocalKey(NamedTuple):
 
 
 def _is_partial_import(local: RdbValue, found: RdbValue) -> bool:
-    """Return whether the collection ``local`` is a prefix or a subset of ``found``.
+    """Return whether this cluster's collection ``local`` is only a part of Redis' ``found``.
 
-    A large collection is written in several requests, so an interrupted import can leave such a
-    part. Even if another client wrote ``local``, replacing it with ``found`` loses no element.
+    A part is a prefix of a list or stream, or a subset of another type. An interrupted import can
+    leave one, because it writes a large collection in several requests. Overwriting a part is safe
+    whoever wrote it, because ``found`` has all its elements.
     """
     if isinstance(local, bytes) or type(local) is not type(found):
         return False
@@ -467,7 +470,10 @@ class _DatabaseImporter:
         return replies
 
     def _write(self, changed: Mapping[bytes, SourceKey], local: Mapping[bytes, LocalKey]) -> None:
-        """Write the ``changed`` keys to the cluster, each only if it still matches ``local``."""
+        """Write the ``changed`` keys to the cluster, except those that a client has just changed.
+
+        ``local`` has each key's state in the cluster, as it was read before this call.
+        """
         self._record.record_pending(self._number, {key: its.digest for key, its in changed.items()})
         requests: dict[bytes, list[Request]] = {}
         for key, found in changed.items():
@@ -477,8 +483,8 @@ class _DatabaseImporter:
                 self._skip_key(key, str(error))
         replies = self._client.execute_many([first for first, *_ in requests.values()])
         versions: dict[bytes, int] = {}
-        # The keys that must be read back to learn their state, each with whether its write
-        # succeeded.
+        # For some writes, the reply does not tell what the key holds now, so the key is read back
+        # below. This maps each such key to whether its write succeeded.
         unclear: dict[bytes, bool] = {}
         for (key, (_, *others)), reply in zip(requests.items(), replies, strict=True):
             if isinstance(reply, int):
@@ -494,8 +500,8 @@ class _DatabaseImporter:
             ):
                 raise reply
             else:
-                # A successful SET returns no version. A refused write does not say whether the key
-                # already has the value that we wanted.
+                # Read this key back. After a successful SET we need the key's new version. After a
+                # refused write we need to know whether the key has the wanted value anyway.
                 unclear[key] = reply == "OK"
         for key, its in self._read_local([*unclear]).items():
             is_equal = its.digest == changed[key].digest
@@ -513,18 +519,21 @@ class _DatabaseImporter:
         )
 
     def _delete_removed_keys(self) -> None:
-        """Delete imported keys that are gone from Redis, unless they were changed locally.
+        """Delete imported keys that are gone from Redis, unless a client has changed them here.
 
-        If Redis seems to have been restarted or flushed, they are kept and reported instead.
+        If Redis seems to have been restarted or flushed, delete nothing, and report the keys
+        instead.
         """
         is_emptied = None
         for rows in self._record.unseen_keys(self._number):
             if is_emptied is None:
-                # Decide on the first page of keys, because the last page may be short.
+                # Redis seems to have been flushed if it has none of the imported keys, and there
+                # were many. Count them on the first page, because the last page may be short.
                 is_emptied = not self._has_seen_imported_key and len(rows) >= EMPTIED_KEYS
             replies = self._redis.pipeline([(b"EXISTS", key) for key in rows])
             there = [key for key, reply in zip(list(rows), replies, strict=True) if reply]
-            # The scan missed these keys, because they were deleted and set again while it ran.
+            # The keys in ``there`` exist in Redis although SCAN missed them. They were deleted and
+            # set again during the scan.
             self._import_page(there)
             now_ms = time.time() * 1000
             gone = [
@@ -593,14 +602,15 @@ return redis.call('DEL', KEYS[1])
 
 
 def _conditional_writes(key: bytes, found: SourceKey, local: LocalKey) -> list[Request]:
-    """Return the requests that write ``found`` to the key, if the key still equals ``local``.
+    """Return requests that set ``key`` to Redis' value ``found``, unless the key has changed here.
 
-    The first request checks that condition. Any others add the rest of a large collection. Raises
-    TooLargeError.
+    ``local`` is the key as it was last read from this cluster. The first request writes only if the
+    key is still the same. A large collection needs further requests for its remaining elements.
+    Raises TooLargeError.
     """
     # CAS checks a string's version, but can't set an expiry. So a string with an expiry is written
-    # with SET IFEQ, which compares the value instead. That misses only a client that has set the
-    # same value again in the few milliseconds since we read it.
+    # with SET IFEQ, which compares the value instead. The only write that IFEQ overlooks is one
+    # that has set the same value again, in the few milliseconds since we read the key.
     content, expires_at_ms = found.content, found.expires_at_ms
     if not isinstance(content, bytes) or not isinstance(local.content, bytes):
         data, others = split_restore_payload(key, content, expires_at_ms)

@@ -1,7 +1,7 @@
 """This cluster as the source of a migration.
 
-Keys are read with the HANDOVER commands. Unlike ordinary reads, these still work after the cutover,
-which a rollback needs.
+Keys are read with the HANDOVER commands. Ordinary reads fail once clients have been switched to the
+target, but a rollback still has to read the keys here.
 """
 
 from __future__ import annotations
@@ -101,7 +101,8 @@ class SourceCluster:
         try:
             if begun != (node, argv):
                 if begun is not None:
-                    # Discard the unread reply to a different request that was prefetched.
+                    # ``_prefetch`` has sent a different request, whose reply nobody needs now.
+                    # Close its connection to discard that reply.
                     self._drop_connection(begun[0])
                 self._send(node, argv)
             (reply,) = self._connections[node].replies(1, idle_timeout_s, math.inf)
@@ -111,7 +112,7 @@ class SourceCluster:
         return reply
 
     def _prefetch(self, argv: _Argv) -> None:
-        """Send a request early, so that an identical ``ask`` only has to read the reply."""
+        """Send a request without waiting. A later ``ask`` with the same argv reads the reply."""
         with suppress(OSError):
             self._send(self._nodes[0], argv)
             self._prefetched = self._nodes[0], argv
@@ -157,10 +158,11 @@ class SourceCluster:
             yield from self._read_all([b"", b"", [], some])
 
     def _read_all(self, held: Sequence[Any]) -> Iterator[dict[bytes, KeyCopy]]:
-        """Decode a reply to HANDOVER READ, and fetch the keys that did not fit into it.
+        """Decode the keys and values in ``held``, a reply to this server's command HANDOVER READ.
 
-        Yields a page for each reply. ``kvstore/server_commands/migration_commands.py`` describes
-        the format.
+        The reply also names the keys that did not fit into it, which are fetched with further
+        requests. Yields one dict for each reply. ``kvstore/server_commands/migration_commands.py``
+        describes the format.
         """
         while True:
             lengths, data, rows, left = held
@@ -209,14 +211,15 @@ class SourceCluster:
         """
         self._fetch_changes()
         keys, self._changed = self._changed, set()
-        # Postpone the periodic poll. It asks every node, so a hung one could use up the short write
-        # pause of the cutover.
+        # Postpone the next ``_poll_changes``, which asks every node. The caller may have paused all
+        # writes for the final switch to the target, and a hung node would use up that short pause.
         self._polled_s = time.monotonic()
         return keys
 
     def _poll_changes(self) -> None:
-        """If a poll is due, fetch the changed keys, and renew the tracking on every node.
+        """If a poll is due, fetch the names of the keys that clients have changed.
 
+        Also ask every node, because a node stops recording changed keys if nobody asks it for them.
         Raises StaleComparisonError.
         """
         if self._revision and time.monotonic() - self._polled_s > CHANGE_POLL_INTERVAL_S:
@@ -245,8 +248,9 @@ class SourceCluster:
     def _ask_changed(self, node: Address, revision: int) -> tuple[int, int, list[bytes]]:
         """Ask one node which keys have changed after this revision.
 
-        Returns (since, current revision, keys). ``since`` is higher than ``revision`` if the node
-        does not know all the changes. Returns (0, 0, []) if the node does not answer.
+        Returns (since, current revision, keys), where ``keys`` are those changed after ``since``.
+        Normally ``since`` equals ``revision``. It is higher if the node began to record changes too
+        late. Returns (0, 0, []) if the node does not answer.
         """
         with suppress(OSError):
             reply = self._ask_node(node, ("HANDOVER", "CHANGED", revision))

@@ -37,7 +37,9 @@ class TargetStore(ShardRouter):
         """Connect to the target. Raises ManagerError."""
         super().__init__(connect_redis(url, "--to:"), "the target")
         self._name = ""  # the CLIENT SETNAME of our connections, set by ``claim``
-        self._marker: dict[bytes, KeyCopy] = {}  # the marker key, which every ``write`` includes
+        # MARKER_KEY and its value, which mark the target as being migrated to. Each ``write`` sets
+        # it.
+        self._marker: dict[bytes, KeyCopy] = {}
 
     @property
     def node_ids(self) -> set[str]:
@@ -77,10 +79,10 @@ class TargetStore(ShardRouter):
             self._refresh_slot_map()  # The lagging replica may have left the cluster.
 
     def is_replicated(self, timeout_ms: int) -> bool:
-        """Return whether, in every shard that has replicas, one acknowledges our writes in time.
+        """Return whether a replica of each shard acknowledges our writes within ``timeout_ms``.
 
-        Without this check, a failover in the target just after the cutover could lose the last
-        writes. Raises OSError or KVError.
+        Shards without replicas are skipped. Without this check, a failover in the target just after
+        the switch could lose the last writes. Raises OSError or KVError.
         """
         masters = {address_of(shard.master) for shard in self.shards if len(shard.nodes) > 1}
         return all(self._connection_to(address).ask("WAIT", 1, timeout_ms) for address in masters)
@@ -119,7 +121,8 @@ class TargetStore(ShardRouter):
 
     def write(self, keys: Mapping[bytes, KeyCopy]) -> None:
         """Write these keys. Raises ManagerError if the target refuses one."""
-        # Write the marker key every time, because a shard that has restarted may have lost it.
+        # MARKER_KEY lets an interrupted migration resume. Write it every time, because a shard that
+        # has restarted may have lost it.
         requests = {key: stored.requests(key) for key, stored in {**self._marker, **keys}.items()}
         while requests:
             replies = self._execute([(key, first) for key, (first, *_) in requests.items()])
@@ -144,8 +147,9 @@ class TargetStore(ShardRouter):
             keys.items(), replies[::2], replies[1::2], strict=True
         ):
             if value is not None and (value, ends_ms, 0) == (stored.string, -1, stored.expires_ms):
-                continue  # Fast path for the common case: an equal string without an expiry.
-            # An error reply, such as WRONGTYPE, means that the key has another type in the target.
+                continue  # The common case: both sides have the same string, and no expiry.
+            # If reading the key in the target gave an error, such as WRONGTYPE, the key counts as
+            # different.
             is_readable = value is None or isinstance(value, bytes)
             found = [value] if stored.dump and value is not None else value
             try:
