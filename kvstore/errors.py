@@ -21,8 +21,8 @@ from raft.core import errors as raft_errors
 from raft.util.aliases import alias_members
 
 NO_DATA_AT_WITNESS: Final = "this node is a witness, which has no data"
-# A witness sends this text in a WrongPasswordError. It tells the client that another node may
-# accept the same password.
+# The text of a witness' WrongPasswordError. A witness stores no ACL users, so it refuses even valid
+# logins. This text tells the client to try the same login at another node.
 UNKNOWN_AT_WITNESS: Final = (
     "this node is a witness, which knows no users: only the default user with its --password-file"
 )
@@ -57,7 +57,10 @@ class NotYetKnownError(BadRequestError):
 
     @classmethod
     def at(cls, level: int, needed: int) -> Self:
-        """The error for a feature of level ``needed`` while the cluster level is ``level``."""
+        """Return the error for a command or option that not all members support yet.
+
+        All members support the feature level ``level``, but the command needs level ``needed``.
+        """
         text = (
             f"not all members know this command or option: they have agreed on level {level}. "
             "It works once every node runs the newer version (see CLUSTER for who does not)"
@@ -105,9 +108,9 @@ class NotPrimaryError(KVError):
 
 
 class WitnessError(NotPrimaryError):
-    """The redirect to the primary that a witness, a voter that stores no keys, sends to clients.
+    """A witness redirects the client to the primary. A witness votes, but stores no keys.
 
-    Clients see it as an ordinary NotPrimaryError.
+    Clients see an ordinary NotPrimaryError.
     """
 
     def __init__(self, node_id: str, host: str, port: int) -> None:
@@ -202,8 +205,9 @@ class AccessError(KVError):
 
     code = "AUTH"
     resp_code = "NOAUTH"
-    # This node's port for other nodes, or 0. A node that has connected to the client port by
-    # mistake finds it in the plain-text error, and can repeat its request there without a password.
+    # This node's peer port, or 0. Another node may connect to the client port by mistake, and get
+    # this error. The plain-text error then names the peer port, where that node can retry without a
+    # password.
     peer_port: int = 0
 
 
@@ -258,10 +262,10 @@ class AnswerForgottenError(OutcomeUnknownError):
 
 
 class ChangesGoneError(KVError):
-    """The changes after this revision are no longer kept, or the revision is from other data.
+    """The changes since the requested revision are not available.
 
-    To continue, watch the keys with ``since=0``. The feed then begins with the current value of
-    every key.
+    Either they are too old to be kept, or this cluster has not reached that revision. To continue,
+    watch the keys with ``since=0``. The feed then begins with the current value of every key.
     """
 
     code = "GONE"

@@ -58,8 +58,8 @@ def page_of_large_keys(
     This uses an index, and so does not have to visit the small keys.
     """
     assert large_bytes >= LARGE_BYTES_MIN
-    # A key's size includes overhead, so a string somewhat shorter than ``large_bytes`` may qualify
-    # too. So fetch all strings of at least half that length, and then filter by the exact size.
+    # A key's size includes overhead, so a key can reach ``large_bytes`` although its string is
+    # shorter. Fetch all strings of at least half that length, and then filter by the exact size.
     names, position = keys.external_page(position, PAGE_KEYS, large_bytes // 2)
     return (size for size in _sizes(keys, names) if size.is_large(large_bytes)), position
 

@@ -79,7 +79,8 @@ def keys_(keys: Keyspace, pattern: bytes) -> Reply:
 def _expired_matches(keys: Keyspace, matches: Matcher) -> set[bytes]:
     """Return the keys that match the pattern, but have expired and are not deleted yet.
 
-    Raises ExpiredKeysError.
+    Raises ExpiredKeysError if one has expired by this node's clock, but not yet by the time of the
+    last log entry.
     """
     return {key for key in keys.expiry_candidates() if matches(key) and keys.get(key) is None}
 
@@ -428,7 +429,9 @@ def flushdb(keys: Keyspace, _: None) -> Reply:
     return OK
 
 
-PURGED_FIELDS_MAX: Final = 2000  # expired hash fields per PURGE, so that it stays short
+# The internal command PURGE deletes expired data. To finish quickly, one call deletes at most this
+# many hash fields.
+PURGED_FIELDS_MAX: Final = 2000
 
 
 @internal.write("PURGE [key deadline ...]", "kv-0.1")

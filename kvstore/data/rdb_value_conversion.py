@@ -100,8 +100,8 @@ def write_value_pieces(keys: Keyspace, value: str) -> Iterator[bytes]:
 def import_value(keys: Keyspace, content: RdbValue) -> Value:
     """Convert an ``RdbValue`` to the form in which a key stores it.
 
-    A large collection is written to ``keys.blocks`` right away, so the caller must store the
-    result.
+    The elements of a large collection are written to ``keys.blocks`` right away, and the result
+    only points to them. The caller must store the result under a key, or those blocks would leak.
     """
     match content:
         case bytes():

@@ -36,7 +36,8 @@ commands: Final = CommandGroup("generic", level=6)
 # Looking up one key for BY or GET counts as this many elements in the read budget, which limits how
 # long a read may hold the store lock.
 _LOOKUP_COST: Final = 4
-# Looking up one key takes as long as copying this many keys into a snapshot of the whole database.
+# For BY and GET, SORT can snapshot the whole database, or look up and copy only the keys that it
+# needs. To choose the faster way, assume that one lookup takes as long as copying this many keys.
 _COPIED_PER_LOOKUP: Final = 20
 _REFERENCE_BYTES: Final = 8  # the memory of one slot in a Python list
 
@@ -107,7 +108,7 @@ def parse_sort(argv: Argv) -> SortOptions:
 
 
 def _store_key(argv: Argv) -> Argv:
-    """Return the key after the last STORE as a sequence of one, or an empty sequence without STORE."""
+    """Return [key] for the last ``STORE key`` option, or an empty sequence if there is none."""
     return [(), *(rest for option, rest in iter_sort_options(argv) if option == b"STORE")][-1]
 
 

@@ -294,7 +294,7 @@ class TaskBackend(BaseTaskBackend):
 
     @contextmanager
     def _hold_lease(self, claimed: ClaimedTask) -> Iterator[None]:
-        """Keep the task for this worker, by a thread that renews the lease."""
+        """Renew the task's lease in a background thread, so that no other worker claims it."""
         done = threading.Event()
 
         def renew() -> None:
@@ -327,7 +327,8 @@ class TaskBackend(BaseTaskBackend):
             with node.pipeline() as transaction:
                 transaction.hsetnx(task, "outcome", outcome)
                 transaction.expire(task, self.outcome_s)
-                # The task is back in ``ready`` if its lease has expired meanwhile.
+                # If the lease expired while the task ran, the task may be back in the ``ready``
+                # set. So remove it from both sets.
                 transaction.zrem(claimed.ready, claimed.task_id)
                 transaction.zrem(claimed.later, claimed.task_id)
                 transaction.execute()

@@ -1,8 +1,9 @@
 """Admission control: decides whether a command may run now, or is rejected or paused. Any thread.
 
-``CONDITIONS`` lists every reason to reject a well-formed command. ``admit`` goes through the list,
-and the shortcuts that skip ``admit`` are derived from it, so a new refusal is one new row. The
-commands that a script calls are admitted in the script worker: see ``kvstore/scripts/runner.py``.
+``CONDITIONS`` lists every reason to reject a well-formed command, and ``admit`` checks them all. To
+add a reason, just add an item to that list. The fast paths that skip ``admit`` are built from the
+same list, so they need no change. The commands that a script calls are checked in the script
+worker: see ``kvstore/scripts/runner.py``.
 
 Admission records nothing, so a command can be checked several times: on arrival, just before it
 executes (permissions and free memory may have changed), and at EXEC. The exception is
@@ -68,7 +69,8 @@ class Condition(NamedTuple):
     check: _Check
     # Returns True only if the check would now pass every command on this node.
     node_passes: Callable[[Service], bool] = lambda _: False
-    # Returns True only if the check would now pass every command of this client.
+    # A quick test that lets a client skip ``check``. It returns True only if ``check`` could not
+    # reject any command from that client at the moment.
     client_passes: _ClientTest | None = None
 
 
@@ -100,12 +102,11 @@ def _check_witness(client: Client, spec: CommandSpec, argv: Argv) -> KVError | N
 
 
 def _check_script_evicted(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
-    """Return ResumeError if the script is not cached, and may have been evicted since it was sent.
+    """Return ResumeError if the script is missing, and this node may have evicted it.
 
-    This applies only to clients that reconnect and retry by themselves (ONCE HELLO). The error
-    makes such a client reconnect, and it then sends its scripts again. If no script that was used
-    during this connection has been evicted, there is no error here, so an unknown script gets
-    NOSCRIPT.
+    This applies only to clients that reconnect and retry by themselves. The error makes such a
+    client reconnect and send its scripts again. Eviction is ruled out if all evicted scripts were
+    last used before this connection began. A missing script then gets the usual NOSCRIPT later.
     """
     if (mode := client.session_mode) is None:
         return None
@@ -136,8 +137,8 @@ def _check_swap_fits_disk(client: Client, spec: CommandSpec, argv: Argv) -> KVEr
 def _check_write_rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
     """Reject a write that adds data while this node is out of memory or disk space.
 
-    A write still passes if it fits into the consumer reserve: extra space that lets the workers of
-    a job queue finish the jobs that they have taken.
+    A job queue's workers must still be able to finish their jobs. So some extra space is reserved
+    for them, and their writes pass if they fit into it.
     """
     service = client.service
     if not ((rejection := service.write_rejection()) and _takes_writes_of(client)):
@@ -150,15 +151,15 @@ def _check_write_rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVE
 
 
 def _takes_writes_of(client: Client) -> bool:
-    """Whether this node proposes or forwards the client's writes, instead of redirecting it."""
+    """Whether this node accepts the client's writes, rather than redirect it to the primary."""
     return client.service.node.is_leader or client.is_served_by_any_node
 
 
 def _is_write(spec: CommandSpec) -> bool:
-    """Whether a command changes data, as opposed to a read that merely goes through the log.
+    """Whether a command changes data.
 
-    A read goes through the log if its reply must be stored for a client's retry. Its spec then has
-    the flag "logged" in addition to "write".
+    The flag "write" alone does not say so. A read goes through the Raft log if its reply must be
+    saved for a retry, and then has both the flags "write" and "logged".
     """
     return "write" in spec.flags and "logged" not in spec.flags
 
@@ -186,8 +187,8 @@ _AVAILABILITY_CONDITIONS: Final = (
         lambda service: service.machine.store.migrated_error is None,
     ),
     Condition(
-        # Check new read commands too. Inside a transaction that writes, a read enters the log,
-        # where members that run an older version would not understand it.
+        # Check that all members know the command. That includes reads that a later version added: a
+        # read inside a writing transaction enters the log, and an older member could not apply it.
         lambda spec: "write" in spec.flags or "script" in spec.flags or spec.level > 1,
         _check_cluster_level,
         lambda service: service.machine.store.cluster_level.level >= registry.COMMANDS_LEVEL,
@@ -212,7 +213,11 @@ def admit(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
 
 
 def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
-    """Like ``admit``, without the memory, disk, migration and cluster level checks."""
+    """Validate and authorize a command. Return its spec, or the error to reject it with.
+
+    Unlike ``admit``, this does not check whether the node can run the command now. For example, it
+    ignores a lack of memory or disk space. See ``check_availability``.
+    """
     if isinstance(item, KVError):
         return item
     try:
@@ -222,8 +227,9 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
     for check in _request_checks(spec):
         if refusal := check(client, spec, item):
             return refusal
-    # Return the variant of the spec that fits these arguments. For example, a command that can
-    # write is executed as a read if this call only reads.
+    # A command can have several specs, and this call's arguments decide which one applies. For
+    # example, the last ``return`` treats a write command as a read if these arguments change
+    # nothing.
     if spec.node_subcommands and item[1].upper() in spec.node_subcommands:
         return spec.node_spec
     if "write" in spec.flags and not registry.only_reads(spec, item):
@@ -234,7 +240,11 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
 
 
 def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
-    """Return why a valid, authorized request can't run now: migration, cluster level, memory or disk."""
+    """Return why a valid, authorized command can't run now, or None if it can.
+
+    The data may have been migrated to another server, a member may be too old for the command, or
+    this node may be out of memory or disk space.
+    """
     for check in _availability_checks(spec):
         if refusal := check(client, spec, argv):
             return refusal
@@ -254,9 +264,9 @@ def _availability_checks(spec: CommandSpec) -> Sequence[_Check]:
 def check_queued(client: Client, commands: Sequence[tuple[CommandSpec, Argv]]) -> KVError | None:
     """Return why the commands of a transaction can't run now, or None if they can.
 
-    Each command must pass ``check_availability``. If the node is out of memory or disk space, the
-    data that they add together must also fit into the consumer reserve, which is the extra space
-    for workers that finish their jobs.
+    Each command must pass ``check_availability``. A node that is out of memory or disk space still
+    allows a job queue's workers to add a little data, so that they can finish their jobs. The sum
+    of what the commands add must fit into that allowance.
     """
     for spec, argv in commands:
         if error := check_availability(client, spec, argv):
@@ -292,12 +302,13 @@ def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:
 
 
 class Shortcut:
-    """Says whether simple commands may skip the checks of ``admit``, because none could fail now.
+    """Says whether common commands may skip the checks of ``admit``, because none could fail now.
 
-    A simple command is a write or a brief read whose checks do not depend on its arguments: see
-    ``simple_request_kind``. Only the event loop uses this class. ``is_open_for_client`` and
-    ``is_open_for_kind`` run for every request, so they are fields, which are faster to call than
-    methods.
+    This applies to writes and quick reads whose checks do not depend on their arguments: see
+    ``simple_request_kind``. Only the event loop uses this class.
+
+    ``is_open_for_client`` and ``is_open_for_kind`` are called for every request. They are
+    attributes that hold functions, because those are faster to call than methods.
     """
 
     def __init__(self, service: Service, conditions: Sequence[Condition] = CONDITIONS) -> None:
@@ -310,11 +321,12 @@ class Shortcut:
             ]
             for kind in ("read", "write")
         }
-        # Says whether a client passes all checks that depend on the client, such as its
-        # permissions.
+        # ``is_open_for_client(client)`` is True if no per-client check, such as an ACL check, could
+        # reject a command from that client.
         self.is_open_for_client = reduce(_both, client_tests)
-        # Given "read" or "write", says whether simple commands of that kind pass all checks that
-        # depend on this node's state, such as free memory. The answer is cached until ``expire``.
+        # ``is_open_for_kind("read")`` is True if nothing in this node's state, such as a lack of
+        # memory, could get a read rejected. Likewise for "write". The answer is cached until
+        # ``self.expire()`` is called.
         self.is_open_for_kind = cache(lambda kind: _passes_all(node_tests[kind], service))
 
     def expire(self) -> None:
@@ -344,7 +356,7 @@ _AVAILABILITY_TESTS: Final = [
 
 
 def is_fully_available(service: Service) -> bool:
-    """Whether no migration, older member, or lack of memory or disk could get a command rejected.
+    """Whether ``check_availability`` would now pass every command, so that it can be skipped.
 
     SWAPDB is the exception: it always needs its own check of the disk space.
     """
@@ -428,7 +440,7 @@ def permission_error(
 
 
 def recheck_local_command(client: Client, argv: Argv) -> None:
-    """Raise an error if a command whose handler is already running would no longer be admitted."""
+    """Raise an error if the user has lost a running command's permission, or a pause has begun."""
     if error := recheck_permissions(client, [(registry.lookup(argv), argv)]):
         raise error
     if client.command_state is not IN_EXEC and is_paused(client, [*argv]):

@@ -1,10 +1,13 @@
-"""The request engine: an ``Attempt`` executes requests for the store, and ``finish`` cleans up.
+"""Executes the requests that read or write keys: ``Attempt`` runs them, and ``finish`` cleans up.
 
-An attempt hands its requests to the log, a read barrier, the script worker or the queues of blocked
-clients, and turns the outcome into results. It never waits, but continues in callbacks. The event
-loop makes one attempt for many clients (``kvstore/connections/batch.py``). A client's thread makes
-one for a single request that may be slow, and sleeps between the steps (``retrying_runner.py``,
-which also has the rules for retries).
+An ``Attempt`` is one try at executing some requests. It hands them to the Raft log, a read barrier,
+the script worker or the queues of blocked clients, and turns the outcome into results. It never
+waits, but continues in callbacks.
+
+The event loop uses one ``Attempt`` for the requests of many clients
+(``kvstore/connections/batch.py``). A request that may be slow gets its own ``Attempt`` on its
+client's thread, which sleeps between the callbacks. See ``retrying_runner.py``, which also has the
+rules for retries.
 """
 
 from __future__ import annotations
@@ -40,9 +43,10 @@ _acl_revision_of: Final = operator.attrgetter("acl_revision")
 
 
 class Attempt(ABC):
-    """One attempt to execute requests of the same kind, which share a proposal or a read barrier.
+    """One try at executing a group of requests, such as all writes or all reads.
 
-    ``BatchAttempt`` and ``ThreadAttempt`` add what depends on the thread that runs it.
+    Writes share one Raft proposal, and reads share one read barrier. The subclass ``BatchAttempt``
+    runs on the event loop, and ``ThreadAttempt`` runs on a client's thread.
     """
 
     __slots__ = ("_on_done", "_requests", "_run", "_service")
@@ -54,12 +58,14 @@ class Attempt(ABC):
         on_done: Callable[[Sequence[Request], int], None],
         run: Callable[..., None] = operator.call,
     ) -> None:
-        """Prepare the attempt, without starting it.
+        """Prepare to execute the requests, without starting yet.
 
         At the end, ``on_done`` gets the requests and the log index of their last entry. Each
-        request then has its results or a ``failure``. Whenever a wait ends, the attempt continues
-        by calling ``run(step, *args)``, so the caller can choose the thread. The default runs the
-        step at once.
+        request then has its results or a ``failure``.
+
+        Execution continues in callbacks, for example after a commit. Each is invoked as
+        ``run(callback, *args)``, so the caller can choose its thread. The default calls it
+        directly.
         """
         self._requests, self._on_done, self._run = requests, on_done, run
         self._service = requests[0].client.service
@@ -97,7 +103,7 @@ class Attempt(ABC):
 
     @abstractmethod
     def _on_applied(self, pending: PendingRequest) -> None:
-        """Finish the attempt with the outcome of its proposal."""
+        """Give the requests their results or failure, once their Raft proposal has ended."""
 
     def _on_gate_opened(self) -> None:
         self._run(partial(self._propose, must_check_role=True))
@@ -105,9 +111,10 @@ class Attempt(ABC):
     def _propose(self, *, must_check_role: bool) -> None:
         """Propose the writes. Continues in ``_on_applied``.
 
-        A secondary normally forwards writes to the primary. But some clients, such as plain-text
-        ones, must be redirected instead. With ``must_check_role``, their writes fail unless this
-        node leads.
+        A secondary normally forwards writes to the primary. But some clients must be redirected
+        instead, such as those that use the plain-text protocol rather than RESP. If
+        ``must_check_role`` is true and a request is from such a client, the writes fail unless this
+        node is the primary.
         """
         requests, node = self._requests, self._service.node
         ack_before_apply = requests[0].ack_before_apply
@@ -115,8 +122,8 @@ class Attempt(ABC):
         only_in_term = 0
         try:
             if must_check_role and not all(r.client.is_served_by_any_node for r in requests):
-                # Tie the proposal to this term, because this node may lose its leadership right
-                # after the check.
+                # This node may lose its leadership right after ``check_leading``, so make the
+                # proposal valid only in the current term.
                 only_in_term = node.term
                 node.check_leading()
             acl_revision, user = self._prepare_proposal()
@@ -253,18 +260,20 @@ class Attempt(ABC):
 
 
 class BatchAttempt(Attempt):
-    """The event loop's attempt for the requests of many clients."""
+    """Executes the requests of many clients together, on the event loop."""
 
     __slots__ = ()
     _is_on_loop = True
 
     def _start_writes(self) -> None:
-        # ``Batch`` has just taken out any clients that must be redirected to the primary.
+        # No check for leadership is needed. The caller, ``Batch``, has already removed the requests
+        # of clients that must be redirected to the primary.
         self._propose(must_check_role=False)
 
     def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        # These writes may come from many users, so the entry names no user. A change to any user
-        # then makes the store refuse all of them, and each client's thread retries its own request.
+        # These writes may come from many ACL users, so the log entry can't name one. If any user
+        # changes before the entry is applied, the store refuses all the writes. Each client then
+        # retries on its own thread.
         return min(map(_acl_revision_of, self._requests)), b""
 
     def _on_applied(self, pending: PendingRequest) -> None:
@@ -279,7 +288,7 @@ class BatchAttempt(Attempt):
 
 
 class ThreadAttempt(Attempt):
-    """The attempt of a client's own thread for one request. ``RequestRunner`` may retry it."""
+    """Executes one request on its client's thread. ``RequestRunner`` handles any retries."""
 
     __slots__ = ()
     _is_on_loop = False
@@ -288,19 +297,19 @@ class ThreadAttempt(Attempt):
         self._propose(must_check_role=True)
 
     def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        """Return the request's ACL version and user name, for the store to check.
+        """Return the ACL revision under which the request was authorized, and its user's name.
 
-        If the request sets an expiry in Unix time, this may first propose an entry that records the
-        offset between Unix time and the cluster's clock.
+        The store refuses the write if that user has changed since. If the request sets an expiry in
+        Unix time, this method may also propose the entry from ``clock_entry_for``.
         """
         (request,) = self._requests
         if clock := clock_entry_for(request):
             # Ignore an error here. Proposing the write will raise the same error, and report it.
             with suppress(RaftError):
                 self._service.node.propose_later(clock, lambda _: None)
-        # With ONCE ACK, a client confirms that it has received a popped element. The store refuses
-        # entries with an ACL revision during CLIENT PAUSE, so the ACK carries none: a client must
-        # be able to finish a pop that it made before the pause.
+        # A client must be able to confirm a pop (ONCE ACK) even if CLIENT PAUSE has begun since the
+        # pop. During a pause, the store refuses every entry that carries an ACL revision. So the
+        # confirmation carries none.
         acl_revision = None if type(request) is PopAck else request.acl_revision
         return acl_revision, request.client.user_name
 
@@ -320,9 +329,11 @@ def _sort_into_log_order(
 ) -> tuple[list[FastPathSets], list[tuple[BatchTag, FastPathSets]], list[Write]]:
     """Split the writes into three groups, and sort ``requests`` in place into the same order.
 
-    The groups are pipelines of plain SETs, such pipelines with the tag that identifies a retry, and
-    all other writes. They enter the log in this order, so their results come back in this order
-    too.
+    1. Pipelines of plain SETs.
+    2. Pipelines of plain SETs that carry a ``BatchTag``, the id by which a retry is recognized.
+    3. All other writes.
+
+    The groups enter the log in this order, so their results come back in this order too.
     """
     sets: list[FastPathSets] = []
     tagged_sets: list[tuple[BatchTag, FastPathSets]] = []
@@ -343,17 +354,17 @@ def _sort_into_log_order(
 
 
 def requeue_unsent(client: Client) -> None:
-    """Requeue the popped element, if any, of a reply that could not be sent in full."""
+    """If a blocking pop's reply could not be sent in full, put its element back into the key."""
     if client.delivery is not None:
         client.service.pop_acks.requeue(client.delivery)
         client.delivery = None
 
 
 def finish(client: Client, *, is_idle: bool = True) -> None:
-    """Release what a client's requests hold, once their replies have been sent or can't be sent.
+    """Clean up after a client's replies have been sent, or have failed to be sent.
 
-    Pass ``is_idle=False`` if more of the client's pipeline follows. The client then keeps the
-    memory that it has reserved for its requests under ``--max-memory``.
+    A client reserves part of ``--max-memory`` for its requests, and normally releases it here. If
+    more of its pipeline follows, pass ``is_idle=False`` to keep that reservation.
     """
     if client.cache is not None:
         client.service.feeds.tracking.stop_holding_invalidations(client.cache)
@@ -365,9 +376,10 @@ def finish(client: Client, *, is_idle: bool = True) -> None:
 
 
 def clock_entry_for(request: Request) -> list[bytes]:
-    """Return the log entry that must precede a write with an expiry in Unix time, or an empty list.
+    """Return a log entry to propose before this request, or an empty list if none is needed.
 
-    Expiry runs on the cluster's own clock. The entry records how far that clock is from Unix time.
+    Commands such as EXPIREAT give a Unix time, but keys expire by the cluster's own clock. The
+    entry records the offset between the two clocks.
     """
     if not any(map(registry.has_absolute_expiry, request.argvs)):
         return []
@@ -381,8 +393,9 @@ def track_reads(request: Request) -> None:
         return
     is_read = request.kind != "write" and type(request) is not Watch
     reads: Sequence[Argv] = request.argvs if is_read else ()
-    # These requests can mix reads and writes, so track the keys of all commands that do not write.
-    # OPTIN and OPTOUT are ignored here, because an extra invalidation is harmless.
+    # A transaction can mix reads and writes, and so can a request with retry ids (``tags``). Track
+    # the keys of each command in it that does not write. OPTIN and OPTOUT are ignored for these
+    # requests, because an extra invalidation is harmless.
     if isinstance(request, Transaction) or request.tags:
         reads = [argv for argv in request.argvs if "write" not in registry.lookup(argv).flags]
     elif cache.mode.opts_in:

@@ -1,9 +1,9 @@
-"""Executes a client's commands: any command on the client's thread, and quick ones on the event
-loop.
+"""Executes a client's commands.
 
-The executor groups commands into requests (``pipeline.py``), and runs the requests for the store
-(``retrying_runner.py``). For any other command it calls a handler
-(``kvstore/server_commands/handler_table.py``).
+Any command can run on the client's own thread, and quick ones can also run on the event loop.
+Commands that read or write keys are grouped into requests (``pipeline.py``), which
+``retrying_runner.py`` runs. Any other command, such as PING, has a handler function in
+``kvstore/server_commands/handler_table.py``.
 """
 
 from __future__ import annotations
@@ -75,10 +75,10 @@ class Executor:
         self._transactions = TransactionHandler(client, self.runner)
 
     def execute(self, items: Sequence[ParsedRequest]) -> Iterator[Encoded]:
-        """Yield the replies to the items. An item executes only when the previous reply has been
-        consumed.
+        """Execute the commands in ``items`` lazily, and yield their encoded replies.
 
-        An empty reply tells the caller to send all replies so far before it asks for the next one.
+        A command executes only when the previous reply has been consumed. A yielded b"" means
+        "flush": the caller must send all replies so far before it continues.
         """
         self.runner.reset_pipeline_timeout()
         return self._execute_all(items)
@@ -98,9 +98,9 @@ class Executor:
                 if admission.is_paused(client, item):
                     break
                 spec = self._admit(item)
-                # Stop before a MULTI that is not the first item. If its EXEC has arrived too, the
-                # whole transaction can run as one request, which is cheaper than queuing each
-                # command.
+                # Leave a MULTI that follows other commands for the next call. If its EXEC has
+                # arrived too, the whole transaction can then run as one request, which is cheaper
+                # than queuing each command.
                 if replies and (client.is_closing or spec is _MULTI):
                     break
                 replies.append(join_encoded(self._execute_admitted([item], 0, spec)[1]))
@@ -112,7 +112,7 @@ class Executor:
         return replies
 
     def exec_request(self, argv: Argv) -> Request | None:
-        """Return the transaction that this EXEC ends, or None if the event loop can't run it."""
+        """Return the queued transaction as one request, or None if it needs the client's thread."""
         # An earlier command may have timed out waiting for a primary. Forget that, or a PUBLISH in
         # this transaction would get the same error without being tried.
         self.runner.reset_pipeline_timeout()
@@ -138,8 +138,9 @@ class Executor:
                     yield from self._reject_paused(items[position], error)
                     position += 1
                 continue
-            # After CLIENT REPLY OFF or SKIP, execute one command at a time. Only this command's
-            # reply is certain to be dropped, and the next command's may be due again.
+            # After CLIENT REPLY OFF or SKIP, execute one command at a time. This command's reply is
+            # dropped, but the next command's reply may have to be sent, so they must not be encoded
+            # together.
             if self._client.replies_to_skip:
                 count, replies = self._execute_next([items[position]], 0)
                 position += count
@@ -147,8 +148,8 @@ class Executor:
                 position, replies = self._execute_next(items, position)
             if self._client.replies_to_skip:
                 self._client.replies_to_skip -= 1
-                # Drop the reply, but consume the generator, because that runs the command. Pass on
-                # each b"", which tells the caller to send the earlier replies.
+                # ``replies`` is a generator that runs the command, so consume it although the reply
+                # is dropped. A b"" is no reply but a signal to flush the socket, so pass that on.
                 yield from (reply for reply in replies if reply == b"")
             else:
                 yield from replies
@@ -174,9 +175,10 @@ class Executor:
     def _execute_admitted(
         self, items: Sequence[ParsedRequest], start: int, spec: CommandSpec | KVError
     ) -> tuple[int, Iterable[Encoded]]:
-        """Execute the request that begins at ``start``. Returns its end index and its replies.
+        """Execute ``items[start]``, along with any following commands that can be grouped with it.
 
-        ``spec`` is the result of the first item's admission.
+        ``spec`` is what ``_admit`` returned for ``items[start]``. Returns the index of the next
+        command to execute, and the replies.
         """
         client, first = self._client, items[start]
         if client.queue is not None and not _has_flag(first, "immediate"):
@@ -186,9 +188,9 @@ class Executor:
             return start + 1, [encode(client, [], reply)]
         if isinstance(spec, KVError):
             if type(first) is ResumeRequest:
-                # ONCE RESUME begins a retry, and stops earlier attempts at the same commands from
-                # executing. It was refused, so the retried commands after it must not run, or they
-                # could take effect twice.
+                # This node has refused the client's ONCE RESUME, which was meant to cancel the
+                # client's earlier attempt at the commands that follow. Those commands could now
+                # take effect twice, so close the connection instead of running them.
                 client.close_after_reply()
             return start + 1, self._reject([first], self._transactions.on_rejected(first, spec))
         assert not isinstance(first, KVError)
@@ -216,8 +218,9 @@ class Executor:
     def _admit(self, item: ParsedRequest) -> CommandSpec | KVError:
         """Return the command's spec if it may run now, or the error to reject it with.
 
-        If the command seems too new for the cluster's oldest member, this node may just have missed
-        an upgrade. It then catches up with the log, and checks again.
+        A command is refused while any member's version is too old for it. But this node may just
+        not have applied the log entry that says all members are upgraded. So before refusing for
+        that reason, it catches up with the log and checks again.
         """
         spec = admission.admit(self._client, item)
         if isinstance(spec, NotYetKnownError):
@@ -236,17 +239,18 @@ class Executor:
     def _resume(
         self, resume: ResumeRequest, items: Sequence[ParsedRequest], start: int
     ) -> tuple[int, Iterable[Encoded]]:
-        """Answer ONCE RESUME, with which a client continues a batch of commands after a lost
-        connection.
+        """Answer ONCE RESUME, with which a client retries commands after a lost connection.
 
-        This also replays the replies to the commands that earlier attempts at the batch have
-        processed. Returns the index of the first item that is still to execute, and the replies.
+        The retried commands follow in ``items``. Those that were processed before the connection
+        was lost get their saved replies. Returns the index of the first command that still has to
+        execute, and the replies up to there.
         """
         client, header = self._client, resume.header
-        # WAIT must cover any writes that this batch made over the previous connection.
+        # The retried commands may already have written over the previous connection. A later WAIT
+        # must cover those writes too.
         client.writes.has_inherited = True
-        # Without writes, it is safe to execute all commands again, so assume that none was
-        # executed.
+        # Default for a retry that has no writes: treat all commands as not yet executed, because
+        # repeating reads is harmless.
         found = [Replay(0, {})]
         if resume.has_writes and (
             error := self.runner.run_with_retry(
@@ -263,9 +267,10 @@ class Executor:
     # ---- Requests for the store ----
 
     def _execute_request(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
-        """Run a request for the store. Returns the index of the next item, and the replies.
+        """Run a group of pipelined commands that begins at index ``start`` of the pipeline.
 
-        A slow request may stop early, so the next item can be one of its own commands.
+        Returns the index of the next command to execute, and the replies. A slow request may stop
+        early, and the index is then that of its first unexecuted command.
         """
         if request.kind == "wait":
             return start + 1, self._execute_blocking(request)
@@ -295,7 +300,7 @@ class Executor:
         return end, measure()
 
     def _replies_to(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
-        """Return the index of the next item, and the replies to an executed request."""
+        """Return the pipeline index after the request's last executed command, and the replies."""
         results = request_stats.replies_of(request)
         count = len(results)
         is_resp = self._client.wire_protocol == "resp"
@@ -323,16 +328,16 @@ class Executor:
                 yield from self._execute_all([cast("list[bytes]", argv) for argv, _ in group])
 
     def _finish(self, item: ParsedRequest) -> Iterator[bytes]:
-        """Flush the reply to ``item``, and then do the work that had to wait until it was sent.
+        """Flush the reply to the command ``item``, and then do what must wait until it is sent.
 
-        That is to let further invalidations through to a client with tracking on, and to record
-        that a popped element has been sent.
+        Invalidation messages for CLIENT TRACKING are held back until then. And only then does a
+        popped element count as sent.
         """
         if (cache := self._client.cache) is not None:
             name = "" if isinstance(item, KVError) else registry.command_name(item[0])
-            # CLIENT CACHING applies only to the next command, so its effect ends here. ONCE
-            # commands don't end it, because a proxy may insert one between CLIENT CACHING and the
-            # client's read.
+            # CLIENT CACHING applies only to the next command, so its effect ends here. The retry
+            # protocol's commands (ONCE ...) don't count as that next command, because a proxy may
+            # insert one before the client's read.
             if name not in ("CLIENT", "ONCE"):
                 cache.has_caching_override = False
             yield self._service.feeds.tracking.take_messages(cache)
@@ -399,7 +404,11 @@ class Executor:
             RECHECK_ADMISSION.reset(token)
 
     def _require_known_primary(self) -> None:
-        """Raise NoLeaderError unless a primary is known for certain. A halted node raises nothing."""
+        """Raise NoLeaderError unless a primary is known for certain.
+
+        The caller waits and retries on that error. Waiting is pointless if a fatal error has halted
+        this node, so nothing is raised in that case.
+        """
         if self._node.halt_reason:
             return
         if self._node.is_leader:
@@ -444,8 +453,8 @@ class Executor:
     def _prepare_for_pushes(self) -> None:
         """Open the output buffer, through which a subscribing client gets its messages.
 
-        Raises NoPrimaryError instead if this node is about to close the connection, and the client
-        is one that fails over by itself. That client then subscribes at another node.
+        This node may be about to close the connection. If so, a client that fails over by itself
+        gets NoPrimaryError, which makes it subscribe at another node.
         """
         client = self._client
         # A stopping node takes the same lock to close a client (``ClientMover._try_end``). So
@@ -487,8 +496,10 @@ class Executor:
             client.close_after_reply()
 
 
-# The connection closes after these commands. The table is outside the class, because bound methods
-# stored in the executor would form a reference cycle.
+# The commands after which the connection closes, with their handlers.
+#
+# This table is not an attribute of ``Executor``, because bound methods stored there would form a
+# reference cycle.
 _FINAL_COMMANDS: Final[Mapping[str, Callable[[Executor, Argv], Iterable[Encoded]]]] = {
     "BACKUP": Executor._stream_backup,
     "PSYNC": Executor._serve_redis_replica,
@@ -518,8 +529,8 @@ def answer_admin_request(service: Service, line: bytes) -> bytes:
         is_setuser = len(args) > 2 and [arg.upper() for arg in args[:2]] == [b"ACL", b"SETUSER"]
         if is_setuser and caller_id == REPAIR_CALLER_ID:
             # This is an operator's emergency repair of a user, such as after a lost password. Skip
-            # the usual checks, so that CLIENT PAUSE can't block it: nobody may be able to log in
-            # and end the pause.
+            # the usual checks, so that CLIENT PAUSE can't block the repair. If all logins are
+            # broken, nobody could end that pause.
             repair = partial(acl_commands.repair_user, service, args, host)
             error = executor.runner.run_with_retry(repair)
             return join_encoded([encode(client, args, error or OK)])

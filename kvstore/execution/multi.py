@@ -64,7 +64,10 @@ class TransactionHandler:
         self._runner = runner
 
     def execute(self, name: str, argv: Argv, caller: TransactionExecutor) -> Reply:
-        """Execute one of TRANSACTION_COMMANDS. EXEC uses ``caller`` for queued local commands."""
+        """Execute one of TRANSACTION_COMMANDS.
+
+        EXEC uses ``caller`` to run the queued commands that don't touch keys, such as PING.
+        """
         client = self._client
         match name:
             case "MULTI":
@@ -117,7 +120,8 @@ class TransactionHandler:
     def on_rejected(self, item: ParsedRequest, error: KVError) -> KVError:
         """Abort any open transaction after a command was rejected, and return the error to send.
 
-        This is for the commands that execute at once even after MULTI, such as EXEC itself.
+        A few commands, such as EXEC, are never queued after MULTI. This method handles only their
+        rejections, and those outside a transaction.
         """
         if self._client.queue is not None:
             self._client.queue.abort()
@@ -135,8 +139,8 @@ class TransactionHandler:
             return None
         if self._client.is_readonly and "read" in spec.flags:
             return None
-        # This client must use the primary. If another node is the primary, redirect the client now,
-        # rather than at EXEC.
+        # A secondary does not serve this command for this client. If another node is the primary,
+        # redirect the client now, rather than at EXEC.
         primary = None if self._node.is_leader else self._node.status().leader
         if primary is None:
             return None
@@ -148,9 +152,10 @@ class TransactionHandler:
         client, watched = self._client, self._client.watched
         if client.queue is None:
             raise BadRequestError("EXEC without MULTI")
-        # The event loop executes transactions through ``exec_request``, never here. If keys are
-        # watched, ``_catch_up`` may raise BarrierNeededError, so that the loop catches up with the
-        # log and tries again. Otherwise EXEC goes to the client's thread.
+        # This method never executes a transaction on the event loop, which uses ``exec_request``
+        # for that. So on the loop it always raises. BarrierNeededError, from ``_catch_up``, makes
+        # the loop catch up with the log and try again. WouldBlockError hands the EXEC to the
+        # client's thread.
         if client.is_on_loop:
             self._catch_up()
             raise WouldBlockError
@@ -205,8 +210,9 @@ class TransactionHandler:
     def _build_request(
         self, queue: CommandQueue, exec_argv: Argv, caller: TransactionExecutor
     ) -> QueuedTransaction:
-        """Return the queued commands for the store as one request. Raises KVError if EXEC must
-        fail.
+        """Build one request from the queued commands that read or write keys.
+
+        Raises KVError if EXEC must fail.
         """
         client = self._client
         if queue.is_aborted:
@@ -228,10 +234,9 @@ class TransactionHandler:
         return request
 
     def _reply(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
-        """Finish a transaction that ran in the event loop's batch, and return the reply to its
-        EXEC.
+        """Finish a transaction that the event loop has run, and return the reply to its EXEC.
 
-        No handler has run for this EXEC, so it is counted in the statistics here.
+        Such an EXEC bypasses the usual command dispatch, so it is counted in the statistics here.
         """
         reply = self._finish(caller, request)
         if request.error is None:
@@ -266,17 +271,18 @@ class TransactionHandler:
             return if_lost
         if tuple(kept) == WATCH_FAILED:
             return NULL_ARRAY
-        # The client has sent the transaction again. If this node has refused to queue one of its
-        # commands this time, the stored replies no longer line up with the queue.
+        # The client has sent the transaction again. This node may have rejected a command that was
+        # queued in the first attempt. The saved replies then can't be matched to the queued
+        # commands.
         if len(kept) != len(queue.store_commands()):
             return if_lost
         return self._run_queue(queue, map(EncodedReply, kept), caller)
 
     def replay_unexecuted(self, caller: TransactionExecutor) -> Reply:
-        """Return the reply to a retried EXEC whose first attempt, on a lost connection, had failed.
+        """Return the reply to a resent EXEC whose transaction did not execute the first time.
 
-        The transaction must not execute now. Commands that the client pipelined after it may have
-        run already, so it would run out of order.
+        The transaction is reported as failed, and is not tried again. The commands that the client
+        pipelined after it may have run already, so it would run out of order.
         """
         was_watching = bool(self._client.watched.versions)
         queue = self._end_transaction()
@@ -294,7 +300,11 @@ class TransactionHandler:
     def _run_queue(
         self, queue: CommandQueue, replies: Iterator[Reply], caller: TransactionExecutor
     ) -> Reply:
-        """Run the queue's local commands, and merge their replies with those of the store commands."""
+        """Return EXEC's reply: the replies to all queued commands, in order.
+
+        The commands that use keys have already run, and ``replies`` yields their replies. The other
+        commands, such as PING, run here.
+        """
         client, cache = self._client, self._client.cache
         client.transition("run_queue")
         try:
@@ -307,8 +317,8 @@ class TransactionHandler:
             self._service.feeds.tracking.invalidate_cache(client.cache)
         if client.session_mode is not None:
             # This client retries by itself. If a queued command such as PUBLISH got a temporary
-            # error, make that error the whole reply. The client then retries the transaction, and
-            # only the commands that don't touch the store execute again.
+            # error, make that error the whole reply, so that the client resends the transaction.
+            # That is safe, because the writes get their saved replies instead of executing again.
             return next(filter(is_resumable, exec_replies), exec_replies)
         return exec_replies
 
@@ -328,7 +338,11 @@ class TransactionHandler:
     def _reply_to(
         self, queued: QueuedCommand | KVError, replies: Iterator[Reply], caller: TransactionExecutor
     ) -> Reply:
-        """Return the reply to one queued command. ``replies`` yields those of the store commands."""
+        """Return the reply to one queued command.
+
+        A command that uses keys has already run, and takes the next of ``replies``. Any other
+        command runs now.
+        """
         if isinstance(queued, KVError):
             return queued
         spec, _, argv = queued

@@ -1,9 +1,9 @@
-"""Splits a client's pipeline into requests: the longest sequences that can execute together, in
-order.
+"""Splits a client's pipeline into groups of consecutive commands that can execute together.
 
-The event loop and the clients' threads both use this module, so they split at the same points. Each
-request costs a round trip between nodes. Consecutive writes, scripts and transactions therefore
-form one request, along with the short reads between them.
+Such a group is a ``Request``. Each request costs a round trip between nodes, so requests are made
+as long as possible. Consecutive writes, scripts and transactions form one request, along with the
+short reads between them. The event loop and the clients' threads both use this module, so they
+split at the same points.
 
 While other clients are active, a request also ends once it holds a *quantum* of work, which is a
 few milliseconds of processor time (``kvstore/overload/fair_queue.py``). A transaction is never
@@ -42,10 +42,12 @@ from kvstore.version import STEPS_LEVEL
 
 # A longer pipeline is split into several proposals.
 REQUEST_COMMANDS_MAX: Final = 1024
-_ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX  # Each command may be wrapped in MULTI and EXEC.
+# How far to look ahead in a pipeline. MULTI, command, EXEC are three inputs, but count as one
+# command for REQUEST_COMMANDS_MAX.
+_ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX
 PIPELINE_REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
-# At most this many consecutive reads and short local commands share a request with writes. A longer
-# sequence becomes a request of its own.
+# Pipelined writes execute as one group even if reads, or commands such as PING, come between them.
+# More than this many of those in a row end the group.
 READS_BETWEEN_WRITES_MAX: Final = 10
 # Ordinary commands between two scripts are sent to the script worker together with those scripts,
 # but only up to this many. More become a separate request, because the store executes them faster.
@@ -58,10 +60,11 @@ _READ_ONLY_KINDS: Final = ("read", "call")  # These change nothing and run no sc
 def next_request(
     client: Client, items: Sequence[ParsedRequest], start: int, spec: CommandSpec
 ) -> tuple[Request | None, int]:
-    """Return the request that begins at ``start``, and its end index.
+    """Group ``items[start]`` with the following commands that can execute together with it.
 
-    The request is None if the first command does not touch the store, and needs a handler instead.
-    ``spec`` belongs to the first command, which is already admitted.
+    ``spec`` is the spec of ``items[start]``, which must have passed ``admit``. Returns the group as
+    a ``Request``, and the index after its last command. The request is None if the first command
+    does not use keys, as with PING.
     """
     first = items[start]
     assert not isinstance(first, KVError)
@@ -81,14 +84,15 @@ def next_request(
 
 
 def may_block(spec: CommandSpec, argv: Argv) -> bool:
-    """Whether an admitted command blocks when no element is available."""
+    """Whether a command blocks when no element is available. ``argv`` must be valid."""
     return "blocking" in spec.flags and registry.wait_ms(argv) is not None
 
 
 def unfinished_multi_length(items: Sequence[ParsedRequest]) -> int:
-    """Return how many trailing items belong to a MULTI whose EXEC has not arrived.
+    """Return how many commands at the end of ``items`` belong to a MULTI without an EXEC yet.
 
-    Returns 0 if they exceed the size of one request.
+    The caller holds them back, to run the whole transaction as one request. Returns 0 if they are
+    already too many or too large for one request.
     """
     size_bytes = 0
     for count, item in enumerate(islice(reversed(items), REQUEST_COMMANDS_MAX), 1):
@@ -105,9 +109,9 @@ def unfinished_multi_length(items: Sequence[ParsedRequest]) -> int:
 class _GroupingTraits(NamedTuple):
     """The properties of a command or transaction that decide what it can be grouped with."""
 
-    kind: RequestKind | None  # None means that it can't be grouped.
+    kind: RequestKind | None  # None if the command must execute alone.
     is_long: bool  # It is a read that may be too slow to run between other commands.
-    excludes_scripts: bool  # It can't share a request with scripts.
+    excludes_scripts: bool  # The command can't be grouped with scripts.
 
 
 @cache  # There are only a few hundred specs.
@@ -117,8 +121,9 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
         (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
         "call" if "in_batch" in flags else None,
     )
-    # Treat DBSIZE as slow although it has the flag "fast". If it were grouped with scripts, it
-    # would run in the script worker, which would have to fetch all key names to count them.
+    # DBSIZE has the flag "fast", but mark it as slow, because slow reads are not grouped with
+    # scripts. In such a group it would run in the script worker, which would have to fetch all key
+    # names to count them.
     is_slow = "fast" not in flags or name == "DBSIZE"
     # Commands that are grouped with scripts run in the script worker, which can't execute SESSION.
     # PUBLISH (flag "primary") is not grouped with scripts either, because its message would be sent
@@ -129,10 +134,10 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
 
 
 class _RequestBuilder:
-    """Builds one request from the longest prefix of ``items`` that can execute together."""
+    """Builds a ``Request`` from as many of a pipeline's first commands as can run together."""
 
     def __init__(self, client: Client, items: Sequence[ParsedRequest], first: CommandSpec) -> None:
-        """``first`` is the spec of the first item."""
+        """``items`` are the pipelined commands, and ``first`` is the spec of ``items[0]``."""
         self._client = client
         self._items = items
         is_available = is_fully_available(client.service)
@@ -142,28 +147,30 @@ class _RequestBuilder:
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
         self._next_spec: CommandSpec | KVError = first
         self._count = 0  # The number of items consumed so far.
-        # A node that is out of memory or disk space still allows a few writes to a client that has
-        # popped a job, so that it can finish the job. Each such write must be counted against that
-        # allowance before the next is checked, so each is a request of its own.
+        # On a node that is out of memory or disk space, a worker that has popped a job still gets a
+        # few writes to finish the job. Each write must be deducted from that allowance before the
+        # next is checked. So don't group such writes.
         uses_reserve = client.reserve_claim.writes_left and client.service.write_rejection()
         self._commands_left = 1 if uses_reserve else REQUEST_COMMANDS_MAX
         self._size_bytes = 0
         self._cost_s = 0.0
         self._quantum_s = client.service.fair_queue.quantum_for(client.flow)
-        # The parts of the request so far. Each is a transaction, or the commands between two
-        # transactions together with their kinds.
+        # What the request holds so far, in order. Each element is either a transaction, or a run of
+        # commands outside MULTI. A run is two parallel lists: the commands, and their kinds
+        # ("read", "write" and so on).
         self._segments: list[
             PipelinedTransaction | tuple[Sequence[Argv], Sequence[RequestKind]]
         ] = []
-        # The commands since the last transaction.
+        # The current run of commands outside MULTI. It is moved to ``_segments`` when it ends.
         self._commands: list[Argv] = []
         self._kinds: list[RequestKind] = []
-        # The kind that all consumed commands share. It is None if they differ, or are scripts.
+        # "read" if all commands so far are reads, "write" if all are writes, and so on. None for a
+        # mixture, and for scripts.
         self._uniform_kind: RequestKind | None = None
-        # How many of ``_commands`` are certain to be in the request: those up to the last write or
-        # script. The reads after them may be left for the next request.
+        # The length of ``_commands`` up to and including its last write or script. Those commands
+        # will be part of the result. Any reads after them may still be split off.
         self._included_count = 0
-        self._has_long = False  # A slow read has been consumed.
+        self._has_long = False  # The commands so far include a read that may be slow.
         self._has_script = self._excludes_scripts = False
         self._since_script_count = 0  # The number of commands since the last script.
 
@@ -177,11 +184,12 @@ class _RequestBuilder:
                 self._next_spec = self._check(self._client, self._items[self._count])
         is_end = is_last and self._count == len(self._items)
         if not (self._segments or self._included_count):
-            # There is no write or script. Take the reads up to the first command that does not
-            # touch the store, such as PING.
+            # There is no write or script. So the request consists of the leading reads, up to the
+            # first command that uses no keys, such as PING.
             self._included_count = (*self._kinds, "call").index("call")
         elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
-            # Include trailing reads, which saves them a round trip.
+            # The pipeline ends with reads. Run them together with the writes, so that they need no
+            # round trip between nodes of their own.
             self._included_count = len(self._commands)
         self._close_segment()
         members = [
@@ -207,7 +215,7 @@ class _RequestBuilder:
         )
 
     def _close_segment(self) -> None:
-        """End the current sequence of commands, before a transaction or at the end."""
+        """Move the current run of commands outside MULTI to ``_segments``, and start a new run."""
         if self._included_count:
             self._segments.append(
                 (self._commands[: self._included_count], self._kinds[: self._included_count])
@@ -215,11 +223,10 @@ class _RequestBuilder:
         self._commands, self._kinds, self._included_count = [], [], 0
 
     def _consume_next(self) -> bool:
-        """Add the next command or transaction to the request. Returns False if the request ends
-        here.
+        """Add the next command or transaction to the request. Return False if it can't be added.
 
-        One reason to end is that the command could see an element which an earlier command has
-        pushed for a blocked client. That client must get the element first.
+        For example, take LPUSH followed by LLEN while another client is blocked on that list. The
+        blocked client must get the element before LLEN runs, so LLEN can't join the LPUSH.
         """
         is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
         if is_full or self._cost_s >= self._quantum_s or self._count == len(self._items):
@@ -230,8 +237,8 @@ class _RequestBuilder:
         if spec.name == "MULTI":
             return self._consume_transaction()
         if self._count and is_swap(spec, item):
-            # SWAPDB needs its own check for disk space, which may have been skipped for all but the
-            # first command. So end this request, and let SWAPDB begin the next.
+            # SWAPDB always needs a check for disk space, but only the first command of a group is
+            # sure to get that check. So end the group here, and let SWAPDB begin the next one.
             return False
         traits = _grouping_traits_of(spec)
         if (
@@ -281,8 +288,8 @@ class _RequestBuilder:
             traits = _grouping_traits_of(spec)
             is_long |= traits.is_long
             excludes_scripts |= traits.excludes_scripts
-            # Call this for every command, even once ``is_cut`` is true, because it also records
-            # which keys the commands push to.
+            # Don't skip this call when ``is_cut`` is already true. ``must_split_before`` remembers
+            # the keys that each command pushes to, and needs them to judge later commands.
             is_cut |= self._split_points.must_split_before(item)
         else:
             return False
@@ -306,7 +313,7 @@ class _RequestBuilder:
         return True
 
     def _fits(self, traits: _GroupingTraits, count: int) -> bool:
-        """Whether ``count`` more commands can execute together with those consumed so far."""
+        """Whether ``count`` commands with these traits can join the request that is being built."""
         if traits.kind == self._uniform_kind or not self._count:
             return True
         between = len(self._commands) - self._included_count
@@ -345,12 +352,14 @@ class _RequestBuilder:
 
 
 def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
-    """Whether reads, writes and scripts of this client may share one request.
+    """Whether this client's pipelined reads, writes and scripts may be grouped with each other.
 
-    They may not if the client is READONLY, gets push messages or has tracking on. They also may not
-    during CLIENT PAUSE, after a migration, or while a member is older than 0.6.0. Nor may they
-    while the node is out of memory or disk space: an earlier command may free the space that a
-    later one needs, so the later one must be checked after the earlier one has run.
+    The answer is no in these cases:
+
+    - The client is READONLY, gets push messages, or has tracking on.
+    - CLIENT PAUSE is active, the data has been migrated away, or a member is older than 0.6.0.
+    - The node is out of memory or disk space. An earlier command may free the space that a later
+      one needs, so the later one must be checked after the earlier one has run.
     """
     service = client.service
     is_quiet = client.output_buffer is None and client.cache is None and not service.pause.is_active
@@ -361,8 +370,9 @@ def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
 
 def _may_inline_transactions(client: Client) -> bool:
     """Whether a pipelined MULTI ... EXEC can become a request directly, without being queued first."""
-    # Queuing is needed to check watched keys, and to report a nested MULTI. It is also needed at a
-    # node that does not serve this client, which must redirect it at the first queued command.
+    # Three cases need the usual queuing of each command after MULTI: the client watches keys, a
+    # MULTI is already open, or this node must redirect the client to the primary. The redirect is
+    # the reply to the first queued command.
     is_free = not client.watched.versions and client.queue is None
     is_here = client.service.node.is_leader or client.is_served_by_any_node
     return client.wire_protocol == "resp" and is_free and is_here

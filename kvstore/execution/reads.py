@@ -37,17 +37,19 @@ class ReadAgainError(NoPrimaryError):
 def execute_reads(
     requests: Sequence[Request], barrier: PendingRequest | None, *, is_on_loop: bool
 ) -> KVError | None:
-    """Execute as many of the reads as fit in STEP_S_MAX, or return why none can be.
+    """Execute read requests until all are done or STEP_S_MAX seconds have passed.
 
-    ``barrier`` is the completed read barrier, or None for a stale read of the local state.
+    Returns an error if none of them can run now, and otherwise None. ``barrier`` is the completed
+    read barrier, or None for a stale read of the local state.
     """
     service = requests[0].client.service
     machine, clock = service.machine, service.clock
     now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
     if requests[0].has_expired_key:
         # The previous attempt met a key that had expired by this node's clock, but not by the
-        # timestamps in the log. This time, go by the log alone. Otherwise a later primary with a
-        # slower clock could bring back a key that was reported as gone.
+        # timestamps in the log. If the read reported that key as gone, a later primary with a
+        # slower clock could bring it back. So ignore the clock in this retry, and use only the
+        # log's timestamps.
         now_ms = 0
     may_wait = not (is_on_loop or machine.is_loading)
     if not (machine.lock.acquire() if may_wait else machine.try_lock(STEP_S_MAX)):
@@ -80,7 +82,7 @@ def execute_reads(
 
 
 def _is_admission_stale(requests: Sequence[Request]) -> bool:
-    """Whether CLIENT PAUSE ALL has begun, or a request's ACL user has changed, since the checks."""
+    """Whether a user changed, or CLIENT PAUSE ALL began, after these requests were authorized."""
     service = requests[0].client.service
     store = service.machine.store
     return service.pause.pauses_all or (
@@ -94,8 +96,8 @@ def _read(
 ) -> bool:
     """Execute and time a request's commands, and stop when ``until_s`` has passed.
 
-    Returns False if the first command met a key whose expiry the log has yet to confirm. That
-    command then has no result, and must be retried.
+    Returns False if the first command met a key that has expired by this node's clock, but not yet
+    by the time of the last log entry. That command then has no result, and must be retried.
     """
     machine, clock = request.client.service.machine, request.client.service.clock
     results: list[Result] = []
@@ -129,9 +131,10 @@ def _read(
 def _read_fast_path_gets(
     store: KeyValueStore, requests: Sequence[Request], now_ms: int, is_late: Callable[[], bool]
 ) -> list[Request]:
-    """Look up the keys of all fast-path GETs in bulk, and stop when ``is_late`` returns True.
+    """Execute the requests that consist only of GETs, by looking up their keys in bulk.
 
-    Returns the requests that have to be read one command at a time instead.
+    Stops when ``is_late`` returns True. Returns the requests that the bulk lookup can't handle,
+    which the caller must execute command by command.
     """
     remaining: list[Request] = []
     gets: list[Request] = []

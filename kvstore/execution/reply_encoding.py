@@ -110,8 +110,8 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
             with _LARGE_LINE:
                 line = encode(client, argv, reply, revision)
             yield _record_large(client, argv, line)
-        # Encoding these replies makes a copy of the data for each client, so that memory is
-        # reserved first.
+        # Encoding these replies makes a copy of the data for each client. So reserve the memory for
+        # the copy before encoding.
         elif isinstance(reply, LazyReply | ChunkedList):
             budget = client.service.request_budget
             build = partial(_build_long_reply, client, reply)

@@ -36,32 +36,33 @@ _REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 _QUEUED: Final = SimpleString("QUEUED")
-# The placeholder result of a command that has not run yet. Only the client's thread can run the
-# command. So the placeholder poses as a large reply, which the event loop always leaves to that
-# thread.
+# The placeholder result of a command that has not run yet, and must run on the client's thread. It
+# is a ``LazyReply``, because the event loop hands every such reply to the client's thread.
 NOT_DONE: Final[Result] = LazyReply(lambda: None), 0
 
 
 class ReplyTarget(Protocol):
-    """The connection that gets the results of a request in the event loop's batch.
+    """The connection to which the event loop delivers the results of a request.
 
     Its methods may be called on any thread, and must not block.
     """
 
     def send_results(self, request: Request) -> None:
-        """Send the request's replies. Any commands without a result go to the client's thread to
-        run.
+        """Send the request's replies.
+
+        If the request stopped early, the client's own thread executes its remaining commands.
         """
 
     def retry_on_client_thread(self, argvs: Sequence[Argv]) -> None:
-        """Hand commands that did not run to the client's thread."""
+        """Have the client's own thread execute these commands, which have not run."""
 
 
 class Request:
     """One or more commands of a client that execute as a unit.
 
-    ``argvs`` holds the arguments of each command. Fast-path SETs and GETs stay in columnar form, as
-    one list of keys and one of values, so a whole pipeline costs no more here than one command.
+    ``argvs`` holds the arguments of each command. For a pipeline of only plain SETs or only GETs,
+    it is a compact object with one list of keys and, for SETs, one of values. That saves creating
+    an object for each command.
     """
 
     __slots__ = (
@@ -70,9 +71,11 @@ class Request:
         *("ack_before_apply", "has_expired_key", "is_local", "cost_s"),
     )
     watched: Watched = MappingProxyType({})  # The WATCHed keys, with their expected versions.
-    reads_count = calls_count = 0  # The numbers of reads and local commands between the writes.
+    # For a ``MixedPipeline``: how many of its commands are reads, and how many use no keys, such as
+    # PING.
+    reads_count = calls_count = 0
     frame: Sequence[Argv] = ()  # The MULTI and EXEC around the commands, if any.
-    members: Sequence[Request] = ()  # Only a ``TransactionPipeline`` has members.
+    members: Sequence[Request] = ()  # The requests that a ``TransactionPipeline`` combines.
 
     def __init__(
         self,
@@ -95,7 +98,8 @@ class Request:
         self.tags: Sequence[BatchTag | None] = ()
         if client.session_mode is not None and kind != "read":
             self.tags = self._find_tags()
-        self.size = len(argvs)  # The number of commands in the log, and of results.
+        # How many commands the request puts into the Raft log. Each of them gives one result.
+        self.size = len(argvs)
         # An upper bound on the bytes that the request adds to the log. It is 0 if it was not
         # computed.
         self.size_bytes = 0
@@ -103,9 +107,11 @@ class Request:
         # The results of the first commands. Any commands after those have yet to run.
         self.results: Sequence[Result] = ()
         self.error: KVError | None = None  # It is set if the whole request has failed.
-        # True if all commands are plain SETs, or all plain GETs, and they have succeeded in bulk.
+        # True if the request has only plain SETs or only GETs, and one bulk operation has executed
+        # them all without error.
         self.is_fast_path = False
-        # The values that fast-path GETs have found. Such a request has no ``results``.
+        # If the request's GETs were looked up in bulk, their values are here instead of in
+        # ``results``.
         self.strings: Sequence[bytes | None] = ()
         self.was_monitored = False  # The commands have already been sent to MONITOR clients.
         # Why the last attempt gave no results. Unlike ``error``, this may be followed by a retry.
@@ -116,8 +122,9 @@ class Request:
         self.has_expired_key = False  # The last attempt at this read found an expired key.
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
-        """Return the batch session's tag for each command. Raises ProtocolError if a write has
-        none.
+        """Return each command's ``BatchTag``, the id by which the store recognizes a retry.
+
+        Raises ProtocolError if a write has no tag.
         """
         return tags_of(self.argvs, self.client.protocol)
 
@@ -126,31 +133,33 @@ class Request:
         return (
             self.kind == "write"
             and type(self) is Request
-            # A write with a tag may turn out to be an outdated retry, which is refused when it is
-            # applied.
+            # A tag is an id that detects retries. A tagged write may still be refused as an
+            # outdated retry when it is applied, so it can't be answered earlier.
             and not self.tags
-            # A plain-text reply includes the write's revision number, which is assigned only when
-            # it is applied.
+            # In the plain-text protocol, the reply includes the write's revision number. That
+            # number is unknown until the write is applied.
             and self.client.wire_protocol != "lines"
-            # With CLIENT TRACKING, the reply must come with the invalidations that applying the
-            # write causes.
+            # ``cache`` is set if CLIENT TRACKING is on. That client must get the write's
+            # invalidations together with the reply, and they exist only once the write is applied.
             and self.client.cache is None
             and all(map(can_ack_before_apply, self.argvs))
         )
 
     def enveloped_commands(self) -> list[Write]:
-        """Return each command paired with its envelope: the metadata that goes into the log with
-        it.
+        """Return an (envelope, command) pair for each command, for the log or the script worker.
 
-        The envelope holds the database number, and any ids by which the store recognizes a retry.
-        The script worker expects this form too.
+        The envelope is the command's metadata: its database number, and any ids that keep a retried
+        command from executing twice.
         """
         writes = self.client.service.proposer.with_envelopes(self.argvs, self.database)
         return [*map(with_batch_tag, writes, self.tags)] if self.tags else writes
 
     @property
     def steps(self) -> Sequence[int]:
-        """The number of commands in each step of a script request. Each step executes atomically."""
+        """Return the sizes of the groups of commands that the script worker runs atomically.
+
+        Outside a transaction, each command is its own group.
+        """
         return [1] * len(self.argvs)
 
     def log_commands(self) -> list[Write]:
@@ -167,22 +176,21 @@ class Request:
         )
 
     def set_results(self, results: Sequence[Result]) -> None:
-        """Store the results from the log or the store."""
+        """Record the results of executing the commands."""
         self.results = results
 
     def set_script_replies(self, replies: Sequence[Reply] | None) -> None:
-        """Store the script worker's replies, which may cover only the first steps of the request.
+        """Record the script worker's replies. Later commands have none if it stopped early.
 
-        None means that a watched key has changed, which only a transaction can get.
+        ``replies`` is None if a watched key has changed, so only a transaction has to handle None.
         """
         assert replies is not None
         self.results = [(reply, 0) for reply in replies]
 
     def fail_step(self, step: int, error: KVError) -> None:
-        """Fail one command of a pipeline that was sent to the script worker. ``step`` is its
-        position.
+        """Make ``error`` the reply to the command at index ``step`` of a pipeline with scripts.
 
-        None of the pipeline's commands has taken effect, so the others are left to run again.
+        None of this request's commands has taken effect, so all the others can still be run.
         """
         self.results = [*repeat(NOT_DONE, step), (error, 0)]
 
@@ -195,7 +203,7 @@ class Request:
 
     @property
     def has_long_read(self) -> bool:
-        """Whether it only reads, and may be too slow for the event loop."""
+        """Whether this is a read-only request that may be too slow for the event loop."""
         return self.kind == "read" and not all(
             spec.is_brief_read or spec.name == "WATCH" for spec, _ in self.commands_with_specs()
         )
@@ -233,14 +241,14 @@ class Request:
 class MixedPipeline(Request):
     """Pipelined commands of different kinds, such as SET and GET, that execute as one request.
 
-    The reads go into the log between the writes, so each sees exactly the writes before it.
-    Otherwise each write would have to be applied before the next read could start, and alternating
-    SET and GET would gain nothing from pipelining. If there are scripts, the script worker executes
-    the reads and writes too. Commands that don't touch the store, such as PING, run when their
-    reply is due.
+    The reads go into the Raft log between the writes, so a read sees the writes before it and none
+    after it. Otherwise each write would have to be applied before the next read could start, and
+    alternating SET and GET would gain nothing from pipelining. If there are scripts, the script
+    worker executes the reads and writes too. Commands that don't touch the store, such as PING, run
+    when their reply is due.
 
-    If the outcome of the writes is unknown, the reads fail with the same error. A read that ran
-    afterwards could see a write that follows it in the pipeline.
+    If the outcome of the writes is unknown, the reads fail with the same error, and are not
+    retried. In ``GET k; SET k v``, a retried GET could see the SET that was meant to follow it.
     """
 
     __slots__ = ("_groups", "_kinds", "calls_count", "reads_count")
@@ -281,7 +289,7 @@ class MixedPipeline(Request):
                 yield [(reply, 0) for reply in found]
             elif isinstance(found, KVError) and not found.definite:
                 yield [(found, 0)] * len(group)
-            else:  # This is a local command, or a read that got no result.
+            else:  # Still to run: commands without keys, such as PING, or reads that failed.
                 yield [NOT_DONE] * len(group)
 
     def enveloped_commands(self) -> list[Write]:
@@ -314,7 +322,10 @@ class MixedPipeline(Request):
         return [(self.error, 0) if has_failed else NOT_DONE for has_failed in self._failed_flags()]
 
     def _failed_flags(self) -> Iterator[bool]:
-        """Yield for each command whether ``error`` is its reply. The other commands can still run."""
+        """After the request has failed, yield True for each command that gets ``self.error``.
+
+        False means that the command can still be executed.
+        """
         is_unknown = self.error is not None and not self.error.definite
         return (kind in _WRITING_KINDS or (is_unknown and kind == "read") for kind in self._kinds)
 
@@ -328,9 +339,10 @@ class MixedPipeline(Request):
 
 
 class TransactionPipeline(Request):
-    """Pipelined transactions and the commands between them.
+    """Pipelined transactions and the commands between them, combined into one request.
 
-    Without scripts they share a proposal. With scripts they form one script request.
+    Their writes go into a single Raft proposal. If any of them has a script, all are sent to the
+    script worker together instead.
     """
 
     __slots__ = ("members",)
@@ -346,7 +358,7 @@ class TransactionPipeline(Request):
         self.size = sum(member.size for member in members)
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
-        return ()  # Each request in ``members`` has its own tags.
+        return ()  # The combined requests in ``self.members`` carry the retry ids themselves.
 
     def enveloped_commands(self) -> list[Write]:
         return [each for member in self.members for each in member.enveloped_commands()]
@@ -382,7 +394,8 @@ class TransactionPipeline(Request):
             step -= len(member.steps)
 
     def fail_scripts(self, error: KVError) -> None:
-        # Only the parts with scripts fail. The other parts have not run, and still can.
+        # Of the combined requests, fail only those that have scripts. The others have not run, and
+        # still can.
         for member in self.members:
             if member.kind == "script":
                 member.fail_scripts(error)
@@ -421,8 +434,9 @@ class Transaction(Request):
     ) -> None:
         """Build the request from the queued commands.
 
-        ``exec_argv`` is the EXEC as it was received. For a client that retries by itself, it
-        carries the tag by which the store recognizes a retry of the transaction.
+        ``exec_argv`` is the EXEC command as it was received. If the client uses exactly-once
+        retries, ``exec_argv`` carries the id by which the store recognizes a retry of this
+        transaction.
         """
         self._exec_argv = exec_argv
         is_kept = client.session_mode is not None and precedes_write(exec_argv)
@@ -445,8 +459,8 @@ class Transaction(Request):
 
     def enveloped_commands(self) -> list[Write]:
         writes = [each.write for each in self.queued]
-        # The script worker executes the transaction as one atomic unit, and expects the unit's tag
-        # (the id that identifies a retry) on its first command.
+        # A transaction has one tag, the id that identifies a retry. The script worker looks for
+        # that tag on the transaction's first command.
         if self.tags and writes:
             writes[0] = with_batch_tag(writes[0], self.tags[0])
         return writes
@@ -520,8 +534,8 @@ class PipelinedTransaction(Transaction):
         self._sent_argvs = sent_argvs
 
     def sent_commands(self) -> Sequence[Argv]:
-        # A retry must use these commands and not ``argvs``. There the prefix SESSION is stripped,
-        # which keeps a command from executing twice.
+        # A retry must use the commands as they were sent. Their SESSION prefix keeps them from
+        # executing twice, and ``argvs`` lacks that prefix.
         return self._sent_argvs
 
     def failed_commands(self) -> Sequence[Argv]:
@@ -535,10 +549,11 @@ class PipelinedTransaction(Transaction):
 
 
 class QueuedTransaction(Transaction):
-    """A transaction that was queued command by command, so that only its EXEC is unanswered.
+    """A transaction whose commands were already answered with QUEUED. Only EXEC awaits its reply.
 
-    The client keeps its queue until ``finish`` has built the reply to EXEC. If the event loop does
-    not run the transaction after all, the client's thread can therefore take it over.
+    The client's queue of commands is kept until ``finish`` has built the reply to EXEC. So if the
+    event loop can't run the transaction after all, the client's thread can still run it from that
+    queue.
     """
 
     __slots__ = ("_finish",)
@@ -596,8 +611,9 @@ class Watch(Request):
         return [encode_exec((envelope, [b"VERSION", key]) for key in self.argvs[0][1:])]
 
     def set_results(self, results: Sequence[Result]) -> None:
-        """Register the keys as watched. If the read has succeeded, the caller still holds the store
-        lock.
+        """Register the keys as watched, given the result of reading their versions.
+
+        Unless that result is an error, the caller must still hold the store lock.
         """
         ((versions, _),) = self.results = results
         if isinstance(versions, list):
@@ -623,7 +639,10 @@ def _commands_exempt_from_no_touch(argvs: Iterable[Argv]) -> Sequence[Argv]:
 
 
 def _rewrite_get_as_gets(argv: Argv) -> Argv:
-    """Rewrite GET as GETS, because the plain-text reply to GET includes the version."""
+    """Rewrite GET as GETS, which returns the key's version along with its value.
+
+    The plain-text protocol needs the version for its reply to GET.
+    """
     return [b"GETS", *argv[1:]] if argv[0].upper() == b"GET" else argv
 
 

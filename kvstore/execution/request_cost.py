@@ -31,13 +31,14 @@ BYTE_S: Final = 2e-9
 # The time that is assumed for a script without a measurement. A secondary does not run scripts that
 # write, so it never learns their time.
 UNMEASURED_SCRIPT_S: Final = 500e-6
-# Only this fraction of a script's time counts toward its cost, for two reasons. Scripts run in a
-# separate process, so they don't delay reads. And a lower cost lets more scripts be sent to that
-# process at once, which matters because each hand-over costs as much as several commits.
+# A request's estimated processor time limits how many commands are grouped into it. Only this
+# fraction of a script's time counts toward that estimate, for two reasons. Scripts run in a
+# separate process, so they don't delay reads. And each message to that process takes as long as
+# several commits, so it pays to send many scripts at once.
 SCRIPT_WEIGHT: Final = 0.4
-# A request that costs at most SHORT_S runs at once, without waiting for other clients' requests.
-# For a single write or script the limit is SHORT_WRITE_S. It is higher because that estimate is a
-# mean over all clients, which other clients' expensive calls may have inflated.
+# A request whose estimated time is at most SHORT_S runs at once, without waiting for other clients'
+# requests. A single write or script gets the higher limit SHORT_WRITE_S. Its time is estimated from
+# the mean of all clients' calls, which other clients' expensive calls may have inflated.
 SHORT_S: Final = 0.0003
 SHORT_WRITE_S: Final = 0.002
 # An input of at most this size is cheap to parse whatever it holds, so it needs no estimate.
@@ -67,11 +68,10 @@ def command_cost_s(client: Client, spec: CommandSpec, argv: Argv, size_bytes: in
 def first_quantum(
     client: Client, commands: Sequence[ParsedRequest], kind: str
 ) -> tuple[int, float]:
-    """Return how many of these commands go into the client's next request, and their estimated
-    time.
+    """Return how many leading commands of a pipeline to execute now, and their estimated time.
 
-    A request gets a few milliseconds of work (the *quantum*), so that a long pipeline can't hold up
-    other clients. It also ends before an invalid command.
+    The commands are limited to a few milliseconds of work (a *quantum*), so that a long pipeline
+    can't hold up other clients. Counting also stops before an invalid command.
     """
     quantum_s = client.service.fair_queue.quantum_for(client.flow) if len(commands) > 1 else 0.0
     mean_s = client.service.machine.slow_log.command_times.means_s.get

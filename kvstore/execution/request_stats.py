@@ -1,14 +1,16 @@
 """Request accounting: statistics, samples for TOP, MONITOR, and key accesses for LRU and LFU.
 
-It also notes which clients have taken jobs from a queue, because those may still write to a full
-node (``kvstore/memory/consumer_reserve.py``). Any thread may call it.
+This module also notes which clients have taken jobs from a queue. Those clients may still write
+when the node is out of memory or disk space (``kvstore/memory/consumer_reserve.py``). Any thread
+may call this module.
 
 Rule 1: each request is recorded here exactly once, whichever route it took. So it appears in the
 counters, in MONITOR and in the key accesses, or in none of them.
-Rule 2: requests that finish together are recorded together. A fast-path pipeline costs as much as
-one command.
-Rule 3: the event loop answers reads before it records them, so their clients don't wait for that.
 
+Rule 2: requests that finish together are recorded together. Recording a pipeline of plain SETs or
+GETs takes no longer than recording one command.
+
+Rule 3: the event loop answers reads before it records them, so their clients don't wait for that.
 ``record_arrival`` records the few things that must be visible as soon as a request arrives, however
 long it then takes.
 """
@@ -105,7 +107,10 @@ def record_completion(
 
 
 def _sample_requests(recent: RecentActivity, requests: Sequence[Request]) -> None:
-    """Record the samples for TOP that are due. Each is a command drawn at random from the requests."""
+    """Pick random commands from the requests, and record them for the TOP command's statistics.
+
+    ``recent.request_sampler`` decides how many commands to pick.
+    """
     ends, random = [*accumulate(map(_size_of, requests))], recent.rng.random
     for weight in recent.request_sampler.take_weights():
         request = requests[min(bisect(ends, random() * ends[-1]), len(ends) - 1)]
@@ -212,13 +217,17 @@ def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:
     """Yield the requests, replacing each ``TransactionPipeline`` with its members."""
     for request in requests:
         for member in request.members or (request,):
-            if member.error is not None:  # Only this member has failed.
+            # One request of a group can fail while the others succeed.
+            if member.error is not None:
                 record_rejection(member.client, member.failed_commands(), member.error)
             yield member
 
 
 def _count_results(request: Request, names: list[str]) -> None:
-    """Append the name of each successful command to ``names``, and count the failed ones directly."""
+    """Append the name of each successful command to ``names``, for the caller to count.
+
+    Failed commands are added to the statistics here.
+    """
     commands, results = request.argvs, request.results
     # ``zip`` skips the commands that have no result yet. They are counted when they have run.
     for argv, result in zip(commands, results):  # noqa: B905  # ``strict`` costs as much as a command
@@ -228,8 +237,8 @@ def _count_results(request: Request, names: list[str]) -> None:
             is_success = not reply.data.startswith(b"-")
         if is_success:
             # For speed, take the name from the spec if the command has keys and no subcommands.
-            # That excludes SESSION, which must be counted under the name of the command that it
-            # wraps.
+            # ``_stats_name`` handles the rest. For example, ``SESSION ... SET k v``, a SET that is
+            # safe to retry, must be counted as SET.
             if type(argv) is Command and argv.keys and not argv.spec.subcommands:
                 names.append(argv.spec.name)
             else:

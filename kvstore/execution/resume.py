@@ -1,14 +1,19 @@
 """ONCE RESUME: continues a batch of commands that a client began on another connection.
 
 The node first commits a *fence*: a log entry after which no earlier attempt at the batch can
-execute anything more. The client's session then says how far those attempts got. Up to that
-position the stored replies are sent again, and the rest of the batch executes as usual.
+execute anything more. The client's session in the store then says how many commands those attempts
+have processed (``done_count``). For those commands the stored replies are sent again, and the rest
+of the batch executes as usual.
 
-Rule 1: a command for the store never executes at a position that an earlier attempt has passed. If
-it has no stored reply, it was refused or timed out, and executing it now would reorder the batch.
+Rule 1: of the first ``done_count`` commands, none that uses keys is executed now. If one has no
+stored reply, it was refused or timed out. Later commands may have run since, so executing it now
+would reorder the batch.
+
 Rule 2: commands that only concern the connection, such as SELECT and MULTI, execute again.
-Rule 3: a reply claims only what the session proves. If this node has discarded the stored replies,
-it can't tell whether a command before ``done_count`` was executed or refused, and says so.
+
+Rule 3: the node never guesses an outcome. If it has discarded the stored replies, it can't tell
+whether one of those commands was executed or refused, and replies with an error that says so.
+
 Rule 4: a read whose reply was too large to store is executed again if its keys are unchanged.
 
 This runs on the client's thread. ``kvstore/client_state/batch_session.py`` has the wire protocol.
@@ -41,15 +46,18 @@ class ReplyLostError(KVError):
     resp_code = "REPLYLOST"
 
 
-# Client libraries tell _EXECUTED from _UNKNOWN by the words "was executed once", so keep those
-# words.
+# Don't change the words "was executed once". Client libraries look for them to recognize the first
+# of these errors.
 _EXECUTED: Final = "the request was executed once, but its reply was not kept"
 _UNKNOWN: Final = "the reply was not kept: the request took effect once or not at all"
 _NOT_EXECUTED: Final = "not executed: it had failed before the connection was lost; send it again"
 
 
 class Replay:
-    """The progress and the stored replies of the earlier attempts at a batch."""
+    """For commands that a client resends after a lost connection: what has already happened.
+
+    ``done_count`` of the commands were processed before, and their saved replies are sent again.
+    """
 
     def __init__(
         self,
@@ -58,16 +66,17 @@ class Replay:
         read_versions: Mapping[int, bytes] | None = None,
     ) -> None:
         self.done_count = done_count
-        # The stored replies by position in the batch, or None if this node has discarded them.
+        # Maps the index of a resent command to its saved reply. None if this node has discarded the
+        # saved replies.
         self._replies = replies
         self._read_versions = {**(read_versions or {})}
 
     @classmethod
     def after_fence(cls, client: Client, header: BatchHeader) -> Replay:
-        """Stop the earlier attempts at a client's batch of commands, and return how far they got.
+        """Cancel the unexecuted commands of a client's lost connection, and return its progress.
 
-        This commits a FENCE entry, after which the store refuses the commands of those attempts.
-        Raises KVError or RaftError.
+        Those commands may still be on their way to the log. This method commits a FENCE entry,
+        after which the store refuses them. Raises KVError or RaftError.
         """
         service = client.service
         numbers = (b"%d" % number for number in (header.session, header.batch, header.attempt))
@@ -90,9 +99,10 @@ class Replay:
         transactions: TransactionHandler,
         executor: TransactionExecutor,
     ) -> Iterator[Encoded]:
-        """Yield the replies to commands that earlier attempts have processed.
+        """Yield the replies to resent commands that were processed before the connection was lost.
 
-        ``items`` holds each command with its position in the batch.
+        ``items`` holds (index, command) pairs. The index counts from the first command that the
+        client originally sent with them.
         """
         for position, item in items:
             if client.is_closing:
@@ -135,17 +145,19 @@ class Replay:
         return [encode(client, [], ReplyLostError(_EXECUTED))]
 
     def _store_reply(self, client: Client, position: int, item: ParsedRequest) -> Reply:
-        """Return the reply that a command outside MULTI got in an earlier attempt.
+        """Return the reply for a resent command outside MULTI that was already processed once.
 
-        Returns None if the command does not touch the store, and is to execute again.
+        Returns None for a command that uses no keys, such as SELECT. The caller executes that
+        again.
         """
         if isinstance(item, KVError):
             return None
         spec = admission.check_request(client, item)
         is_ack = not isinstance(spec, KVError) and registry.full_command_name(item) == "ONCE|ACK"
         if is_ack and (self._replies is None or position in self._replies):
-            # ONCE ACK answers whether the client may use its popped element. Ask the store instead
-            # of repeating the stored reply, because the element may have been put back since.
+            # The client confirms a blocking pop with ONCE ACK, and the reply says whether the
+            # element is still the client's. The element may have been put back since the reply was
+            # saved, so ask the store again.
             with client.service.machine.lock:
                 batches = client.service.store.sessions.batches
                 return int(batches.is_pop_settled(int(item[2]), int(item[3])))
@@ -159,8 +171,9 @@ class Replay:
         if isinstance(spec, KVError):
             return spec
         if may_block(spec, item):
-            # A blocking pop that takes an element always stores its reply, so this one got nothing.
-            # A blocking XREAD (flag "logged") never stores its reply, so its result is unknown.
+            # This blocking command has no saved reply. A pop that takes an element always saves its
+            # reply, so a pop must have found nothing. A blocking XREAD (flag "logged") never saves
+            # its reply, so its result is unknown.
             return ReplyLostError(_UNKNOWN) if "logged" in spec.flags else NULL_ARRAY
         return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
 

@@ -1,10 +1,14 @@
 """The retry policy, and the runner that applies it on a thread that may block.
 
 Rule 1: a write gets a definite error, which means "not done", only if it was not proposed.
+
 Rule 2: while no primary is known, a request is held briefly instead of refused. So a client sees a
 short failover as a pause.
+
 Rule 3: the event loop never waits to retry. It hands the request to its client's thread.
-Rule 4: a request is admitted again only a bounded number of times, so it can't loop for ever.
+
+Rule 4: if an ACL change or CLIENT PAUSE makes the store refuse a request, the request is authorized
+again and retried. The number of these retries is limited, so it can't loop for ever.
 """
 
 from __future__ import annotations
@@ -77,17 +81,19 @@ class RequestRunner:
         # The time at which the current pipeline stops waiting for a primary. None until it has to
         # wait.
         self._held_until_s: float | None = None
-        # The error of a command in this pipeline that timed out. Later commands get it too.
+        # Once a command has timed out, this holds its error. The rest of the pipeline then fails
+        # with the same error.
         self._refusal: KVError | None = None
-        # True if the next commands continue a pipeline whose first request ran on the event loop.
+        # True if the event loop has executed the start of a pipeline, and this runner gets the
+        # rest.
         self._is_mid_pipeline = False
 
     def reset_pipeline_timeout(self) -> None:
-        """Start a new pipeline: reset the time limit for finding a primary, and forget the last
-        refusal.
+        """Start a new pipeline: reset the time limit for finding a primary, and the saved error.
 
-        On a closing connection, a refusal is kept. All remaining commands then fail too, so that
-        none executes ahead of the refused one.
+        Once a command is refused, the rest of its pipeline fails with the same error. On a closing
+        connection that error is not reset. Otherwise a later command could execute before the
+        client has retried the refused one.
         """
         if self._is_mid_pipeline:
             self._is_mid_pipeline = False
@@ -142,8 +148,9 @@ class RequestRunner:
                 error = None
             else:
                 break
-        # The first read met an expired key, and the retry that had to confirm the expiry has
-        # failed. Only that read gets the error. The commands after it can still run.
+        # The first command found an expired key. It was then retried, to record the expiry in the
+        # log first, and that retry has failed. Only the first command gets the error. The commands
+        # after it can still run.
         if error is not None and request.has_expired_key:
             request.set_results([(error, 0)])
         elif error is not None:
@@ -216,17 +223,19 @@ class RequestRunner:
     # ---- Pauses, and permissions that change while a request is in flight ----
 
     def _admit_again(self, request: Request) -> KVError | None:
-        """Admit a request again, after a pause or an ACL change has made the store refuse it.
+        """Recheck a request that the store has refused because of CLIENT PAUSE or an ACL change.
 
-        Waits for the pause to end. Returns the error if the request may no longer run.
+        Waits for any pause to end, and checks the permissions again. Returns an error if the
+        request may not be retried.
         """
         client = self._client
         if error := self.wait_out_pause(writes=request.kind != "read"):
             return error
         error = admission.recheck_permissions(client, request.commands_with_specs())
         if request.acl_revision == client.acl_revision:
-            # This node can't see the reason for the refusal: it has not applied the ACL change or
-            # the pause yet, or its clock is behind. An immediate retry would be refused again.
+            # The client's ACL revision is unchanged, so an immediate retry would probably be
+            # refused again. Give this node time to apply the ACL change or the pause, or for its
+            # clock to catch up.
             time.sleep(STALE_ADMISSION_RETRY_S)
         request.acl_revision = client.acl_revision
         return error
@@ -260,8 +269,9 @@ class RequestRunner:
         client.update_blocked_index()
         if is_ending and client.state is not OPEN:
             return NoPrimaryError("clients are paused, and this node is closing its connections")
-        # An operator may have killed the connection during the pause to cancel this command. Also,
-        # a Redis client that has closed the connection may have sent the command again.
+        # Don't run the command if the connection ended during CLIENT PAUSE. An operator may have
+        # killed the connection to cancel the command. Or the client may have given up and resent
+        # the command on a new connection, so it would run twice.
         has_given_up = client.wire_protocol == "resp" and client.socket.has_peer_closed()
         if is_ending or has_given_up or not client.socket.sleep_while_connected(0):
             client.close_after_reply()
@@ -273,14 +283,16 @@ class RequestRunner:
     def run_with_retry(
         self, attempt: Callable[[], object], *, needs_primary: bool = True
     ) -> KVError | None:
-        """Call ``attempt``, retrying for up to PRIMARY_WAIT_S on leadership errors. Returns its error.
+        """Call ``attempt``, and retry for up to PRIMARY_WAIT_S while there is no primary.
 
-        The timeout covers a whole pipeline, so a thousand requests wait only once. After one is
-        refused, so are the rest, even if a primary has appeared: a client's commands execute in
-        order.
+        Returns None on success, and otherwise the error.
 
-        Commands that may not need a primary are still attempted: skipping a SELECT would send later
-        writes to the wrong database.
+        The timeout covers a whole pipeline, so a thousand requests wait only once. Once a request
+        has timed out, the rest of the pipeline fails too, even if a primary has appeared. That
+        keeps a client's commands in order.
+
+        With ``needs_primary=False``, ``attempt`` is called even after such a timeout. For example,
+        skipping a SELECT would send later writes to the wrong database.
         """
         while True:
             has_waited = (self._held_until_s or math.inf) < self._service.clock.now_s()
@@ -311,7 +323,8 @@ class RequestRunner:
         """Wait until another attempt makes sense. Returns False if the pipeline's time is up."""
         self._client.require_thread()
         if isinstance(error, AskAgainError):
-            # Raft has held the request until a primary appeared, so retry at once.
+            # This error means that Raft has already waited for a primary, and one has appeared.
+            # There is nothing more to wait for.
             return True
         if self._node.stall_reason:
             # There is a primary, but this node can't keep up with it. The client should use another
@@ -324,8 +337,8 @@ class RequestRunner:
             return False
         if self._node.wait_for_leader(left_s) is None:
             # No primary is serving yet. But this node may have been elected, and only be waiting
-            # for the previous primary's lease to end. Retry in that case, because some commands can
-            # run before then.
+            # for the previous primary's lease to end. Retry in that case, because not every command
+            # has to wait for the lease.
             has_leases = self._service.settings.read_mode == "lease"
             return has_leases and self._node.is_leader and not self._node.internal.is_stopping
         time.sleep(min(0.01, left_s))
@@ -340,12 +353,15 @@ class RequestRunner:
         return isinstance(error, NotLeaderError) and not client.may_be_served_by_any_node
 
     def cluster_level_error(self, needed: int) -> KVError | None:
-        """Return an error if the cluster level is below ``needed``, even after catching up."""
+        """Return an error unless all members support the feature level ``needed``.
+
+        Before it refuses, this node catches up with the log, which may record an upgrade.
+        """
         if self._machine.store.cluster_level.level >= needed:
             return None
         self._client.require_thread()
-        # The level is raised by a log entry, which a node that has just started may not have
-        # applied yet.
+        # The cluster's feature level seems too low. But a log entry raises that level, and a node
+        # that has just started may not have applied the entry yet.
         if error := self.run_with_retry(self._service.proposer.catch_up):
             return error
         level = self._machine.store.cluster_level.level

@@ -35,14 +35,18 @@ from raft.core.limits import STEP_ITEM_BYTES_MAX
 class Route(Enum):
     """The ways to execute a request, from the cheapest to the most general.
 
-    On the first three, the request joins the event loop's batch (``kvstore/connections/batch.py``).
+    With FAST_PATH, SIMPLE and ADMITTED, the event loop executes the request together with those of
+    other clients (``kvstore/connections/batch.py``).
     """
 
-    # Only ``SET key value``, or only ``GET key``. They skip admission, and are executed in bulk.
+    # All commands are ``SET key value``, or all are ``GET key``. They are executed in bulk, without
+    # the checks of ``admit`` (permissions, free memory and so on).
     FAST_PATH = auto()
-    # Other writes, and brief reads, that can skip the admission checks because none could fail now.
+    # Writes or quick reads that are not plain SET or GET. They skip the checks of ``admit`` if the
+    # state of the client and the node shows that all checks would pass.
     SIMPLE = auto()
-    # Any other request for the store that is quick enough for the event loop, after full admission.
+    # Commands that use keys and need the checks of ``admit``, but are quick enough for the event
+    # loop.
     ADMITTED = auto()
     # The event loop answers at once: a command such as PING, a command queued by MULTI, or an error.
     LOCAL = auto()
@@ -68,11 +72,14 @@ class Connection(ReplyTarget, Protocol):
 def choose_route(
     connection: Connection, received: Sequence[list[bytes]], shortcut: Shortcut
 ) -> tuple[Route, Request | None]:
-    """Return the route of the connection's next request, and the request if it joins the batch.
+    """Decide how to execute the connection's next commands. Return (route, request).
 
-    ``received`` holds the commands that have just arrived. If it is empty, the next request begins
-    with the first of ``connection.items``. Afterwards ``connection.items`` holds all commands that
-    are not in the returned request.
+    The request holds those commands if the event loop can execute them together with other clients'
+    commands. Otherwise it is None.
+
+    ``received`` holds the commands that have just arrived. If it is empty, the next commands are
+    those in ``connection.items``. Afterwards ``connection.items`` holds all commands that are not
+    in the returned request.
     """
     client = connection.client
     client.refresh_user()
@@ -113,16 +120,20 @@ def choose_route(
 
 
 def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Request | None:
-    """Return a request for all of these ``FastPathCommands``, or None if they need another route."""
+    """Return one request for a pipeline of plain SETs or GETs, or None if it can't run in bulk.
+
+    ``commands`` is a ``FastPathCommands``.
+    """
     client, kind = connection.client, commands.kind
     if len(commands.keys) > REQUEST_COMMANDS_MAX or not shortcut.is_open_for_kind(kind):
         return None
     if client.is_readonly and kind == "read" and client.allows_stale_reads:
-        # This client allows stale reads, but the event loop executes only linearizable ones.
+        # This client allows stale reads. Leave them to its thread, because the event loop executes
+        # only linearizable reads.
         return None
     if client.database and kind == "write":
-        # Fast-path SETs are copied into the log as raw bytes, in a format that implies database 0.
-        # For any other database, convert them to ordinary commands.
+        # A pipeline of plain SETs is copied into the log as raw bytes, without a database number.
+        # That works only for database 0, so convert the SETs to ordinary commands here.
         commands = parse_commands([*commands])
     return Request(client, commands, kind, connection)
 
@@ -132,8 +143,9 @@ def _take_simple(
 ) -> Request | None:
     """Take a request from ``connection.items``, if all its commands can skip the admission checks.
 
-    The request holds at most a few milliseconds of work. If the commands were just ``received``,
-    they came from a single recv, so their size needs no check.
+    The request holds at most a few milliseconds of work, and its size in bytes is limited too. The
+    size is not checked if ``received`` is non-empty: the commands then came from a single ``recv``
+    call, so they are small enough.
     """
     items: list[Any] = connection.items  # ``Any``, because an item may also be an error.
     kind: Any = simple_request_kind(items[:1])
@@ -152,8 +164,9 @@ def _take_simple(
     size_bytes = 0 if received else queued_commands_size_bound(commands)
     if size_bytes > STEP_ITEM_BYTES_MAX:
         return None
-    # A read that precedes a write in the client's batch must go through the log, so that its reply
-    # is stored for a retry. Only the full admission arranges that.
+    # This client retries after a failover, and a repeated read could see a write that was pipelined
+    # after it. So such a read must go through the log, which saves its reply. Only ``admit``
+    # arranges that, so don't skip it.
     if client.session_mode and kind == "read" and any(map(precedes_write, commands)):
         return None
     if count > 1 and not simple_request_kind(commands):
@@ -161,8 +174,8 @@ def _take_simple(
     if count > 1 and kind == "write" and client.service.blocked_clients.count:
         pipeline = client.service.blocked_clients.pipeline_splitter(client.database)
         if any(map(pipeline.must_split_before, commands)):
-            # One command pushes an element for a blocked client, which must get it before the next
-            # command runs.
+            # One command pushes an element for a blocked client, which must get the element before
+            # the next command runs. So these commands can't run as one request.
             return None
     request = Request(client, commands, kind, connection)
     request.cost_s, request.size_bytes = cost_s + BYTE_S * size_bytes, size_bytes
@@ -174,7 +187,10 @@ def _take_simple(
 
 
 def _take_admitted(connection: Connection) -> Request | None:
-    """Admit the first request in ``connection.items``, and take it if the event loop can run it."""
+    """Check the next commands in ``connection.items``, and remove them as one request.
+
+    Returns None, and removes nothing, if they fail the checks or the event loop can't run them.
+    """
     client, items = connection.client, connection.items
     if not _may_begin_store_request(client, items):
         return None
@@ -190,7 +206,8 @@ def _take_admitted(connection: Connection) -> Request | None:
         request, end = connection.executor.exec_request(first), 1
     else:
         return None
-    # The client's thread reads a long pipeline in larger pieces, and so makes fewer requests of it.
+    # If more of a long pipeline is still arriving, leave it to the client's thread. That thread
+    # reads more bytes at a time, so it can execute larger groups of commands.
     if request is None or (end < len(items) and connection.has_partial_request):
         return None
     if not _fits_in_batch(request):
@@ -201,9 +218,10 @@ def _take_admitted(connection: Connection) -> Request | None:
 
 
 def _may_begin_store_request(client: Client, items: Sequence[ParsedRequest]) -> bool:
-    """Whether the first item could begin a request for the store.
+    """Whether ``items[0]`` may be a command that uses keys, or begin or end a transaction.
 
-    This cheap test saves commands such as PING from being admitted twice.
+    This cheap test filters out commands such as PING early. They would otherwise go through
+    ``admit`` twice: once for routing, and once when they execute.
     """
     first = items[0]
     if type(first) is not Command:
@@ -217,7 +235,10 @@ def _may_begin_store_request(client: Client, items: Sequence[ParsedRequest]) -> 
 
 
 def _fits_in_batch(request: Request) -> bool:
-    """Whether the event loop can run the request without stalling. Sets the size of a write."""
+    """Whether the event loop can run the request without stalling.
+
+    For a write or a script, this also sets ``request.size_bytes``.
+    """
     client = request.client
     if request.calls_count:
         return False
@@ -229,8 +250,9 @@ def _fits_in_batch(request: Request) -> bool:
             return False
     match request.kind:
         case "wait":
-            # A client with tracking on must get its invalidations even while it is blocked, so it
-            # needs its thread.
+            # A blocking command needs the client's own thread if it has many arguments. So does a
+            # client with CLIENT TRACKING (``cache``), which must get its invalidations even while
+            # it is blocked.
             is_short = len(request.argvs[0]) <= BLOCKING_ARGS_MAX
             return is_short and client.wire_protocol == "resp" and client.cache is None
         case "script":
@@ -244,14 +266,15 @@ def _fits_in_batch(request: Request) -> bool:
 
 
 def _can_answer_at_once(connection: Connection) -> bool:
-    """Whether the event loop can answer the first of ``connection.items`` without the store.
+    """Whether the event loop can answer the connection's next command at once, as with PING.
 
-    A handler can still find out that it has to wait. It then raises WouldBlockError before it has
-    any effect, and the command takes the route THREAD after all.
+    The command's handler may still find that it has to wait. It then raises WouldBlockError before
+    it has any effect, and the client's own thread executes the command instead.
     """
     client, first = connection.client, connection.items[0]
     if client.output_buffer is not None or client.cache is not None:
-        # This client may get push messages. Only its thread keeps replies in order with those.
+        # This client may get push messages. Its replies must stay in order with those messages, and
+        # only the client's own thread can ensure that.
         return False
     if client.state is not OPEN or connection.has_partial_request:
         return False
@@ -259,7 +282,7 @@ def _can_answer_at_once(connection: Connection) -> bool:
         return False
     if client.queue is not None or type(first) is not Command or first.spec.runs_on_loop(first):
         return True
-    # The command itself needs the client's thread. But if it is rejected, the event loop can send
-    # the error.
+    # Executing this command would need the client's own thread. But it may fail a check such as the
+    # ACL, and the event loop can send that error by itself.
     spec = admit(client, first)
     return isinstance(spec, KVError) or spec.runs_on_loop(first)

@@ -4,8 +4,9 @@ After a stall, the listen queue is full of such clients. Serving them all would 
 the next clients time out too, and the node would never recover.
 
 A client library's handshake (HELLO, AUTH and the like) is dropped, because it changes nothing but
-its own connection. A read that has waited in the fair queue is refused. Any other command executes,
-as in Redis. ``kvstore/system/listen_queues.py`` limits how many of those can pile up.
+its own connection. A read is refused if it has had to wait behind other clients' requests. Any
+other command executes, as in Redis. ``kvstore/system/listen_queues.py`` limits how many connections
+can pile up in the listen queue.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def refuse_if_abandoned(request: Request) -> bool:
 
 
 def is_abandoned_handshake(sock: socket.socket, unanswered: Sequence[ParsedRequest]) -> bool:
-    """Whether the client has timed out, leaving only setup commands such as HELLO unanswered."""
+    """Whether the client has given up, and all its pending commands are for setup, like HELLO."""
     return bool(unanswered) and all(map(_is_handshake, unanswered)) and has_timed_out(sock)
 
 

@@ -28,7 +28,10 @@ def now_ns() -> int:
 
 
 def longest_wait_s(timeout_s: float) -> float:
-    """Return the longest that a wait with this timeout can take, unless the process pauses."""
+    """Return the timeout plus a margin for timers that fire late.
+
+    If a wait takes even longer, this process was probably paused.
+    """
     return timeout_s * _LATE_FACTOR + _OWN_WORK_S
 
 

@@ -42,8 +42,9 @@ REPEATABLE: Final = (
 )
 # Commands that change no key.
 NON_WRITING: Final = REPEATABLE | parse_names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
-# Commands that neither read nor write keys. They cannot notice if a write from a closed connection
-# is executed late, so they need not wait until such a write is ruled out.
+# Commands that neither read nor write keys. A write that was unanswered when its connection closed
+# may still execute later. Other commands wait until that write is cancelled, but it can't affect
+# these, so they are sent at once.
 KEYLESS: Final = NON_WRITING - KEY_READS
 # Commands for which the cluster does not detect a retry. If one is sent again after a failover, it
 # may be executed twice.
@@ -53,7 +54,8 @@ _UNPROTECTED: Final = parse_names(
     SENTINEL
     """
 )
-# The subcommands of CLIENT and SCRIPT that may be executed twice if a failover resends them.
+# Subcommands of CLIENT and SCRIPT for which the cluster does not detect a retry. Resending one
+# after a failover risks executing it twice.
 _UNPROTECTED_SUBCOMMANDS: Final = parse_names("flush kill pause unblock")
 # The cluster puts a popped element back unless the client confirms its receipt with ONCE ACK.
 BLOCKING_POPS: Final = parse_names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
@@ -116,7 +118,10 @@ def with_rest_of_timeout(request: Request, waited_s: float) -> bytes:
 
 
 def _timeout_position(name: bytes, arguments: list[bytes]) -> tuple[int, int]:
-    """The index of a blocking command's timeout, and how many of its units make a second."""
+    """Return the index of a blocking command's timeout argument, and its unit.
+
+    The unit is 1 for seconds, and 1000 for milliseconds.
+    """
     if name in _STREAM_READS:
         options = [argument.upper() for argument in arguments]
         start = 4 if name == b"XREADGROUP" else 1

@@ -2,11 +2,14 @@
 
 It restores the login and other state on the new node, and sends the unanswered requests again.
 
-Rule 1: only this class sends a write again. It always uses ONCE RESUME, so that the cluster
-recognizes the retry.
+Rule 1: only this class sends a write again. It first sends the command ONCE RESUME, which marks the
+write as a retry, so that the cluster does not execute it twice.
+
 Rule 2: no request of the caller goes to a node before the node's cluster id is checked.
-Rule 3: if one node refuses the connection, the others are still tried. That node may lag behind,
-or be the only one with a wrong certificate.
+
+Rule 3: if one node refuses the connection, the others are still tried. The refusing node may be
+behind with the log, or be the only one with a wrong certificate.
+
 Rule 4: a broken connection does not show that its node has failed, so the same node is tried again.
 """
 
@@ -56,8 +59,8 @@ class FailoverConnection(Link):
     def _check_batch_goes_on(self, error_reply: str) -> None:
         """Raise a LinkError if this error reply requires a reconnect.
 
-        The errors RESUME and EXPIRED do: the node will not answer the remaining requests in flight,
-        so they have to be sent again on a new connection.
+        After an error with the code RESUME or EXPIRED, the node will not answer the remaining
+        requests in flight. They have to be sent again on a new connection.
         """
         if is_interrupted_batch(error_reply):
             if self._session.is_streaming:
@@ -82,15 +85,17 @@ class FailoverConnection(Link):
         )
         outage.add(self._node, failure, is_refusal=is_refusal)
         if isinstance(failure, VerdictError) and self._own_address is not self._node:
-            # The node was reached through a load balancer. Avoid its direct address too.
+            # The failed node was reached through a load balancer. Mark its direct address as failed
+            # too, so that the failover does not pick the same node.
             self._own_address.detector.on_refusal()
         if isinstance(failure, SilenceError):
             detector.on_timeout(self._io_prober(), self._heard_s)
-        # An error reply concerns only this connection, so it does not count against the node.
+        # An error reply concerns only this connection, so don't report the node as failed to other
+        # connections.
         elif is_refusal and not isinstance(failure, ReplyError):
             self._on_refusal(failure)
-        # The node has interrupted requests because it could not serve. The cause may be just a
-        # change of primary, so have the node probed before deciding to leave it.
+        # The node has answered that it can't serve requests at the moment. The cause may be just an
+        # election, so probe the node before deciding to switch to another.
         elif isinstance(failure, NotServingError):
             outage.question = Silence(
                 now_s(), self._options.silence_s, needs_majority=True, is_urgent=True
@@ -114,8 +119,8 @@ class FailoverConnection(Link):
             self._check_gives_up(outage)
             deadline.check()
         check_open()
-        # If a reply is still due, keep the failure counts and the failover timer until it arrives,
-        # because the new node may fail too.
+        # If a request is still unanswered, the failover is not over, because the new node may fail
+        # too. So keep ``_outage``, with its failure counts and its timer, until the reply arrives.
         if not (self._session.awaits_reply or self._session.is_streaming):
             self._outage = None
 
@@ -176,7 +181,10 @@ class FailoverConnection(Link):
             deadline.check()
 
     async def _try(self, outage: Outage, steps: Awaitable[None]) -> bool:
-        """Await the ``steps`` that set up the connection. Count a failure, and return False."""
+        """Await the ``steps`` that set up the connection, and return whether they succeeded.
+
+        A connection failure is recorded in ``outage``. Any other exception propagates.
+        """
         try:
             await steps
         except Exception as error:
@@ -215,10 +223,11 @@ class FailoverConnection(Link):
     async def _begin_session(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes] = ()
     ) -> None:
-        """Send ONCE HELLO, restore the connection's state, and resend the unanswered requests.
+        """Set up a new connection: log in, restore its state, and resend unanswered requests.
 
-        No request of the caller is sent before the reply to its login has been read. Otherwise, if
-        the login failed, the request would run as another user.
+        The login is followed by ONCE HELLO, which turns on exactly-once retries. The caller's
+        requests are sent only after the reply to the login has been read. Otherwise, if the login
+        failed, they would run as another user.
         """
         session = self._session
         if (refusal := await self._say_hello(outage, deadline, settings)) is not None:
@@ -226,14 +235,15 @@ class FailoverConnection(Link):
             if session.ticket_request:
                 self._on_ticket_refused(refusal)
             return
-        # Let the next connection begin its handshake, because the steps below may have to wait for
-        # an election.
+        # Only a few connections may be in their handshakes at once. Give up this connection's slot
+        # now, because the steps below may have to wait for an election.
         self._end_turn()
         outage.has_logged_in = self._cluster.has_sessions = True
         await self._restore_scripts(deadline)
         await self._restore_watches(deadline)
         for batch, count in session.transaction_batches():
-            # Reopen the MULTI. Errors are ignored here, because they make the later EXEC fail.
+            # Resend MULTI and the queued commands. The replies need no check: if a command is
+            # rejected, the node aborts the transaction, and the caller learns that from EXEC.
             await self._ask(batch, deadline, count)
         if session.ticket_request:
             await self._redeem_ticket(outage, deadline)
@@ -258,24 +268,26 @@ class FailoverConnection(Link):
             self._on_ticket_refused(reply)
 
     def _on_ticket_refused(self, refusal: ReplyError) -> None:
-        """Handle the case that no node can continue the subscriptions of a stopping node.
+        """Handle subscriptions that could not be moved from a stopping node to another node.
 
-        Messages were lost then. The connection goes on without its subscriptions, unless a subclass
-        raises here.
+        The subscriber may have missed messages. By default the connection goes on without its
+        subscriptions. A subclass may raise an error instead.
         """
         self._session.ticket_request = b""
 
     async def _say_hello(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes]
     ) -> ReplyError | None:
-        """Replay the settings, send ONCE HELLO, and learn the cluster's id and nodes.
+        """Send the opening commands of a connection, and learn the cluster's id and nodes.
 
-        All of this takes one round trip. If a setting is refused, its error is raised. If ONCE
-        HELLO is refused, its error is returned.
+        ``settings`` are commands such as AUTH and SELECT. They are followed by ONCE HELLO, which
+        turns on exactly-once retries. All of this takes one round trip. An error reply to one of
+        the ``settings`` is raised. An error reply to ONCE HELLO is returned.
         """
         session, cluster = self._session, self._cluster
         requests = [*settings, HELLO, _ID]
-        # ONCE FROM makes a later WAIT cover the writes that were sent on the previous connection.
+        # Tell the node which earlier connection sent our last write, so that a WAIT on this
+        # connection also covers that write.
         if session.writer_token:
             requests.append(pack(b"ONCE", b"FROM", session.writer_token))
         if isinstance(cluster, DiscoveringCluster):
@@ -293,7 +305,9 @@ class FailoverConnection(Link):
         hello, token = replies[len(settings) :][:2]
         if isinstance(hello, ReplyError):
             return hello
-        if not isinstance(token, ReplyError):  # nodes before 0.8.0 give no token
+        # ``token`` is the node's id for this connection. Nodes before 0.8.0 reply with an error
+        # instead.
+        if not isinstance(token, ReplyError):
             self._take_token(token.encode() if isinstance(token, str) else token, outage)
         session.on_hello(int(hello))
         self._node.detector.delays.record_round_trip(now_s() - began_s)
@@ -302,9 +316,10 @@ class FailoverConnection(Link):
         return None
 
     def _take_token(self, token: bytes, outage: Outage) -> None:
-        """Store the token by which the node identifies this connection.
+        """Save ``token``, the id that the node has assigned to this connection.
 
-        The token contains the cluster id. Raises a LinkError if that is the id of another cluster.
+        The token includes the cluster id. Raises a LinkError if the node belongs to another
+        cluster.
         """
         cluster, cluster_id = self._cluster, cluster_id_of(token)
         outage.cluster_ids[self._node] = cluster_id
@@ -328,9 +343,10 @@ class FailoverConnection(Link):
             pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
         ]
         replies = await self._ask(b"".join(loads), deadline, len(loads))
-        # Scripts that the client has dropped to save memory cannot be loaded again, so the node may
-        # lack them. But if it had all the other scripts, it is probably the same node as before,
-        # and still has the dropped ones too.
+        # The client may have forgotten some scripts to save memory, and can't load those again. If
+        # the node lacked any script that the client remembers, assume that it lacks the forgotten
+        # ones too. If it lacked none, it is probably the node that we used before, and has them
+        # all.
         scripts.is_incomplete |= scripts.has_forgotten and bool(loads)
         scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
 
@@ -361,7 +377,10 @@ class FailoverConnection(Link):
     async def _go_on_without_session(
         self, refusal: ReplyError, outage: Outage, deadline: Deadline
     ) -> None:
-        """Handle a refused ONCE HELLO: go on without exactly-once writes, or raise a LinkError."""
+        """Handle a server that refuses ONCE HELLO, the command that turns on exactly-once retries.
+
+        Either continue without that guarantee, or raise a LinkError.
+        """
         raise NotImplementedError
 
     async def _io_disconnect(self) -> None:

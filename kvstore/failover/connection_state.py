@@ -15,8 +15,9 @@ _CLIENT_SETTINGS: Final = (
     *((b"SETINFO", b"LIB-NAME"), (b"SETINFO", b"LIB-VER")),
 )
 _RESET: Final = pack(b"RESET")
-# A malformed request, which makes EXEC fail. It is replayed instead of a request that was refused
-# inside MULTI, because the next node might accept the original.
+# If a command is refused inside MULTI, EXEC must fail, even after a failover. But the next node
+# might accept that command. So the failover replays this malformed GET in its place, which every
+# node refuses.
 ABORTS_TRANSACTION: Final[Request] = (b"GET", pack(b"GET"))
 
 
@@ -31,8 +32,9 @@ class ConnectionState:
         # The requests that set the protocol, the client name and other options, in replay order.
         self._others: dict[tuple[bytes, ...], bytes] = {}
         self._was_reset = False
-        # The first reply to each WATCH, keyed by database and request. The reply is "OK <token>",
-        # and every node gives the same token as long as the watched keys are unchanged.
+        # Maps (database, encoded WATCH command) to the first reply that the command got. The reply
+        # is "OK" followed by the keys' versions, which are the same on every node. So repeating the
+        # WATCH after a failover shows whether the keys have changed.
         self.watches: dict[tuple[int, bytes], Any] = {}
         self.watch_failed = False  # a watched key was found changed during a failover
         self.transaction: list[Request] = []  # MULTI and the queued requests
@@ -58,7 +60,11 @@ class ConnectionState:
         return " ".join(unpack(each)[-1].decode(errors="replace") for each in requests if each)
 
     def record(self, request: Request, reply: Any) -> Any:
-        """Note what an answered request has changed. Returns the reply for the caller."""
+        """Update the state after a command such as SELECT, WATCH or MULTI has been answered.
+
+        Returns the reply to pass on to the application. That is ``reply``, except that WATCH's
+        reply is cut down to "OK".
+        """
         name, has_failed = request[0], isinstance(reply, Exception)
         if self.transaction and name != b"RESET":
             self._record_in_transaction(request, reply)

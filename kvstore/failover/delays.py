@@ -17,17 +17,19 @@ from kvstore.failover.clock import now_s
 # A node is probed only after it has been silent for at least this long. The probe then gets the
 # same time to be answered.
 SILENCE_S_MIN: Final = 0.15
-# Past delays can extend the time that a silent node gets before connections begin to leave it, but
-# not beyond this limit. Many clients time out after a second and send their write again, so the
-# failover has to come sooner.
+# A node that has been slow recently may stay silent for longer before it is suspected of having
+# failed. This caps that time. Many clients time out after a second and send their write again, so
+# the failover has to come sooner.
 PATIENCE_S_MAX: Final = 0.6
-# A probe that takes longer than this counts as a failure, and does not raise the timeout.
+# A probe that takes longer than this indicates a hang, not a normal delay. So it is ignored when
+# the probe timeout is adapted to the node's delays.
 HANG_S: Final = 1.0
 NOISE_HALF_LIFE_S: Final = 120.0
 # A probe may take this many round trips, because it may have to connect first, with TLS.
 _ROUND_TRIPS: Final = 4
-# The timeout is this multiple of the longest recent probe delay. The margin is needed because a
-# probe underestimates a stall: it is sent only when the stall has lasted for SILENCE_S_MIN.
+# The timeout is this multiple of the longest recent probe. A node's stalls last longer than probes
+# measure, because a probe is sent only after SILENCE_S_MIN of silence. This factor leaves a margin
+# for that.
 _NOISE_FACTOR: Final = 3
 
 
@@ -36,14 +38,14 @@ class Delays:
 
     def __init__(self) -> None:
         self._round_trip_s = math.inf  # the shortest round trip measured so far
-        self._noise = 0.0, 0.0  # the longest recent delay, and when it ended
+        self._noise = 0.0, 0.0  # the duration of the slowest recent probe, and when it ended
 
     def record_round_trip(self, took_s: float) -> None:
         """Record the round trip of a handshake. Only the shortest one is kept."""
         self._round_trip_s = min(self._round_trip_s, took_s)
 
     def record_probe(self, took_s: float) -> None:
-        """Remember a probe's duration if it is the longest in recent times, up to HANG_S."""
+        """Record a probe's duration if it is the slowest recent one. Ignore any above HANG_S."""
         if self._noise_s < took_s <= HANG_S:
             self._noise = took_s, now_s()
 

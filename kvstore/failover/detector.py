@@ -1,17 +1,23 @@
 """``Detector``: the failure detector, which decides for a whole process whether a node has failed.
 
-A connection that waits for a silent node asks the detector a *question* (a ``Silence``). The
-detector probes the node on a *standing connection*, which it keeps open for that purpose. One probe
-answers all open questions. The detector runs only while there are questions. Its finding that the
-node has failed is a *verdict*.
+When a connection hears nothing from its node, it asks the detector to probe the node. The code
+calls such a request a *question*, and represents it as a ``Silence``. The detector probes over a
+connection that it keeps open for that purpose, the *standing connection*. One probe answers all
+open questions, and the detector runs only while there are some. If the node has failed, the
+detector announces that in a *verdict*.
 
 Rule 1: a busy node is not a dead one. Any byte from it, on any connection, shows that it is alive.
-Rule 2: connections only report what they see. The detector decides when they leave a node.
-Rule 3: a question is answered even if the connection that asked it has given up.
+
+Rule 2: connections only report what they see. The detector decides when they fail over.
+
+Rule 3: a requested probe is completed even if the connection that requested it has given up.
+
 Rule 4: time during which this process was paused does not count against a node.
-Rule 5: while a request waits, a node is *suspected* as soon as it is silent for longer than its
-recent delays explain (``delays.py``). Only connections that can be resumed safely leave it then.
-The others wait for the verdict, which takes the full timeout.
+
+Rule 5: failure is detected in two stages. While a request waits, a node is *suspected* once it is
+silent for much longer than its recent probes took (``delays.py``). Connections that can safely
+resend their requests fail over at that point. The others wait for the verdict, which comes only
+after the full timeout.
 
 Threads share a detector without a lock, because a fork or an exception from a signal handler could
 leave a lock held.
@@ -41,8 +47,8 @@ from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 T = TypeVar("T")
 
-# The most connections that one ONCE PROBE asks about. The probe is sent without a login, and a node
-# limits such requests to 16 KiB.
+# A probe (ONCE PROBE) lists the ids of silent connections, and the node reports on each. One probe
+# lists at most this many. It is sent without a login, and a node limits such requests to 16 KiB.
 TOKENS_MAX: Final = 128
 # At most this many probes are sent per silence timeout. Urgent probes are exempt.
 PROBES_PER_TIMEOUT: Final = 5
@@ -50,8 +56,9 @@ PROBES_PER_TIMEOUT: Final = 5
 IDLE_S_MAX: Final = 10.0
 # A node that has failed to answer is avoided for this long, unless it is heard from sooner.
 SILENT_S_MAX: Final = 10.0
-# A probe is given up after this many timeouts. The same number caps the factor by which the timeout
-# grows for a node that keeps answering late.
+# Two limits, both as a multiple of a timeout. A probe is abandoned after waiting this many times
+# its timeout. And for a node that keeps answering late, the timeout grows to at most this many
+# times its configured value.
 _TIMEOUTS_MAX: Final = 4
 _PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
 
@@ -76,14 +83,20 @@ class ProbeConnection(Protocol):
 
 
 class Prober(Protocol):
-    """The sockets and threads or tasks that ``kvstore.redis`` or the proxy gives the detector."""
+    """The I/O that the detector needs: connecting, sleeping, and running in the background.
+
+    ``kvstore.redis`` and the proxy implement this with threads or asyncio tasks.
+    """
 
     @property
     def silence_s(self) -> float: ...
 
     @property
     def is_adaptive(self) -> bool:
-        """Whether to adapt to a node's measured delays, and not always wait twice ``silence_s``."""
+        """Whether timeouts adapt to a node's measured delays.
+
+        If not, a silent node always gets ``2 * silence_s`` before connections fail over.
+        """
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Call ``run`` in a new thread or task, so that it outlives a caller that gives up."""
@@ -117,18 +130,19 @@ class Detector:
         self.served_s = -math.inf  # when the node last reported SERVING
         self.unavailable_s = math.inf  # since when the node has only reported UNAVAILABLE
         self.delays = Delays()
-        # The latest probe request that ``ask_early`` has made.
+        # The latest probe that ``ask_early`` requested, before the full timeout had passed.
         self._early_question: Silence | None = None
         self._silent_s = -math.inf  # when the node last failed to answer in time
-        # How often the node was declared failed for not answering, since it last answered a probe
-        # in time. Each time lengthens the probe's timeout.
+        # How many probes have timed out since the node last answered one in time. The higher this
+        # count, the longer the next probe's timeout.
         self._silent_verdicts = 0
         self._questions: dict[Silence, Prober] = {}
-        # The prober that most recently requested a probe. Only its ``release`` closes the probe
-        # connection.
+        # Several users (``Prober`` objects) share this detector. This is the one that requested a
+        # probe last. ``release`` closes the probe connection only if that user calls it.
         self._owner: Prober | None = None
         self._probed_s = self._start_after_s = -math.inf
-        # The mode argument of ONCE PROBE. Nodes before 0.10.0 refuse STATE, and are sent LOCAL.
+        # An argument of the probe command. With STATE, the reply also says whether the node can
+        # serve. Nodes before 0.10.0 refuse STATE, so they get LOCAL, which omits that.
         self._mode = b"STATE"
         # The running probe loop, and the connection that is kept open for probes. Both are keyed by
         # process id, so that a forked child ignores its parent's. A fork handler would not be
@@ -155,8 +169,9 @@ class Detector:
     def ask(self, prober: Prober, silence: Silence | None = None) -> None:
         """Request a probe of the node.
 
-        If ``silence`` is given, the probe also asks the node about that silent connection, and
-        stores the result in ``silence``.
+        A connection that hears nothing from the node passes its ``silence``. The probe then also
+        asks whether the node is working on that connection's request, and records the answer in
+        ``silence``.
         """
         silence = silence or Silence(now_s(), prober.silence_s)
         silence.on_asked()
@@ -196,7 +211,10 @@ class Detector:
         self._node.failed_s, self.has_restarted = now_s(), False
 
     def release(self, prober: Prober) -> None:
-        """Close the probe connection, unless another prober has requested a probe more recently."""
+        """Stop using the detector on behalf of ``prober``.
+
+        This closes the probe connection, unless the latest probe was requested by someone else.
+        """
         if self._owner is prober:
             self._owner = None
             if os.getpid() not in self._runs:
@@ -211,7 +229,8 @@ class Detector:
 
     def _start(self, prober: Prober) -> None:
         if os.getpid() not in self._runs and now_s() >= self._start_after_s:
-            # Keep other connections from starting a second thread or task while this one starts.
+            # The probe loop takes a moment to appear in ``_runs``. Keep other connections from
+            # starting a second loop during that time.
             self._start_after_s = now_s() + prober.silence_s
             prober.start(self._run)
 
@@ -234,7 +253,8 @@ class Detector:
                 self._close()
             self._start_after_s = -math.inf
             self._runs.pop(pid, None)
-        # Restart the loop if another thread requested a probe just as it ended.
+        # Another thread may have requested a probe just as the ``while`` loop above ended. If so,
+        # start probing again.
         for prober in [*self._questions.copy().values()][:1]:
             self._start(prober)
 
@@ -262,9 +282,9 @@ class Detector:
                 silence.on_answered(failure)
 
     async def _probe(self, prober: Prober, questions: list[Silence]) -> None:
-        """Ask the node whether it can serve, and what it is doing for each silent connection.
+        """Ask the node whether it can serve, and whether it is working on each waiting request.
 
-        Raises a LinkError.
+        ``questions`` has a ``Silence`` for each connection that waits. Raises a LinkError.
         """
         named = [silence for silence in questions if silence.token]
         state = b""
@@ -281,10 +301,10 @@ class Detector:
         self._on_state(prober, state, needs_majority=needs_majority)
 
     async def _reports(self, prober: Prober, tokens: list[bytes]) -> Any:
-        """Send ONCE PROBE for the connections with these tokens, and return its reply.
+        """Ask the node for the status of some of its connections, and return its reply.
 
-        Nodes before 0.10.0 refuse the mode STATE. They are asked again with the mode LOCAL, whose
-        reply lacks the node's state.
+        ``tokens`` are the node's ids for those connections. The argument STATE also asks whether
+        the node can serve. Nodes before 0.10.0 refuse STATE, so they are asked again with LOCAL.
         """
         reply = await self._request(prober, pack(b"ONCE", b"PROBE", self._mode, *tokens))
         if isinstance(reply, ReplyError) and self._mode == b"STATE":
@@ -321,9 +341,9 @@ class Detector:
             self.has_stopped = True
             self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
         elif state == b"UNAVAILABLE":
-            # Make the connections leave only if some request needs a prompt reply. The other kinds
-            # can stay: the node closes its subscribers itself, and a blocked request such as BLPOP
-            # leaves once another node is known to serve.
+            # Make the connections fail over only if one of them needs a prompt reply. Subscribers
+            # can stay, because the node will close them itself. A client blocked in BLPOP or the
+            # like can stay too, until another node is known to serve.
             failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
             self._fail(prober, failure, drops=needs_majority)
         elif self.has_stopped:
@@ -332,8 +352,9 @@ class Detector:
     def _on_unreachable(self, prober: Prober, failure: LinkError, questions: list[Silence]) -> None:
         """Declare the node failed, because a probe could not reach it.
 
-        Existing connections stay if the probe got an error rather than a timeout, and none of them
-        is waiting for the node. They may still work, because the cause may be DNS or this host.
+        Existing connections fail over if the probe timed out, or if any of them is waiting for the
+        node. Otherwise they stay, because they may still work: the probe's error may come from DNS
+        or from this host.
         """
         if is_silent := isinstance(failure, SilenceError):
             self._silent_s, self._silent_verdicts = now_s(), self._timeout_factor
@@ -434,9 +455,10 @@ class Detector:
                 else:
                     wait_s = min(rest_s, timeout_s) if can_go_on else max(rest_s, timeout_s)
             else:
-                # Let the timeouts adapt to this step's duration, with two exceptions. If the node
-                # was declared failed, the duration is the end of a hang and no normal delay. And a
-                # slow connect counts only if the node is silent on its other connections too.
+                # Adapt the timeouts to how long this connect or read took, with two exceptions. If
+                # the node was declared failed, we have measured a hang rather than a normal delay.
+                # And a slow connect is ignored while the node still answers on its other
+                # connections.
                 if not self._silent_verdicts and (can_go_on or self.is_silent):
                     self.delays.record_probe(now_s() - started_s)
                 # Only a reply shows that the node is alive. A successful connect does not, because
@@ -455,14 +477,15 @@ class Detector:
         *,
         can_go_on: bool,
     ) -> T:
-        """Await a connect or read for up to ``wait_s``.
+        """Await a probe's connect or read for up to ``wait_s``.
 
         With adaptive timeouts, the wait is split into shorter ones. After each, ``_suspect_if_due``
-        may tell connections to leave the node early.
+        may suspect the node, so that connections can fail over before ``wait_s`` is up.
         """
         until_s, short_s = now_s() + wait_s, self.delays.probe_after_s
-        # A connect has to start over after a timeout, so it gets only one short attempt. That
-        # attempt lasts until the node would be suspected of having failed.
+        # A read can be split into many short waits. A connect can't, because it starts from scratch
+        # after each timeout. So a connect is interrupted only once, at the time when the node
+        # becomes suspect.
         if not can_go_on and short_s < math.inf:
             short_s = self.delays.suspect_after_s - short_s
         is_due = prober.is_adaptive and (can_go_on or self._early_question in self._questions)
@@ -478,8 +501,8 @@ class Detector:
     def _rest_s(self, timeout_s: float) -> float:
         """Return the time left until the node is declared failed for not answering.
 
-        The node gets twice ``timeout_s``. That time starts at its last byte, or when the
-        longest-waiting connection began to wait, whichever is later.
+        The node may be silent for ``2 * timeout_s``. The silence counts from the last byte received
+        from the node, but not from before any connection began to wait for it.
         """
         waits_s = [silence.started_s for silence in self._questions.copy()]
         return max(self.heard_s, min(waits_s, default=now_s())) + 2 * timeout_s - now_s()

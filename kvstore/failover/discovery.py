@@ -3,13 +3,16 @@
 A *given* address is one that the user has configured, and a *learned* one comes from a node.
 
 Rule 1: a list is accepted only from a node that has accepted the login and can serve.
-Rule 2: a learned address is not used if it is unreachable from here, or leads to another cluster.
-Rule 3: a given address that leads to several nodes belongs to a load balancer. A probe through it
-may reach any node, so it becomes the last choice once a node has answered at its own address.
 
-Each connection asks for the list when it connects. A ``Refresher`` also asks every second, because
-an idle, blocked or subscribed connection cannot ask. There is no lock, because each update is a
-single assignment.
+Rule 2: a learned address is not used if it is unreachable from here, or leads to another cluster.
+
+Rule 3: a given address that leads to several nodes belongs to a load balancer. Probing a node
+through that address is unreliable, because the probe may reach a different node. So once any node
+proves reachable directly, the load balancer is tried last.
+
+Each connection asks for the list when it connects, but can't ask again while it is idle, blocked or
+subscribed. So the class ``Refresher`` also fetches the list every second, in the background. There
+is no lock, because each update is a single assignment.
 """
 
 from __future__ import annotations
@@ -73,9 +76,10 @@ class DiscoveringCluster(KnownCluster):
             previous, self._leads_to[source] = self._leads_to.get(source, named[0]), named[0]
             if previous is not named[0] and previous in named:
                 self.on_misrouted(source)
-        # The reply names the answering node first. If we reached that node at a configured address,
-        # move its advertised address to the end: it leads to the same node, and so is the worst
-        # choice in a failover. If we reached it at a discovered address, keep the existing order.
+        # ``named`` becomes the order in which a failover tries the nodes, and its first item is the
+        # node that answered. If we reached that node at a configured address, put its advertised
+        # address last, because failing over to the same node is useless. If we reached it at a
+        # discovered address, the nodes already have an order, so keep it.
         if source in self.given:
             named = named[1:] + named[:1]
         else:
@@ -205,10 +209,10 @@ class Refresher:
         raise NotImplementedError
 
     async def _io_ask_nodes(self, connection: Any) -> Any:
-        """Return the reply to ``NODES``, or None if the node serves but gives no list.
+        """Ask the node for the cluster's list of nodes. Return None if it works but gives no list.
 
-        Raises a LinkError. Send ONCE HELLO first, because it fails on a node that is cut off from
-        the majority, whose list may be stale.
+        A node that is cut off from the majority may have a stale list. So an implementation must
+        first send ONCE HELLO, which such a node refuses. Raises a LinkError.
         """
         raise NotImplementedError
 

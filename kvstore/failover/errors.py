@@ -20,7 +20,7 @@ class LinkError(Exception):
 
 
 class DeadConnectionError(LinkError):
-    """The node works, but this connection carries no data."""
+    """This connection is broken although it was not closed. Its node still answers probes."""
 
 
 class VerdictError(LinkError):

@@ -7,13 +7,17 @@ right to perform a handshake.
 Rule 1: only a few handshakes run at first, and each one that ends raises the limit by one, as in
 TCP's slow start. So a busy node is not flooded, and a distant node is soon dialled at full speed.
 Later handshakes can also resume the TLS session of the first.
+
 Rule 2: connections that have a request go before idle ones.
-Rule 3: the queue is FIFO until a caller gives up, and then LIFO until it is empty. Otherwise, in a
-queue that takes longer than the callers' timeout, every caller would get its turn just too late and
-queue again. A caller that has already waited longer than those that gave up still goes first.
-Rule 4: a connection must not block the thread that runs the handshake it is waiting for, or both
-would hang. So each event loop has its own queue (``KnownCluster.handshakes``), and a blocking
-connection skips the queue if its thread is in a handshake already.
+
+Rule 3: the queue is normally FIFO. But if the wait grows longer than the callers' timeout, every
+caller would time out just before its turn, and queue again. So once a caller times out, the queue
+is LIFO until it is empty. The exception is a caller with a longer timeout, which still goes first.
+It is recognized by having waited longer than the callers that timed out.
+
+Rule 4: a thread must never block while waiting for a handshake that the same thread runs, because
+that would deadlock. So each event loop has its own queue (``KnownCluster.handshakes``). And a
+blocking connection skips the queue if its thread is in a handshake already.
 
 There is no lock, because each change is one atomic list operation. At worst, a race admits one
 connection too many.
@@ -35,8 +39,9 @@ HANDSHAKES_MAX: Final = 32
 # After this long, a handshake no longer counts against the limit of concurrent handshakes. An
 # exception may have kept it from releasing its slot.
 TURN_S_MAX: Final = 5.0
-# A caller that has waited this many times as long as the callers that timed out evidently has a
-# longer timeout. So it is served first even while the queue is LIFO.
+# Once callers have timed out in the handshake queue, the newest caller is served first. But a
+# caller may still be waiting after this multiple of their timeout. Its own timeout must be longer,
+# so it keeps its position at the front.
 _PATIENT_FACTOR: Final = 1.2
 
 
@@ -46,7 +51,7 @@ class Turn:
     def __init__(self, queue: Handshakes) -> None:
         self.queue, self.thread = queue, threading.get_ident()
         self.joined_s, self.has_request = now_s(), False
-        self.began_s: float | None = None  # when the handshake was allowed to begin, if it was
+        self.began_s: float | None = None  # when the handshake could start; None while queued
         self.wake: Callable[[], None] = lambda: None
 
 
@@ -57,23 +62,24 @@ class Handshakes:
         self._begun: list[Turn] = []
         self._with_request, self._idle = deque[Turn](), deque[Turn]()
         self._limit = HANDSHAKES_MIN
-        # An estimate of the callers' timeout: the longest wait after which one of them gave up. The
-        # queue is FIFO while this is 0, and LIFO otherwise.
+        # The longest time after which a caller gave up waiting for its handshake, or 0. Once
+        # callers give up, the newest is served first, because the oldest would probably time out
+        # too.
         self._timeout_s = 0.0
 
     def join(self, turn: Turn, *, has_request: bool, is_blocking: bool = False) -> None:
         turn.has_request = has_request
         if is_blocking and any(each.thread == turn.thread for each in self._begun.copy()):
-            # This thread is in the middle of another handshake, which could not finish while the
-            # thread waits here. So skip the queue. This can happen in a finalizer, or with
-            # greenlets that share a thread.
+            # This thread is already in another handshake, which can happen in a finalizer or with
+            # greenlets. Waiting for a free slot would block that handshake too, and could deadlock.
+            # So start at once.
             turn.began_s = now_s()
         else:
             (self._with_request if has_request else self._idle).append(turn)
             self._admit()
 
     def on_request(self, turn: Turn) -> None:
-        """Move a waiting connection ahead of the idle ones, because it now has a request."""
+        """Let a connection that now has a request start its handshake before the idle ones."""
         with suppress(ValueError):
             self._idle.remove(turn)
             turn.joined_s, turn.has_request = now_s(), True
@@ -100,7 +106,10 @@ class Handshakes:
             self._limit = HANDSHAKES_MIN
 
     def end_overdue(self) -> None:
-        """Free the slots of handshakes that have run for over TURN_S_MAX, without aborting them."""
+        """Stop counting a handshake against the concurrency limit after TURN_S_MAX seconds.
+
+        The handshake itself is not aborted.
+        """
         overdue_s = now_s() - TURN_S_MAX
         for turn in self._begun.copy():
             if turn.began_s is not None and turn.began_s < overdue_s:

@@ -4,12 +4,14 @@ When the node is silent, the link asks the failure detector why: see ``detector.
 ``silence.py``.
 
 Rule 1: no request has a timeout of its own. Only a step of the handshake can time out.
-Rule 2: a link never decides by itself that its node has failed. It leaves when the detector has
-declared the node failed. If its requests are safe to resend, it leaves as soon as the detector
+
+Rule 2: a link never decides by itself that its node has failed. It fails over when the detector has
+declared the node failed. If its requests are safe to resend, it fails over as soon as the detector
 suspects a failure.
-Rule 3: a blocked request, such as BLPOP, leaves a node that cannot serve only when another node is
-known to serve. If it left during an outage of the whole cluster, it would find no node and fail
-after the failover timeout, although it could have gone on waiting.
+
+Rule 3: if a node cannot serve, a client blocked in BLPOP or the like stays there until another node
+is known to serve. The whole cluster may be down. A failover would then find no node and end in an
+error, although the client could have gone on waiting.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 Reader = Callable[[float], Awaitable[Any]]
 
 TIMEOUT_MIN_S: Final = 0.001  # 0 would make a socket non-blocking
-# While a connection waits for the result of a probe, it polls this often per silence timeout.
+# A connection that waits for a probe checks for the result every ``silence_s / _POLLS_PER_TIMEOUT``
+# seconds.
 _POLLS_PER_TIMEOUT: Final = 10
 
 
@@ -55,11 +58,13 @@ class FailoverOptions:
     # Whether to accept a new cluster id at the configured addresses, as after a restore from
     # backup. ``KnownCluster.is_replaced_by`` has the conditions.
     accepts_rebuilt_cluster: bool = False
-    is_adaptive: bool = False  # adapt the timeouts to measured delays, up to ``silence_s``
+    # True to shorten the timeouts for a node that usually answers quickly. ``silence_s`` is then
+    # only their upper limit.
+    is_adaptive: bool = False
 
     @property
     def first_wait_s(self) -> float:
-        """How long a connection waits for a reply before it first has the node probed."""
+        """How long a connection waits for a reply before it first asks for a probe."""
         return min(SILENCE_S_MIN, self.silence_s) if self.is_adaptive else self.silence_s
 
 
@@ -74,22 +79,22 @@ class Link:
         self._node = cluster.node_in_use
         # The address that the node advertises. It differs from ``_node`` behind a load balancer.
         self._own_address = self._node
-        # Copies of the node's two marker objects, taken when connecting. The failure detector
-        # replaces the node's markers when the node fails, so a mismatch tells this connection to
-        # leave.
+        # The node's ``epoch`` and ``verdict_epoch`` as they were when we connected. The failure
+        # detector replaces those objects when the node fails. So if they differ from the node's
+        # current ones, this connection must fail over.
         self._epoch: object = None
         self._verdict_epoch: object = None
         self._is_ready = False  # connected, and with its state restored
         self._unsent: bytes | memoryview = b""
         self._heard_s = 0.0  # when a byte was last sent or received
-        # The results of the probes about this connection. It is created when a wait for the node
-        # times out, and cleared when a byte arrives.
+        # While the node is silent on this connection, this ``Silence`` collects the results of
+        # probes. It is created when a read or write times out, and dropped when a byte arrives.
         self._silence: Silence | None = None
         self._outage: Outage | None = None
         super().__init__(**others)
 
     def _use_node(self, node: KnownNode) -> None:
-        """Make this the current node, and ignore the failures that were detected there earlier."""
+        """Switch to ``node``. Only failures that are detected from now on will cause a failover."""
         self._node = self._own_address = node
         self._epoch, self._verdict_epoch = node.epoch, node.verdict_epoch
 
@@ -101,15 +106,16 @@ class Link:
     def _is_listening(self) -> bool:
         """Whether the connection receives pushed messages, some of which a failover would lose.
 
-        Such a connection does not leave its node just because the other connections are told to. It
-        leaves only if a probe that it has requested itself finds a failure.
+        So a node failure that other connections have found does not make this connection fail over.
+        It requests its own probe, and fails over only if that probe fails.
         """
         return self._session.is_streaming
 
     def _is_safe_to_move(self) -> bool:
-        """Whether a failover would neither repeat a request nor lose state.
+        """Whether this connection can fail over without executing a request twice or losing state.
 
-        If so, the connection leaves its node as soon as the detector suspects a failure.
+        Such a connection fails over as soon as the node is suspected, before the failure is
+        certain.
         """
         state = self._session.state
         loses_watches = bool(state.watches) and not self._options.keeps_watches
@@ -144,7 +150,7 @@ class Link:
     async def _receive(
         self, read: Reader, deadline: Deadline, first_error: BaseException | None = None
     ) -> Any:
-        """Call ``read`` until it succeeds, for as long as the node and the connection live.
+        """Call ``read``, and retry after each timeout unless the node or the connection has failed.
 
         If the caller has already tried a read that failed, it passes that error as ``first_error``.
         """
@@ -192,7 +198,7 @@ class Link:
     # ---- Finding out why the node is silent ----
 
     def _next_wait_s(self) -> float:
-        """How long the next read may wait before the connection checks on the node again."""
+        """Return the next read's timeout. When it expires, we check whether the node has failed."""
         silence = self._silence
         if silence is None:
             return (
@@ -220,7 +226,7 @@ class Link:
             self._node.detector.ask_early(self._io_prober(), waiting_since_s)
 
     def _on_silence(self, deadline: Deadline) -> None:
-        """Handle a timeout of a read or write. Return if it is worth waiting longer.
+        """Handle a timeout of a read or write. A normal return means: keep waiting.
 
         Raises if the node or the connection has failed, or if the deadline has passed.
         """
@@ -233,7 +239,7 @@ class Link:
         deadline.check()
 
     def _begin_silence(self) -> Silence:
-        """Return the ``Silence`` that collects the probes' results, creating it if needed."""
+        """Return the record of probe results for the current wait, and create it if needed."""
         silence, session = self._silence, self._session
         if silence is None:
             is_due = session.is_reply_due or self._has_partial_frame()
@@ -243,8 +249,9 @@ class Link:
                 session.token,
                 awaits_reply=is_due or not self._is_ready,
                 needs_majority=not (self._is_ready and session.is_blocked),
-                # Each time this connection was declared dead since it last worked, wait twice as
-                # long before doing so again. The network may merely be slow.
+                # A connection that looks dead may just be on a slow network. So each time we give
+                # up a connection as dead during this outage, wait twice as long before giving up
+                # the next.
                 backoff=1 << (self._outage.dead_connections if self._outage else 0),
             )
         return silence
@@ -262,15 +269,15 @@ class Link:
         waited_s = now_s() - silence.started_s + TIMER_ERROR_S
         if not (self._is_ready or silence.token) and waited_s >= self._step_timeout_s():
             raise SilenceError(f"{self._node}: no answer")
-        # If no probe has brought news of this connection, a slow request cannot be told from a dead
-        # connection. After the failover timeout, assume that the connection is dead. A wrong guess
-        # is harmless, because the cluster detects the retry.
+        # Without a probe's report on this connection, we can't know whether the request is slow or
+        # the connection is dead. After the failover timeout, assume that it is dead. A wrong guess
+        # is harmless, because the cluster does not execute a resent write twice.
         is_overdue = waited_s >= self._options.failover_s * silence.backoff
         if silence.is_dead if silence.has_report else is_overdue and silence.needs_majority:
             raise DeadConnectionError("the connection is dead, although its node works")
         if silence.is_answered and not (silence.needs_majority or silence.is_suspect):
             # The node is healthy and the request is merely blocked, as in BLPOP. So any earlier
-            # failover has succeeded, and its failures can be forgotten.
+            # failover has succeeded. Reset its failure counts and its timer.
             self._outage = None
         alternatives = self._alternatives(silence)
         if any(node.detector.served_s > self._node.detector.unavailable_s for node in alternatives):
@@ -281,9 +288,9 @@ class Link:
                 node.detector.ask(self._io_prober())
 
     def _alternatives(self, silence: Silence) -> list[KnownNode]:
-        """Return the nodes to which a blocked request could move from a node that can't serve.
+        """Return the other nodes, if a client blocked in BLPOP or the like should look for one.
 
-        The list is empty if the current node can serve, or if moving would be unsafe.
+        The list is empty if the current node can serve, or if a failover would be unsafe.
         """
         is_stuck = silence.is_answered and self._node.detector.unavailable_s < math.inf
         if is_stuck and not self._is_listening() and self._is_safe_to_move():
@@ -291,10 +298,10 @@ class Link:
         return []
 
     def _is_outdated(self) -> bool:
-        """Whether the failure detector has told this connection to leave its node.
+        """Whether the failure detector has told this connection to fail over.
 
-        Always False for a subscriber, which could lose messages by leaving. It leaves only if a
-        probe that it has requested itself finds a failure.
+        A subscriber could lose messages in a failover, so the result is always False for it. A
+        subscriber instead requests its own probes, and fails over when one of them fails.
         """
         node = self._node
         if self._epoch is node.epoch or self._is_listening():
@@ -304,7 +311,8 @@ class Link:
     def _step_timeout_s(self) -> float:
         """Return the timeout for a step of the handshake.
 
-        It grows with each handshake that timed out at this node, which may be busy or far away.
+        The node may just be busy or far away. So each handshake that has timed out there during
+        this outage makes the timeout longer.
         """
         return self._options.silence_s * (
             1 + (self._outage.timeouts[self._node] if self._outage else 0)
@@ -328,7 +336,8 @@ class Link:
     async def _io_read(self, timeout_s: float) -> Any:
         """Read a reply, and time out if no byte arrives for ``timeout_s``.
 
-        An error must leave the connection open. Receiving part of a reply must reset ``_silence``.
+        An implementation must not close the connection on an error. It must set ``_silence`` to
+        None whenever bytes arrive, even if the reply is still incomplete.
         """
         raise NotImplementedError
 

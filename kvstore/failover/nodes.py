@@ -23,7 +23,8 @@ from kvstore.settings.endpoints import DEFAULT_PORT as DEFAULT_PORT
 from kvstore.settings.endpoints import read_endpoints
 
 IDLE_SESSIONS_MAX: Final = 1000
-# The login ends at the last "@", so a password may contain commas.
+# Splits a URL into (scheme and login, hosts, rest). The hosts are separated by commas. They begin
+# after the last "@", so a comma in the password is not mistaken for a separator.
 _URL: Final = re.compile(r"([^/]*//(?:[^/?#]*@)?)([^/?#]*)(.*)", re.DOTALL)
 _NEXT_URL: Final = re.compile(r"\s*;\s*(?=[\w+]+://)")
 
@@ -42,7 +43,8 @@ class KnownNode:
     # has failed. Each connection remembers the marker from when it was opened, and so can tell that
     # it should reconnect.
     epoch: object = field(default_factory=object)
-    # Like ``epoch``, but replaced only if the failure is certain, and not just suspected.
+    # The failure detector sets this to a new object when it is certain that the node has failed.
+    # ``epoch`` also changes on a mere suspicion.
     verdict_epoch: object = field(default_factory=object)
     detector: Detector = field(init=False)
 
@@ -63,15 +65,16 @@ class KnownNode:
 
 
 class IdleSession(NamedTuple):
-    """An ONCE session that no connection is using, and that is kept for reuse."""
+    """A session for exactly-once writes that no connection is using. It is kept for reuse."""
 
     id: int
     batch: int  # the number of the last batch of requests that was sent in the session
-    # A weak reference to the session's last ``Pop``. While that object is alive, its element may
-    # still have to be put back, so the session must not be reused.
+    # A weak reference to the last blocking pop (a ``Pop``) made under this session id. While that
+    # object is alive, the client may still want to undo the pop. A new write under the same id
+    # would make that impossible, so the id must not be reused yet.
     last_pop: Callable[[], object]
-    # The process that owns the session, which a forked child must not use. ``_after_fork`` is not
-    # enough to ensure that, because uWSGI forks without calling it.
+    # The process that created this entry. A forked child must not reuse its parent's session ids. A
+    # fork handler can't ensure that, because uWSGI forks without running fork handlers.
     pid: int
 
 
@@ -84,8 +87,8 @@ class KnownCluster:
         # The configured addresses that turned out to be load balancers. They are tried last.
         self.balancers: frozenset[KnownNode] = frozenset()
         self.id: str | None = None  # the cluster id, from the first node that was reached
-        # Whether the last server that was reached supports ONCE sessions. None before the first
-        # connection.
+        # Whether the last server that was reached supports exactly-once writes (the ONCE commands).
+        # None before the first connection.
         self.has_sessions: bool | None = None
         self.has_warned = False
         # Reusing sessions keeps short connections from filling the cluster's session table.
@@ -100,20 +103,21 @@ class KnownCluster:
         self._chosen: tuple[KnownNode, float] | None = None
 
     def handshakes(self, *, is_blocking: bool) -> Handshakes:
-        """Return the handshake queue for a connection.
+        """Return the queue that limits how many connections may be connecting at once.
 
-        All blocking connections of a process share one queue. Each event loop thread has its own.
+        ``is_blocking`` means a synchronous connection, rather than an asyncio one. All synchronous
+        connections of a process share one queue. Each event loop thread has its own.
         """
         key = os.getpid(), 0 if is_blocking else threading.get_ident()
         return self._handshakes.get(key) or self._handshakes.setdefault(key, Handshakes())
 
     @property
     def node_in_use(self) -> KnownNode:
-        """The node that all connections use. It stays the same until it fails.
+        """The node to which this process sends its requests. It changes only when that node fails.
 
-        As the next node, prefer one that has just restarted, because a rolling restart will not
-        stop it again. Otherwise take the first that has never failed, or the one whose last failure
-        is oldest.
+        The best replacement is a node that has just restarted, because a rolling restart will not
+        stop it again. Next comes the first node that has never failed, and then the one whose last
+        failure is oldest.
         """
         chosen = self._chosen
         if chosen is None or chosen[0].failed_s != chosen[1] or chosen[0] not in self.nodes:
@@ -124,9 +128,9 @@ class KnownCluster:
     def best_node(self, rounds: Callable[[KnownNode], int] = lambda _: 0) -> KnownNode:
         """Return the node that a connection should try next.
 
-        The first choice is ``node_in_use``, which all connections share. Another node is chosen if
-        that one has stopped answering, or if this connection has already tried it more often.
-        ``rounds`` returns how often the connection has tried a node.
+        ``rounds(node)`` says how often the connection has already tried a node. Nodes that still
+        answer come first, and among them those with the fewest tries. In a tie, ``node_in_use``
+        wins, so that all connections end up at the same node.
         """
         in_use = self.node_in_use
         return min(
@@ -148,7 +152,10 @@ class KnownCluster:
         return node in self.given
 
     def on_misrouted(self, node: KnownNode) -> None:
-        """Note that this address is a load balancer. Only ``DiscoveringCluster`` acts on that."""
+        """Called when an address turns out to lead to several nodes, as a load balancer does.
+
+        This does nothing here. ``DiscoveringCluster`` overrides it.
+        """
 
     def check_id(self, node: KnownNode, cluster_id: str) -> None:
         """Raise a LinkError if the node's cluster id differs from the first one seen."""
@@ -157,8 +164,10 @@ class KnownCluster:
                 f"{node} belongs to another cluster now (if yours was rebuilt or restored, restart"
                 " this process)"
             )
-        # Share the list of unanswered writes with all other URLs that lead to this cluster, so that
-        # their connections also rule out a late execution before they go on.
+        # This process may reach the same cluster through several URLs, each with its own
+        # ``KnownCluster``. They must share ``abandoned``, the unanswered writes of closed
+        # connections. Any connection then cancels those writes before it uses a key, whichever URL
+        # it came from.
         if self.id is None:
             self.abandoned = _abandoned.setdefault(cluster_id, {})
         self.id = cluster_id
@@ -167,9 +176,9 @@ class KnownCluster:
         """Whether our cluster was rebuilt or restored, and now has the id ``cluster_id``.
 
         ``answers`` has the cluster id that each node reported. At least half of the configured
-        addresses must report the new id, and no node may report anything else. So if another
-        cluster takes over just one of three addresses, it is not accepted even while the other two
-        are down.
+        addresses must report the new id, and no node may report anything else. For example, suppose
+        that two of our three nodes are down, and an unrelated cluster answers at the third address.
+        One of three is less than half, so the result is False.
         """
         count = sum(answers.get(node) == cluster_id for node in self.given)
         return 2 * count >= len(self.given) and set(answers.values()) == {cluster_id}
@@ -182,7 +191,8 @@ def cluster_id_of(token: bytes) -> str:
 
 _nodes: Final[dict[Address, KnownNode]] = {}
 _clusters: Final[dict[tuple[Address, ...], KnownCluster]] = {}
-# The ``KnownCluster.abandoned`` dict of each cluster id, shared by all URLs of that cluster.
+# For each cluster id, the writes that were unanswered when their connections closed. All
+# ``KnownCluster`` objects with that id share the inner dict as their ``abandoned``.
 _abandoned: Final[dict[str, dict[int, int]]] = {}
 
 

@@ -31,8 +31,8 @@ class Deadline:
 
     at_s: float
     # True if the caller is only polling, as in ``get_message(timeout=0.1)``. The connection then
-    # stays open when the time is up. A connection attempt may also run past such a deadline, or a
-    # caller with short polls would never complete a failover.
+    # stays open when the time is up. Reconnecting also ignores a poll's deadline, because a
+    # failover could never finish within such a short time.
     is_poll: bool = False
 
     @classmethod
@@ -48,7 +48,7 @@ class Deadline:
         return max(0.0, min(duration_s, self.at_s - now_s()))
 
     def for_step(self) -> Deadline:
-        """Return the deadline for a connection attempt, which is unlimited if the caller polls."""
+        """Return the deadline for reconnecting: this one, or no limit if ``is_poll`` is set."""
         return Deadline(math.inf) if self.is_poll else self
 
     def check(self) -> None:
@@ -69,8 +69,8 @@ class Outage:
         self.has_logged_in = False  # whether any node, except a witness, has accepted the login
         self.dead_connections = 0
         self.timeouts: Counter[KnownNode] = Counter()  # how many handshakes timed out at each node
-        # A pending probe of the node that has just failed. The next connection attempt waits for
-        # its result, which decides whether to try that node again.
+        # Set while we wait for a probe of the node on which this connection has just failed. The
+        # result decides whether to reconnect to that node or to another.
         self.question: Silence | None = None
         self._cluster = cluster
         self._failures: Counter[KnownNode] = Counter()
@@ -101,11 +101,11 @@ class Outage:
             self._refusals[node] += 1
 
     def rounds(self, node: KnownNode) -> int:
-        """Return how many times this node counts as tried. The lowest count is tried next.
+        """Return a weighted count of the failures at this node. The lowest count is tried next.
 
-        Each refusal counts as one try. Two broken connections count as one, because a single break
-        says nothing about the node. Four handshake timeouts count as one, because a live node has
-        probably just been busy with other handshakes.
+        A refusal adds 1. Two broken connections add 1, because a single break says nothing about
+        the node. Four handshake timeouts add 1, because the node may just be busy with other
+        handshakes.
         """
         refusals, timeouts = self._refusals[node], self.timeouts[node]
         breaks = self._failures[node] - refusals - timeouts
@@ -114,8 +114,8 @@ class Outage:
     def is_move_to(self, node: KnownNode) -> bool:
         """Whether connecting to ``node`` is a failover from another node.
 
-        That is so if the connection has failed at another node, and has had no failure at ``node``
-        except timeouts.
+        True if there was a failure at some other node, and any failures at ``node`` itself were
+        only handshake timeouts.
         """
         return self._failures.total() > self._failures[node] == self.timeouts[node]
 

@@ -1,11 +1,13 @@
-"""The scripts that a connection has sent, which a failover gives to the next node.
+"""Remembers the scripts that a connection has sent, to load them on the new node after a failover.
 
 Redis caches a script from EVAL for at least as long as the connection lasts, so ioredis sends each
 script only once. In a KV Store cluster, only the node that received the script and the primary
 cache it.
 
-Rule 1: a script is recorded when it is sent, not when it is answered. After a failover the new node
-may only replay the saved reply to EVAL, and so never cache the script.
+Rule 1: a script is recorded when it is sent, not when it is answered. If an EVAL is resent after a
+failover, the new node may answer with the saved reply instead of running it. That node then has not
+cached the script, although the EVAL has succeeded.
+
 Rule 2: memory is bounded, for a connection and for the process. Beyond that, the least recently
 used scripts are forgotten.
 """
@@ -30,7 +32,7 @@ SCRIPTING: Final = _BY_SHA | {b"EVAL", b"EVAL_RO", b"SCRIPT"}
 
 
 class _Script:
-    """One copy of a script's text for all connections that have sent it."""
+    """A script's text. Connections that have sent the same script share one instance."""
 
     __slots__ = ("__weakref__", "size_bytes", "text")
     by_sha: ClassVar[WeakValueDictionary[bytes, _Script]] = WeakValueDictionary()
@@ -65,19 +67,26 @@ class SentScripts:
         return {sha: script.text for sha, script in self._scripts.items()}
 
     def record(self, request: Request) -> None:
-        """Record the script that a scripting command sends, or mark it as recently used."""
+        """Remember the script in an EVAL or SCRIPT LOAD, so that it can be loaded after a failover.
+
+        An EVALSHA only marks its script as recently used.
+        """
         name, data = request
         if name in _BY_SHA:
             if self._scripts and (sha := first_argument(data)) in self._scripts:
                 self._scripts.move_to_end(sha)
         elif name != b"SCRIPT":
             self._add(*parse_request(data, 0, 2)[0][1:])
-        # Remember SCRIPT LOAD too. It normally reaches every node, but not inside MULTI.
+        # SCRIPT LOAD is normally replicated to all nodes, but not when it runs inside MULTI. So
+        # remember its script too.
         elif first_argument(data) == b"load":
             self._add(*parse_request(data, 0, 3)[0][2:])
 
     def on_success(self, script_request: Request, in_flight: Iterable[Request]) -> None:
-        """Forget the scripts after a successful SCRIPT FLUSH, except those sent after it."""
+        """After a successful SCRIPT FLUSH, forget all scripts.
+
+        Scripts in the requests ``in_flight`` are kept, because the node gets those after the flush.
+        """
         if first_argument(script_request[1]) == b"flush":
             self._scripts.clear()
             self._size_bytes, self.has_forgotten, self.is_incomplete = 0, False, False
@@ -116,9 +125,9 @@ class SentScripts:
 def may_publish(request: Request) -> bool:
     """Whether a request runs a script whose text contains "publish".
 
-    Such a script could publish twice if it is resent after a failover, because the cluster detects
-    a retry only for scripts that write. For EVALSHA, the result is False unless this process has
-    sent the script's text.
+    Resending such a script after a failover could publish a message twice. The cluster deduplicates
+    only scripts that write keys, and this script may write none. For EVALSHA, the text is known
+    only if this process has sent it earlier. If it is unknown, the result is False.
     """
     name, data = request
     if name in _BY_SHA:

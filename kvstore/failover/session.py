@@ -3,14 +3,20 @@
 Requests are sent in numbered groups called *batches*, by which the cluster recognizes a retry.
 
 Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
+
 Rule 2: a request is kept until its reply is read, so that it can be resent to another node.
-Rule 3: the client confirms the element of a blocking pop with ONCE ACK. The caller gets the element
-only after that is committed, or the client has given up waiting for it. If the element then fails
-to reach the caller, the client returns it to the cluster: see ``Pop``.
+
+Rule 3: when a blocking pop returns an element, the client confirms its receipt with ONCE ACK. The
+element is withheld from the caller until the node answers ONCE ACK, or until the client stops
+waiting for that answer. If the element then fails to reach the caller, the client returns it to the
+cluster: see ``Pop``.
+
 Rule 4: the timeout of a blocking request does not restart when the request is sent again.
+
 Rule 5: a write is *abandoned* if its connection is closed before the reply. A node that hung could
-execute it on waking, and so overwrite a later write or contradict a later read. So before this
-process reads or writes another key, it sends ONCE FENCE, after which the write can no longer run.
+execute it on waking, and so overwrite a later write or contradict a later read. So this process
+sends ONCE FENCE before its next read or write of any key. After ONCE FENCE, the abandoned write can
+no longer run.
 """
 
 from __future__ import annotations
@@ -66,8 +72,9 @@ FAILWATCH: Final = pack(b"ONCE", b"FAILWATCH")
 # The header ONCE BATCH <session id> <batch number> <count>. The numbers have fixed widths, so one
 # formatting step builds it.
 _BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019d\r\n$4\r\n%04d\r\n"
-# The names under which the session queues its own ONCE ACK and ONCE FENCE requests. They are in
-# lower case, so they cannot equal the name of a caller's request.
+# The session inserts two commands of its own among the caller's: ONCE ACK confirms a pop, and ONCE
+# FENCE cancels unanswered writes. These are their names in the request queue. The caller's command
+# names are in upper case, so they can't collide.
 ACK: Final = b"once ack"
 FENCE: Final = b"once fence"
 _MAY_END_BATCH: Final = BLOCKING | {ACK}
@@ -81,18 +88,21 @@ PENDING: Final = object()
 
 
 class Pop:
-    """An element that a blocking pop has taken, with the ONCE NACK request that puts it back.
+    """An element that a blocking pop has taken, and the means to undo the pop.
 
-    ONCE NACK works only until the session that popped the element sends its next write. So while
-    this object is alive, further writes use another session. The idle session would expire after a
-    while, which sending the request ``renewal`` prevents.
+    Sending ``nack`` (an ONCE NACK command) puts the element back. That works only until the next
+    write under the same session id. So while this object is alive, the connection writes under a
+    different id. The pop's session is then idle, and would expire. Sending ``renewal`` keeps it
+    alive.
     """
 
     __slots__ = ("__weakref__", "logins", "nack", "renewal")
 
     def __init__(self, logins: list[bytes], nack: bytes) -> None:
         self.logins, self.nack = logins, nack
-        self.renewal = b""  # a request, set once the pop is acknowledged
+        # The command that keeps the pop's session from expiring. It is set once the node has
+        # confirmed that the element is ours.
+        self.renewal = b""
 
 
 class Session:
@@ -112,21 +122,20 @@ class Session:
         self._id = self._number = 0  # session id and last batch number; 0 until the first write
         self._pid = os.getpid()
         self._clock_offset_ns = 0  # the cluster's time minus ``now_ns``
-        # How many batches were sent with an ONCE BATCH header, which every batch that may write
-        # has.
+        # How many batches of requests were sent that may write. Only those get an ONCE BATCH
+        # header.
         self.batch_count = 0
-        # How many batches of requests were sent, including read-only ones. ONCE FENCE does not
-        # count.
+        # How many batches of the caller's requests were sent, including read-only ones.
         self.sent_count = 0
         self.token = b""  # the node's id for this connection; empty with nodes before 0.8.0
-        # The node's id for the last connection that sent a write. After a reconnect it is passed to
-        # ONCE FROM, so that WAIT still covers that write.
+        # The ``token`` (connection id) of the last connection that sent a write. After a reconnect
+        # we pass it to the new node, so that WAIT still covers that write.
         self.writer_token = b""
         # False while the node still demands a login. Requests are then sent without the ONCE BATCH
         # header, which the node would refuse.
         self.is_logged_in = True
-        # The scripts survive ``close``, because a pooled connection reconnects without its user
-        # noticing.
+        # ``close`` does not clear the scripts. A pool reconnects without the application noticing,
+        # so the application still expects its scripts to be cached.
         self.scripts = SentScripts()
         self._clear()
 
@@ -136,11 +145,12 @@ class Session:
         self.in_flight: deque[Request] = deque()  # the requests that are sent but unanswered
         self._batch_size = self._attempt = 0
         self._has_header = False
-        # True if the queued requests need not send ONCE FENCE first. That is so once the unanswered
-        # writes of connections that were closed before these requests arrived can no longer run.
+        # An unanswered write from a closed connection could still execute late, so new requests
+        # first cancel such writes with ONCE FENCE. True if that has been dealt with for the
+        # requests now in ``queued``.
         self.is_fenced = False
-        # The writes that the ONCE FENCE in flight cancels, as a map from session id to batch
-        # number.
+        # While we wait for the reply to ONCE FENCE: the unanswered writes of closed connections
+        # that it cancels. Maps a session id to a batch number.
         self._fencing: dict[int, int] = {}
         # A blocking pop's request, reply and ``Pop``. The reply is held back from the caller until
         # the node has answered ONCE ACK, which confirms that the element was received.
@@ -150,22 +160,24 @@ class Session:
         self.may_have_written = False  # whether the caller's current pipeline has sent a write
         # True after SUBSCRIBE, MONITOR and the like. Replies are then not matched to requests.
         self.is_streaming = False
-        self._awaits_message = False  # a subscriber has sent a request, and got nothing since
+        # True if a subscriber has sent a command such as SUBSCRIBE, and has received nothing since.
+        self._awaits_message = False
         # The request that resumes the subscriptions after a node's planned stop. It is kept until
         # another node has accepted it.
         self.ticket_request = b""
 
     def close(self) -> list[Pop]:
-        """Drop all requests and state. Return any popped element that the caller did not get.
+        """Drop all requests and state. The result lists any pop that the caller must undo.
 
-        An unanswered write is recorded in the cluster's ``abandoned``, so that it is kept from
-        executing late. If nothing is in flight, the session id is kept for reuse by another
-        connection.
+        That is a pop whose element never reached the application. An unanswered write is recorded
+        in ``KnownCluster.abandoned``, so that the next connection cancels it. If nothing is in
+        flight, the session id is kept for reuse by another connection.
         """
         popped, self._popped = self._popped, None
         is_own = self._pid == os.getpid()
-        # The session id or the batch number can be 0 although a write is in flight, if an exception
-        # interrupted ``next_batch`` or an earlier ``close``. Nothing needs to be recorded then.
+        # Record an unanswered write, so that the next connection cancels it. The id or number is 0
+        # if an exception interrupted ``next_batch`` or an earlier ``close``. The write was then
+        # either never sent, or is recorded already.
         if is_own and self._id and self._number and self.has_write_in_flight:
             self._cluster.abandoned[self._id] = self._number
         elif is_own and self._id and not (popped or self.in_flight):
@@ -179,9 +191,10 @@ class Session:
         return idle
 
     def _choose_session(self) -> None:
-        """Switch to an idle session if one can be reused, or else to a new session.
+        """Choose the session id for the next writes: an unused one from the pool, or a new one.
 
-        A session can't be reused while its last popped element may still have to be put back.
+        An id can't be reused while its last blocking pop may still be undone, because a new write
+        under that id would make undoing impossible.
         """
         idle_sessions = self._cluster.idle_sessions
         if self._id:
@@ -189,7 +202,7 @@ class Session:
         self._last_pop = _no_pop
         with suppress(IndexError):
             while (idle := idle_sessions.pop()).pid != self._pid:
-                pass  # discard sessions that belong to the parent process
+                pass  # after a fork, drop the entries inherited from the parent process
             if idle.last_pop() is None:
                 self._number, self._id = idle.batch, idle.id
                 return
@@ -218,7 +231,7 @@ class Session:
 
     @property
     def is_popping(self) -> bool:
-        """Whether the caller's next reply is that of a blocking pop, outside MULTI."""
+        """Whether the next reply for the caller will come from a blocking pop outside MULTI."""
         due = self.in_flight if self.in_flight and not self._is_fencing else self.queued
         is_pop = bool(due) and (due[0][0] in BLOCKING_POPS or due[0][0] == ACK)
         return is_pop and not self.state.transaction
@@ -230,7 +243,7 @@ class Session:
 
     @property
     def _is_fencing(self) -> bool:
-        """Whether the request in flight is an ONCE FENCE, which the caller did not submit."""
+        """Whether we are waiting for the reply to our own ONCE FENCE, not to a caller's request."""
         return bool(self.in_flight) and self.in_flight[0][0] == FENCE
 
     @property
@@ -239,16 +252,19 @@ class Session:
 
     @property
     def answered_batch_count(self) -> int:
-        """How many batches that may write have received at least one reply."""
+        """The number of write batches sent (``batch_count``), minus any that has no reply yet."""
         return self.batch_count - (self._has_header and len(self.in_flight) == self._batch_size)
 
     @property
     def needs_fence(self) -> bool:
-        """Whether a queued request could be affected by a late write from a closed connection.
+        """Whether the queued requests must wait until all abandoned writes are cancelled.
 
-        Such a request has to wait for ONCE FENCE, which keeps that write from executing. Reads
-        after READONLY do not wait. They may be stale anyway, and must work without a majority,
-        which ONCE FENCE needs.
+        A write is abandoned if its connection closed before the reply, and it could still execute
+        late. The command ONCE FENCE cancels such writes. Only requests that use keys have to wait
+        for it.
+
+        Reads after READONLY do not wait either. They may be stale anyway, and they must work
+        without a majority, whereas ONCE FENCE needs one.
         """
         exempt = NON_WRITING if self.state.is_readonly else KEYLESS
         return self.is_logged_in and any(name not in exempt for name, _ in self.queued)
@@ -270,9 +286,9 @@ class Session:
 
     @property
     def awaits_write(self) -> bool:
-        """Whether requests that may write are in flight, and should be answered soon.
+        """Whether a possible write is awaiting its reply, and is not blocked as in BLPOP.
 
-        Waiting for those replies is cheaper than retrying the requests on another node.
+        Such a reply should come soon. Waiting for it is cheaper than retrying on another node.
         """
         return self._has_header and not self.is_blocked
 
@@ -298,7 +314,10 @@ class Session:
         self.queued += requests
 
     def begin_streaming(self) -> None:
-        """Stop matching replies to requests. The caller tells replies from messages itself."""
+        """Stop matching replies to requests, as after SUBSCRIBE or MONITOR.
+
+        From now on, replies and pushed messages alike are passed to the caller as they arrive.
+        """
         self.in_flight.clear()
         self.is_streaming = True
 
@@ -310,7 +329,8 @@ class Session:
         if self.in_flight:
             return b""
         if self._cluster.abandoned and not self.is_fenced and self.needs_fence:
-            # Check the copy again, because another thread may have emptied the dict just now.
+            # Another thread may have emptied ``abandoned`` since the test above, so test the copy
+            # too.
             self._fencing = self._cluster.abandoned.copy()
             if self._fencing:
                 return self._fence()
@@ -337,9 +357,10 @@ class Session:
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
 
     def _fence(self) -> bytes:
-        """Return an ONCE FENCE request, and record it as in flight.
+        """Return an ONCE FENCE command, and record it as in flight.
 
-        It keeps the unanswered writes of closed connections from executing later.
+        That command cancels the writes in ``_fencing``. They were unanswered when their connections
+        closed, and could otherwise still execute.
         """
         numbers = (b"%d" % number for pair in self._fencing.items() for number in pair)
         self.in_flight.append(request := (FENCE, pack(b"ONCE", b"FENCE", *numbers)))
@@ -356,7 +377,7 @@ class Session:
         return with_rest_of_timeout(request, waited_s)
 
     def take_queued(self) -> bytes:
-        """Remove all queued requests, and return their bytes as they are, without ONCE BATCH.
+        """Remove all queued requests, and return their bytes without any header for retries.
 
         They are not recorded as in flight, so their replies are not matched to them.
         """
@@ -367,7 +388,11 @@ class Session:
     # ---- Replies ----
 
     def on_reply(self, reply: Any) -> Any:
-        """Match a reply to its request. Return the caller's reply, or PENDING if it must wait."""
+        """Match a reply to its request, and return what the caller should get.
+
+        Returns PENDING if there is nothing for the caller yet. For example, a popped element is
+        withheld until its receipt is confirmed.
+        """
         if not self.in_flight:
             self._awaits_message = False
             return reply
@@ -405,8 +430,9 @@ class Session:
     def _on_fence_reply(self, fence: Request, reply: Any) -> Any:
         # A node before 0.10.0 does not know ONCE FENCE. Ignore that error, and go on without it.
         if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
-            # The node has refused ONCE FENCE, for example because its disk is full or an ACL
-            # forbids it. Reads may still work then, so let them go on.
+            # The node has refused to cancel the unanswered writes of closed connections, for
+            # example because its disk is full or an ACL forbids it. If only reads are queued, send
+            # them anyway, because they may still work.
             if not self.state.transaction and all(name in NON_WRITING for name, _ in self.queued):
                 self.is_fenced = True
                 return PENDING
@@ -421,8 +447,8 @@ class Session:
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
         if isinstance(reply, Exception) and is_lost_reply(str(reply)):
-            # The reply was lost in a failover, so pop again. Any element that the first attempt
-            # took was never acknowledged, so the cluster puts it back.
+            # The reply was lost in a failover, so pop again. No element is lost: the cluster puts a
+            # popped element back unless the client confirms its receipt, and we have not done so.
             self.queued.appendleft(request)
         elif reply is None or isinstance(reply, Exception):
             return reply
@@ -437,27 +463,30 @@ class Session:
     def _on_ack_reply(self, ack: Request, is_ours: Any) -> Any:
         assert self._popped is not None
         if isinstance(is_ours, Exception):
-            # Keep the ONCE ACK in flight, so that the caller's pop still counts as unanswered.
+            # Our confirmation of the pop (``ack``) has failed. Put it back into ``in_flight``, so
+            # that the session still shows the caller's pop as waiting for its reply.
             self.in_flight.appendleft(ack)
             raise UnresumableError(f"an element was popped, but not acknowledged: {is_ours}")
         (request, reply, pop), self._popped = self._popped, None
         if is_ours:
-            # Prepare a request that keeps the session from expiring. ONCE FENCE for the batch that
-            # was just answered does that and nothing else. A new batch would not do, because after
-            # it the element could no longer be put back.
+            # The pop can be undone only while its session exists, so prepare a command that keeps
+            # the session alive. A new write batch would renew the session, but would also make the
+            # pop final. ONCE FENCE on the batch that has just finished renews the session, and has
+            # no other effect.
             pop.renewal = pack(b"ONCE", b"FENCE", b"%d" % self._id, b"%d" % self._number)
             return reply
-        # The acknowledgment came too late, and the cluster has put the element back. Pop again.
+        # We confirmed the pop too late, so the cluster has already returned the element to its key.
+        # Send the pop again.
         self.queued.appendleft(request)
         return PENDING
 
     # ---- On a new connection ----
 
     def transaction_batches(self) -> Iterator[tuple[bytes, int]]:
-        """Yield the bytes that replay an open MULTI on a new node, with their numbers of replies.
+        """Yield (bytes to send, number of replies to expect), to reopen a MULTI on a new node.
 
-        The ONCE BATCH headers carry a throwaway session id. The cluster never creates that session,
-        because nothing is written without EXEC.
+        Commands that may write need a header with a session id. A throwaway id will do: nothing is
+        written without EXEC, so the cluster never creates that session.
         """
         requests = deque(self.state.transaction)
         while requests:
@@ -466,10 +495,11 @@ class Session:
             yield b"".join([_BATCH % (_new_id(), number, len(pieces)), *pieces]), len(pieces)
 
     def resume(self) -> bytes:
-        """Return ONCE RESUME followed by the unanswered requests, to retry them on a new node.
+        """Return the bytes that retry the unanswered requests on a new node.
 
-        Requests that were sent without an ONCE BATCH header cannot have written. They are simply
-        queued again, and the result is b"".
+        The bytes begin with ONCE RESUME, which keeps the cluster from executing a write twice.
+        Requests that can't write were sent without a header, and need no such protection. They are
+        put back into ``queued`` instead, and this method returns b"".
         """
         if not (self.in_flight and self._has_header):
             self.requeue()
@@ -542,13 +572,14 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
 def is_lasting_write(request: Request) -> bool:
     """Whether a request may change keys permanently.
 
-    A blocking pop does not count, because the cluster undoes it unless it is acknowledged.
+    A blocking pop does not count. If the client never confirms that it got the element, the cluster
+    puts the element back.
     """
     return not (request[0] in NON_WRITING or request[0] in _WAITS or _can_restart(request))
 
 
 def _can_restart(request: Request) -> bool:
-    """Whether nothing is lost or applied twice if the request is executed again."""
+    """Whether executing the request a second time is harmless."""
     name, data = request
     # A blocking XREADGROUP may be repeated. Entries that the first attempt has read are not lost,
     # because they stay in the group's pending list, unless NOACK was given.

@@ -1,13 +1,15 @@
 """``Silence``: finds out whether a silent connection is dead, or its request is just slow. No I/O.
 
-A connection that hears nothing from its node gives the failure detector a ``Silence``. The detector
-sends a probe on a separate connection, and the node *reports* what it is doing for the silent one.
-One probe covers all silent connections of this process, so a thousand blocked clients need no more
-probes than one.
+When a connection hears nothing from its node, it creates a ``Silence`` object and passes it to the
+failure detector. The detector probes the node over a separate connection. The node *reports*
+whether it is executing a request for the silent connection, and the ``Silence`` collects these
+reports. One probe covers all silent connections of this process, so a thousand blocked clients need
+no more probes than one.
 
 Rule 1: a connection is dead if the client waits for a reply, and the node reports twice in a row
 that it is executing nothing for it. A subscriber's connection is dead if the node has sent a
 message that does not arrive.
+
 Rule 2: as soon as any byte arrives on the connection, its ``Silence`` is discarded.
 """
 
@@ -20,25 +22,26 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import LinkError
 
-# A connection that looks dead is declared dead only if it still does after this fraction of the
-# timeout, because its reply may be on the way. The next probe comes after half the timeout, so a
-# little less than half lets that probe decide.
+# One probe is not enough to declare a connection dead, because the reply may be on the way. A
+# second probe must confirm it, at least this fraction of the timeout later. The next probe is sent
+# after 0.5 timeouts, so the value is just below that.
 _GRACE_FACTOR: Final = 0.4
 
 
 @dataclass(eq=False)
 class Silence:
-    """The results of the probes about one connection, since it last received a byte."""
+    """What the node has reported, in answer to probes, about a connection that receives nothing."""
 
     started_s: float
     timeout_s: float  # the interval between probes for this connection
     token: bytes = b""  # the node's id for the connection, if it has given one
     awaits_reply: bool = False  # False for a subscriber that only waits for messages
-    # True if the request needs a prompt reply. It must then leave even a node that is alive but
-    # cannot serve, such as one that is cut off from the majority.
+    # True if the request needs a prompt reply, unlike BLPOP. Its connection then also fails over if
+    # the node is alive but cannot serve, for example because it is cut off from the majority.
     needs_majority: bool = False
     is_urgent: bool = False  # probe at once, regardless of the rate limit for probes
-    backoff: int = 1  # multiplies the wait before a connection that looks dead is declared dead
+    # Multiplies the grace period that a suspect connection gets before it is declared dead.
+    backoff: int = 1
     on_answer: Callable[[], None] | None = None  # called after each probe
 
     def __post_init__(self) -> None:
@@ -63,7 +66,10 @@ class Silence:
 
     @property
     def question_due_s(self) -> float:
-        """When to request the next probe, even if the last one is pending, as it may be lost."""
+        """The time at which to request the next probe.
+
+        A pending probe does not postpone this time, because that probe may never be answered.
+        """
         return self._changed_s + self.timeout_s / (2 if self.is_suspect else 1)
 
     def on_asked(self) -> None:
@@ -76,7 +82,7 @@ class Silence:
             self.on_answer()
 
     def add(self, report: list[int] | bytes | None, asked_s: float) -> None:
-        """Process the node's report on this connection, from the reply to ONCE PROBE."""
+        """Update the state with what a probe's reply says about this connection."""
         if report is None:
             self.is_misrouted = True
             return
@@ -91,8 +97,8 @@ class Silence:
         is_executing, received_bytes, _, push_age_ms = report
         previous_bytes, self._received_bytes = self._received_bytes, received_bytes
         if self.awaits_reply:
-            # The connection works if the node is executing the request, or has received more bytes
-            # of it since the last probe.
+            # Clear any suspicion if the node is executing our request, or if more of our bytes have
+            # reached the node since the previous probe.
             if is_executing or received_bytes != previous_bytes:
                 self._suspect_since_s = None
             if not is_executing:

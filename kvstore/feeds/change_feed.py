@@ -49,11 +49,12 @@ log = logging.getLogger(__name__)
 CHANGE_OVERHEAD_BYTES: Final = 200
 # A longer value is left out of a change message. The watcher can fetch it with GET.
 WATCHED_VALUE_BYTES_MAX: Final = 1024 * 1024
-# A flush or swap of a database is reported key by key, up to this many keys. Beyond that, the
-# history restarts, and watchers must reload everything.
+# A flush or swap of a database is reported key by key, up to this many keys. If there are more, all
+# recorded changes are discarded, and watchers must read all their keys again.
 EMPTIED_MAX: Final = 10_000
 PROGRESS_INTERVAL_S: Final = 5.0  # the time between progress notifications
-# How long a stopping node waits for the final progress notifications to be sent.
+# A stopping node sends each watcher its latest revision, from which the watcher can resume at
+# another node. The node waits at most this long for that.
 FINAL_PROGRESS_WAIT_S: Final = 1.0
 LAG_CHECK_S: Final = 1.0  # how often to check whether a lagging watcher has missed changes
 # The limits for one page of changes, which a lagging watcher gets at a time.
@@ -86,9 +87,12 @@ class Watcher:
         # Held for each message, so that none is sent after ``close``.
         self._lock = threading.Lock()
         self.is_closed = False
-        # The next two fields are used only by the thread ``change-feed`` once the watcher is added.
+        # After ``ChangeFeed.add_watcher``, only the thread named "change-feed" uses the next two
+        # fields.
         self.is_behind = True
-        self.revision = 0  # the last revision sent to the watcher; valid only while it is behind
+        # While ``is_behind`` is true, this is the last revision sent to the watcher. It is not
+        # updated once the watcher has caught up.
+        self.revision = 0
 
     def wants_change(self, change: Change) -> bool:
         return change[0] == self.database and self.watches(change[1])
@@ -98,9 +102,10 @@ class Watcher:
         return any(matches(key) for matches in self.patterns.values()) and self.may_read(key)
 
     def may_match(self, item: Item) -> bool:
-        """Return False if a history item certainly has nothing for this watcher.
+        """Return False if this record of changes certainly has no key that the watcher wants.
 
-        This is a cheap filter that avoids parsing items of raw SET commands.
+        An ``item`` of type ``bytes`` holds unparsed SET commands. A substring search for the
+        patterns' prefixes usually saves parsing them.
         """
         return isinstance(item, tuple) or any(start in item for start in self._prefixes)
 
@@ -125,11 +130,12 @@ class ChangeFeed(ApplyObserver):
         # work.
         self._lock = threading.Lock()
         self._recent = RecentChanges(machine.store.revision, recent_bytes_max)
-        # Changed by ``change-feed`` alone, which may therefore read it without the lock.
+        # Only the thread named "change-feed" modifies this index, so that thread may read it
+        # without the lock.
         self._index: defaultdict[int, WatchIndex[Watcher]] = defaultdict(WatchIndex)
-        # The changes to watched keys that have not been sent yet. None means that this list was
-        # dropped, because it grew too long or the history was restarted. All watchers must then
-        # catch up from ``_recent``.
+        # The changes that are waiting to be sent to watchers. None means that this queue was
+        # discarded, because it grew too long or ``_recent`` was cleared. All watchers must then
+        # catch up from ``_recent``, the history of changes.
         self._pending: list[tuple[int, Item]] | None = []
         self._is_running = False
         # Watchers that have just been added or closed. Any thread may append, and the thread
@@ -143,7 +149,7 @@ class ChangeFeed(ApplyObserver):
         # the keys that the current write has changed
         self._touched: dict[tuple[int, bytes], None] = {}
         self._emptied: set[int] = set()
-        # Whether the current write has flushed more keys than can be reported one by one.
+        # True if the current FLUSHDB, FLUSHALL or SWAPDB affects too many keys to report each one.
         self._has_overflowed = False
         # ---- Thread change-feed ----
         self._watchers: dict[Watcher, None] = {}
@@ -162,9 +168,12 @@ class ChangeFeed(ApplyObserver):
     def start_revision(self, since: int | None) -> int:
         """Return the revision after which a new watcher starts, given the client's SINCE argument.
 
-        None gives the current revision. 0, which asks for all current values first, is returned as
-        it is. Any other revision must be within the history, or ChangesGoneError is raised. The
-        caller must have passed a read barrier.
+        - None gives the current revision.
+        - 0 gives 0, which means that the watcher first gets the current value of each key.
+        - Any other revision is returned unchanged if the changes since then are still kept.
+          Otherwise ChangesGoneError is raised.
+
+        The caller must have passed a read barrier.
         """
         with self._lock:
             if since is None:
@@ -176,8 +185,9 @@ class ChangeFeed(ApplyObserver):
     def initial_snapshot(self, watcher: Watcher, revision: int, now_ms: int) -> Iterator[bytes]:
         """Yield messages with the current values of the watched keys.
 
-        A key that has changed after ``revision`` is left out. The watcher's stream of changes
-        starts at that revision, and will bring the key.
+        ``revision`` is the point in the store's history from which the watcher will get changes. A
+        key that was written after that point is left out here, because the watcher gets it as a
+        change.
         """
         machine, number = self._machine, watcher.database
         names = [*watcher.patterns]
@@ -219,10 +229,11 @@ class ChangeFeed(ApplyObserver):
         self._queue_index_update(watcher)
 
     def send_final_progress(self) -> None:
-        """Send all watchers a progress notification before this node stops.
+        """Tell all watchers the latest revision, before this node stops.
 
-        They can then resume elsewhere from a recent revision. That matters in a rolling restart,
-        where the other nodes may have only seconds of history.
+        A watcher resumes at another node from the last revision that it has heard of. That node
+        must still have all changes since then. During a rolling restart it may have only a few
+        seconds' worth, so the revision must be recent.
         """
         done = threading.Event()
         with self._lock:
@@ -239,10 +250,10 @@ class ChangeFeed(ApplyObserver):
     # ---- The apply thread: see ``ApplyObserver`` ----
 
     def observes_writes(self) -> bool:
-        """Whether this node must record changes, which it must once any client has used FOLLOW.
+        """Whether this node must record changes for watchers.
 
-        That fact is part of the replicated state, so all nodes begin their history at the same
-        command.
+        Recording begins when any client first uses FOLLOW, the command that watches keys. That
+        first use is replicated, so all nodes start recording at the same log position.
         """
         if self._machine.store.keeps_changes and not self._keeps_changes:
             self._keeps_changes = True
@@ -265,9 +276,9 @@ class ChangeFeed(ApplyObserver):
     def on_write_end(self) -> None:
         if not (self._touched or self._emptied):
             return
-        # The keys that a flushed or swapped database had before are recorded already. Also record
-        # the keys that it has now, which SWAPDB or a later command of the same transaction has put
-        # there.
+        # ``_emptied`` lists the databases that this write has flushed or swapped. Their old keys
+        # are recorded already. Record their new keys too, which come from SWAPDB or from a later
+        # command of the same transaction.
         for number in [*self._emptied]:
             self._record_database_flush(number, self._machine.store.databases[number])
         touched, emptied, has_overflowed = self._touched, self._emptied, self._has_overflowed
@@ -316,10 +327,11 @@ class ChangeFeed(ApplyObserver):
             row = keys.row(key)
             if row is None:
                 changes.append((number, key, revision, DELETED_TYPE, None))
-            # Skip a key whose version is unchanged. For example, XREADGROUP modifies a stream's
-            # consumer group but not the stream's version, and watchers are not told of that. SWAPDB
-            # changes no versions either, but it does replace the values, so report all keys of a
-            # swapped database.
+            # Report a key only if this write gave it a new version (``row[1]``). For example,
+            # XREADGROUP touches a stream without doing so, and is not reported.
+            #
+            # The exception is a swapped database. SWAPDB changes no versions, but replaces every
+            # value.
             elif row[1] > before or number in emptied:
                 kind, value = _type_and_value(keys, row[3])
                 changes.append((number, key, row[1], kind, value))
@@ -338,9 +350,10 @@ class ChangeFeed(ApplyObserver):
     def _enqueue_change_locked(self, revision: int, item: Item) -> None:
         if self._pending is not None:
             self._pending.append((revision, item))
-            # If the sending thread is so far behind that the history has dropped the oldest unsent
-            # change, drop the whole list, or it could grow without limit. The watchers then catch
-            # up from the history if they can.
+            # ``_pending`` must not grow without limit if the sending thread falls behind. So
+            # discard it once it reaches further back than ``_recent``, whose size is limited. Each
+            # watcher then catches up from ``_recent``, or is disconnected if it needs older
+            # changes.
             if self._pending[0][0] <= self._recent.begin:
                 self._pending = None
 
@@ -406,7 +419,11 @@ class ChangeFeed(ApplyObserver):
             self._behind[watcher] = None
 
     def _notify_watchers(self, revision: int, changes: Sequence[Change]) -> None:
-        """Send one write's changes to the matching watchers that are not behind."""
+        """Send one write's changes to the watchers of those keys.
+
+        Watchers that are still catching up on older changes are skipped. They get these changes
+        later.
+        """
         matches: dict[Watcher, list[Change]] = {}
         for change in changes:
             for watcher in dict.fromkeys(self._index[change[0]].watchers(change[1])):
@@ -438,8 +455,8 @@ class ChangeFeed(ApplyObserver):
         size_bytes = 0
         has_all = len(items) < PAGE_ITEMS
         for last, item in items:
-            # The watcher has caught up. This change is newer than the current round of sending, so
-            # the next round sends it from ``_pending``.
+            # The watcher has now got everything up to ``_end``, like the watchers that never
+            # lagged. It will get this newer change together with them, from ``_pending``.
             if last > self._end:
                 has_all = True
                 break

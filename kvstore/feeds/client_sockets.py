@@ -23,8 +23,8 @@ from raft.util.clock import RealDeadline
 from raft.util.libc import DONT_WAIT, IS_LINUX, send_nonblocking_macos
 
 _FINAL_ACK_POLL_S = 0.01
-# The largest factor by which TLS can grow output. The worst case is the shortest reply in a TLS
-# record of its own.
+# The largest factor by which TLS can grow output. Each TLS record has a fixed overhead, so the
+# worst case is a record that holds just one tiny reply.
 _TLS_EXPANSION_MAX = 32
 # The ioctl on Linux that returns how many queued bytes were never transmitted.
 _SIOCOUTQNSD = 0x894B
@@ -64,7 +64,7 @@ def reset_on_close(sock: socket.socket) -> None:
 
 
 def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
-    """Return how many bytes the client's host must at least still receive to have a whole reply.
+    """Return a lower bound on the bytes of a reply that have not reached the client's host.
 
     ``later_bytes`` is how much was written to the socket after that reply. The result is infinite
     if the socket is closed.
@@ -78,22 +78,24 @@ def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
 def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
     """Whether the client's host has acknowledged a reply. On a Unix socket: whether it was read.
 
-    ``later_bytes`` is how much was written to the socket after that reply. If the kernel can't
-    tell, the answer is True. That happens if it does not count unacknowledged bytes, or if the
-    bytes that it counts might all belong to the later output.
+    The kernel reports only the socket's total of unacknowledged bytes. ``later_bytes`` is how much
+    was written after the reply. If that later output could explain the whole total, the answer is
+    True. It is also True if the kernel reports no total.
     """
     if bytes_in_transit(sock, later_bytes):
         return False
-    # The send queue is empty. On a Unix socket that also happens when the client closes without
-    # reading, so a closed peer does not prove that the reply was read.
+    # An empty send queue normally means that the client has the reply. But a Unix socket also
+    # empties its queue when the client closes without reading. So there, answer False if the client
+    # has closed and this reply was the last output.
     return sock.family != socket.AF_UNIX or bool(later_bytes) or not is_closed_by_peer(sock)
 
 
 def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
-    """Like ``has_arrived``, but False in doubt if TLS is used.
+    """Whether the client's host has acknowledged a reply, erring towards False under TLS.
 
-    The kernel counts encrypted bytes, so it is unknown exactly how many of them belong to the
-    ``later_bytes`` that were sent after the reply.
+    ``later_bytes`` is how much plain text was written after the reply. The kernel counts encrypted
+    bytes, so it is unclear how many of its unacknowledged bytes belong to that later output.
+    ``has_arrived`` assumes the most possible, and this function assumes the fewest.
     """
     if not isinstance(sock, TlsSocket):
         return has_arrived(sock, later_bytes)
@@ -104,10 +106,11 @@ def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
 
 
 def await_arrival(sock: socket.socket, later_bytes: int) -> bool:
-    """Wait until a reply has arrived, or never will. Return whether the client's host sent a reset.
+    """Wait until the client's host has acknowledged a reply, or the connection has ended.
 
-    The wait ends after FINAL_ACK_WAIT_S without progress. A reset that follows a FIN does not
-    count, because the FIN has already acknowledged everything that the client received.
+    The wait also ends after FINAL_ACK_WAIT_S without progress. Returns True if the client's host
+    has reset the connection. A reset after an orderly close (FIN) gives False, because the FIN
+    packet has already told us exactly what the client received.
     """
     least_bytes, deadline = math.inf, RealDeadline(FINAL_ACK_WAIT_S)
     try:
@@ -127,29 +130,31 @@ def is_reply_lost(sock: socket.socket, later_bytes: int, *, was_reset: bool) -> 
 
     ``later_bytes`` is how much was sent after the reply.
     """
-    # On a Unix socket, unlike TCP, a reset does mean that the last output is unread.
+    # A Unix socket is reset if the client closes it with data unread. So a reset proves that the
+    # reply is unread, provided that it was the last output.
     if sock.family == socket.AF_UNIX:
         return was_reset and not later_bytes
-    # Without a TCP reset, a reply that the client's host has not acknowledged is lost. The same
-    # holds if the host had stopped answering before it sent the reset, because the acknowledgment
-    # can't then have been merely delayed.
+    # If the client's host has not acknowledged the reply, the reply is lost. After a TCP reset we
+    # can't usually conclude that, because the reset may have overtaken a delayed ACK. But we can if
+    # the host had already stopped answering before the reset.
     if not was_reset or unanswered_count(sock):
         return not has_arrived(sock, later_bytes)
-    # After a reset, a missing acknowledgment proves nothing. The client may have read the reply and
-    # closed with a reset, as some libraries always do, before its host sent the delayed ACK. So the
-    # reply is certainly lost only if part of it never left this host.
+    # The connection was reset, and the client may still have read the reply. Some libraries always
+    # close with a reset, which can overtake the host's delayed ACK. So count the reply as lost only
+    # if part of it was never transmitted.
     return IS_LINUX and _ioctl(sock, _SIOCOUTQNSD) > _later_bytes_in_kernel(sock, later_bytes)
 
 
 def _later_bytes_in_kernel(sock: socket.socket, later_bytes: int) -> float:
-    """Return the most that ``later_bytes`` of output can add to the kernel's count of queued bytes."""
-    # For a Unix socket the kernel counts the memory of its buffers, and not the bytes in them. So
-    # any later output could account for the whole count.
+    """Return an upper bound on the size of ``later_bytes`` of output in the kernel's send queue."""
+    # For a Unix socket the kernel reports the memory of its buffers, which can be far more than the
+    # bytes in them. So there is no upper bound, unless nothing was written.
     if sock.family == socket.AF_UNIX:
         return math.inf if later_bytes else 0
-    # TLS makes the output larger by an unknown amount, so assume the worst case. But don't if the
-    # client's host has stopped answering. A high estimate makes the reply count as arrived, and a
-    # job that was popped for a dead worker would then be lost.
+    # TLS adds an unknown overhead, so normally assume the largest. The larger our result, the more
+    # readily the caller concludes that an earlier reply has arrived. That is too risky if the
+    # client's host has stopped answering, because a job that was popped for a dead worker would be
+    # lost. So assume no overhead in that case.
     is_in_doubt = later_bytes and isinstance(sock, TlsSocket) and not is_silent(sock)
     expansion = _TLS_EXPANSION_MAX if is_in_doubt else 1
     return later_bytes * expansion + 1  # a FIN counts as a byte
@@ -177,8 +182,9 @@ def _ioctl(sock: socket.socket, request: int) -> int:
 def _zero_unless_closed(error: OSError) -> int:
     """Handle a failed query for a socket's queued bytes: return 0, or raise if it is closed.
 
-    So on a kernel that does not support the query, every reply counts as arrived. Otherwise every
-    element of a blocking pop would count as undelivered, and be delivered again.
+    Some kernels do not support the query. Returning 0 there makes every reply look delivered. Any
+    other answer would make the elements of blocking pops look lost, and they would be delivered
+    twice.
     """
     if error.errno == errno.EBADF:
         raise error

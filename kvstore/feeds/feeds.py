@@ -49,7 +49,9 @@ class Feeds(ApplyObserver):
         self.handover = SubscriberHandover(node, machine, self.pubsub, lock, recent_bytes_max)
         self._clock = node.clock
         self._deferred_count = 0  # the published messages that wait for the next flush
-        self._delay_s = 0.0  # how long the next message waits for others to share its flush
+        # Under load, the next flush is delayed by this long, so that more messages go out with one
+        # system call.
+        self._delay_s = 0.0
         self._next_flush_s = 0.0  # the earliest time for a flush
         self._after_flush: list[Callable[[], None]] = []
         self.step = Step(node.loop, self._flush_if_due)
@@ -57,9 +59,10 @@ class Feeds(ApplyObserver):
         self.tracking = Tracker(machine, node, find)
         self.changes = ChangeFeed(machine, recent_bytes_max)
         machine.add_observer(self)
-        # A snapshot has no keyspace events, so their subscribers are disconnected when one is
-        # installed. The snapshot may also change notify-keyspace-events. This hook runs while the
-        # old setting still applies, and ``on_applied`` does the same under the new setting.
+        # Subscribers of keyspace events miss some when a snapshot is installed, so they are
+        # disconnected. Which subscribers are affected depends on notify-keyspace-events, and the
+        # snapshot may change that setting. So disconnect twice: in this hook under the old setting,
+        # and in ``on_applied`` under the new one.
         machine.local.system_key_hooks.add(self.disconnect_event_subscribers)
 
     def publish(self, argv: Argv, *, defer: bool = False) -> int:
@@ -87,9 +90,10 @@ class Feeds(ApplyObserver):
     ) -> None:
         """Deliver a message that was published on another node.
 
-        ``source`` identifies the publishing process, and ``number`` counts its messages. They are
-        used to replay the message to a subscriber that moves here from a stopping node. Both are
-        empty until the cluster has reached feature level 11.
+        ``source`` identifies the publishing process, and ``number`` is the message's sequence
+        number there. With these two, the message can be replayed to a subscriber that moves here
+        from a stopping node. Both are empty while any member runs a version without that feature
+        (level 11).
         """
         record = None
         if source and self.handover.is_recording:
@@ -111,11 +115,11 @@ class Feeds(ApplyObserver):
         self._after_flush.append(call)
 
     def _flush_if_due(self) -> None:
-        """Flush the deferred messages, or set the timer for that. Thread ``raft-loop``.
+        """Send the buffered Pub/Sub messages, or set a timer to do so. Runs on the event loop.
 
         A flush costs one system call per subscriber, however many messages it carries. So under
-        load, messages are batched: after a flush of several messages, the next flush is delayed by
-        as long as that one took.
+        load it pays to collect messages. If a flush of several messages takes 2 ms, for example,
+        the next flush waits 2 ms.
         """
         if not self._deferred_count:
             return

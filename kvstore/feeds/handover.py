@@ -1,17 +1,20 @@
 """``SubscriberHandover``: moves subscribers off a stopping node, with no message lost or repeated.
 
-A node's *position* says how many messages it has delivered from each publishing process
+Each process numbers the messages that it publishes. A node's *position* holds, for each publishing
+process, the number of the last message that the node has delivered
 (``kvstore/feeds/message_backlog.py``).
 
-1. The stopping node broadcasts a marker. When a node gets its first marker for that stop, it starts
-   to keep a backlog of messages, and broadcasts its own marker, as in a Chandy-Lamport snapshot.
-2. Once the stopping node has all markers, every node's backlog has all messages after the stopping
-   node's position. The stopping node then sends each subscriber a *ticket* as its last message. The
-   ticket holds that position and the client's subscriptions.
+1. The stopping node broadcasts a *marker* message. When another node first hears of the stop, it
+   starts to keep a backlog of messages, and broadcasts a marker too. This is how a Chandy-Lamport
+   snapshot works.
+2. The stopping node waits for a marker from every node. From then on, any message that it has not
+   delivered is in every node's backlog. It then sends each subscriber a *ticket* as its last
+   message. The ticket holds the stopping node's position and the client's subscriptions.
 3. The client shows the ticket to another node, which waits until it has reached the position. It
    then subscribes the client, and sends it the backlog's messages after the position.
 
 Rule 1: a node that can't prove that it has every message refuses the ticket.
+
 Rule 2: the lock of ``PubSub`` guards all state here, so a position is exact for every subscriber.
 
 See docs/adr/0057. Any thread.
@@ -41,14 +44,16 @@ from raft.node import RaftNode
 # The type of the message by which a node tells the others that it has started to keep Pub/Sub
 # messages for the subscribers of a stopping node.
 MARKER_MESSAGE: Final = b"MARKER"
-# How long a node keeps messages for the subscribers of a stopping node. By default, a client gives
-# up its search for another node after the same time.
+# When a node stops, the other nodes buffer Pub/Sub messages for this long, so that its subscribers
+# can reconnect without missing any. By default, a client stops trying to reconnect after the same
+# time.
 BACKLOG_S: Final = FAILOVER_TIMEOUT_S
 CATCH_UP_S_MAX: Final = 2.0
 _CATCH_UP_POLL_S: Final = 0.005
-# The last message to a subscriber of a stopping node, with its ticket in place of %b. Clients older
-# than 0.10.0 know nothing of tickets. They know the error code RESUME from interrupted pipelines,
-# and treat it as a failed connection.
+# The last message to a subscriber of a stopping node. %b is the *ticket*, a token with which the
+# client resumes its subscriptions at another node. The message has the error code RESUME for the
+# sake of clients older than 0.10.0. They know no tickets, but treat that code as a failed
+# connection.
 _TICKET_REPLY: Final = (
     b"-RESUME this node is stopping: continue with ONCE RESUME elsewhere, after ONCE FROM %b\r\n"
 )
@@ -67,7 +72,7 @@ class Ticket(NamedTuple):
     subscriptions: Sequence[Subscription]
 
     def encode(self) -> bytes:
-        """Encode the ticket as text without spaces, so that it can be part of an error reply."""
+        """Encode this object as text without spaces, so that it can be part of an error reply."""
         position = b",".join(b"%b=%d" % each for each in self.position.items())
         names = b",".join(kind.value + b":" + b64encode(name) for kind, name in self.subscriptions)
         return TICKET_PREFIX + b";".join((self.stop_id, position, names))
@@ -90,11 +95,11 @@ class Ticket(NamedTuple):
 
 @dataclass(eq=False)
 class _Stop:
-    """The messages that this node keeps because a node is stopping, and who else keeps them."""
+    """This node's state for one stopping node: the messages buffered for its subscribers."""
 
     backlog: MessageBacklog
-    # The members that have announced that they keep messages for this stop. Each maps to a log
-    # index: that member keeps the keyspace events of all later entries.
+    # The members that have announced that they, too, are buffering messages for the stopping node's
+    # subscribers. Each maps to the log index after which it buffers keyspace events.
     markers: dict[MemberId, int] = field(default_factory=dict)
 
 
@@ -111,15 +116,17 @@ class SubscriberHandover:
     ) -> None:
         """``lock`` must be the lock that ``pubsub`` uses."""
         self._node, self._machine, self._pubsub, self._lock = node, machine, pubsub, lock
-        # The most bytes of messages to keep for one stopping node. If several nodes stop at once,
-        # their backlogs refer to the same message objects, so the memory does not add up.
+        # The size limit for the Pub/Sub messages that are buffered for one stopping node's
+        # subscribers. If several nodes stop at once, their buffers share the message objects, so
+        # the memory does not add up.
         self.bytes_max = bytes_max
         self._source = node.boot_id.encode()
         self._published_count = 0
         self._stops: dict[bytes, _Stop] = {}
-        # The last log entry whose keyspace events this node has begun to publish. While this is
-        # above the machine's ``notified_index``, the publishing is still under way. It may also be
-        # below, because it is not kept current while keyspace events are turned off.
+        # The index of the last log entry whose keyspace events this node has begun to publish.
+        # ``machine.notified_index`` is the last one that is finished, so a higher value here means
+        # that publishing is under way. This field is not updated while keyspace events are off, so
+        # it can also be lower.
         self._started_index = 0
 
     @property
@@ -127,7 +134,7 @@ class SubscriberHandover:
         return bool(self._stops)
 
     def _forget(self, stop_id: bytes) -> None:
-        """Drop a stop's backlog, once its subscribers have had enough time to reconnect."""
+        """Drop the messages buffered for a stopped node's subscribers, after BACKLOG_S seconds."""
         with self._lock:
             del self._stops[stop_id]
 
@@ -137,9 +144,9 @@ class SubscriberHandover:
         """Send a message that was published here to the other nodes."""
         kind, channel, payload = message
         args = [kind.value, channel, payload]
-        # Add this process's id and a sequence number, but only if all members are new enough to
-        # understand them. If a stop has been announced they are, even if this node has not yet
-        # applied the entry that raises the cluster level.
+        # Append this process's id and a sequence number to the message, but only if all members are
+        # new enough to understand them. The cluster level says so. A non-empty ``_stops`` proves it
+        # too, because a node announces its stop only at that level.
         if self._stops or self._machine.store.cluster_level.level >= STOPPING_LEVEL:
             self._published_count += 1
             args += self._source, b"%d" % self._published_count
@@ -147,15 +154,16 @@ class SubscriberHandover:
         self._node.peers.broadcast(encode_payload(0, args), defer=defer)
 
     def record_locked(self, source: bytes, number: int, message: Message) -> None:
-        """Add a message to the backlogs, as it is delivered."""
+        """Buffer a message for the subscribers of each stopping node. Call this on delivery."""
         for stop in self._stops.values():
             stop.backlog.add(source, number, message)
 
     def begin_events(self, *, is_snapshot: bool) -> None:
         """Record that the keyspace events of newly applied entries are about to be published.
 
-        A snapshot skips entries, whose events are never published here. So each backlog then drops
-        its keyspace events and starts anew, and refuses subscribers that need earlier ones.
+        Installing a snapshot skips log entries, so this node never sees their events. The events
+        that it has buffered for the subscribers of stopping nodes then have a gap, and are dropped.
+        A subscriber that needs events from before the snapshot is refused.
         """
         with self._lock:
             self._started_index = self._machine.started_index
@@ -167,11 +175,12 @@ class SubscriberHandover:
     def on_marker(
         self, stop_id: bytes, member_id: bytes, source: bytes, number: bytes, log_index: bytes
     ) -> None:
-        """Handle another node's announcement that it now keeps messages for a stopping node.
+        """Handle another node's announcement that it has started buffering Pub/Sub messages.
 
-        ``stop_id`` identifies the stopping node. ``source`` identifies the sender's process, which
-        had published ``number`` messages by then. The sender keeps the keyspace events after
-        ``log_index``.
+        It buffers them for the subscribers of the stopping node ``stop_id``. The sender is the
+        member ``member_id``, and ``source`` is the id of its process. ``number`` is how many
+        messages that process had published when it started buffering. It buffers the keyspace
+        events of all log entries after ``log_index``.
         """
         with self._lock:
             stop = self._stop_locked(stop_id)
@@ -179,10 +188,10 @@ class SubscriberHandover:
             stop.markers[member_id.decode()] = int(log_index)
 
     def _stop_locked(self, stop_id: bytes) -> _Stop:
-        """Return the record for a node that is stopping, and create it if this is the first news.
+        """Return the state for the stopping node ``stop_id``, and create it on the first call.
 
-        From then on, this node keeps all Pub/Sub messages for that node's subscribers. It announces
-        this to the other nodes with a MARKER message.
+        On that first call, this node starts to buffer all Pub/Sub messages for the stopping node's
+        subscribers. It tells the other nodes so, by broadcasting MARKER_MESSAGE.
         """
         if (stop := self._stops.get(stop_id)) is None:
             node, count = self._node, self._published_count
@@ -203,10 +212,10 @@ class SubscriberHandover:
         return self._machine.store.cluster_level.level >= STOPPING_LEVEL
 
     def prepare(self) -> bool:
-        """Ask all nodes to keep Pub/Sub messages, because this node is about to stop.
+        """Ask all nodes to buffer Pub/Sub messages, because this node is about to stop.
 
-        Call this repeatedly until it returns True. All running nodes then keep every message that
-        this node has not delivered yet, so ``release`` can send the subscribers away.
+        Call this repeatedly until it returns True. From then on, a subscriber can reconnect to any
+        running node without missing a message, so ``release`` may be called.
         """
         peers = self._node.peers
         peers.expect_commits()
@@ -217,15 +226,16 @@ class SubscriberHandover:
             return has_all and self._machine.notified_index >= max(markers.values(), default=0)
 
     def release(self, subscriber: Subscriber) -> bool:
-        """Send a subscriber its last message: a ticket with which it can continue at another node.
+        """End a client's subscriptions here, and send it a token to resume them at another node.
 
         Return False if that is not possible at the moment, and must be tried again.
         """
 
         def ticket_reply(subscriptions: Sequence[Subscription]) -> bytes:
             index = self._machine.notified_index
-            # This node is in the middle of publishing keyspace events, so try again later. A ticket
-            # can only say that the subscriber has all events of a log entry, and not some of them.
+            # This node is in the middle of publishing keyspace events, so try again later. The
+            # client's resume point is a log index, which can't express that it has only some of an
+            # entry's events.
             if index < self._started_index:
                 return b""
             position = self._stop_locked(self._source).backlog.position(index)
@@ -236,10 +246,11 @@ class SubscriberHandover:
     # ---- On the next node ----
 
     def catch_up(self, ticket: Ticket) -> None:
-        """Wait until this node has received every message that the ticket's holder has already got.
+        """Wait until this node has every message that a reconnecting subscriber has already got.
 
-        Raises ChangesGoneError if that takes too long, or if this node keeps no messages for the
-        ticket.
+        ``ticket`` comes from the subscriber's previous node, and says how far the subscriber got.
+        Raises ChangesGoneError if the wait takes too long, or if this node has not buffered
+        messages for that node's subscribers.
         """
         clock, never = self._node.clock, threading.Event()
         deadline_s = clock.now_s() + CATCH_UP_S_MAX
@@ -254,8 +265,9 @@ class SubscriberHandover:
             clock.wait_until(clock.now_s() + _CATCH_UP_POLL_S, never.wait)
 
     def redeem(self, subscriber: Subscriber, ticket: Ticket) -> None:
-        """Restore the subscriptions of a client that has come from a stopping node with a ticket.
+        """Restore the subscriptions of a client whose previous node has stopped.
 
+        ``ticket`` is that node's record of the subscriptions, and of the last messages delivered.
         The client gets OK, and then the messages that it has missed. Call ``catch_up`` first.
         Raises a KVError.
         """

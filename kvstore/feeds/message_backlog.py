@@ -1,9 +1,11 @@
-"""``MessageBacklog``: the latest pub/sub messages, for subscribers that come from a stopping node.
+"""``MessageBacklog``: buffers Pub/Sub messages, to replay them to subscribers that change nodes.
 
-A *source* is a node process that publishes messages, or the log, which causes keyspace events. All
-nodes get a source's messages in the same order. A process numbers its messages 1, 2, 3. A keyspace
-event has the index of its log entry as its number. A node's *position* maps each source to the
-number of the last message that the node has delivered from it.
+When a node stops, its subscribers reconnect to other nodes, and must miss nothing in between.
+
+Each message has a *source* and a number. For PUBLISH, the source is the node process that got the
+command, and it numbers its messages 1, 2, 3. For a keyspace event, the source is the Raft log, and
+the number is the entry's index. All nodes get a source's messages in the same order. A node's
+*position* maps each source to the number of the last message that the node has delivered from it.
 
 Rule 1: ``since`` returns all messages after a position, or None. It never leaves one out.
 
@@ -20,7 +22,8 @@ from typing import Final, NamedTuple
 
 from kvstore.feeds.pubsub import Message
 
-# Messages are kept by publisher. Keyspace events have no publishing process, and use this name.
+# Messages are grouped by the id of the process that published them. Keyspace events come from the
+# Raft log instead, and are grouped under the id LOG.
 LOG: Final = b"log"
 MESSAGE_OVERHEAD_BYTES: Final = 300
 
@@ -28,7 +31,7 @@ Position = Mapping[bytes, int]
 
 
 class _Record(NamedTuple):
-    """A kept Pub/Sub message, with its number in its publisher's sequence."""
+    """A buffered Pub/Sub message. ``number`` is the sequence number that its publisher gave it."""
 
     arrival: int  # orders the messages of all sources by their arrival at this node
     number: int
@@ -36,7 +39,7 @@ class _Record(NamedTuple):
 
 
 class _Source:
-    """The kept messages of one publisher: all those with ``floor < number <= last``."""
+    """The buffered messages of one publisher, numbered from ``floor + 1`` to ``last``."""
 
     def __init__(self, floor: int) -> None:
         self.floor = self.last = floor
@@ -55,10 +58,11 @@ class MessageBacklog:
         self._sources = {LOG: _Source(log_index)}
 
     def mark(self, name: bytes, number: int) -> None:
-        """Record that the publisher ``name`` has sent all its messages up to this number.
+        """Note that the latest message of the publisher ``name`` has this sequence number.
 
-        If the last message received from it has another number, messages were lost. Its kept
-        messages are then dropped, so that no subscriber gets a replay with a gap.
+        If that is not the last message that we received from it, we have missed some. All of that
+        publisher's buffered messages are then dropped, so that no subscriber gets a replay with a
+        gap.
         """
         source = self._sources.get(name)
         if source is None:
@@ -68,7 +72,7 @@ class MessageBacklog:
             self._sources[name] = _Source(max(number, source.last))
 
     def add(self, name: bytes, number: int, message: Message) -> None:
-        """Keep the next message of the publisher ``name``. Old messages may be dropped for it."""
+        """Buffer a message from the publisher ``name``. If the buffer is full, drop the oldest."""
         if name != LOG:
             self.mark(name, number - 1)
         source = self._sources[name]
@@ -85,18 +89,19 @@ class MessageBacklog:
             self._size_bytes -= _size_bytes(dropped)
 
     def position(self, log_index: int) -> Position:
-        """Return, for each publisher, the number of the last message that this node has delivered.
+        """Map each publishing process to the number of its last message that was delivered here.
 
-        For keyspace events that is ``log_index``, the last entry whose events the caller has
-        published.
+        Keyspace events are numbered by log index. The caller passes the last index whose events it
+        has published, and the result has that under the key LOG.
         """
         return {name: source.last for name, source in self._sources.items()} | {LOG: log_index}
 
     def since(self, position: Position) -> list[Message] | None:
-        """Return the messages that a subscriber at ``position`` has not got, in order of arrival.
+        """Return the messages that a subscriber has missed, in order of arrival.
 
-        ``position`` has the number of the subscriber's last message from each publisher. This node
-        must have received at least that much. Return None if any later message is not kept here.
+        ``position`` maps each publisher to the sequence number of the last message that the
+        subscriber got from it. The caller must first wait until this node has received those
+        messages too. Returns None if any of the missed messages is not in the buffer.
         """
         tails = []
         for name, source in self._sources.items():

@@ -19,14 +19,17 @@ from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 
 IDLE_TIMEOUT_S: Final = 60.0  # tracking stops after this long without a poll
 NAMES_MAX: Final = 1_000_000  # the most keys to track, which takes about 200 MB
-# If FLUSHDB, FLUSHALL or SWAPDB affects more keys than this, they are not recorded, because that
-# would stall the node. Tracking starts anew instead, which makes the migration tool compare all
+# If FLUSHDB, FLUSHALL or SWAPDB affects more keys than this, listing them as changed would stall
+# the node. Instead the list of changed keys is reset, which makes the migration tool compare all
 # keys again.
 EMPTIED_NAMES_MAX: Final = 50_000
 
 
 class KeyChanges(NamedTuple):
-    """The keys changed after ``since``, up to ``revision``. Earlier changes are unknown."""
+    """The keys that changed between two revisions (values of the store's write counter).
+
+    The range is ``since`` < r <= ``revision``. Nothing is known about changes before it.
+    """
 
     since: int
     revision: int
@@ -73,8 +76,8 @@ class ChangedKeys(ApplyObserver):
         for key in keys:
             revisions[key] = revision
             revisions.move_to_end(key)
-        # Drop the oldest changes, which the tool has normally fetched long ago. Raising ``_since``
-        # tells it if it has not.
+        # Drop the oldest changes, which the migration tool has normally fetched long ago.
+        # ``_since`` is sent to that tool, so it can see whether it has missed any.
         while len(revisions) > NAMES_MAX:
             _, self._since = revisions.popitem(last=False)
 
@@ -95,8 +98,9 @@ class ChangedKeys(ApplyObserver):
             return
         if sum(map(len, touched.emptied.values())) > EMPTIED_NAMES_MAX:
             self._reset()
-        # Database 0 was flushed or swapped. Record the former keys of every database involved,
-        # because after SWAPDB the other database's keys are in database 0.
+        # Database 0 was flushed or swapped. ``touched.emptied`` has the keys that each affected
+        # database held before. Record them all, because SWAPDB has moved the other database's keys
+        # into database 0.
         else:
             self._record(chain.from_iterable(touched.emptied.values()), revision)
 

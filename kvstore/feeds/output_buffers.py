@@ -40,9 +40,10 @@ REPLIES_WAITING_BYTES_MAX: Final = 256 * 1024 * 1024
 # A reply longer than this is sent in chunks of this size. Only such replies count toward
 # REPLIES_WAITING_BYTES_MAX.
 CHUNK_BYTES: Final = 64 * 1024
-# A client that accepts no chunk for this long counts as not reading.
+# If no chunk of a reply can be sent for this long, the client counts as not reading.
 IDLE_S: Final = 5.0
-# How often to read from a client while its replies are slow to send.
+# A client may send its whole pipeline before it reads any reply. To avoid a deadlock, the node
+# keeps reading requests at this interval while it waits to send replies.
 READ_AHEAD_POLL_S: Final = 0.02
 BUFFER_POLL_S: Final = 1.0  # how often to recheck whether more requests may be buffered
 # As in Redis, a client with this many unsent bytes is disconnected at the next push. CONFIG SET
@@ -114,16 +115,16 @@ class Sendable(Protocol):
 
 
 class ByteCounter:
-    """Counts client traffic in one direction. Any thread.
+    """Counts the bytes sent to clients, or those received. Any thread may use it.
 
-    ``record`` is a list's bound ``append``, because every request calls it, and that is four times
-    as fast as a method. ``totals`` adds the recorded sizes up, and is called several times a
-    second.
+    ``record`` is called for every request, so it must be fast. It is simply the ``append`` of a
+    list, which is four times as fast as a Python method. ``totals`` sums and empties that list, and
+    is called several times a second.
     """
 
     def __init__(self) -> None:
         self._sizes: list[int] = []
-        self.record: Final = self._sizes.append  # call it with the bytes that one system call moved
+        self.record: Final = self._sizes.append  # call it with the byte count of each send or recv
         self._lock = threading.Lock()  # guards the two totals below
         self._calls_count = self._bytes = 0
 
@@ -136,7 +137,7 @@ class ByteCounter:
         """Return the total bytes, and the number of system calls that moved any."""
         with self._lock:
             sizes = self._sizes[:]
-            del self._sizes[: len(sizes)]  # more may have been appended
+            del self._sizes[: len(sizes)]  # not ``clear``: other threads may have appended since
             self._bytes += sum(sizes)
             # A send to a full socket moves 0 bytes.
             self._calls_count += len(sizes) - sizes.count(0)
@@ -165,7 +166,7 @@ class ReplySender:
     ) -> None:
         self._bytes_max = bytes_max
         self.clock = clock
-        # Guards the fields below. Held for memory work only.
+        # Guards the fields below. It is never held during I/O.
         self._lock = threading.Lock()
         self._waiting: set[_PendingSend] = set()
         # The total size of the replies being sent. A shared buffer counts once for each client.
@@ -180,9 +181,9 @@ class ReplySender:
     def can_buffer_requests(self, own_bytes: int) -> bool:
         """Whether to read more requests from a client that is not reading its replies.
 
-        ``own_bytes`` is how much is buffered for it already. That must be less than what is still
-        free of the limit for all clients. So one client can take at most half, and leaves room for
-        the others.
+        ``own_bytes`` is how much is buffered for that client already. All clients share one memory
+        limit, and a client may hold no more than what remains free. For example, a lone client
+        stops at half the limit, which leaves the other half for other clients.
         """
         return own_bytes < self._bytes_max - self._bytes - self.requests_bytes
 
@@ -253,8 +254,8 @@ class DuplexSocket:
     ) -> None:
         """``stall_s`` is the timeout for a client that neither reads nor sends.
 
-        ``may_receive`` says whether requests may be read ahead now. The sending thread calls it
-        whenever it has to wait.
+        Whenever a send has to wait, the sending thread calls ``may_receive``. If that returns True,
+        the thread may use the wait to read and buffer more of the client's requests.
         """
         self._sock = sock
         self._replies = replies
@@ -293,7 +294,9 @@ class DuplexSocket:
 
     def _poll(self) -> bool:
         """Wait briefly. Returns whether the socket became writable or received data."""
-        receives = self._may_buffer_more()  # memory may have been freed since the last poll
+        # Check each time whether more requests may be buffered, because other clients may have
+        # freed memory.
+        receives = self._may_buffer_more()
         poll = select.poll()
         poll.register(self._sock, select.POLLOUT | (select.POLLIN if receives else 0))
         events = poll.poll(BUFFER_POLL_S * 1000)
@@ -346,7 +349,10 @@ class OutputBuffer:
         limit: Callable[[], BufferLimit | None] = lambda: None,
         address: str = "",
     ) -> None:
-        """``limit`` returns the client's current limit, or None for the default. It must not block."""
+        """``limit`` returns this client's client-output-buffer-limit, or None for the default.
+
+        It must not block.
+        """
         self._sock = sock
         self._replies = replies
         self._limit = limit
@@ -354,14 +360,15 @@ class OutputBuffer:
         # Guards the fields below, and every use of the socket except by ``output-drain``.
         self._lock = threading.Lock()
         self._progress = threading.Condition(self._lock)
-        # The unsent items. The thread ``output-drain`` runs as long as there are any.
+        # The replies and push messages that are not sent yet. A thread named "output-drain" runs as
+        # long as there are any.
         self._waiting: deque[Encoded] = deque()
         self._waiting_bytes = 0
         # items queued so far, and how many of those were sent
         self._added_count = self._sent_count = 0
         self._sent_s = 0.0  # when ``output-drain`` last sent a chunk
-        # The position in the queue, counted like ``_added_count``, of the replies that ``send``
-        # waits for.
+        # A thread in ``send`` waits until ``_sent_count`` reaches this number, which means that its
+        # replies have been sent.
         self._awaited_count = 0
         self._over_soft_limit_since_s: float | None = None
         self._is_closed = self._was_reset = False
@@ -376,7 +383,11 @@ class OutputBuffer:
             self._add_locked(message)
 
     def enforce_limit(self) -> None:
-        """Disconnect the client if it is over a configured limit, even without a push. Never blocks."""
+        """Disconnect the client if its output buffer is over a configured limit. Never blocks.
+
+        The limit is also checked at each push. This method covers a client that gets no more
+        pushes.
+        """
         if self._waiting and self._limit() is not None:
             with self._lock:
                 self._enforce_limit_locked()
@@ -434,7 +445,9 @@ class OutputBuffer:
         """
         with self._lock:
             while self._waiting and not sleep_unless_disconnected(self._sock, 0):
-                self._progress.wait()  # ``output-drain`` is about to fail
+                # The client has disconnected, so the sending thread is about to get an error. Wait
+                # for it, because that error may be the reset.
+                self._progress.wait()
             return self._was_reset
 
     def close(self) -> None:
@@ -467,8 +480,8 @@ class OutputBuffer:
             return
         if not self._waiting:
             try:
-                # A long message is queued whole, because slicing it would make a copy per slow
-                # subscriber.
+                # Try to send a short message at once. Just queue a long one: after a partial send
+                # its rest would be copied, once for each slow subscriber.
                 if isinstance(data, bytes) and len(data) <= CHUNK_BYTES:
                     sent_bytes = send_nonblocking(self._sock, data)
                     self._replies.traffic.sent.record(sent_bytes)
@@ -495,16 +508,16 @@ class OutputBuffer:
     # ---- Thread output-drain ----
 
     def sendall(self, data: bytes | memoryview, /) -> None:
-        """Send one chunk for ``ReplySender``, however long that takes."""
+        """Send one piece of a reply, however long that takes. ``ReplySender`` calls this."""
         self._sock.sendall(data)
         self._sent_s = self._replies.clock.now_s()
 
     def _send_backlog(self) -> None:
         while True:
             with self._lock:
-                # If a thread waits in ``send``, end this round with its replies, and leave the
-                # pushes behind them for the next. Otherwise a failure to send those pushes would
-                # make the replies look unsent too.
+                # If a thread is waiting in ``send``, take the queue only up to that thread's
+                # replies. Later push messages wait for the next iteration. If both were sent
+                # together and the pushes failed, the replies would be reported as failed too.
                 count = self._awaited_count - self._sent_count
                 waiting = tuple(islice(self._waiting, count if count > 0 else None))
             try:

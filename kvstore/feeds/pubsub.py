@@ -90,7 +90,8 @@ class PubSub:
         self._names: dict[Subscriber, Mapping[SubscriptionKind, dict[bytes, None]]] = {}
         self._names_bytes: Counter[Subscriber] = Counter()
         self._patterns: dict[bytes, Matcher] = {}
-        # The channels and patterns with subscribers that may match a keyspace event.
+        # The subscribed channels and patterns that could receive keyspace events, such as
+        # ``__keyevent@0__:*``.
         self.event_names: set[Subscription] = set()
         # Clients that were told to move to another node, and get no more messages here.
         self._detached: set[Subscriber] = set()
@@ -216,8 +217,9 @@ class PubSub:
     ) -> int:
         """Send a message to the local subscribers, and return their number.
 
-        ``forward`` passes the message on to the other nodes or to a backlog. It is called with the
-        lock held, so in message order. With ``defer`` the message may wait for ``flush``.
+        ``forward`` is a callback that sends the message to other nodes, or buffers it for
+        subscribers that change nodes. It runs under the lock, so it sees messages in the same order
+        as local subscribers. With ``defer``, sending may be put off until ``flush``.
         """
         if not self.has_subscribers and forward is None:
             return 0
@@ -275,7 +277,7 @@ class PubSub:
             listener.push(push)
 
     def disconnect_subscribers(self, prefix: bytes) -> None:
-        """Disconnect the subscribers of keyspace events whose channels have this prefix."""
+        """Disconnect the clients that subscribe to keyspace events under this channel prefix."""
         with self._lock:
             found = [
                 self._listeners[kind][name]

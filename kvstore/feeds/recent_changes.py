@@ -1,9 +1,9 @@
-"""A bounded history of key changes, from which FOLLOW watchers resume.
+"""A bounded history of key changes, from which a client of FOLLOW (a *watcher*) can resume.
 
-Once the cluster has had a watcher, every node keeps this history, because a watcher may move over
-from another node. So it must be very cheap. Fast-path SETs stay as the log's bytes and are parsed
-only on demand. Items contain no lists or objects, which the garbage collector would traverse
-repeatedly.
+A watcher may reconnect to any node. So once FOLLOW has been used, all nodes record every write,
+even nodes without watchers. Recording therefore has to be very cheap. Pipelined plain SETs are kept
+as the raw bytes of their log entry, and are parsed only on demand. Other changes are kept as
+tuples, not as lists or class instances, which the garbage collector would traverse repeatedly.
 
 No locks, clocks or sockets. ``kvstore/feeds/change_feed.py`` uses it.
 """
@@ -27,14 +27,15 @@ class RecentChanges:
 
     def __init__(self, revision: int, bytes_max: int) -> None:
         self.bytes_max = bytes_max  # a new value applies from the next change
-        # For each item: its last revision (ascending), and its size.
+        # Three parallel lists, oldest first. ``_items[i]`` holds one or more writes,
+        # ``_revisions[i]`` is the revision of the last of them, and ``_sizes[i]`` is their size.
         self._revisions: list[int] = []
         self._sizes: list[int] = []
         self._items: list[Item] = []
         self.restart(revision)
 
     def restart(self, revision: int) -> None:
-        """Clear the history, and restart it at this revision."""
+        """Forget all recorded changes. Recording continues with the changes after ``revision``."""
         self.begin = self.end = revision
         self._bytes = 0
         for column in (self._revisions, self._sizes, self._items):
@@ -51,10 +52,11 @@ class RecentChanges:
             self._trim()
 
     def _trim(self) -> None:
-        """Drop the oldest items until a quarter of the limit is free.
+        """Drop the oldest changes until the rest takes at most three quarters of ``bytes_max``.
 
-        Many are dropped at once, because each trim moves all remaining items. The newest item
-        always stays, however large, or no watcher could get past it.
+        Many are dropped at once, because each trim shifts the whole list. The newest item is kept
+        even if it is too large. Dropping it unsent would disconnect every watcher that has yet to
+        get it.
         """
         count = 0
         while self._bytes > self.bytes_max * 3 // 4 and count < len(self._items) - 1:
@@ -71,9 +73,10 @@ class RecentChanges:
 
 
 def iter_changes_by_revision(revision: int, item: Item) -> Iterator[tuple[int, Sequence[Change]]]:
-    """Yield (revision, changes) for each write in an item of the history.
+    """Yield (revision, changes) for each write in ``item``, a record of ``RecentChanges``.
 
-    An item may hold several SETs with consecutive revisions. ``revision`` is that of the last.
+    A tuple is a single write. A ``bytes`` object holds SET commands with consecutive revisions, and
+    the argument ``revision`` belongs to the last SET.
     """
     if isinstance(item, tuple):
         yield revision, item

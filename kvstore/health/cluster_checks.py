@@ -50,7 +50,8 @@ class ClusterStatus:
     cluster_id: str | None
     nodes: tuple[NodeReport, ...]
     members: tuple[MemberReport, ...]  # the members that the primary lists; empty without a primary
-    # One sentence for each warning or critical problem of particular nodes. ``with_flaws`` sets it.
+    # The texts of those ``problems`` that name specific nodes, and are warnings or critical.
+    # ``with_flaws`` sets it.
     flaws: tuple[str, ...] = ()
     # If another cluster has answered at this cluster's ports, a sentence that says which one; else
     # "".
@@ -64,7 +65,7 @@ class ClusterStatus:
 
     @property
     def is_known(self) -> bool:
-        """Whether the status is known: false if nodes answer, but all refuse access."""
+        """Whether the status could be read. False if every node that answers refuses our login."""
         # Ignore the witness. It has no data, so it does not know passwords that were set by ACL
         # SETUSER, and may refuse a login that the other nodes accept.
         tells = any(node.role and not node.witness for node in self.nodes)
@@ -72,16 +73,19 @@ class ClusterStatus:
 
     @property
     def is_unreachable(self) -> bool:
-        """Whether no node answers, and the tool manages none of their processes.
+        """Whether no node answers, and none is a local process that ``kv-cluster`` manages.
 
-        The cluster's state is then unknown: its nodes may be running where the tool can't reach
-        them.
+        The cluster's state is then unknown: its nodes may be running, but be unreachable from here.
         """
         return not any(node.alive or node.managed or node.overloaded for node in self.nodes)
 
     @property
     def unknown_reason(self) -> str:
-        """Why the cluster may be serving although too few nodes have answered the tool; else ""."""
+        """Explain why the cluster may be working although too few nodes have answered us.
+
+        For example, the primary may serve while this machine can't reach the other voters. Returns
+        "" if nothing suggests that the cluster works.
+        """
         heard = [node.node_id for node in self.nodes if node.heard_by and not node.learner]
         if self.primary:
             serves = heard and not self.healthy and self.node(self.primary).serving
@@ -118,14 +122,14 @@ class ClusterStatus:
 
     @property
     def outage_reason(self) -> str:
-        """A sentence that says why the cluster does not serve, or may not. For an unhealthy one."""
+        """For an unhealthy cluster, return a sentence on why it is down, or seems to be."""
         return outage(self).text
 
     @property
     def cut_links(self) -> dict[tuple[str, str], str]:
-        """Map each pair of voters (a, b) where a can't reach b to the reason.
+        """Return {(a, b): reason} for each voter a that can't reach a voter b.
 
-        Only voters that have answered the tool are included.
+        Only voters that have answered the status query are included.
         """
         voters = [node for node in self.nodes if node.voter and not node.problem]
         return {
@@ -143,10 +147,10 @@ class ClusterStatus:
 
     @property
     def empty_nodes(self) -> list[str]:
-        """The names of the members that run with an empty data directory and can't rejoin.
+        """The names of the members that have an empty data directory and can't rejoin.
 
-        They can't rejoin while the cluster has no majority, because only a primary could add them.
-        If the majority is not lost, the list is empty.
+        Only a primary could add such a member again. So members are listed only while the cluster
+        has lost its majority.
         """
         missed = {name for node in self.nodes if node.cluster_id for name in node.unreachable}
         unjoined = (
@@ -161,8 +165,8 @@ class ClusterStatus:
     def stranded_reason(self) -> str:
         """A sentence that says why the cluster is stranded, and what to do; "" if it is not.
 
-        A cluster is stranded if the running nodes are a majority only with the witness, which has
-        no data, and the one node that has the newest data is missing.
+        Stranded means that a majority runs, but can't elect a primary. That majority includes the
+        witness, which votes but has no data. The only node that has the latest writes is missing.
         """
         reports = (
             (node, each)
@@ -246,7 +250,8 @@ class ClusterStatus:
     def with_flaws(self, committed: int) -> ClusterStatus:
         """Return a copy of this status with ``problems`` and ``flaws`` filled in.
 
-        A node that has not applied the log up to the index ``committed`` is reported as lagging.
+        ``flaws`` has the texts of the warnings and critical problems that name specific nodes. A
+        node that has not applied the log up to the index ``committed`` is reported as lagging.
         """
         problems = merge(_reports(self, committed))
         flaws = tuple(each.text for each in problems if each.degrades and each.nodes)
@@ -257,7 +262,7 @@ class ClusterStatus:
 
 
 def outage(status: ClusterStatus) -> Problem:
-    """Return the problem that explains why an unhealthy cluster does not serve, or may not."""
+    """Return the main problem of an unhealthy cluster: why it is down, or seems so from here."""
     if status.is_unreachable:
         return Problem.of(Code.NODE_DOWN, "no node answers at the addresses in --endpoints")
     if not status.is_known:
@@ -277,8 +282,8 @@ def outage(status: ClusterStatus) -> Problem:
     text = _NO_MAJORITY
     if status.primary and not status.node(status.primary).serving:
         text = f"{status.primary} is primary, but can't serve now"
-    # The cure of NO_MAJORITY leads to disaster recovery. Do not report it while a majority may
-    # still be alive.
+    # The advice that comes with NO_MAJORITY is disaster recovery. So use a milder code while a
+    # majority may still be alive.
     if not status.has_lost_majority:
         return Problem.of(Code.NOT_SERVING, text)
     if empty := status.empty_nodes:
@@ -331,9 +336,9 @@ def able_voters(status: ClusterStatus) -> frozenset[str]:
         for node in status.nodes
         for each in observed_problems(node)
         for name in each.nodes
-        # CATCHING_UP counts only if another node reports it, as the primary does for a follower
-        # that lacks entries. A node that says so of itself may just apply them late, and still
-        # acknowledges them.
+        # A voter is excluded for CATCHING_UP only if another node reports that about it, as the
+        # primary does for a follower that lacks entries. If a voter reports it about itself, it may
+        # only be slow to apply entries, and can still acknowledge them.
         if each.code in _UNABLE or (each.code == Code.CATCHING_UP and name != node.node_id)
     }
 
@@ -360,9 +365,10 @@ def long_step(status: ClusterStatus, node: NodeReport) -> StepProgress | None:
 
 
 def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Iterable[Problem]]]:
-    """Yield (observer, problems) pairs for ``merge``: first the tool's, then each node's.
+    """Yield (who found them, problems) pairs for ``merge``.
 
-    The tool's observer name is "".
+    The first pair has the problems that this status check has found itself, under the name "". Then
+    come the problems that each node reports, under that node's name.
     """
     found = [
         replace(each, cure=NOBODY_HEARS_CURE) if each.code == Code.NODE_DOWN else each
@@ -397,10 +403,10 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
 
 
 def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:
-    """Whether the tool can judge this problem better than the node that reported it.
+    """Whether the status check, which has asked all nodes, knows better than ``observer``.
 
-    If so, the node's report is dropped unless the tool has found the same problem. Then it only
-    adds since when the problem exists.
+    If so, the node's report of ``problem`` counts only if the status check has found the same
+    problem. The report then contributes just the time at which the problem began.
     """
     is_membership = problem.code in (Code.NODE_DOWN, Code.LEARNER_AWAY, Code.OLD_VERSION)
     is_from_non_member = observer.problem is not None and problem.nodes != (observer.node_id,)
@@ -431,9 +437,9 @@ def _unready_nodes(
         for (first, second), why in status.cut_links.items()
         if node_ids is None or first in node_ids or second in node_ids
     ]
-    # If the cluster tolerates fewer failures than it should, the primary has usually not reached
-    # every voter yet. A full disk has the same effect, but waiting does not cure that, so it is not
-    # reported as catching up.
+    # No problem was found so far, yet fewer voters can acknowledge writes than the cluster has.
+    # Usually the primary just has not reached them all yet, so report CATCHING_UP. But don't if a
+    # disk is full, because CATCHING_UP suggests that waiting will help.
     is_full = any(p.code in _DISK_SPACE for n in rows for p in observed_problems(n))
     is_short = status.failures_tolerated < (status.voters - 1) // 2
     if is_short and not found and node_ids is None and not is_full:
@@ -519,8 +525,9 @@ def summarize(
             follows = bool(node.voter) and hears and node.disk != "stuck"
             node = replace(node, lag=max(0, behind), follows=follows)
         elif member and member.witness and node.locked and member.link == "up":
-            # The witness has refused the tool's login, because it knows only the user ``default``.
-            # Rely on the primary, which reports a working link to it.
+            # A witness knows only the user ``default``, so it has refused our login and told us
+            # nothing. The primary reports a working link to the witness, so treat the witness as
+            # healthy.
             node = replace(node, problem=None, follows=member.voter)
         following += node.follows
         rows.append(node)
@@ -562,9 +569,9 @@ def _hears(observer: NodeReport, node: NodeReport, nodes: Sequence[NodeReport]) 
     """Whether ``observer`` is a serving member that has a working link to ``node``."""
     if not (observer.cluster_id and observer.serving) or node.node_id not in observer.links_up:
         return False
-    # Secondaries send each other nothing while the cluster is idle, so one would not notice that
-    # another is frozen. So a secondary's link to a secondary counts only if no primary has answered
-    # the tool, and the node did not hang when the tool connected to it.
+    # A link between two secondaries is weak evidence. They send each other nothing while the
+    # cluster is idle, so the link stays up even if ``node`` is frozen. So ignore the link if we
+    # have a primary's report instead, or if ``node`` hung when we connected to it.
     are_secondaries = node.node_id != observer.primary and observer.role != "PRIMARY"
     if are_secondaries and (node.overloaded or any(each.role == "PRIMARY" for each in nodes)):
         return False

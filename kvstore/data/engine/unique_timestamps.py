@@ -7,13 +7,13 @@ Each node is a *source* of timestamps, and the process that runs the primary's s
 Rule 1: a source never repeats a timestamp. If its clock has not passed its last timestamp yet, it
 counts up from that timestamp.
 
-Rule 2: the timestamps of different sources, in microseconds, end in different decimal digits. So
-sources need no coordination. Scripts on the primary use the Raft term modulo 3, so that they don't
-collide with those of the previous primary even if the new one's clock is slightly behind. The
-digits 3 to 9 belong to the nodes, and a script on a secondary uses that node's digit.
+Rule 2: timestamps are in microseconds, and each source has its own last decimal digit. So sources
+never collide, and need no coordination. The digits 3 to 9 belong to the nodes, and a script on a
+secondary uses that node's digit. For scripts on the primary, the digit is the Raft term modulo 3.
+So a new primary whose clock is slightly behind does not repeat the previous primary's timestamps.
 
-Rule 3: with more than seven members, several nodes share a last digit. Their timestamps then differ
-in the tens.
+Rule 3: with more than seven members, several nodes share a last digit. The digits before it then
+tell them apart: one node's timestamps may end in 03, 23, 43, and another's in 13, 33, 53.
 
 This module reads no clock. The sources are ``kvstore/scripts/runner.py`` and
 ``kvstore/peers/time_command_clock.py``.
@@ -26,8 +26,9 @@ from typing import Final
 
 _SCRIPT_DIGITS: Final = 3
 _NODE_DIGITS: Final = 10 - _SCRIPT_DIGITS
-# The process that runs scripts is normally told which last digit its timestamps must have. On a
-# secondary it gets this value instead, which means: ask the node for each timestamp.
+# To keep TIME unique in the cluster, the process that runs scripts is normally assigned a digit in
+# which all its timestamps end. On a secondary it gets this value instead of a digit, which means:
+# ask the node for each timestamp.
 ASK_FOR_TIME: Final = -1
 # If the system clock is set back by at least this much, TIME jumps back with it, as in Redis.
 # Otherwise TIME, which must keep increasing, would nearly stand still until the clock had caught
@@ -36,9 +37,10 @@ CLOCK_STEP_BACK_US: Final = 1_000_000
 
 
 def timestamp_digit_for_term(term: int) -> int:
-    """Return the last digit for TIME's microseconds in the primary's scripts during this Raft term.
+    """Return the digit in which TIME's microseconds end, for scripts on this term's primary.
 
-    Consecutive terms get different digits, so that their timestamps can't collide.
+    A new primary's clock may be slightly behind the old one's. Consecutive terms get different
+    digits, so the new primary still can't repeat a timestamp.
     """
     return term % _SCRIPT_DIGITS
 
@@ -60,7 +62,9 @@ class UniqueTimestamps:
 
     def __init__(self) -> None:
         self._last_us = 0
-        self._latest_clock_us = 0  # the highest clock reading; ``_last_us`` may be ahead of it
+        # The highest system time seen so far. The last generated timestamp can be higher, because
+        # timestamps keep increasing even when the clock does not.
+        self._latest_clock_us = 0
 
     def next(self, now_us: int, remainder: int, modulus: int = 10) -> int:
         """Return the next timestamp that is at least ``now_us`` and has this remainder.

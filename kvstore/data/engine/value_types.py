@@ -29,10 +29,11 @@ class ValueType:
 
     def __init__(self, letter: str, name: str, parts: int = 1) -> None:
         self.letter = letter
-        self.prefix, self.code = letter.encode(), ord(letter)  # the letter as bytes and as an int
+        # An encoded value begins with the letter of its type, such as "l" for a list.
+        self.prefix, self.code = letter.encode(), ord(letter)
         self.name = name  # the name that TYPE returns
         self.parts = parts
-        self.empty = (b"",) * parts  # the parts of a value without content
+        self.empty = (b"",) * parts  # what ``pack`` takes as ``parts`` for an empty value
 
 
 LONG_STRING: Final = ValueType("b", "string")
@@ -73,7 +74,7 @@ def type_name_of(value: Value) -> str:
 
 
 def pack(kind: ValueType, parts: Sequence[bytes]) -> str:
-    """Encode a value as one ``str``: the letter of its type, followed by ``parts``."""
+    """Encode a value as one ``str``: a one-letter type tag, and then the byte strings ``parts``."""
     return pack_bytes(kind, parts).decode("latin-1")
 
 

@@ -27,7 +27,8 @@ def crc64(data: bytes, before: int = 0) -> int:
     for start in range(0, len(data), _CHUNK_BYTES):
         # This CRC is reflected: it takes the lowest bit of each byte first.
         chunk = data[start : start + _CHUNK_BYTES].translate(_REVERSED_BYTES)
-        # A CRC is the remainder of the data after 64 zero bits are appended.
+        # To compute a CRC, append 64 zero bits to the data, divide by the generator polynomial, and
+        # keep the remainder.
         bits = int.from_bytes(chunk, "big") << 64
         number = _fold(number << 8 * len(chunk) ^ bits, _SQUARES)
     for squares in reversed(range(_SQUARES)):

@@ -61,10 +61,11 @@ def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
 
 
 def with_field_expiry(key: bytes, fields: HashValue, reader: RdbReader) -> RdbValue:
-    """Return the hash ``fields`` with its field expiries added. Raises ValueError.
+    """Return the hash ``fields``, with an expiry time added to each field.
 
-    ``reader`` reads the RDB auxiliary field before the hash, which ``field_expiry_record`` wrote.
-    If that field is for another key, the hash is returned unchanged.
+    ``field_expiry_record`` saves those times in an AUX record before the hash, and ``reader`` reads
+    that record. If the record names another key, the hash is returned unchanged. Raises ValueError
+    if the record is incomplete.
     """
     ends_ms = {}
     try:

@@ -454,7 +454,8 @@ def _hash_from_template(names: Sequence[bytes], values: Sequence[bytes]) -> Hash
 def _read_inline_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
     names = _read_inline_template(reader)
     if is_packed:
-        _, *values = reader.read_packed(read_listpack)  # the first is the template's id
+        # Skip the first element, which is the id of the template (the list of field names).
+        _, *values = reader.read_packed(read_listpack)
         return _hash_from_template(names, values)
     return _hash_from_template(names, reader.read_strings(len(names)))
 
@@ -566,8 +567,8 @@ def _read_stream(reader: RdbReader, version: int) -> StreamValue:
 
 def _skip_idempotent_producers(reader: RdbReader) -> None:
     """Skip the state with which Redis 8.6 detects repeated XADDs (IDMP)."""
-    reader.read_length()  # skip for how long Redis remembers the ids that producers send
-    reader.read_length()  # skip how many of those ids it remembers
+    reader.read_length()  # skip IDMP-DURATION, the time for which message ids are remembered
+    reader.read_length()  # skip IDMP-MAXSIZE, the number of message ids that are remembered
     producers_count = reader.read_length()
     for _ in range(producers_count):
         reader.read_string()
@@ -622,7 +623,7 @@ def _stream_entries(first_id: StreamId, elements: Iterator[bytes]) -> Iterator[S
 
 
 def _check_counter_overflow(number: int) -> int:
-    """Return a counter that nodes will increment. Raises ValueError if it could overflow."""
+    """Return ``number``, or raise ValueError if it is so large that increments could overflow."""
     if number > _COUNT_MAX:
         raise ValueError
     return number

@@ -1,28 +1,30 @@
 """The consumer groups of a stream, stored in one sorted map (a ``BlockMap``).
 
-An element of that map is called a *row* here. Its name begins with a letter for its kind:
+An element of that map is called a *row* here. A row's name begins with a letter for its kind, and
+is followed by the fields shown:
 
-    name                        value
-    g, group name               group number, last delivered id, entries read
-    c, group, consumer name     consumer number, when it was last seen
-    n, number                   the name of the group or consumer with that number
-    p, group, id                a pending entry: its consumer, delivery time and delivery count
-    o, consumer, id             nothing: an index of each consumer's pending entries
-    t, group, time, sequence    the id of a pending entry: an index by delivery time
+    letter  rest of the name         value
+    g       group name               group number, last delivered id, entries read
+    c       group, consumer name     consumer number, when it was last seen
+    n       number                   the name of the group or consumer with that number
+    p       group, id                a pending entry: its consumer, delivery time and count
+    o       consumer, id             nothing: an index of each consumer's pending entries
+    t       group, time, sequence    the id of a pending entry: an index by delivery time
 
 The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A
-group gets the index with its first CLAIM or XNACK, so other groups do not pay for it. From then on
-its deliveries are numbered, to order those within one millisecond. That sequence number is added to
-the entry's ``p`` row, and the ``g`` row stores the latest one. An entry that XNACK has released
-belongs to NO_CONSUMER, and has the delivery time 0.
+group gets the index with its first CLAIM or XNACK, so other groups do not pay for it. Several
+entries can be delivered in the same millisecond, so an indexed group also gives each delivery a
+sequence number. That number is added to the entry's ``p`` row, and the ``g`` row stores the latest
+one. An entry that XNACK has released belongs to NO_CONSUMER, and has the delivery time 0.
 
 Rows refer to groups and consumers by number rather than by name, which saves memory when there are
 a million pending entries. No counters are stored, because the map can quickly count the rows in a
 range. ``kvstore/data/stream/group_commands.py`` has the commands.
 
 Commands use Unix time, as Redis does. But the rows store *cluster time*, which does not jump when a
-system clock is set, so idle times stay correct. Rows that were last written before the cluster
-reached level 7 hold Unix time instead. _CLUSTER_TIME_BASE tells the two apart.
+system clock is set, so idle times stay correct. That needs feature level 7 on all members (see
+``kvstore/version.py``). Rows that were last written at a lower level hold Unix time instead.
+_CLUSTER_TIME_BASE tells the two apart.
 """
 
 from __future__ import annotations
@@ -48,8 +50,9 @@ _IDLE_ROW: Final = b"t"
 # The owner of the pending entries that XNACK has released. Real consumers are numbered from 1.
 NO_CONSUMER: Final = 0
 
-# Delivery and seen times are stored on the cluster's own clock, with this offset added. Older data
-# holds Unix times instead, which may be any 64-bit number. The offset tells the two apart.
+# A stored time, such as an entry's delivery time, can be on either of two clocks. Older data has
+# Unix time, which fits in 64 bits. Newer data has the cluster's own clock plus this offset, so it
+# never fits in 64 bits.
 _CLUSTER_TIME_BASE: Final = 2**65
 _TIME_MAX: Final = 2**64 - 1
 
@@ -83,8 +86,9 @@ class ConsumerGroup:
     # The entries-read of XINFO GROUPS: how many entries, including deleted ones, were ever added
     # with ids up to ``last_id``. None if unknown.
     read_count: int | None
-    # A counter of deliveries, which orders pending entries that have the same delivery time. None
-    # until XREADGROUP CLAIM or XNACK makes the group index its entries by that time.
+    # The sequence number of the latest delivery. These numbers order the entries that were
+    # delivered in the same millisecond. None until the group's first XREADGROUP CLAIM or XNACK, the
+    # only commands that need that order.
     sequence: int | None = None
 
     def save(self) -> None:
@@ -147,9 +151,9 @@ class ConsumerGroup:
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove a consumer and its pending entries; returns their count."""
         count = self.pending_count_of(consumer.number)
-        # The other branches are faster, but leave the remaining data split into blocks differently
-        # than older versions do. Nodes compare the hashes of their blocks, so those branches are
-        # used only once all members have them.
+        # While any member runs an older version, remove the entries as that version does. The
+        # ``elif`` and ``else`` below are faster, but split the remaining data into different
+        # blocks. Nodes compare the hashes of their blocks, so all nodes must use the same method.
         if self.context.level < STREAM_CLAIMS_LEVEL:
             self.acknowledge([pending.id for pending in self.pending_of(consumer.number)])
         elif count == self.pending_count:
@@ -319,7 +323,7 @@ class ConsumerGroup:
             yield unpack_id(name), self._unix_ms(time)
 
     def remove_from_idle_index(self, entry_ids: Iterable[int]) -> None:
-        """Stop offering these pending entries to XREADGROUP CLAIM, because they were deleted."""
+        """Make XREADGROUP CLAIM skip these pending entries, which are gone from the stream."""
         self._unindex(self.rows.get_all(map(self._pending_row_key, entry_ids)).values())
 
     def _unindex(self, values: Iterable[bytes]) -> None:
@@ -420,7 +424,7 @@ class EntriesReadEstimator:
         self._gap_id = stream.last_deleted_id if has_gap else 0
 
     def _entries_up_to(self, number: int) -> int | None:
-        """Return how many entries were ever added with ids up to ``number``; None if unknown."""
+        """Count the entries ever added whose id is at most ``number``. Return None if unknown."""
         if not self._added:
             return 0
         last_id = self._stream.last_id
@@ -437,12 +441,12 @@ class EntriesReadEstimator:
         return 0 < self._gap_id >= group.last_id
 
     def advance(self, group: ConsumerGroup, number: int) -> None:
-        """Update a group's last id and entries-read, as it reads the entry ``number``."""
+        """Update the group's last id and entries-read as it reads the entry id ``number``."""
         if self._stream.context.level >= REDIS_8_8_LEVEL:
             may_skip = self._is_behind_all(group) or self._has_gap_ahead(group)
         else:
-            # Until all members are upgraded, count as Redis 7.0 does. It simply adds 1, even if
-            # entries that the group never read were trimmed or deleted just before this one.
+            # Until all members are upgraded, compute entries-read as Redis 7.0 does. Redis 7.0 adds
+            # 1 per entry read, even if the group has skipped entries that were trimmed or deleted.
             may_skip = number <= self._gap_id
         if group.read_count is not None and not may_skip:
             group.read_count += 1
@@ -464,14 +468,14 @@ class EntriesReadEstimator:
 
 
 def _row_kind_upper_bound(kind: bytes) -> bytes:
-    """Return an exclusive upper bound for all names that begin with the letter ``kind``."""
+    """Return the byte after the one-byte prefix ``kind``, as the end of a range: b"p" -> b"q"."""
     return bytes((kind[0] + 1,))
 
 
 def _row_range(kind: bytes, number: int) -> tuple[bytes, bytes]:
-    """Return the [start, stop) range of the names that begin with ``kind`` and then ``number``.
+    """Return the [start, stop) range of the map keys with the prefix ``kind + pack_int(number)``.
 
-    For example, that range holds all pending entries of one group.
+    For example, ``_row_range(_PENDING_ROW, 3)`` covers all pending entries of group 3.
     """
     return kind + pack_int(number), kind + pack_int(number + 1)
 

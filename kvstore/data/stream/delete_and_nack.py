@@ -88,7 +88,7 @@ def _parse_ids_clause(argv: Argv, at: int, not_positive: str, too_few: str) -> A
     parse_xdelex,
 )
 def xdelex(keys: Keyspace, key: bytes, parsed: DeleteArgs) -> Reply:
-    """Deletes entries. Returns for each id 1, -1 if it is missing, or 2 if ACKED has kept it."""
+    """Deletes entries. Returns a code for each id: 1 deleted, -1 not found, 2 kept by ACKED."""
     policy, entry_ids = parsed
     stream = open_stream(keys, key)
     kept, deleted = _delete_entries(stream, policy, entry_ids, is_changed=False)
@@ -101,8 +101,9 @@ def xdelex(keys: Keyspace, key: bytes, parsed: DeleteArgs) -> Reply:
     parse_xackdel,
 )
 def xackdel(keys: Keyspace, key: bytes, group: bytes, parsed: DeleteArgs) -> Reply:
-    """Acknowledges entries and deletes them. Returns for each id 1, -1 if it was not pending, or 2 if
-    ACKED has kept it.
+    """Acknowledges entries and deletes them.
+
+    Returns a code for each id: 1 if deleted, -1 if not pending, 2 if the option ACKED has kept it.
     """
     policy, entry_ids = parsed
     stream = open_stream(keys, key)
@@ -139,8 +140,9 @@ def _deletion_reply_codes(
 ) -> Reply:
     """Return the reply of XDELEX or XACKDEL, which has a code for each requested id.
 
-    The ids in ``kept`` get the code _REFERENCED, and those in ``first`` get their code from there.
-    All others get _MISSING, and so does an id from ``first`` that is requested a second time.
+    ``kept`` holds the ids that were not deleted because a group still needs them. ``first`` maps an
+    id to the code for its first occurrence in ``entry_ids``. A repeat of that id gets _MISSING, and
+    so does an id that is in neither argument.
     """
     return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in entry_ids]
 
@@ -206,7 +208,8 @@ def xnack(keys: Keyspace, key: bytes, group: bytes, options: NackOptions) -> Rep
     stream, found = open_group(keys, key, group)
     former = found.find_all_pending(options.entry_ids)
     counts = {each.id: each.deliveries for each in former}
-    released: dict[int, PendingEntry] = {}  # in the order in which they will be claimed
+    # The order of this dict is the order in which XREADGROUP CLAIM will deliver the entries.
+    released: dict[int, PendingEntry] = {}
     released_count = 0
     for entry_id in options.entry_ids:
         if entry_id in counts or (options.is_forced and stream.entries.find(entry_id)):

@@ -37,8 +37,9 @@ class StreamEntries(BlockMap):
 
     def __init__(self, blocks: Blocks, part: bytes = b"", layouts: bytes = b"") -> None:
         super().__init__(blocks, part)
-        # The encoded lists of field names, which entries refer to instead of repeating the names.
-        # ``append`` may change this, and the caller must save it in the stream's header.
+        # Entries often have the same field names. So each distinct list of names (a *layout*) is
+        # encoded once here, and entries refer to it by number. ``append`` may add a layout, so the
+        # caller must save ``layouts`` in the stream's header afterwards.
         self.layouts = layouts
         # A cache of the last entry's id, or 0 if it is not cached. Trimming does not reset it, so
         # it must be ignored while the stream is empty.
@@ -147,9 +148,9 @@ class StreamEntries(BlockMap):
 
 @lru_cache(maxsize=100)
 def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
-    """Decode a stream's shared lists of field names.
+    """Decode ``layouts``, the lists of field names that a stream's entries refer to by number.
 
-    Each becomes a template with gaps for an entry's values: [name, b"", name, b"", ...].
+    Each list gets an empty slot after each name, for an entry's value: [name, b"", name, b"", ...].
     """
     return [
         [text for name in layout.split(VALUE_MARK) for text in (unescape(name), b"")]
@@ -158,10 +159,10 @@ def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
 
 
 def _intern_layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
-    """Look up these field names among the stream's shared lists of names, and add them if new.
+    """Find or add ``names`` in ``layouts``, the encoded lists of field names that entries share.
 
-    Return (the list's number as one byte, the updated ``layouts``). The number is b"" if the names
-    are new and ``layouts`` is full.
+    Return (the list's number as one byte, the updated ``layouts``). The number is b"" if the list
+    is new and ``layouts`` has no space for it.
     """
     if sum(map(len, names)) > LAYOUTS_BYTES_MAX:
         return b"", layouts

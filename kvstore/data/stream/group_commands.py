@@ -270,10 +270,10 @@ def _parse_xreadgroup_start_id(text: bytes) -> int:
     level_of=cluster_level_for_xreadgroup,
 )
 def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
-    """Returns entries for a consumer of a group. The id > asks for new ones, and with CLAIM for
-    idle ones too.
+    """Returns entries for a consumer of a group.
 
-    This function never blocks. With BLOCK, the node runs it again when there is data.
+    The id > asks for new entries. With CLAIM, it also claims idle pending entries. BLOCK is handled
+    outside this function, which the node calls again when there is data.
     """
     assert options.group is not None
     where = " in XREADGROUP with GROUP option"
@@ -327,8 +327,8 @@ def _read_with_claim(
             entries[number] = entry
         else:
             deleted.append(number)
-    # Pending entries that were deleted from the stream can't be claimed, so let later searches for
-    # idle entries skip them. As in Redis, they stay in the pending list.
+    # Some pending entries were deleted from the stream, and can't be claimed. Remove them from the
+    # index that CLAIM searches. As in Redis, they stay in the pending list.
     group.remove_from_idle_index(deleted)
     pending = {each.id: each for each in group.find_all_pending(entries)}
     former = [pending[number] for number in entries]
@@ -366,7 +366,7 @@ def _next_delivery_count(stream: Stream, pending: PendingEntry) -> int:
 def _redeliver_pending(
     stream: Stream, group: ConsumerGroup, options: XreadOptions, after: int
 ) -> list[Reply]:
-    """Deliver a consumer's own pending entries after an id once more, and return the reply."""
+    """Redeliver the consumer's pending entries with ids above ``after``, and return the reply."""
     consumer, event = _touch_consumer(stream, group, options.consumer)
     owned = [*islice(group.pending_of(consumer, after + 1), options.count)]
     entries = [(pending, stream.entries.find(pending.id)) for pending in owned]
@@ -456,8 +456,8 @@ def _pending_summary(group: ConsumerGroup) -> list[Reply]:
 
 # ---- Claiming ----------------------------------------------------------------------------------
 
-# XAUTOCLAIM's default COUNT, and how many pending entries it may examine for each that COUNT asks
-# for.
+# XAUTOCLAIM's default COUNT. One call examines at most COUNT * _AUTOCLAIM_ATTEMPTS_FACTOR pending
+# entries.
 _AUTOCLAIM_COUNT_DEFAULT: Final = 100
 _AUTOCLAIM_ATTEMPTS_FACTOR: Final = 10
 _COUNT_MAX: Final = INT64_MAX // 16
@@ -588,7 +588,7 @@ class _Claim:
             self._taken.append((pending, entry))
 
     def assign_to(self, name: bytes) -> list[Reply]:
-        """Assign the collected entries to this consumer; returns XCLAIM's reply."""
+        """Make consumer ``name`` the owner of the claimed entries, and return XCLAIM's reply."""
         options, event = self._options, ""
         if self._taken:
             consumer, event = _touch_consumer(self._stream, self._group, name)

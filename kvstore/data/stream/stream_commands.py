@@ -97,7 +97,7 @@ _WITHOUT_OPTIONS: Final = XaddOptions(TrimOptions())
 _MAXLEN: Final = frozenset((b"MAXLEN", b"maxlen"))
 
 
-@lru_cache(maxsize=64)  # applications use few distinct lengths
+@lru_cache(maxsize=64)  # applications use only a few different MAXLEN values
 def _approximate_maxlen_options(threshold: bytes) -> XaddOptions:
     """Return the parsed options of an XADD with ``MAXLEN ~ threshold``. Raises BadRequestError.
 
@@ -369,7 +369,7 @@ def _reply_chunks(entries: Iterator[StreamEntry], count_max: int) -> Iterator[Re
 
 @dataclass(slots=True)
 class XreadOptions:
-    """The options of XREAD and XREADGROUP, and their streams with an id each."""
+    """The parsed arguments of XREAD or XREADGROUP. ``streams`` holds (key, id) pairs."""
 
     count: int | None = None
     group: bytes | None = None

@@ -25,7 +25,8 @@ _ID_BYTES: Final = 16
 # 64-bit number, and it keeps growing from there.
 _COUNT_BYTES: Final = 16
 # The header: a marker byte, the last id, the highest deleted id, and the count of removed entries.
-# The marker is ELEMENT_MARK, so that the header is not mistaken for a pointer to blocks.
+# A stored field holds either its content or a pointer to content that is stored elsewhere. The
+# marker byte (ELEMENT_MARK) shows that this is content.
 _HEADER: Final = struct.Struct(f">c{_ID_BYTES}s{_ID_BYTES}s{_COUNT_BYTES}s")
 
 NODE_ENTRIES: Final = 100  # the entries in one node of Redis' radix tree

@@ -23,8 +23,9 @@ from kvstore.data.table.moved_objects import Originals, move_bytes, move_int
 CHUNK_MAX: Final = 64
 _CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter chunk is merged with a neighbour
 _LOADED_CHUNK: Final = 3 * CHUNK_MAX // 4
-# ``load`` sorts the entries in batches of about _SAMPLE_STEP * _SAMPLES_PER_PART, so that each
-# batch fits into the processor's cache.
+# ``load`` sorts the entries in groups that fit into the processor's cache. To find the boundaries
+# between the groups, it samples one entry in _SAMPLE_STEP, and puts _SAMPLES_PER_PART samples into
+# each group.
 _SAMPLE_STEP: Final = 256
 _SAMPLES_PER_PART: Final = 16
 
@@ -97,7 +98,10 @@ class ExpiryIndex:
         return names[at]
 
     def replace_name(self, expiry: int, name: bytes) -> None:
-        """Make an existing entry use the object ``name``, so that the old copy can be freed."""
+        """Replace a key name in the index with ``name``, an equal copy at a new address.
+
+        The old ``bytes`` object can then be freed, which defragments memory.
+        """
         chunk = self._chunk_of(expiry, name)
         names = self._names[chunk]
         at = names.index(name, bisect_left(self._expiries[chunk], expiry))
@@ -125,8 +129,8 @@ class ExpiryIndex:
     def _split(self, chunk: int) -> None:
         names, expiries = [*self._names[chunk]], self._expiries[chunk]
         half = len(names) // 2
-        # An entry's chunk is found by (expiry, name), but within a chunk equal expiries are in any
-        # order. So sort the entries that share the middle expiry by name before cutting there.
+        # Lookups choose a chunk by (expiry, name), but inside a chunk the keys with equal expiry
+        # are unsorted. The split may fall among such keys, so sort those by name first.
         equal = slice(bisect_left(expiries, expiries[half]), bisect_right(expiries, expiries[half]))
         names[equal] = sorted(names[equal])
         self._names[chunk : chunk + 1] = tuple(names[:half]), tuple(names[half:])
@@ -157,8 +161,8 @@ class ExpiryIndex:
         expiries, names = array("q", [expiries[at] for at in order]), [names[at] for at in order]
         sorted_to = 0
         for start in range(0, len(names), _LOADED_CHUNK):
-            # An entry's chunk is found by (expiry, name). So if a chunk begins in the middle of a
-            # run of equal expiries, that run must be sorted by name.
+            # Lookups choose a chunk by (expiry, name), but the keys are sorted only by expiry so
+            # far. Where keys with equal expiry span a chunk boundary, sort them by name too.
             if start >= sorted_to:
                 first = bisect_left(expiries, expiries[start], sorted_to, start)
                 sorted_to = bisect_right(expiries, expiries[start], start)

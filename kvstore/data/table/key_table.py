@@ -43,7 +43,8 @@ SHARDS: Final = 1 << _SHARD_BITS
 SHARD_SHIFT: Final = POSITION_BITS - _SHARD_BITS
 # A table with more keys than this is split into shards. At this size, the split takes 2 ms.
 UNSHARDED_KEYS_MAX: Final = 8192
-_MOVED_KEYS: Final = 100  # keys whose index entries one step of defragmentation updates
+# Defragmentation moves keys, and then updates the indexes for this many keys at a time.
+_MOVED_KEYS: Final = 100
 # One call of ``external_page`` stops after examining about this many keys, which takes 2 ms.
 _PROBES_MAX: Final = 16_000
 
@@ -118,10 +119,11 @@ class KeyTable:
         return (self.decode(*item) for shard in self.shards for item in shard.items())
 
     def decode(self, key: bytes, record: bytes, shared: bytes = b"") -> Row:
-        """Decode the bytes that the table stores for a key into (key, version, expiry, value).
+        """Decode the bytes that a table stores for a key into (key, version, expiry, value).
 
-        A long string (kind SHARED) is not part of ``record``, and is looked up in this table. If
-        ``record`` comes from another table, pass the string as ``shared``.
+        A long string value is stored separately from ``record``. It is looked up in this table,
+        unless the caller passes it as ``shared``. The caller must do so if another table stored the
+        record.
         """
         if record[0] & EXPIRES:
             kind, expiry, version = unpack_expiring_header(record)
@@ -181,18 +183,18 @@ class KeyTable:
     def external_page(
         self, position: int, keys_max: int, string_bytes_min: int
     ) -> tuple[list[bytes], int]:
-        """Return one page of a scan over only the keys with large values, and the next cursor.
+        """Like SCAN, but find only keys with large values. Return (keys, next cursor).
 
-        The scan finds the values that are split into blocks, and the separately stored strings of
-        at least ``string_bytes_min`` bytes. The cursor works as in ``ScanOrder.page``. A page may
-        be empty even if more keys follow.
+        A value is large if it is split into blocks, or is a string of at least ``string_bytes_min``
+        bytes. Strings of up to EMBEDDED_BYTES_MAX are never found. The cursor works as in
+        ``ScanOrder.page``. A page may be empty even if more keys follow.
         """
         found: list[bytes] = []
-        # ``span`` is how many consecutive items of ``shard_at`` are the same dict: 1 in a sharded
-        # table, and all of them in a small table.
+        # ``shard_at`` always has SHARDS slots, and ``span`` is the number of slots per dict. A
+        # large table has a dict for each slot. In a small table, all slots point to one dict.
         span, probes = SHARDS // len(self.shards), 0
-        # Start no further shard once the page is half full. If only some of that shard's keys
-        # fitted into the page, the next call would have to examine the whole shard again.
+        # Stop once half of ``keys_max`` keys are found. The next shard's keys might not all fit
+        # into this page, and the next call would then have to examine that whole shard again.
         while position < POSITIONS and 2 * len(found) < keys_max and probes < _PROBES_MAX:
             first = (position >> SHARD_SHIFT) // span * span
             shard, end = self.shard_at[first], first + span << SHARD_SHIFT
@@ -275,7 +277,11 @@ class KeyTable:
         return old
 
     def put_names(self, names: Sequence[bytes]) -> None:
-        """Add keys that do not exist yet, as empty strings. Several times as fast as ``put``."""
+        """Add placeholder keys with empty values, several times as fast as ``put`` would.
+
+        The script worker uses this when it has fetched key names without their values. None of the
+        keys may exist yet.
+        """
         self.count += len(names)
         if self.count > UNSHARDED_KEYS_MAX and len(self.shards) == 1:
             self._split()
@@ -285,7 +291,7 @@ class KeyTable:
         self._scan_order = None
 
     def remove_name(self, key: bytes) -> None:
-        """Remove a placeholder key that ``put_names`` added. It must not have been set since."""
+        """Remove a key that ``put_names`` added with no value. It must not have been set since."""
         del self.shard_at[crc32(key) >> SHARD_SHIFT][key]
         self.count -= 1
         if self._scan_order is not None and not self._scan_order.touch(key, is_new=False):
@@ -327,9 +333,10 @@ class KeyTable:
         self._scan_order = None
 
     def defragment_shard(self, number: int) -> Iterator[Originals]:
-        """Reallocate the keys and values of one shard, in steps, to defragment memory.
+        """Copy the keys and values of one shard to new addresses, to defragment memory.
 
-        The keys keep their order. Each step yields the old objects, for the caller to free.
+        The keys keep their order. This generator yields often, so that other work can run in
+        between. It yields the objects that it has replaced, for the caller to free.
         """
         old, span = self.shards[number], SHARDS // len(self.shards)
         names = [*map(move_bytes, old)]
@@ -371,9 +378,10 @@ class KeyTable:
     ) -> tuple[int, int]:
         """Fill an empty table. Return (sum of the keys' hashes, bytes of all keys and values).
 
-        ``on_text`` lets the caller index the values of type ``str``, which are collections and very
-        long strings. It is skipped for a value whose first two characters are in ``plain_texts``.
-        Raises TypeError, ValueError or struct.error for a malformed row.
+        Collections and very long strings are encoded as ``str``. ``on_text`` is called for each
+        such value, so that the caller can index it. ``plain_texts`` holds the two-character
+        prefixes of the values that need no such call. Raises TypeError, ValueError or struct.error
+        for a malformed row.
         """
         total = size_bytes = count = text_count = 0
         names, expiries, shard_at = list[bytes](), array("q"), self.shard_at

@@ -24,9 +24,9 @@ class LazyFree:
 
     def __init__(self) -> None:
         self._jobs: deque[Iterator[int]] = deque()
-        # Until ``step`` is first called, nothing is queued and memory is freed at once. Otherwise
-        # the queue would only grow where nobody calls ``step``: in the process that runs scripts,
-        # in offline tools, and while a node starts.
+        # Some users never call ``step``, which empties the queue: the process that runs scripts,
+        # offline tools, and a node that is starting. So until the first call of ``step``, memory is
+        # freed at once instead of being queued.
         self._is_stepped = False
 
     def add(self, job: Iterator[int]) -> None:
@@ -59,8 +59,8 @@ class LazyFree:
 def release(containers: list[Any]) -> Iterator[int]:
     """Drop the references in ``containers`` one by one, and yield the length of each container.
 
-    That frees a container unless someone else refers to it. It is not emptied, so they can go on
-    using it.
+    Dropping the last reference frees a container. The containers are not cleared, because other
+    code may still be using them.
     """
     while containers:
         yield len(containers.pop())

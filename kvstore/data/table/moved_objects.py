@@ -1,9 +1,10 @@
 """Helpers that reallocate objects, for ``kvstore/memory/defragmenter.py``.
 
-To *move* an object is to replace it with an equal copy at a new address. Python allocates small
-objects from *arenas* of 1 MiB, and can release an arena only when it is empty. Each step of
-defragmentation moves some objects, and returns the small *originals*. The defragmenter decides when
-to free them, which influences where Python puts the next copies.
+Python allocates small objects from *arenas* of 1 MiB, and can release an arena only when it is
+empty. To *move* an object is to replace it with an equal copy at a new address. The replaced object
+is the *original*. Code that moves objects hands the originals that lie in arenas to the
+defragmenter. The defragmenter decides when to free them, which influences where Python puts the
+next copies.
 """
 
 from __future__ import annotations

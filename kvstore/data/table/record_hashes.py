@@ -16,13 +16,15 @@ RecordHash = Callable[[bytes, bytes | str, int, int], int]  # (key, value, versi
 
 
 def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
-    """Hash a key with its value, version and expiry. Only clusters at level 1 use another hash.
+    """Hash a key with its value, version and expiry.
 
     The hash detects bugs and bad memory, not attacks. It includes the key's length, because
-    otherwise the key ``ab`` with the value ``c`` would hash like ``a`` with ``bc``.
+    otherwise the key ``ab`` with the value ``c`` would hash like ``a`` with ``bc``. A cluster at
+    the oldest feature level, 1, uses a different hash function.
     """
-    # A ``str`` is a collection or a very long string. Its version is added outside the CRC, so a
-    # write that changes only the version can update the hash without computing the CRC again.
+    # Collections and very long strings are encoded as ``str``. A write to such a key may change
+    # only the key's version, and leave the ``str`` as it is. So the version is added after the
+    # CRC, and that write need not compute the CRC again.
     if type(value) is str:
         weight = version_hash_multiplier(key)
         return crc32(value.encode("latin-1"), weight) + version * weight + expires_at

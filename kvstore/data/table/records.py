@@ -12,17 +12,18 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-# The first byte of a key's record says what the key holds: STRING (a short string), TEXT or SHARED.
-# The flag EXPIRES is added if the key has an expiry.
+# The first byte of a key's record is one of three kinds of value: STRING, TEXT or SHARED. The flag
+# EXPIRES is added if the key has an expiry. STRING is a short string.
 STRING: Final = 0
 EXPIRES: Final = 1
-# A collection or a very long string, encoded as in ``kvstore/data/engine/value_types.py``.
+# A value that is encoded as a Python ``str``, hence the name: a collection or a very long string.
+# See ``kvstore/data/engine/value_types.py``.
 TEXT: Final = 2
 SHARED: Final = 4  # a long string, kept as a separate object so that reads need not copy it
 
 # A string up to this size is stored together with its key's version and expiry, so each read has to
-# copy it out. A longer string is a separate object, which all reads share. Otherwise a few
-# kilobytes of pipelined GETs could allocate gigabytes of copies.
+# copy it out. If long strings were copied too, a few kilobytes of pipelined GETs could allocate
+# gigabytes. So a longer string is a separate object, which all reads share.
 EMBEDDED_BYTES_MAX: Final = 1024
 
 _HEADER: Final = struct.Struct(">Bq")
@@ -39,9 +40,11 @@ def live_string_bounds(now_ms: int, unix_ms: int) -> tuple[bytes, bytes]:
     """Return (low, high), with which a record can be tested for expiry without decoding it.
 
     ``low <= record < high`` holds exactly if the record is a short string with an expiry that has
-    not passed. That works because a record begins with its kind and its big-endian expiry. An
-    expiry given in Unix time is stored negated, so it sorts after all positive ones, and reaches
-    ``high`` when it passes.
+    not passed. That works because a record begins with its kind and its big-endian expiry.
+
+    An expiry on the cluster's clock is positive, and has passed if it is below ``low``. An expiry
+    in Unix time is stored negated. As bytes, negative numbers sort after all positive ones, and the
+    earliest time sorts last. So such an expiry has passed if it is at or above ``high``.
     """
     kind = STRING | EXPIRES
     return pack_header(kind, now_ms + 1), pack_header(kind, -max(unix_ms, 1))

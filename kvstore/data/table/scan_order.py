@@ -40,7 +40,11 @@ class _SortedShard:
 
 
 class ScanOrder:
-    """Divides a table's keys into pages for SCAN. It caches the most recently sorted shards."""
+    """Divides a table's keys into pages for SCAN.
+
+    SCAN returns the keys of each shard in the order of their CRCs. That order is cached for the
+    shards that were scanned most recently.
+    """
 
     def __init__(self, shards: Sequence[Collection[bytes]]) -> None:
         """Each shard must cover an equal range of CRCs, and their number must be a power of two."""

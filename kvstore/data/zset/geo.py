@@ -384,22 +384,23 @@ def _search_points(
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
     within, has_distances = AreaFilter(center, area), b"WITHDIST" in search.fields
-    # Use the faster, approximate distances if possible. They save nothing if the reply needs the
-    # exact distance of every match anyway. A write must not use them, because they come from the C
-    # library and may differ between nodes.
+    # Use the faster, approximate distances, except in two cases. If the reply shows the exact
+    # distance of every match, estimating first would be extra work. If the result is stored, all
+    # nodes must agree on it, but the estimates use the C math library and may differ between nodes.
     shows_all = has_distances and (search.limit is None or search.is_any)
     estimates = within.can_estimate and search.target is None and not shows_all
     select = within.estimate if estimates else within.select
     pages = _pages(keys.blocks, members, geohash.covering_cells(center, area), within)
-    # Except with ANY, find all ranges before computing any distance. If they are too many to read
-    # under the store lock, the command is then aborted early, and little work is lost when it is
-    # retried on a snapshot.
+    # A search that is too large to run under the store lock is aborted, and retried on a snapshot.
+    # Collect all ranges of members before computing any distance, so that an abort comes early and
+    # wastes little work. With ANY, fetch the ranges lazily, because the search may stop early.
     points: Iterator[GeoMatch] = chain.from_iterable(
         select(*members.columns(*page)) for page in (pages if search.is_any else [*pages])
     )
     if search.target is not None and is_large(keys, len(members), 0):
         if search.limit is None or search.is_any:
-            return islice(points, search.limit)  # no sorting: a sorted set orders itself
+            # The matches are stored in a sorted set, so they need no sorting here.
+            return islice(points, search.limit)
         nearest = heapq.nlargest if search.order == b"DESC" else heapq.nsmallest
         held = chain(_while_they_fit(keys, islice(points, search.limit)), points)
         return nearest(search.limit, held, key=_DISTANCE)

@@ -21,14 +21,15 @@ _POLE: Final = 90.0
 
 # A geohash halves the range of longitudes, and that of latitudes, this many times.
 _STEPS: Final = 26
-# The width of the smallest geohash cell in degrees, divided by LONGITUDE_MAX. Likewise for its
-# height and LATITUDE_MAX.
+# The smallest geohash cell is ``_SMALLEST_SHARE * LONGITUDE_MAX`` degrees wide, and
+# ``_SMALLEST_SHARE * LATITUDE_MAX`` degrees high.
 _SMALLEST_SHARE: Final = 2.0 ** (1 - _STEPS)
 _EARTH_RADIUS_M: Final = 6372797.560856
 _EARTH_HALF_M: Final = 20037726.37  # half the circumference of the earth
 _RADIAN: Final = 0.017453292519943295
-# A search area gets no bounding box if it reaches further from its centre than _LARGE_M metres, or
-# _WIDE degrees of longitude. The map distorts such an area too much.
+# A box of longitudes and latitudes approximates a search area well only if the area is small. So
+# ``bounding_box`` returns None if the area extends more than _LARGE_M metres, or _WIDE degrees of
+# longitude, from its centre.
 _LARGE_M: Final = 500_000.0
 _WIDE: Final = 10.0
 _LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
@@ -159,7 +160,7 @@ class _Axis(NamedTuple):
     ``high``.
     """
 
-    number: int  # the index of the interval that contains the search's centre
+    number: int  # which of the axis' 2**steps equal intervals contains the search's centre
     limit: float
     steps: int
     low: float
@@ -169,7 +170,7 @@ class _Axis(NamedTuple):
         return self._replace(number=self.number // 2, steps=self.steps - 1)
 
     def neighbour(self, step: int) -> int:
-        """The index of a neighbouring interval, wrapping around at the ends."""
+        """The index of the grid interval ``step`` away from the centre's, wrapping around."""
         return (self.number + step) % (1 << self.steps) if step else self.number
 
     def edge(self, index: int) -> float:
@@ -177,14 +178,15 @@ class _Axis(NamedTuple):
 
     @property
     def is_covered(self) -> bool:
-        """Whether the search area lies within the centre's interval and the two next to it."""
+        """Whether three grid intervals cover the search area: the centre's and its neighbours."""
         first, last = self.neighbour(-1), self.neighbour(1)
         return self.edge(first) <= self.low and self.high <= self.edge(last + 1)
 
     def needs(self, step: int) -> bool:
-        """Return whether the search area may reach into an interval, so that it must be scanned.
+        """Whether one interval of the geohash grid on this axis may overlap the search area.
 
-        ``step`` is 0 for the interval with the search's centre, and -1 or 1 for its neighbours.
+        ``step`` selects the interval: 0 contains the search's centre, -1 is the one before, and 1
+        is the one after.
         """
         if step < 0:
             return self.edge(self.number) >= self.low
@@ -192,7 +194,7 @@ class _Axis(NamedTuple):
 
 
 def _estimate_geohash_precision(center: GeoPoint, area: SearchArea) -> int:
-    """Return the number of bisections after which a cell is about as large as the area."""
+    """Return the geohash precision, in bits per axis, whose cells are about the area's size."""
     half_width, half_height = area.half_width_m, area.half_height_m
     radius_m = half_width
     if not area.is_circle:
@@ -307,8 +309,9 @@ def _index_range(low: float, high: float, limit: float) -> tuple[int, int]:
     The result is widened by one interval on each side, as a margin for rounding.
     """
     first, last = _interval_index(low, limit, _STEPS), _interval_index(high, limit, _STEPS)
-    # A score can encode an index beyond the end of the axis, which is decoded as the end itself. So
-    # if the range reaches that end, extend it to include all higher indexes.
+    # A sorted set's score may encode a grid index past the edge of the map, and such a point is
+    # treated as lying on the edge. So if the range reaches the upper edge, include all higher
+    # indexes too.
     return first - 1, last + 1 if last + 2 < 1 << _STEPS else _ALL_INDEXES[1]
 
 
@@ -330,9 +333,9 @@ class AreaFilter:
     def score_range(self, cell: Cell) -> tuple[int, int] | None:
         """Return the range of scores to scan in a cell: [start, stop), or None if there is none.
 
-        Only the rectangle in which the cell overlaps the search area's bounding box matters. A
-        geohash grows with each coordinate, so all geohashes in a rectangle lie between those of its
-        south-west and north-east corners.
+        First the cell is clipped to the search area's bounding box, which leaves a rectangle. A
+        geohash grows towards the north and the east. So the rectangle's lowest score is at its
+        south-west corner, and its highest at its north-east corner.
         """
         (west, east), (south, north), (row, column, steps) = self._columns, self._rows, cell
         shift = _STEPS - steps
@@ -356,9 +359,10 @@ class AreaFilter:
         (west, east), (south, north) = self._columns, self._rows
         half_width_m, half_height_m, is_circle = self._area
         longitude, latitude = self._center
-        # The haversine formula needs half the difference in longitude, and in latitude, between a
-        # point and the centre. Precompute factors so that the loop gets each in radians from the
-        # point's grid position, as ``column * x_step + x_offset`` and ``row * y_step + y_offset``.
+        # The haversine formula needs two angles in radians: (point's longitude - centre's
+        # longitude) / 2, and the same for latitude. Precompute constants so that, for a point at
+        # (column, row) of the geohash grid, these are ``column * x_step + x_offset`` and ``row *
+        # y_step + y_offset``.
         x_step, y_step = _SMALLEST_SHARE * LONGITUDE_MAX, _SMALLEST_SHARE * LATITUDE_MAX
         x_offset = (x_step / 2 - LONGITUDE_MAX - longitude) * _RADIAN / 2
         y_offset = (y_step / 2 - LATITUDE_MAX - latitude) * _RADIAN / 2

@@ -134,7 +134,7 @@ def _open_source(keys: Keyspace, key: bytes) -> _Members:
 
 
 def _scores_of(members: _Members, names: Collection[bytes]) -> Mapping[bytes, float]:
-    """The scores of the names that exist."""
+    """Map each of ``names`` to its score in ``members``. Missing names are left out."""
     if len(members) < SINGLE_READ_COST * len(names):
         wanted = {*names}
         return {member: score for member, score in members.pairs() if member in wanted}

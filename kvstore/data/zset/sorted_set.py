@@ -44,7 +44,10 @@ class SortedSet:
     """
 
     def __init__(self, blocks: Blocks, parts: Sequence[bytes] = (b"", b"")) -> None:
-        """Open a sorted set from the two parts of its stored value, or create an empty one."""
+        """Open a sorted set from two encoded maps: one by member, and one in score order.
+
+        The default is an empty set.
+        """
         self._scores = BlockMap(blocks, parts[0])
         self._order = BlockMap(blocks, parts[1])
 
@@ -59,10 +62,10 @@ class SortedSet:
         return self._scores
 
     def with_members(self, members: BlockMap) -> SortedSet:
-        """Return a view of this sorted set that is limited to one range of members.
+        """Return a view of this sorted set whose ``pairs`` yields only one range of members.
 
-        ``members`` is a ``MapSlice`` of ``self.members``. Only ``pairs`` and ``scores`` may be used
-        on the view, and only ``pairs`` is limited to the range.
+        ``members`` is that range, as a ``MapSlice`` of ``self.members``. The view's ``scores``
+        method still sees the whole set. Don't call any other method on the view.
         """
         view = copy(self)
         view._scores = members
@@ -195,9 +198,9 @@ class SortedSet:
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
-        # Removing everything has a shortcut, but not for a set of very few members. Older versions
-        # remove those one by one, which can split a block and so use up a block id. The id counter
-        # is part of the state that nodes compare, so this version must do the same.
+        # To remove all members, just clear the maps, unless the set is tiny. Older versions empty a
+        # tiny set member by member, which can allocate a storage block and so advance the counter
+        # of block ids. Nodes compare that counter, so this version must do the same.
         if start <= 0 and stop >= len(self) > FEW_NAMES_MAX:
             self._scores.clear()
             self._order.clear()
@@ -279,7 +282,7 @@ def save_sorted_set(keys: Keyspace, key: bytes, members: SortedSet, event: str) 
 
 
 def require_sorted_set(keys: Keyspace, count: int, names_bytes: int) -> None:
-    """Raises OutOfMemoryError unless a write has room to build a sorted set of this size."""
+    """Raise OutOfMemoryError if there is not enough memory to build a sorted set of this size."""
     keys.require_collection(2 * count, 2 * (names_bytes + count * _SCORE_BYTES))
 
 

@@ -61,14 +61,14 @@ class BlockedClient:
         self.deadline_s = began_s + duration_ms / 1000 if duration_ms else None
         self.is_reading = "read" in lookup(argv).flags
         self.state = NEW
-        # The keys that the client waits on. Each maps to what the client waits for, and to the
-        # command to run for it then. This is empty until the client has joined the wait queues.
+        # Maps each key that the client waits on to (what it waits for, the command to run once that
+        # is there). Empty until the client has joined the wait queues.
         self.wait_entries: WaitTargets = {}
-        # The record by which the client's popped element can be put back if the reply is lost. It
-        # is set when a pop is proposed, and cleared if that pop does not serve the client.
+        # Tracks the client's pop, so that the element can be put back if the reply is lost. It is
+        # set when the pop is proposed to Raft, and cleared if the client gets no element from it.
         self.delivery: Delivery | None = None
-        # Set when a timeout, CLIENT UNBLOCK or a disconnect ends the wait. It is the reply to send
-        # unless the client still gets an element. After a disconnect it is None.
+        # The reply for a wait that a timeout or CLIENT UNBLOCK has ended. It is not used if a pop
+        # or a last check of the keys finds an element after all. None after a disconnect.
         self.last_result: Result | None = None
 
     def transition(self, event: str) -> None:

@@ -6,21 +6,26 @@ clients that has changed since it was last checked.
 Rule 1: a client blocks only after this node has checked its keys under the store lock and found
 nothing. From then on the store reports every change to those keys
 (``kvstore/data/engine/dirty_rows.py``), so no element is missed.
-Rule 2: ready keys are checked between entries, not within them: after the whole command,
-transaction or script that pushed. The pops are proposed before that write is answered, so the
-writer's next command comes after them. If a blocked move feeds another blocked client, both pops
-are proposed together.
+
+Rule 2: ready keys are checked only after the whole command, transaction or script that pushed. The
+node then proposes a pop for each blocked client that can be served. It does so before it answers
+the push, so the writer's next command comes after the pops. A blocked BLMOVE may itself push to a
+key on which another client is blocked. The pops for both clients are then proposed together.
+
 Rule 3: a client times out only if there was nothing for it. So before a client is queued, the node
 catches up with everything written before the request arrived. A primary already has every write,
 provided that it still leads. So it queues the client at once, and confirms its leadership with a
 read barrier only if no element comes soon. A committed pop confirms the leadership too.
+
 Rule 4: if this node proposes a push to a key that clients wait on, it proposes their pops right
 behind it, so that both share a commit. These are *early pops*. The push must be the last command of
-its request, and no earlier command of the request may touch a key that clients wait on. An early pop
-is a guess. If it finds nothing or fails, the client keeps its position, and rule 2 serves it.
+its request, and no earlier command of the request may touch a key that clients wait on. An early
+pop is a guess. If it finds nothing or fails, the client keeps its position in the queue, and is
+served later in the usual way.
+
 Rule 5: a client whose host does not answer keepalive probes (``kvstore/system/keepalive.py``) is
-*passed over*: it gets no element, but keeps its position. An element sent to it would be stuck until
-its connection times out.
+*passed over*: it gets no element, but keeps its position. An element sent to it would be stuck
+until its connection times out.
 
 All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
 ``_inbox``. ``blocked_states.py`` has a client's states.
@@ -85,8 +90,9 @@ from raft.transport.event_loop import Step
 CHECKS_MAX: Final = 500  # clients checked per hold of the store lock
 ANSWERS_MAX: Final = 200  # clients answered in one iteration of the event loop
 RETRY_S: Final = 0.05  # the delay before retrying after a failure
-# A primary lets a client block without first confirming that it still leads. If no element comes
-# within this time, it confirms that with a read barrier.
+# A deposed primary could miss a push, and wrongly let a blocked client time out. A read barrier
+# rules that out, but is wasted if an element arrives soon. So the primary starts the barrier only
+# after the client has been blocked for this long.
 CONFIRM_DELAY_S: Final = 0.05
 _CROSS_DATABASE: Final = frozenset(("COPY", "MOVE"))  # commands that may write to another database
 # A blocked client gets no elements while its host does not answer keepalive probes. This is how
@@ -113,10 +119,10 @@ _EMPTY_QUEUES: Final = WaitQueues[BlockedClient]({})
 
 
 class _QueuesByDatabase(dict[int, WaitQueues[BlockedClient]]):
-    """The wait queues of each database, created on demand.
+    """The queues of blocked clients for each database, created on demand.
 
-    They are stored in the store's ``awaited`` dicts, so that the store reports changes to their
-    keys.
+    Each ``WaitQueues`` keeps its keys in ``LocalKeyState.awaited``. The store looks there to see
+    which changed keys it must report.
     """
 
     def __init__(
@@ -145,11 +151,14 @@ class BlockedClients(ApplyObserver):
         pause: PauseState,
         tracking: Tracker,
     ) -> None:
-        """``propose`` takes writes, a callback for their outcome, an ACL revision and a user name.
+        """Three of the arguments are callbacks that need explaining.
 
-        The writes are refused if the ACL has changed since that revision. ``defer_if_closed``
-        delays a proposal while scripts run (see ``WriteGate``). ``forward_to_leader`` reports
-        whether this node serves clients while it is a secondary.
+        - ``propose(writes, on_done, acl_revision, user)`` proposes writes to Raft. They are refused
+          if the ACL has changed since that revision.
+        - ``defer_if_closed(call)`` returns True if running scripts are holding back all other
+          writes. It then makes the call once writes may go on (see ``WriteGate``).
+        - ``forward_to_leader()`` returns True if this node, as a secondary, forwards its clients'
+          requests to the primary.
         """
         self._clock = node.clock
         self._node = node
@@ -164,8 +173,8 @@ class BlockedClients(ApplyObserver):
         self._inbox: deque[Callable[[], None]] = deque()
         self.count = 0  # unfinished blocking commands
         self._queues = _QueuesByDatabase(machine.local, self._is_passed_over)
-        # The clients that were passed over because their hosts do not answer, and when to check
-        # them again.
+        # Blocked clients that get no elements for now, because their hosts do not answer keepalive
+        # probes. They are checked again at ``_recheck_silent_at_s``.
         self._silent: set[BlockedClient] = set()
         self._recheck_silent_at_s = math.inf
         # The (database, key) pairs that have changed since the last check.
@@ -177,11 +186,11 @@ class BlockedClients(ApplyObserver):
         # Clients whose keys have yet to be checked.
         self._unchecked: list[BlockedClient] = []
         self._retry_at_s = 0.0
-        # The ``on_done`` calls for clients that have finished but are not answered yet. ``count``
+        # One callback for each client whose result is known, but has yet to be sent. ``count``
         # still includes these clients.
         self._answers: deque[Callable[[], None]] = deque()
-        # The clients that this primary has let block without confirming that it still leads, and
-        # the time at which it will confirm that with a read barrier (rule 3).
+        # Clients that blocked while this node believed that it was the primary. A read barrier has
+        # yet to confirm that belief, and will start at ``_confirm_at_s``.
         self._unconfirmed: dict[BlockedClient, None] = {}
         self._confirm_at_s = math.inf
         # A heap of (deadline, counter, client). The counter breaks ties, because clients are not
@@ -229,10 +238,11 @@ class BlockedClients(ApplyObserver):
         return bool(self._in_flight.batches)
 
     def call_after_pops(self, reads: Iterable[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        """Call ``begin`` once no pop for a blocked client is about to change what ``reads`` see.
+        """Call ``begin``, which starts some reads, after any pending pops from their keys.
 
-        ``reads`` has (database, argv) pairs. If no such pop has been proposed, ``begin`` is called
-        at once. Otherwise it is called on ``raft-loop``, after the pops are applied.
+        A read must not see an element that is about to be popped for a blocked client. ``reads``
+        has (database, argv) pairs. If no such pop is pending, ``begin`` is called at once.
+        Otherwise it is called on the event loop, after the pops are applied.
         """
         if self._in_flight.batches:
             self._in_flight.call_after([*reads], begin)
@@ -254,14 +264,14 @@ class BlockedClients(ApplyObserver):
         self._in_flight.release_reads()
 
     def start_early_pops(self, requests: Iterable[Sequence[tuple[int, Argv]]]) -> None:
-        """Propose pops in advance for the clients that these requests' pushes will unblock.
+        """If these requests push to keys with blocked clients, propose those clients' pops now.
 
         Call this just after proposing the requests, so that a push and its pop share one commit.
         Each request is a list of (database, argv). Only a push that is the last command of its
-        request is considered (rule 4).
+        request is considered.
         """
-        # If keys with blocked clients have changed and are not checked yet, they may already hold
-        # elements. Those must be handed out first, so propose no pops in advance.
+        # ``_ready_keys`` holds changed keys that may already have elements for blocked clients.
+        # Those elements must be handed out before any from the new pushes, so do nothing here.
         if not self.count or self._ready_keys:
             return
         found: dict[BlockedClient, Argv] = {}
@@ -273,8 +283,8 @@ class BlockedClients(ApplyObserver):
         if found:
             self._serve(found, {}, is_early=True)
             self._answer_finished()
-            # ``_serve`` may have failed a client, or put it back because of CLIENT PAUSE. Its keys
-            # must then be checked again, so schedule that.
+            # A client may not have got its pop, because of an error or CLIENT PAUSE. ``_serve`` has
+            # then marked its keys for another check, so schedule that check.
             if self._ready_keys or self._unchecked:
                 self.step.schedule()
 
@@ -302,7 +312,10 @@ class BlockedClients(ApplyObserver):
             self.step.schedule()
 
     def _process_clients(self) -> float:
-        """Handle the timers that are due and the ready keys. Return when to be called again."""
+        """Handle expired timers, and serve the clients whose keys have changed.
+
+        Returns the time at which this method should be called again.
+        """
         now_s = self._clock.now_s()
         self._expire_timeouts(now_s)
         if self._confirm_at_s <= now_s:
@@ -391,9 +404,9 @@ class BlockedClients(ApplyObserver):
     def _cancel(self, client: BlockedClient, result: Result | None) -> None:
         client.transition("cancel")
         client.last_result = result
-        # If the client has not joined the wait queues, its keys may hold an element. So don't
-        # finish it here, but leave it to the check of its keys. A disconnected client needs no such
-        # check.
+        # If the client is not in the wait queues yet, one of its keys may hold an element that it
+        # should still get. So answer it only after its keys have been checked. A disconnected
+        # client (``result`` is None) can be finished without that check.
         is_known = client.wait_entries or result is None
         if is_known and client.state in AT_REST:
             self._finish_cancelled(client)
@@ -401,9 +414,9 @@ class BlockedClients(ApplyObserver):
     def _finish_cancelled(self, client: BlockedClient) -> None:
         """Finish a client that got no element before its timeout, CLIENT UNBLOCK or disconnect.
 
-        If this node is not yet known to have applied every write from before the command, run a
-        read barrier first, because one of those writes may have pushed an element. A disconnected
-        client needs no barrier.
+        This node may be lagging, and have missed a push that came before the client's command.
+        Unless that is already ruled out, run a read barrier first. A disconnected client needs no
+        barrier.
         """
         if client.state is CANCELLED_NEW and not client.is_gone:
             self._start_barrier([client])
@@ -420,7 +433,7 @@ class BlockedClients(ApplyObserver):
         self._answers.append(partial(client.on_done, result, index))
 
     def _mark_keys_ready(self, client: BlockedClient) -> None:
-        """Recheck the keys that the client waits, or waited, on."""
+        """Schedule a check of the client's keys for elements, for all clients blocked on them."""
         self._ready_keys.update(((client.database, key), None) for key in client.wait_entries)
 
     def _mark_all_keys_ready(self) -> None:
@@ -445,8 +458,9 @@ class BlockedClients(ApplyObserver):
                     **clients_to_serve(self._queues, databases, ready_keys)
                 }
                 for client in clients:
-                    # A cancelled client may be both in ``_unchecked`` and in the wait queues. Don't
-                    # check it again if the queues have just given it an element.
+                    # A client that has just timed out or been unblocked can be in ``clients`` and
+                    # in the wait queues at once. If the queues have already found an element for
+                    # it, don't look for a second one.
                     if client not in found:
                         found[client] = self._check_or_enqueue(client, databases[client.database])
                 newly_blocked = (
@@ -473,9 +487,10 @@ class BlockedClients(ApplyObserver):
         """
         if not would_block(keys, client.argv):
             return client.argv
-        # A secondary needs a read barrier before the client may join the queues. A primary has
-        # every write as long as it still leads, so it queues the client now and confirms its
-        # leadership later.
+        # The client may start to wait only if this node has missed no earlier push. A secondary
+        # needs a read barrier to be sure of that (the state CAUGHT_UP). A primary can miss a push
+        # only if it has been deposed, so it lets the client wait now, and confirms its leadership
+        # later.
         if client.state is CAUGHT_UP or (
             client.state is NEW and self._node.is_leader and self._node.has_caught_up
         ):
@@ -513,12 +528,13 @@ class BlockedClients(ApplyObserver):
     ) -> None:
         """Take the next step for each client: propose its pop, start a read barrier, or answer it.
 
-        ``found`` maps a client to the command to run for it, to an error, or to None if its keys
-        have nothing for it. ``read`` has the results for the clients in XREAD, whose commands were
-        already executed.
+        ``found`` has the outcome of checking each client's keys: a command that would now succeed,
+        an error, or None if there is nothing yet. XREAD changes nothing, so it has already been
+        executed, and ``read`` has its results.
         """
-        # Read the ACL revision before checking the clients' permissions. The pops carry this
-        # revision, so they are refused when applied if the ACL changes at any time after the check.
+        # Read the ACL revision, a counter of ACL changes, before checking permissions. It goes into
+        # the pops' log entry. If the ACL changes after the check, the store sees that the revision
+        # is outdated, and refuses the pops.
         acl_revision = self._machine.store.acl_revision
         may_write = not self._pause.pauses_writes
         pops: list[tuple[BlockedClient, Argv]] = []
@@ -547,9 +563,9 @@ class BlockedClients(ApplyObserver):
                 pops.append((client, request))
         if not_caught_up:
             self._start_barrier(not_caught_up)
-        # Split the pops into log entries. An entry records only one ACL user, so different users
-        # need different entries. A client with CLIENT TRACKING NOLOOP needs an entry of its own,
-        # because its own writes are recognized by their log index.
+        # Propose consecutive pops in one log entry where possible. An entry names only one ACL
+        # user, so each user needs a separate entry. So does each client with CLIENT TRACKING
+        # NOLOOP, which skips the invalidations from the entry that holds its own pop.
         for _, together in itertools.groupby(pops, lambda each: (each[0].cache, each[0].user)):
             self._start_pops([*together], acl_revision, is_early=is_early)
 
@@ -557,9 +573,8 @@ class BlockedClients(ApplyObserver):
         self._queues[client.database].release_reservation(client)
         if client.wait_entries:
             self._keep_waiting(client)
-        # The client never had to block: an element was there when it arrived, and only the pause
-        # keeps it from popping. So check its keys again after the pause, even if its timeout has
-        # passed by then.
+        # An element was there when this client arrived, and only CLIENT PAUSE keeps it from
+        # popping. So check its keys again after the pause, even if its timeout has passed by then.
         else:
             self._schedule_recheck(client)
 
@@ -575,26 +590,26 @@ class BlockedClients(ApplyObserver):
         self._confirm_at_s = min(self._confirm_at_s, self._clock.now_s() + CONFIRM_DELAY_S)
 
     def _start_delayed_barrier(self, now_s: float) -> None:
-        """Confirm this primary's leadership with one read barrier for all clients that need it.
+        """Confirm with one read barrier that this node still leads, for all newly blocked clients.
 
-        A client whose pop has been proposed is left out, because committing the pop confirms it
-        too.
+        A client whose pop is already proposed needs no barrier, because a successful commit also
+        proves the leadership.
         """
         if clients := [each for each in self._unconfirmed if each.state is UNCONFIRMED]:
             self._start_barrier(clients)
         self._confirm_at_s = now_s + CONFIRM_DELAY_S if self._unconfirmed else math.inf
 
     def _start_barrier(self, clients: Sequence[BlockedClient]) -> None:
-        """Start a read barrier, so that this node has every write from before these clients came.
+        """Start a read barrier, so that this node applies all writes that preceded these commands.
 
-        Continues in ``_on_barrier``, which has their keys checked again.
+        When the barrier completes, ``_on_barrier`` checks the clients' keys for elements again.
         """
         for client in clients:
             client.transition("start_barrier")
             self._unconfirmed.pop(client, None)
-        # A secondary needs the primary's read index for the barrier. It may ask for it if it serves
-        # clients in general, or if all these clients are in XREAD. After READONLY, a client may
-        # block in XREAD even at a secondary that refuses other commands.
+        # For the barrier, a secondary must ask the primary for its read index. That is allowed if
+        # the secondary is configured to serve clients. It is also allowed if all of ``clients`` are
+        # in XREAD, because a READONLY client may block in XREAD at any secondary.
         forward_to_leader = self._forward_to_leader() or all(
             client.is_reading for client in clients
         )
@@ -621,8 +636,8 @@ class BlockedClients(ApplyObserver):
         self._in_flight.add(batch)
         writes = [self._build_pop_command(*each) for each in pops]
         on_acks = None
-        # If earlier pops have reached their clients, record that (DELIVERED) in the same entry,
-        # which saves a commit.
+        # The log must also record that earlier pops have reached their clients (the command
+        # DELIVERED). Append that command to the new pops, which saves a separate commit.
         if acks := self._pop_acks.take_acks():
             write, on_acks = acks
             writes.append(write)
@@ -631,8 +646,9 @@ class BlockedClients(ApplyObserver):
             propose()
 
     def _build_pop_command(self, client: BlockedClient, request: Argv) -> Write:
-        # With CLIENT TRACKING NOLOOP, the client must get no invalidation for its own pop. Hold its
-        # invalidations back until the pop is applied, and its own can be told from the others.
+        # With CLIENT TRACKING NOLOOP, the client must get no invalidation for its own pop. We can
+        # recognize that invalidation only once the pop is applied, so hold back all of the client's
+        # invalidations until then.
         if client.cache is not None:
             self._tracking.begin_reply(client.cache)
         # Wrap the pop in DELIVER, so that the element can be put back if the reply is lost.
@@ -652,10 +668,10 @@ class BlockedClients(ApplyObserver):
         acl_revision: int,
         on_acks: OnOutcome | None,
     ) -> None:
-        """Propose the pops. Continues in ``_on_pops_done``.
+        """Propose ``writes``, the pops for the clients in ``batch``.
 
-        This may run on any thread. While scripts run, writes are held back, and the thread that
-        lets them through again makes this call.
+        Continues in ``_on_pops_done``. This may run on any thread: if running scripts have delayed
+        the proposal, it is called by whichever thread ends that delay.
         """
         proposed_s = self._clock.now_s()
 
@@ -675,7 +691,7 @@ class BlockedClients(ApplyObserver):
             self._call_on_loop(partial(self._in_flight.end, batch))
 
     def _on_pops_done(self, batch: PopBatch, proposed_s: float, end: PendingRequest) -> None:
-        """Handle the outcome of proposed pops."""
+        """Handle the end of a Raft proposal that pops elements for blocked clients."""
         if end.error is not None:
             self._on_pops_failed(batch.clients, end.error)
         elif self._pop_acks.may_be_requeued(proposed_s):
@@ -692,9 +708,9 @@ class BlockedClients(ApplyObserver):
     ) -> None:
         """Give each client the result of its pop, or keep it waiting if the pop found nothing.
 
-        If this node was out of touch for long, the primary may have put the popped elements back.
-        ``is_sure`` is False if that could not be ruled out. The clients then don't get the
-        elements.
+        If this node was cut off for a long time, the primary may have undone the pops and returned
+        their elements to the keys. ``is_sure=False`` means that this can't be ruled out. The
+        clients then don't get the elements, because other clients might get them too.
         """
         results = write_results(end, len(batch.clients))
         for client, result in zip(batch.clients, results, strict=True):
@@ -718,13 +734,13 @@ class BlockedClients(ApplyObserver):
                 self._finish(client, result, end.last_index)
                 continue
             self._disown_pop_delivery(client)
-            # This primary let the client block before confirming that it still leads. Committing
-            # the pop has confirmed that, so the read barrier is no longer needed.
+            # The client was waiting for a read barrier to prove that this node still leads. The
+            # commit of its pop has proved that, so drop the barrier.
             if client in self._unconfirmed:
                 del self._unconfirmed[client]
                 self._schedule_recheck(client)
-            # The pop was refused because of an ACL change or a pause, so the element may still be
-            # there.
+            # The store has refused the pop because of an ACL change or CLIENT PAUSE. The element
+            # was not taken, so check the key again.
             elif isinstance(result[0], StaleAdmissionError):
                 self._schedule_recheck(client)
             else:
@@ -733,8 +749,8 @@ class BlockedClients(ApplyObserver):
     def _on_pops_failed(self, clients: Sequence[BlockedClient], error: RaftError) -> None:
         """Retry or fail the clients whose pops have failed or have an unknown outcome.
 
-        A pop with an unknown outcome may have taken an element from a list or sorted set. No client
-        gets that element here, and it is put back later.
+        A pop with an unknown outcome may have taken an element from a list or sorted set. That
+        element is not lost: the cluster puts back any popped element that is never delivered.
         """
         leads_elsewhere = isinstance(error, NotLeaderError) and not self._forward_to_leader()
         if not isinstance(error, AskAgainError):
@@ -744,7 +760,8 @@ class BlockedClients(ApplyObserver):
             is_unknown = isinstance(error, OutcomeUnknownError) and client.delivery is None
             self._disown_pop_delivery(client)
             # A client that is blocked in the wait queues keeps waiting through a failover, until
-            # its timeout. Any other client gets the error, unless an immediate retry may succeed.
+            # its timeout. A client that is new or has timed out gets ``error`` as its reply, unless
+            # ``error`` is transient.
             may_wait = client.wait_entries and client.last_result is None
             is_final = not (may_wait or isinstance(error, TRANSIENT_ERRORS))
             if leads_elsewhere or is_unknown or is_final:
@@ -762,22 +779,22 @@ class BlockedClients(ApplyObserver):
             client.delivery = None
 
     def _keep_waiting(self, client: BlockedClient) -> None:
-        """Keep a client waiting that got nothing this time, or finish it if it was cancelled."""
+        """Handle a client that got no element: keep it waiting, unless its wait has been ended."""
         if client.state in CANCELLED:
             self._finish_cancelled(client)
         else:
             self._schedule_recheck(client)
 
     def _schedule_recheck(self, client: BlockedClient) -> None:
-        # The client's invalidations were held back during its pop (for NOLOOP). It goes on waiting
-        # now, so let them through again.
+        # With CLIENT TRACKING NOLOOP, the client's invalidations are held back while its pop is
+        # pending. No pop is pending now, so release them.
         if client.cache is not None:
             self._tracking.stop_holding_invalidations(client.cache)
         if client.is_gone:
             self._finish(client, None)
         elif client.state in (UNCONFIRMED, WAITING):
-            # The client is in the wait queues, where others may be ahead of it. So have its keys
-            # checked instead of the client itself, which serves each queue in order.
+            # Other clients may be ahead of this one in the wait queues. So mark its keys for a
+            # check, rather than the client. A key's check serves the waiting clients in FIFO order.
             self._mark_keys_ready(client)
         else:
             self._unchecked.append(client)

@@ -1,7 +1,8 @@
-"""The pops that this node has proposed for blocked clients, and the reads that wait for them.
+"""Delays reads of keys from which an element is about to be popped for a blocked client.
 
-Redis serves blocked clients before the next command. So a read at this node must not see an element
-that such a pop is about to take.
+In Redis, a blocked BLPOP gets a pushed element before any other command runs. Here the pop needs a
+Raft commit of its own. A read between the push and the pop would see the element, so reads at this
+node wait until the pop is applied.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ class PopBatch:
     def __init__(self, pops: Sequence[tuple[BlockedClient, Argv]], *, is_early: bool) -> None:
         self._pops = pops
         self.clients = [client for client, _ in pops]
-        # Whether the pops were proposed right behind a push, without waiting for it to be applied.
+        # True if the pops were proposed speculatively, before the push that supplies their elements
+        # was applied.
         self.is_early = is_early
-        # Callbacks that start the reads waiting for these pops.
+        # Reads must not see the elements that this batch is about to pop, so they wait for it. Each
+        # callback starts such a read.
         self.deferred_reads: list[Callable[[], None]] = []
 
     @cached_property
@@ -36,12 +39,12 @@ class PopBatch:
         }
 
     def conflicts_with(self, reads: Iterable[tuple[int, Argv]]) -> bool:
-        """Whether any of these (database, argv) reads could see the effect of the pops."""
+        """Whether any of these (database, argv) reads may use a key that this batch changes."""
         for database, argv in reads:
             try:
                 spec = lookup(argv)
                 keys = keys_of(spec, argv)
-            except KVError:  # not a single known command, such as a transaction
+            except KVError:  # The keys are unknown, as for a transaction, so assume a conflict.
                 return True
             if "script" in spec.flags:
                 return True  # a script may use keys that it does not declare
@@ -54,21 +57,24 @@ class InFlightPops:
     """The batches of pops that are not applied yet."""
 
     def __init__(self) -> None:
-        # The batches, in log order. Every read command checks this list without the lock, so it
-        # pays almost nothing while the list is empty.
+        # The pops that are proposed for blocked clients, in log order. Every read command tests
+        # whether this list is empty, so that test is done without the lock.
         self.batches: list[PopBatch] = []
-        # The batches that were applied or have failed, and whose waiting reads have yet to be
-        # started.
+        # Batches of pops that have finished. ``release_reads`` will start the reads that were
+        # delayed for them.
         self._ended: list[PopBatch] = []
         self._lock = threading.Lock()  # guards ``batches`` and their deferred reads
 
     # ---- Any thread ----
 
     def call_after(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        """Call ``begin`` after the proposed pops that affect these (database, argv) reads."""
-        # Wait twice: for the pops that are in flight now, and then for those in flight by that
-        # time. One client's pop may unblock another client, whose pop must precede the read too.
-        # Waiting more often could starve the read.
+        """Call ``begin`` once the pending pops from the keys of ``reads`` have finished.
+
+        ``reads`` has (database, argv) pairs.
+        """
+        # Wait for two rounds of pops. A pop in the first round, such as BLMOVE, may unblock another
+        # client, whose pop must also come before ``reads``. Stop after two rounds, or a steady
+        # stream of pops could delay ``reads`` for ever.
         self._defer(reads, partial(self._defer, reads, begin))
 
     def _defer(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
@@ -88,15 +94,16 @@ class InFlightPops:
     def end(self, batch: PopBatch) -> None:
         """Record that a batch of pops was applied or has failed.
 
-        The reads that wait for it are not started until ``release_reads`` is called.
+        Reads of the popped keys were delayed for this batch. They start only when ``release_reads``
+        is called.
         """
         self._ended.append(batch)
 
     def release_reads(self) -> None:
         """Start the reads that were waiting for pops that have now been applied or have failed.
 
-        If those pops have unblocked more clients, propose their pops before calling this, so that
-        the reads can wait for them too.
+        A pop such as BLMOVE can unblock more clients. Propose those clients' pops before calling
+        this method. Otherwise the reads could see the elements that are meant for those clients.
         """
         while self._ended:
             batch = self._ended.pop()

@@ -1,32 +1,41 @@
 """Acknowledgment of blocking pops, so that an element is requeued if its client never gets it.
 
-The package's docstring explains deliveries. ``kvstore/state/unacked_pops.py`` has their log
-commands.
+A *delivery* is an element that was popped for a blocked client, and may not have reached it yet.
+The package's docstring explains the design. ``kvstore/state/unacked_pops.py`` has the log commands.
 
-Rule 1: a popped element stays in the state from ``DELIVER`` until its reply has reached the client
-(``DELIVERED``). So some node can always requeue it. The client's node does so if it has no record of
-the delivery. The primary does so if the client's node is gone. That is certain only once a new
-process of that node has connected. Otherwise the delivery must be overdue, and the node silent. A
-primary that hears from no majority may itself be the one that is cut off, so it restarts its timers.
+Rule 1: a popped element stays in the replicated state from the pop (``DELIVER``) until its reply
+has reached the client (``DELIVERED``). So some node can always requeue it:
+
+- The client's node requeues the element if that node is no longer handling the delivery.
+- The primary requeues it at once if the client's node has restarted, which a connection from the
+  new process proves.
+- The primary also requeues it after a timeout, if the client's node has been silent for that long.
+  A primary that hears from no majority may itself be cut off, so it restarts these timeouts.
+
 Rule 2: a reply has reached a client if the client has sent anything since, or if its host has
 acknowledged the bytes. The host's acknowledgment counts only ``ASSUME_READ_S`` after the reply was
 sent, because node and client may be killed together before the client reads it.
+
 Rule 3: when a connection ends, an element goes back only if it was certainly not read. A TCP reset
 does not prove that, unless the host was silent before it (``kvstore/feeds/client_sockets.py``).
-Rule 4: a node that has hung or was cut off sends no element before the log has confirmed that the
-element was not requeued. It checks when the pop is applied, and again just before the reply.
-Rule 5: if a client with a batch session does not acknowledge an element, the element is requeued
-within a minute. For any other client, it is requeued only when the client is gone
-(``kvstore/system/keepalive.py``).
+
+Rule 4: while a node hangs or is cut off, the primary may requeue its deliveries. So afterwards the
+node catches up with the log before it sends an element. It checks when the pop is applied, and
+again just before the reply.
+
+Rule 5: if a client with a batch session (exactly-once retries) does not acknowledge an element, the
+element is requeued within a minute. For any other client, it is requeued only when the client is
+gone (``kvstore/system/keepalive.py``).
 
 So an element may be delivered twice, if a node fails between the reply and ``DELIVERED``. As with
-Redis, it is lost if its client dies with the reply unread, or if the reply crosses a TCP reset.
+Redis, it is lost if its client dies with the reply unread, or resets the connection while the reply
+is on its way.
 
 Neither happens to a client with a batch session, because it acknowledges explicitly. It commits
-``ONCE ACK`` through any node before it uses the element, and the log's order decides between that
-and a requeue. If the client leaves before the reply to its ``ONCE ACK`` is sent, the element is
-requeued too (``UNACK``). If the application's call is interrupted after that reply, the client
-library sends ``ONCE NACK``.
+``ONCE ACK`` through any node before it uses the element. If that races with a requeue, whichever is
+first in the log wins. If the client leaves before the reply to its ``ONCE ACK`` is sent, the
+element is requeued too (``UNACK``). If the application's call is interrupted after that reply, the
+client library sends ``ONCE NACK``.
 """
 
 from __future__ import annotations
@@ -60,15 +69,18 @@ T = TypeVar("T")
 # A callback that gets a proposal's error, or None once the proposal is applied.
 OnOutcome = Callable[[RaftError | None], None]
 
-POLL_S: Final = 0.05  # how often to check whether replies have arrived
-# Even if the client's host has acknowledged a reply, the reply counts as read only this long after
-# it was sent. If the client dies within that time, its element can still be put back.
+# How often to check whether popped elements have reached their clients' hosts.
+POLL_S: Final = 0.05
+# A client may die after its host has received a popped element, but before reading it. So wait at
+# least this long after sending before assuming that the client has read the element. Until then it
+# can still be put back.
 ASSUME_READ_S: Final = 0.1
-# How long the DELIVERED command for a received element is delayed, in the hope of sharing a commit
-# with another write. If the node is killed meanwhile, the element is put back and delivered twice.
+# Once a popped element has reached its client, the command DELIVERED records that in the log. That
+# command waits up to this long, to share a commit with another write. If the node is killed during
+# the wait, the element returns to its key and is delivered twice.
 ACK_DELAY_S: Final = 0.01
-# How long a stopping node waits for its acknowledgments and requeues to commit. The wait is limited
-# because the cluster may have no majority.
+# Before it stops, a node logs for each popped element that it was delivered, or puts it back. It
+# waits at most this long for those commits, because the cluster may have no majority.
 DRAIN_S: Final = 2.0
 
 
@@ -82,27 +94,29 @@ class Delivery:
         self, name: bytes, database: int, request: Argv, *, is_acked_by_client: bool = False
     ) -> None:
         self.name = name
-        # Whether the client itself confirms the element, with ONCE ACK. Clients with a batch
-        # session (exactly-once retries) do. For the others, this node infers it from the TCP
+        # True if the client reports the element's receipt itself, with ONCE ACK. Clients with
+        # exactly-once retries do that. For other clients, this node judges by the state of the TCP
         # connection.
         self.is_acked_by_client = is_acked_by_client
         self.database = database
         self.request = request  # the pop command
-        # The pop's reply. It is kept only if ``is_acked_by_client``, so that the element can be put
-        # back even after ONCE ACK has dropped its record from the state.
+        # The pop's reply, kept only if ``is_acked_by_client``. The client's confirmation deletes
+        # the element from the replicated state. If the client then disconnects too early to use the
+        # element, it is put back from this copy.
         self.reply: Reply = None
-        # When this node last verified that the primary has not put the element back.
+        # The primary undoes a pop if this node is silent for too long. This is when we last
+        # verified that it has not undone this pop.
         self.checked_s = 0.0
         self.sent_s = 0.0
-        # Set if the client has left before getting the reply to its ONCE ACK: the arguments of the
-        # UNACK command that puts the element back.
+        # The arguments for UNACK, the log command that undoes a pop which the client has already
+        # confirmed. Set if the client disconnects before it learns that its confirmation succeeded.
         self.unack_args: Argv = ()
-        # Whether it is decided that the client has the element, or that the element goes back.
+        # True once the outcome is decided: the element was either delivered, or is to be put back.
         self.is_settled = False
 
 
 class PopTimer:
-    """The time limit for a client to confirm a popped element with ONCE ACK.
+    """The timeout within which a client must confirm that it has received a popped element.
 
     It restarts whenever more of the reply reaches the client's host, so a slow transfer does not
     time out.
@@ -140,10 +154,12 @@ class PopAcks:
         defer_if_closed: Callable[[Callable[[], None]], bool],
         owner_timeout_s: float,
     ) -> None:
-        """``defer_if_closed`` delays a proposal while scripts run (see ``WriteGate``).
+        """``owner_timeout_s`` is how long the primary waits before it undoes another node's pop.
 
-        The primary puts a popped element back if it has been unconfirmed for ``owner_timeout_s``,
-        and the client's node has also been silent for that long.
+        The pop must have been unconfirmed for that long, and its node silent for that long too.
+
+        ``defer_if_closed(call)`` returns True if running scripts are holding back all other writes.
+        It then makes the call once writes may go on (see ``WriteGate``).
         """
         self._clock = node.clock
         self._node = node
@@ -153,29 +169,34 @@ class PopAcks:
         self._owner_timeout_s = owner_timeout_s
         self._owner = DeliveryOwner(node.identity.member_id, node.boot_id)
         self._numbers = itertools.count()
-        # The names of the deliveries that this process is still handling. If the replicated state
-        # has a delivery of this process that is not listed here, ``cron`` puts its element back.
+        # The ids of the pops whose elements this process is still trying to deliver. The replicated
+        # state lists all unconfirmed pops. If it lists one of ours that is missing here, ``cron``
+        # puts the element back.
         self._known: set[bytes] = set()
-        # Any thread appends to these three queues, and ``raft-loop`` drains them. In ``_sent``, the
-        # reply was sent but is not known to have arrived. In ``_acked``, it has arrived, and
-        # DELIVERED must be proposed. In ``_lost``, the client has left without the reply to its
-        # ONCE ACK, and UNACK must be proposed to put the element back.
+        # Any thread appends to these three queues of popped elements, and the event loop drains
+        # them.
+        #
+        # - ``_sent``: sent to the client, but not known to have arrived.
+        # - ``_acked``: arrived. The log has yet to record that, with DELIVERED.
+        # - ``_lost``: confirmed by a client that then disconnected too early to use the element.
+        #   The pop has yet to be undone, with UNACK.
         self._sent: deque[tuple[Delivery, Callable[[], bool]]] = deque()
         self._acked: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
-        self._next_poll_s = 0.0  # when to check again which sent replies have arrived
-        self._acks_due_s = math.inf  # when the queued acknowledgments get a commit of their own
+        self._next_poll_s = 0.0  # when to check the elements in ``_sent`` for arrival again
+        # When to stop waiting for a commit to share, and propose ``_acked`` by itself.
+        self._acks_due_s = math.inf
         self._is_draining = False
         self.step = Step(node.loop, self._propose_due)
         # A timer for retrying after a failed proposal.
         self._retry = node.loop.call_at(math.inf, self.step.schedule)
-        # When ``cron`` first saw each unconfirmed pop in the replicated state, to tell when it is
-        # overdue. Only the cron thread uses this.
+        # For each popped element that is not yet known to be delivered: the time at which ``cron``
+        # first noticed it. Its timeout counts from then. Only the cron thread uses this.
         self._seen_s: dict[bytes, float] = {}
-        # The deliveries that the last ``cron`` found abandoned by their node, kept to log each only
-        # once.
+        # The ids of the undeliverable elements that the last ``cron`` found. They are kept so that
+        # each is logged only once.
         self._orphans: set[bytes] = set()
-        self._requeuing: set[bytes] = set()  # the deliveries whose REQUEUE is in flight
+        self._requeuing: set[bytes] = set()  # ids of the pops that a pending proposal will undo
 
     # ---- Any thread ----
 
@@ -194,10 +215,10 @@ class PopAcks:
         return delivery, [b"DELIVER", name, *request]
 
     def disown(self, delivery: Delivery) -> None:
-        """Stop tracking a pop whose reply will not be sent.
+        """Give up on a pop whose reply will not be sent.
 
-        If the pop did take an element, its record stays in the replicated state. ``cron`` then sees
-        that nobody tracks the record, and puts the element back.
+        If the pop did take an element, the replicated state still lists the element as undelivered.
+        The next ``cron`` finds it there but not in ``_known``, and puts it back.
         """
         self._known.discard(delivery.name)
 
@@ -205,20 +226,21 @@ class PopAcks:
         """Whether so much time has passed since ``since_s`` that the primary may have undone a pop.
 
         The primary puts a popped element back once this node has been silent for
-        ``owner_timeout_s``. This method allows only half of that time, because it is called for two
-        consecutive periods: from the proposal until the pop is applied, and from then until the
-        reply is sent.
+        ``owner_timeout_s``. A pop is checked twice: for the time from its proposal until it is
+        applied, and for the time from then until its reply. Each check allows half of the timeout,
+        so that the sum stays within it.
         """
         return self._clock.now_s() - since_s > self._owner_timeout_s / 2
 
     def catch_up(self, on_done: Callable[[bool], None]) -> None:
-        """Commit a no-op, so that this node learns of every element that the primary has put back.
+        """Commit a no-op, to bring this node up to date on which pops the primary has undone.
 
-        ``on_done`` is called with True once the no-op is applied, and ``is_pending`` can then be
-        trusted. It is called with False if the proposal fails.
+        ``on_done(True)`` is called once the no-op is applied. ``is_pending`` then gives current
+        answers. ``on_done(False)`` is called if the proposal fails.
         """
-        # This is a no-op, because no delivery has the new name. But it shows the primary that this
-        # node is alive, and any earlier requeue precedes it in the log.
+        # DELIVERED with an unused id changes nothing. But the proposal shows the primary that this
+        # node is alive. And once it is applied here, so is any earlier entry that undid one of our
+        # pops.
         write = NO_ENVELOPE, [b"DELIVERED", delivery_name(self._owner, next(self._numbers))]
 
         def on_outcome(error: RaftError | None) -> None:
@@ -230,10 +252,10 @@ class PopAcks:
         self._propose_write(write, on_outcome)
 
     def confirm(self, delivery: Delivery) -> bool:
-        """Return whether a popped element may still be sent, because it has not been put back.
+        """Return True if the primary has not undone this pop, so its element may still be sent.
 
-        This commits a no-op and waits for it, so it must not be called on ``raft-loop``. If the
-        commit fails, the result is False.
+        To get an up-to-date answer, this commits a no-op and waits for it. So it must not be called
+        on the event loop. If the commit fails, the result is False.
         """
         done: SimpleQueue[bool] = SimpleQueue()
         self.catch_up(done.put)
@@ -242,17 +264,17 @@ class PopAcks:
         return has_caught_up and self.is_pending(delivery)
 
     def is_pending(self, delivery: Delivery) -> bool:
-        """Whether this node's state has the element as neither confirmed nor put back."""
+        """Whether this node's copy of the state still lists the popped element as undelivered."""
         return delivery.name in self._machine.store.deliveries
 
     def on_popped(self, delivery: Delivery, reply: Reply) -> None:
-        """Record that a pop took an element. The caller has verified that it was not put back."""
+        """Record a successful pop. The caller must know that the primary has not undone it."""
         delivery.checked_s = self._clock.now_s()
         if delivery.is_acked_by_client:
             delivery.reply = reply
 
     def start_timer(self) -> PopTimer:
-        """Start the time limit for the client to confirm an element whose reply was just sent."""
+        """Start the timeout for a client to confirm a popped element that was just sent."""
         return PopTimer(self._clock.now_s())
 
     def on_sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
@@ -266,9 +288,10 @@ class PopAcks:
         self.step.schedule()
 
     def ack(self, delivery: Delivery) -> None:
-        """Record that the client has got its element, so that DELIVERED is proposed soon.
+        """Note that the client has its popped element, and schedule recording that in the log.
 
-        Call this if the client has read the reply, or if its host has had the reply for a while.
+        Call this when the client has read the reply, or some time after the client's machine has
+        acknowledged it over TCP.
         """
         if not delivery.is_settled:
             delivery.is_settled = True
@@ -281,10 +304,10 @@ class PopAcks:
         self.disown(delivery)
 
     def unack(self, delivery: Delivery, ack: BatchTag, pop_batch: int) -> None:
-        """Put an element back although its client has confirmed it with ONCE ACK.
+        """Put a popped element back although its client has confirmed receiving it.
 
-        This is for a client that has disconnected before the reply to ONCE ACK. It uses an element
-        only after that reply, so the element would otherwise be lost.
+        A client confirms with ONCE ACK, and uses the element only after ONCE ACK is answered. If
+        the client disconnects before that answer, nobody would ever process the element.
         """
         delivery.unack_args = [b"%d" % number for number in (*ack[:3], pop_batch)]
         self._lost.append(delivery)
@@ -303,23 +326,25 @@ class PopAcks:
     # ---- Thread raft-loop ----
 
     def share_commit(self) -> None:
-        """Propose the queued acknowledgments now, because other writes were just proposed."""
+        """Propose any pending DELIVERED now, to share the commit of the writes just proposed."""
         if self._acked and (acks := self.take_acks()):
             self._propose_write(*acks)
 
     def _propose_due(self) -> None:
-        """Propose the queued acknowledgments and requeues, and set the timer for the next poll.
+        """Check which popped elements have reached their clients, and propose the outcomes.
 
-        No client waits for an acknowledgment. So it is delayed a little, in case a write or pop
-        comes along whose commit it can share.
+        The log command DELIVERED records an arrival, and UNACK puts an element back. No client
+        waits for DELIVERED. So it is delayed a little, in the hope of committing it together with
+        another write.
         """
         if not (self._acked or self._lost or self._sent):
             return
         now_s = self._clock.now_s()
         if self._sent and now_s >= self._next_poll_s:
             self._next_poll_s = now_s + POLL_S
-            # Normally a reply counts as read only a while after it was sent. Skip that wait during
-            # a migration, which holds all writes back until every popped element is confirmed.
+            # Normally we wait ASSUME_READ_S before assuming that the client has read its element.
+            # Skip that wait during a migration, because all writes are blocked until every popped
+            # element is known to be delivered.
             grace_s = ASSUME_READ_S if self._machine.store.migration is None else 0.0
             for delivery, has_arrived in _drain_queue(self._sent):
                 if now_s >= delivery.sent_s + grace_s and has_arrived():
@@ -339,7 +364,11 @@ class PopAcks:
         self.step.timer.reschedule(min(poll_s, self._acks_due_s))
 
     def take_acks(self) -> tuple[Write, OnOutcome] | None:
-        """Take the queued acknowledgments as a command to propose, with the callback for its outcome."""
+        """Empty ``_acked``, the pops known to have reached their clients, into a DELIVERED command.
+
+        Returns that command and a callback, or None if there are no such pops. The caller must
+        propose the command, and pass the outcome to the callback.
+        """
         self._acks_due_s = math.inf
         if not (arrived := _drain_queue(self._acked)):
             return None
@@ -349,10 +378,10 @@ class PopAcks:
     def _on_proposed(
         self, deliveries: Sequence[Delivery], retry_queue: deque[Delivery], error: RaftError | None
     ) -> None:
-        """Handle the outcome of a proposed DELIVERED or UNACK command. Any thread.
+        """Handle the end of a proposal that marks pops as delivered, or undoes them. Any thread.
 
-        On success, stop tracking the deliveries. On failure, append them to ``retry_queue``, from
-        which they are proposed again.
+        On success, stop tracking those pops. On failure, append them to ``retry_queue``, from which
+        they are proposed again.
         """
         if error is not None:
             retry_queue.extend(deliveries)
@@ -365,16 +394,16 @@ class PopAcks:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether the replicated state has any unconfirmed pop, or had one at the last ``cron``."""
+        """Whether any popped element awaits delivery, or ``cron`` still has timers to clear."""
         return bool(self._machine.store.deliveries or self._seen_s)
 
     def cron(self) -> None:
         """Put back the popped elements that no node is going to deliver.
 
-        Each node does so for the pops that it has given up on. The primary also does so for the
-        pops of nodes that have died or gone silent.
+        Each node does so for its own pops whose replies it could not send. The primary also does so
+        for the pops of nodes that have died or gone silent.
         """
-        # A copy, because the apply thread changes it.
+        # Copy ``deliveries``, because the thread that applies log entries may change it.
         names = self._machine.store.deliveries.copy()
         now_s = self._clock.now_s()
         self._seen_s = seen_s = {name: self._seen_s.get(name, now_s) for name in names}
@@ -384,8 +413,8 @@ class PopAcks:
         waiting = [name for name in names if name not in self._requeuing]
         overdue = [name for name in waiting if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
-        # Log only if there is an element that the last call did not find. Without a primary nothing
-        # can be put back, so every call would log the same elements again.
+        # Log only if ``lost`` has a new element. While there is no primary, the pops can't be
+        # undone, so every call would find and log the same elements again.
         if not self._orphans.issuperset(lost):
             text = "requeuing elements that clients may not have received: count=%d"
             log.info(text, len(lost))
@@ -396,7 +425,7 @@ class PopAcks:
             self._propose_requeues(due)
 
     def _propose_requeues(self, names: Sequence[bytes]) -> None:
-        """Propose REQUEUE for these deliveries. If that fails, the next ``cron`` finds them again."""
+        """Propose to undo the pops with these ids. If that fails, the next ``cron`` tries again."""
         self._requeuing.update(names)
         writes: list[Write] = [(NO_ENVELOPE, [b"REQUEUE", name]) for name in names]
         try:
@@ -405,10 +434,11 @@ class PopAcks:
             self._requeuing.difference_update(names)
 
     def _is_orphaned(self, name: bytes) -> bool:
-        """Whether an unconfirmed pop is certain never to be delivered, so its element must go back.
+        """Whether no process is left to deliver this pop's element, so that it must be put back.
 
-        For a pop of this process, that means it is no longer tracked. For a pop of another process,
-        only the primary decides, and only if it knows that the process has ended.
+        If this process made the pop, that is so once it has dropped the pop from ``_known``. If
+        another process did, only the primary decides, and only when it knows that the process has
+        ended.
         """
         owner = delivery_owner(name)
         if owner == self._owner:
@@ -416,9 +446,9 @@ class PopAcks:
         return self._node.is_leader and self._node.peers.is_process_running(*owner) is False
 
     def _is_primary_without_majority(self) -> bool:
-        # Count the members that have answered within three quarters of ``owner_timeout_s``. A
-        # shorter time would miss healthy members: heartbeats may be half of that timeout apart, and
-        # the answer needs a round trip on top.
+        # Count the members that have answered recently. A healthy member may get a heartbeat only
+        # every ``0.5 * _owner_timeout_s``, and its answer takes a round trip more. The factor 0.75
+        # allows for both.
         node, within_s = self._node, 0.75 * self._owner_timeout_s
         return node.is_leader and not node.membership.has_quorum(
             self._members_heard_within(within_s)
@@ -434,7 +464,7 @@ class PopAcks:
         return {self._owner.member_id, *heard}
 
     def _of_silent_nodes(self, names: Sequence[bytes]) -> list[bytes]:
-        """Return the deliveries among ``names`` whose clients' nodes no longer answer."""
+        """Of the pop ids in ``names``, return those made by nodes that no longer answer."""
         heard = self._members_heard_within(self._owner_timeout_s)
         found = [name for name in names if delivery_owner(name).member_id not in heard]
         if found:
@@ -444,7 +474,10 @@ class PopAcks:
     # ---- The thread that stops the node ----
 
     def drain(self) -> None:
-        """After all connections have closed, wait until every delivery is acknowledged or requeued."""
+        """Wait until each element popped for our clients is logged as delivered or put back.
+
+        Call this after all connections have closed. It waits for at most DRAIN_S.
+        """
         self._is_draining = True
         self.step.schedule()
         deadline = RealDeadline(DRAIN_S)

@@ -39,20 +39,24 @@ class WaitQueues(Generic[W]):
         by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]],
         is_passed_over: Callable[[W], bool] = lambda _: False,
     ) -> None:
-        """``by_key`` is an empty dict for the queues. The store reads it to find awaited keys.
+        """``by_key`` is an empty dict that will hold the queues.
 
-        If ``is_passed_over`` returns True for a client, the client gets no element for now, but
-        keeps its position in the queue.
+        The store shares that dict, to see which keys have blocked clients. While
+        ``is_passed_over(client)`` is True, elements go to the clients behind that one, but it keeps
+        its position in the queue.
         """
         self._is_passed_over = is_passed_over
         # For each key, one queue per kind of wait, such as for a list or for a consumer group.
         # Empty queues are removed, and so are keys without a queue.
         self.by_key = by_key
-        # For each client whose pop is under way, the key of the element that is reserved for it.
+        # A pop takes a commit. Until then, one element is reserved for the client, so that it is
+        # not promised to a second client too. This maps each such client to the key that it pops
+        # from.
         self._reservations: dict[W, bytes] = {}
         self._reservation_counts = Counter[bytes]()
-        self.targets = Counter[bytes]()  # the destination lists of blocked moves
-        # The number of blocked clients for each pair of a key and the list end that they pop from.
+        self.targets = Counter[bytes]()  # counts blocked BLMOVEs and the like by destination key
+        # Counts blocked clients by (key, side), where side is the end of the list that they pop
+        # from.
         self.ends = Counter[tuple[bytes, bytes]]()
 
     def enqueue(self, client: W, wait_entries: WaitTargets) -> None:
@@ -78,12 +82,12 @@ class WaitQueues(Generic[W]):
                 del self.by_key[key]
 
     def release_reservation(self, client: W) -> None:
-        """Release the element reserved for a client, because its pop has finished."""
+        """Stop setting an element aside for this client, because its pop has finished."""
         if (key := self._reservations.pop(client, None)) is not None:
             _decrement(self._reservation_counts, key)
 
     def has_unserved_waiter(self, key: bytes) -> bool:
-        """Whether a client waits on this key and has no element reserved for it yet. Any thread."""
+        """Whether this key has more blocked clients than pops in flight. Thread-safe."""
         queues = self.by_key.get(key)
         return (
             queues is not None and sum(map(len, [*queues.values()])) > self._reservation_counts[key]
@@ -92,11 +96,11 @@ class WaitQueues(Generic[W]):
     def reserve_ready(
         self, keys: Keyspace, key: bytes, incoming: int = 0
     ) -> Iterator[tuple[W, Argv | KVError]]:
-        """Reserve the elements of a key for the longest-waiting clients, and yield those clients.
+        """Set a key's elements aside for the longest-waiting clients, one for each.
 
-        Each client comes with the command to run for it, or with the error that it must get.
-        ``incoming`` is the number of elements that are about to be moved to the key, and count as
-        present.
+        Yields (client, command that pops its element), or (client, error). ``incoming`` is the
+        number of elements that a BLMOVE or the like is about to add to the key. They are handed out
+        too.
         """
         for queue, waiting in self.by_key.get(key, {}).items():
             try:
@@ -112,29 +116,29 @@ class WaitQueues(Generic[W]):
                         continue
                     self._reserve(client, key)
                     yield client, request
-                # Subtract the client's element, unless its reservation is at another key. A move
-                # from a list to itself is not subtracted either, because the element stays
-                # available to the next client.
+                # Subtract 1 if this client takes an element away from ``key``. It takes none if its
+                # pop is from another of its keys, or if it is a BLMOVE from ``key`` back to
+                # ``key``.
                 left -= self._reservations[client] == key != destination_of(request)
 
     def reserve_pushed(self, argv: Argv) -> Iterator[tuple[W, Argv]]:
-        """Reserve for waiting clients the elements that ``argv`` will push once it is applied.
+        """Assign the elements of a push, ``argv``, to blocked clients before the push is applied.
 
-        Yield each of those clients with the command to run for it.
+        Yields (client, command that pops its element).
         """
         if len(argv) < 2 or argv[1] not in self.by_key or not (pushed := pushed_elements(argv)):
             return
         key, (kind, count) = argv[1], pushed
         for queue, waiting in self.by_key[key].items():
             if queue.kind is not kind or (kind is STREAM and queue.group is None):
-                # Skip this queue. Either its clients wait for another type of value, or they are in
-                # XREAD, which only reads and so needs no log entry.
+                # Skip clients that wait for another type of value. Also skip clients in XREAD: this
+                # method prepares pops for the log, and XREAD is a read that never enters the log.
                 continue
             for client in islice(filter(self._can_take, waiting), count):
                 if destination_of(waiting[client]) in self.by_key:
-                    # This client is in a move such as BLMOVE, and other clients wait on its
-                    # destination. Stop here. Once the push is applied, ``clients_to_serve`` serves
-                    # the whole chain together.
+                    # This client's BLMOVE or the like will push to a key with further blocked
+                    # clients, whose pops must be proposed together with its own. Stop here, and
+                    # leave that to ``clients_to_serve``, which runs once ``argv`` is applied.
                     return
                 self._reserve(client, key)
                 yield client, waiting[client]
@@ -158,18 +162,19 @@ class PipelineSplitter:
 
     def __init__(self, queues: WaitQueues[W]) -> None:
         self._queues = queues
-        # The keys that earlier commands of the pipeline have used and on which clients are blocked.
-        # Each maps to the name of the command that used it.
+        # Keys with blocked clients to which the pipeline may have pushed so far. Each maps to the
+        # name of the command that used the key.
         self._fed_keys: dict[bytes, str] = {}
-        # Set once the pipeline has a SWAPDB or a script without declared keys. Either may write any
-        # key, so the pipeline must be split before the next command.
+        # Set once the pipeline has a SWAPDB or a script without declared keys. Either may add
+        # elements to any key. Blocked clients must get those elements before the pipeline's next
+        # command runs.
         self._may_feed_all = False
 
     def must_split_before(self, argv: Argv) -> bool:
-        """Whether blocked clients must be served before this next command of the pipeline runs.
+        """Whether to interrupt a pipeline before ``argv``, to serve blocked clients first.
 
-        That is so if the command could see an element that an earlier command has pushed for them.
-        Call this for each command, in order.
+        For example, in ``LPUSH jobs a; LLEN jobs``, a client blocked on ``jobs`` must get its
+        element before LLEN runs. Call this for each command of the pipeline, in order.
         """
         if not self._queues.by_key:
             return False
@@ -194,17 +199,17 @@ class PipelineSplitter:
     def _order_matters(self, name: str, key: bytes) -> bool:
         """Whether blocked clients must be served before command ``name`` uses this key.
 
-        They need not be if the command repeats an earlier push, and the clients pop from the other
-        end. For example, BRPOP gets the same element whether it runs after the first LPUSH or the
-        tenth. So such pushes can stay in one batch.
+        Repeated pushes need no interruption if the clients pop from the other end of the list. For
+        example, BRPOP gets the same element whether it runs after the first LPUSH or the tenth.
         """
         if key in self._queues.targets:
             return True
         if key not in self._fed_keys:
             return False
         if self._fed_keys[key] != name:
-            # A different command may depend on the pops. For example, SADD after LPUSH fails on the
-            # list, but succeeds if a blocked client has emptied the list first.
+            # This command's result may depend on whether the blocked clients have popped yet. For
+            # example, SADD after LPUSH fails on the list, but succeeds if a blocked client has
+            # emptied the list first.
             return True
         if name == "XADD":
             return False
@@ -217,11 +222,14 @@ def clients_to_serve(
     databases: Databases[Keyspace],
     ready_keys: Iterable[tuple[int, bytes]],
 ) -> Mapping[W, Argv | KVError]:
-    """Return the clients that these changed keys can serve, in Redis' order, with their commands.
+    """Find the blocked clients for which ``ready_keys`` now have elements.
 
-    An element that BLMOVE will move to another list may unblock a client of that list. That client
-    is included too, after the clients of the keys that were given. If another node takes the
-    element first, the client's pop finds nothing, and it keeps waiting.
+    The result maps each client to the command to run for it, in the order in which Redis would
+    serve them. A BLMOVE may in turn unblock a client of its destination list. Such clients are
+    included too, at the end.
+
+    A client on another node may still take an element first. The pop then finds nothing, and its
+    client keeps waiting.
     """
     found: dict[W, Argv | KVError] = {}
     incoming: Counter[tuple[int, bytes]] = Counter()

@@ -183,9 +183,10 @@ def _rewrite_set(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _rewrite_zrangestore(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Send ZRANGESTORE as it is, but with BYLEX send the resulting set instead.
+    """Pass ZRANGESTORE on to Redis replicas unchanged, but with BYLEX send its result instead.
 
-    If the scores differ, the result of BYLEX depends on how Redis encodes the set.
+    If the members' scores are not all equal, BYLEX depends on the set's internal encoding. A
+    replica could then compute a different result.
     """
     if b"BYLEX" not in (arg.upper() for arg in argv[5:]):
         return [argv]
@@ -193,9 +194,10 @@ def _rewrite_zrangestore(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]
 
 
 def _rewrite_zremrangebylex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Send ZREMRANGEBYLEX as it is if all scores are equal, and otherwise send the whole set.
+    """Pass ZREMRANGEBYLEX on to Redis replicas if all scores are equal, or else the whole set.
 
-    With differing scores, Redis leaves the result unspecified, so that case is rare.
+    With unequal scores the command's result is unspecified, so a replica could compute a different
+    one. Sending the whole set is expensive, but applications rarely use the command that way.
     """
     if keys.is_alive(argv[1]):
         members = open_sorted_set(keys, argv[1])
@@ -215,10 +217,10 @@ def _rewrite_expire(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _rewrite_libraries(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Rewrite a change of the function libraries into a command that replaces all of them.
+    """Turn a change to the FUNCTION libraries into a command that replaces all of them.
 
-    The log holds them in one system key. Changes of other system keys are not reported to this
-    function.
+    All libraries are stored together in one internal key, and ``argv`` sets that key. Writes to
+    other internal keys never reach this function.
     """
     libraries = decode_libraries(argv[3])
     if not libraries:
@@ -244,10 +246,10 @@ def _names_of_fields(argv: Argv) -> Sequence[bytes]:
 
 
 def _rewrite_hash_fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Return commands that set the hash fields named in ``argv`` to their current state.
+    """Return commands that bring a replica's copy of the hash fields in ``argv`` up to date.
 
-    A field that does not exist here gets an HDEL. It may have expired without being removed yet,
-    and the replica would then still have it.
+    A field that is missing here gets an HDEL. That includes a field that has expired but is not yet
+    removed, because the replica still has such a field.
     """
     key = argv[1]
     if not keys.is_alive(key):
@@ -318,7 +320,7 @@ def _stream_length(keys: Keyspace, key: bytes) -> bytes:
 
 
 def _rewrite_xadd(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
-    """Send the entry's actual id, and express any trimming as the resulting length."""
+    """Rewrite XADD for Redis replicas, with the generated id and an exact MAXLEN for any trim."""
     options, key = parse_xadd(argv), argv[1]
     entry = [reply, *argv[options.id_at + 1 :]]
     if trimmed := _rewrite_policy_trim(keys, key):
@@ -337,8 +339,8 @@ def _rewrite_xtrim(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 def _rewrite_policy_trim(keys: Keyspace, key: bytes) -> list[Argv]:
     """Return the commands for a stream trim with the DELREF or ACKED policy; [] for other trims.
 
-    Redis 7.0 has no such policies. ACKED may skip entries, so a trim to the new length is not
-    enough.
+    Redis 7.0 has no such policies. ACKED keeps unacknowledged entries, so it can delete entries
+    from the middle of the stream. XTRIM only deletes from the front, so those entries need an XDEL.
     """
     touched = keys.dirty.modified
     if touched is None or not touched.trimmed_ids:
@@ -367,7 +369,10 @@ def _rewrite_xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
 
 
 def _xack_commands(stream: Stream, key: bytes, numbers: Sequence[int]) -> list[Argv]:
-    """Return an XACK for each consumer group, with the given ids that are not pending in it."""
+    """Return XACKs that remove these ids from a replica's pending lists, as has happened here.
+
+    Each consumer group gets one XACK. Ids that are still pending in that group here are left out.
+    """
     found: list[Argv] = []
     for group in all_groups(stream):
         pending = {each.id for each in group.find_all_pending(numbers)}
@@ -377,7 +382,10 @@ def _xack_commands(stream: Stream, key: bytes, numbers: Sequence[int]) -> list[A
 
 
 def _rewrite_xnack(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Rewrite XNACK. As in a dump, the released entries go to a consumer with an empty name."""
+    """Rewrite XNACK for Redis replicas, as XCLAIM by a consumer with an empty name.
+
+    XNACK leaves entries pending without an owner. Our RDB files represent that in the same way.
+    """
     return _sync_pending_entries(keys, argv[1], argv[2], b"", parse_xnack(argv).entry_ids)
 
 
@@ -385,8 +393,8 @@ def _rewrite_xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     options = parse_xreadgroup(argv)
     assert options.group is not None
     found: list[Argv] = []
-    # The reply may be null although the command counts as a write. With CLAIM, it may have done
-    # nothing but build the group's index of idle entries, which a replica does not need.
+    # An XREADGROUP with CLAIM can be a write although it returns null, because it may have built an
+    # internal index. Replicas don't need that index, so there is nothing to send.
     for key, entries in () if reply is NULL_ARRAY else reply:
         # A pending entry that was deleted from the stream is returned without fields. XREADGROUP
         # does not change such an entry's pending state, so skip it.
@@ -410,7 +418,10 @@ def _rewrite_xautoclaim(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
 def _sync_pending_entries(
     keys: Keyspace, key: bytes, name: bytes, consumer: bytes, numbers: Iterable[int]
 ) -> list[Argv]:
-    """Return commands that set a consumer group, and these pending entries, to their current state."""
+    """Return commands that copy a consumer group's current state to a Redis replica.
+
+    ``name`` is the group. Of its pending entries, only those with the ids ``numbers`` are copied.
+    """
     stream = open_stream(keys, key)
     group = find_group(stream, name)
     assert group is not None
@@ -418,8 +429,8 @@ def _sync_pending_entries(
     for number in dict.fromkeys(numbers):
         if each := group.find_pending(number):
             pending.append(each)
-        # The entry is neither pending nor in the stream. The replica may still list it as pending,
-        # so it gets an XACK.
+        # The entry was deleted from the stream, and is not pending here any more. Send an XACK to
+        # remove it from the replica's pending list too.
         elif stream.entries.find(number) is None:
             gone.append(format_id(number))
     found: list[Argv] = [

@@ -145,8 +145,9 @@ class RdbSnapshot:
     def is_usable(self, stream: ReplicaStream, min_number: int, dialect: Dialect) -> bool:
         """Whether to hand this snapshot to a replica, instead of starting a new one.
 
-        A snapshot that is still being made always qualifies. A finished one must be recent, have
-        the right number and dialect, and end at an offset from which ``stream`` can continue.
+        A snapshot that is still being made always qualifies. A finished one must be recent, have a
+        sequence number of at least ``min_number``, and be in the RDB format ``dialect``. It must
+        also end at an offset from which ``stream`` can continue.
         """
         if not self.done.is_set():
             return True
@@ -182,16 +183,18 @@ class RdbSnapshots:
         self.count = 0  # snapshots started
         # Called with the path of each finished file, before any client gets it.
         self.on_written: Callable[[Path], None] = lambda _: None
-        # Folders are left over if the node was killed during a snapshot.
+        # Remove any temporary folders that a crash during an earlier full sync has left behind.
         for folder in machine.disk.directory.glob(f"{FOLDER}*"):
             shutil.rmtree(folder, ignore_errors=True)
 
     def get(self, stream: ReplicaStream | None, min_number: int, dialect: Dialect) -> RdbSnapshot:
         """Return the cached RDB snapshot if a replica can use it, and otherwise start a new one.
 
-        Snapshots are numbered as they start, so ``min_number`` rules out older ones. ``dialect`` is
-        the RDB format. A snapshot that is still being made is returned even if it meets neither
-        condition. The caller must then wait for it to finish, and call again. Raises FullSyncError.
+        Snapshots are numbered as they start. The replica needs one with a number of at least
+        ``min_number``, in the RDB format ``dialect``.
+
+        Only one snapshot is made at a time. So an unfinished one is returned even if its number or
+        format is wrong, and the caller must call again once it has finished. Raises FullSyncError.
         """
         with self._lock:
             if stream is None:
@@ -215,7 +218,7 @@ class RdbSnapshots:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether a snapshot is cached."""
+        """Whether a snapshot is cached, which ``cron`` has to release once it is too old."""
         return self._last is not None
 
     def cron(self) -> None:
@@ -228,7 +231,7 @@ class RdbSnapshots:
     def _release(self) -> None:
         if self._last is not None:
             self._last.release()
-            self._last = None  # threads still sending it keep their reference
+            self._last = None  # threads that are still sending the snapshot keep it alive
 
     # ---- Thread full-sync ----
 
@@ -254,15 +257,18 @@ class SyncBackoff:
         self._seen: dict[tuple[str, int], tuple[int, float]] = {}
 
     def delay_s(self, address: tuple[str, int]) -> float:
-        """Count a full sync request, and return how long it must wait."""
+        """Record a replica's request for a full sync, and return how long to delay that sync.
+
+        Full syncs are expensive, so the delay grows exponentially for a replica that keeps asking.
+        """
         now_s = self._clock.now_s()
         count, last_s = self._seen.pop(address, (0, now_s))
         if now_s > last_s + BACKOFF_RESET_S:
             count = 0
         pause_s = min(2.0 ** min(count, _DOUBLINGS_MAX) - 1, BACKOFF_S_MAX)
-        # ``last_s`` is when the previous full sync was allowed to start. That is still in the
-        # future if the replica gave up waiting and has reconnected. Cap the result, so that such
-        # delays don't add up.
+        # ``last_s`` is the scheduled start of this replica's previous full sync. It can be in the
+        # future, if the replica reconnected instead of waiting. Each reconnect would then push the
+        # start further out, so cap the delay.
         delay_s = min(max(0.0, last_s + pause_s - now_s), BACKOFF_S_MAX)
         self._seen[address] = count + 1, now_s + delay_s
         if len(self._seen) > TRACKED_REPLICAS_MAX:

@@ -4,9 +4,10 @@ A replica resumes the replication stream from its offset, on any node, or starts
 Its connection's thread then sends new data, at most 50 times a second. Replication is asynchronous:
 nothing waits for the replica.
 
-A system key records whether the stream exists (``kvstore/state/replica_stream.py``). The stream
-starts when the first replica attaches. Nodes with replicas propose the stream's heartbeats, and the
-primary ends the stream after a long time without a heartbeat.
+The nodes produce the stream only while replicas use it. An internal key, replicated by Raft, says
+whether the stream is on (``kvstore/state/replica_stream.py``). The first replica to attach turns it
+on. A node with replicas regularly proposes a log entry that adds a heartbeat to the stream. After a
+long time without any heartbeat, the primary turns the stream off.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ from raft.util.clock import Clock
 log = logging.getLogger(__name__)
 
 HEARTBEAT_S: Final = 10.0  # as in Redis, whose replicas give up after 60 s of silence
-# A secondary waits this much longer before it proposes a heartbeat, so that the primary can go
-# first.
+# Any node with Redis replicas may add a heartbeat to the replication stream, through the log. A
+# secondary waits HEARTBEAT_S plus this long, so that the primary can go first.
 HEARTBEAT_GRACE_S: Final = 1.0
 # The stream ends after this long without a replica. Redis frees its backlog after the same time.
 IDLE_S_MAX: Final = 3600.0
@@ -63,9 +64,9 @@ _ACK: Final = re.compile(rb"\$3\r\nACK\r\n\$\d+\r\n(\d{1,19})\r\n", re.IGNORECAS
 _ACK_BYTES_MAX: Final = 64
 _DIGITS_MAX: Final = 20  # the length limit for an offset in PSYNC
 
-# Whether the replication stream exists, and its id, are stored in one replicated system key. A
-# ``StreamUpdate`` returns the new value of that key, or None for no change. It is called under the
-# store lock.
+# An internal, replicated key holds the state of the replication stream: whether it is on, and its
+# id. A ``StreamUpdate`` returns the new value of that key, or None for no change. It is called
+# under the store lock.
 StreamUpdate = Callable[[ReplicaStream | None], bytes | None]
 # What an RDB file without keys holds: see REPLCONF rdb-filter-only.
 RdbFilter = Literal["functions", "nothing"]
@@ -114,7 +115,10 @@ class RedisReplica:
 
 
 class ReplicaServer:
-    """Serves this node's Redis replicas, and maintains the stream that all nodes write."""
+    """Serves this node's Redis replicas, and starts, stops and pings the replication stream.
+
+    Every node produces the same stream from the Raft log, so a replica can resume at any node.
+    """
 
     def __init__(
         self,
@@ -125,7 +129,10 @@ class ReplicaServer:
         propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
         defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
-        """``defer_if_closed`` delays a proposal while scripts run, to avoid a conflict."""
+        """``defer_if_closed(call)`` returns True if running scripts are holding back other writes.
+
+        It then makes the call once writes may go on (see ``WriteGate``).
+        """
         self._clock = node.clock
         self._node = node
         self._machine = machine
@@ -139,10 +146,10 @@ class ReplicaServer:
         # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0
         self._writer = StreamWriter(machine, self._wake_replicas)
-        # The replication stream's offset and checksum at its last heartbeat, and when ``cron``
-        # first saw that heartbeat. ``cron`` measures the time since the last heartbeat from this.
+        # An object that identifies the replication stream's latest heartbeat, and the time at which
+        # ``cron`` first saw it. ``cron`` uses this pair to tell how long ago that heartbeat was.
         self._beat: tuple[StreamOffsetChecksum | None, float] = None, self._clock.now_s()
-        # when ``cron`` last proposed an update
+        # When ``cron`` last proposed a heartbeat, a restart or the end of the replication stream.
         self._proposed_s = 0.0
         machine.add_observer(self._writer)
 
@@ -207,7 +214,11 @@ class ReplicaServer:
         yield from self._send_stream(replica, stream_id, offset)
 
     def _filtered_rdb_reply(self, rdb_filter: RdbFilter, *, with_id: bool) -> bytes:
-        """Return the reply with an RDB file that has no keys. No stream follows. Raises a RaftError."""
+        """Return the reply to a sync request that wants no keys (REPLCONF rdb-filter-only).
+
+        The reply is an RDB file that is empty or holds only the functions. No replication stream
+        follows it. Raises a RaftError.
+        """
         self._node.read_barrier(forward_to_leader=True)
         with self._machine.lock:
             libraries = self._machine.store.system_value(LIBRARIES)
@@ -249,9 +260,9 @@ class ReplicaServer:
         while (left_s := until_s - self._clock.now_s()) > 0:
             time.sleep(min(left_s, KEEPALIVE_S))
             yield from _keepalive(replica)
-        # A backup must have every write that was acknowledged before its request, so it can't reuse
-        # a cached snapshot. Older backup tools send a plain SYNC without REPLCONF rdb-only, so
-        # treat every SYNC as a backup.
+        # A cached snapshot may lack recent writes. A replica gets those from the stream, but a
+        # backup tool does not, so a backup needs a new snapshot. Older backup tools send a plain
+        # SYNC without REPLCONF rdb-only, so treat every SYNC as a backup.
         needs_new = replica.rdb_only or not with_id
         snapshot = yield from self._await_snapshot(
             replica, self._snapshots.count + 1 if needs_new else 0
@@ -339,7 +350,11 @@ class ReplicaServer:
         return self.stream is not None or self._snapshots.needs_cron
 
     def cron(self) -> None:
-        """Propose the stream's heartbeats, restart it after a fault, and end it when idle."""
+        """Maintain the replication stream for Redis replicas.
+
+        This adds heartbeats to the stream, replaces it if it is invalid, and ends it once it is
+        unused.
+        """
         self._snapshots.cron()
         stream, now_s = self.stream, self._clock.now_s()
         if stream is None:
@@ -371,7 +386,10 @@ class ReplicaServer:
     def _propose_update(
         self, change: StreamUpdate, on_done: Callable[[PendingRequest], None] = lambda pending: None
     ) -> bool:
-        """Propose a new value for the stream's system key, if it changes. Raises a RaftError."""
+        """Propose the replication stream's new state, as computed by ``change``.
+
+        Returns False if ``change`` finds nothing to update. Raises a RaftError.
+        """
         with self._machine.lock:
             version = self._machine.store.system_version(REPLICA_STREAM)
             text = change(self._machine.store.stream)
@@ -407,7 +425,7 @@ def _ended_stream_state(stream: ReplicaStream | None) -> bytes:
 def _keepalive(replica: RedisReplica) -> Iterator[bytes]:
     replica.read_acks()
     yield b"\n"
-    yield b""  # flush
+    yield b""  # an empty item tells the caller to flush the socket
 
 
 def _parse_psync(argv: Argv) -> tuple[bytes, int]:

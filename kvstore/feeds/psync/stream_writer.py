@@ -43,7 +43,10 @@ class StreamWriter(ApplyObserver):
         self._group: list[bytes] = []  # the commands of the current write
 
     def set_memory_limit(self, memory_bytes_max: int) -> None:
-        """Size the backlog of this stream and of later ones for ``--max-memory``. Any thread."""
+        """Scale the replication backlog to ``--max-memory``. Any thread may call this.
+
+        The limit also applies to any replication stream that is started later.
+        """
         self._memory_bytes_max = memory_bytes_max
         if (stream := self._stream) is not None:
             stream.limit_memory(memory_bytes_max)
@@ -55,9 +58,10 @@ class StreamWriter(ApplyObserver):
         return self._stream is not None
 
     def on_state_replaced(self) -> None:
-        """Mark the replication stream as invalid, because the data has changed without being sent.
+        """Invalidate the replication stream, because the data was replaced without any commands.
 
-        If a snapshot has replaced the store, the new store brings its own stream.
+        Replicas can't follow such a change. After a Raft snapshot, only the old store's stream is
+        affected, because the snapshot contains a stream of its own.
         """
         if self._stream is not None:
             self._stream.is_invalid = True
@@ -70,8 +74,8 @@ class StreamWriter(ApplyObserver):
         self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
         assert self._stream is not None
-        # Write nothing more to an invalid stream. The fault that invalidated it could recur with
-        # every command.
+        # The replication stream is marked invalid after a fault, and its replicas then need a full
+        # sync anyway. Write nothing more to it, because the fault could recur with every command.
         if self._stream.is_invalid:
             return
         commands = [*map(encode_request, self._rewriter.rewrite(database, argv, reply, touched))]

@@ -50,9 +50,10 @@ def _by_prefix(cache: ClientCache, keys: Iterable[bytes]) -> Invalidations:
 def encode_invalidations(
     invalidations: Invalidations, listener: InvalidationReceiver, *, is_redirected: bool
 ) -> bytes:
-    """Encode the messages for this listener, or return b"" if it can't receive them.
+    """Encode invalidation messages for the client ``listener``; b"" if it can't receive them.
 
-    A RESP2 client can receive them only if it is a redirect target and has a subscription.
+    RESP2 has no push messages. So a RESP2 client gets invalidations only as Pub/Sub messages: it
+    must be named in a CLIENT TRACKING REDIRECT, and be subscribed to a channel.
     """
     if listener.protocol == 3:
         header = [b"invalidate"]

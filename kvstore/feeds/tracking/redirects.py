@@ -33,11 +33,11 @@ from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 HEARTBEAT_S: Final = 0.2  # the minimum time between heartbeats
-# If two runs of ``cron`` are further apart than this, this node itself was probably suspended. The
-# excess time does not count as silence of the other nodes.
+# If two runs of ``cron`` are further apart than this, this node itself was probably suspended. Only
+# this much of the gap counts toward the other nodes' heartbeat timeouts.
 HEARTBEAT_GAP_S_MAX: Final = 1.0
 
-# The types of the messages that nodes exchange about redirections, outside the Raft log.
+# The types of the messages that nodes exchange for CLIENT TRACKING REDIRECT, outside the Raft log.
 _INVALIDATE: Final = b"DROP"
 _HEARTBEAT: Final = b"REDIRECTIONS"
 _ENDED: Final = b"REDIRECTIONS-ENDED"
@@ -66,19 +66,27 @@ class RedirectTarget(InvalidationReceiver, Protocol):
 
 @dataclass
 class _Redirection:
-    """This node's record of a CLIENT TRACKING REDIRECT whose two clients are on different nodes."""
+    """A CLIENT TRACKING REDIRECT between two nodes.
 
-    name: bytes  # the target's id and a random token
+    The tracking client is on one node, and the client that receives its invalidations (the
+    *target*) is on the other. Each of the two nodes has one of these records.
+    """
+
+    name: bytes  # a unique id: the receiving client's id, plus a random token
     member_id: MemberId  # the node at the other end
     last_heartbeat_s: float  # when the other node's last heartbeat arrived
-    count: int = 0  # invalidation messages so far
+    # How many invalidation messages this node has sent, or received, for this redirect.
+    count: int = 0
     # Set if an invalidation arrived before the receiving client could take pushes. That client must
     # then be told to flush its whole cache.
     needs_flush: bool = False
 
 
 class Redirects:
-    """The redirections from this node to others, and from others to this node."""
+    """Carries out CLIENT TRACKING REDIRECT when the two clients are on different nodes.
+
+    This class handles both sides: sending invalidations to other nodes, and receiving them.
+    """
 
     def __init__(
         self,
@@ -88,7 +96,11 @@ class Redirects:
         *,
         lock: threading.Lock,
     ) -> None:
-        """``find`` looks up a local client. ``on_target_lost`` gets the id of a lost remote target."""
+        """``find`` looks up a client of this node by its id.
+
+        ``on_target_lost(id)`` is called when invalidations can no longer be sent to the client with
+        that id on another node.
+        """
         self._node = node
         self._find_target = find
         self._on_target_lost = on_target_lost
@@ -99,16 +111,19 @@ class Redirects:
         self._now_s = 0.0
         # Held while the other nodes are asked which of them has a REDIRECT's target client.
         self._setup_lock = threading.Lock()
-        # The name of the redirection that ``connect`` is setting up. The other node's heartbeat may
-        # name it before it is in ``_outgoing``, which must not end it.
+        # The id of the redirect that ``connect`` is setting up. The other node may list it in a
+        # heartbeat before it is in ``_outgoing``. Unknown redirects are normally ended, so this one
+        # must be recognized.
         self._pending_name = b""
         self._lock = lock  # guards ``_outgoing`` and ``_incoming``
         self._outgoing: dict[int, _Redirection] = {}  # by target id
-        self._incoming: dict[int, dict[bytes, _Redirection]] = {}  # by target id and name
-        # The ids of clients on other nodes to which invalidations can no longer be redirected. The
-        # caches that relied on them must be invalidated. That is slow, so it is left to ``cron``.
+        # The redirects to this node's clients: by the client's id, then by ``_Redirection.name``.
+        self._incoming: dict[int, dict[bytes, _Redirection]] = {}
+        # The ids of REDIRECT targets on other nodes that can no longer be reached. Each local
+        # client that redirects to one must be told to drop its cache. That is slow, so it is left
+        # to ``cron``.
         self._lost: deque[int] = deque()
-        # The handlers of app messages, by type.
+        # The handlers for messages from other nodes, by message type.
         self.message_handlers: Mapping[bytes, Callable[..., None]] = {
             _INVALIDATE: self._on_invalidation,
             _HEARTBEAT: self._on_heartbeat,
@@ -118,9 +133,10 @@ class Redirects:
     # ---- A client's thread ----
 
     def connect(self, target_id: int, ask: Callable[[bytes], MemberId | None]) -> bool:
-        """Set up a redirection to a client on another node. Returns False if no node has it.
+        """Set up CLIENT TRACKING REDIRECT to the client ``target_id`` on another node.
 
-        ``ask`` takes the redirection's name and returns the member that has the client.
+        Returns False if no node has that client. ``ask`` is called with a new id for the redirect.
+        It asks the other nodes, and returns the member that has the client, or None.
         """
         with self._setup_lock:
             if target_id in self._outgoing:
@@ -141,7 +157,8 @@ class Redirects:
     def accept(self, name: bytes, member_id: MemberId) -> bool:
         """Agree to pass invalidations from the node ``member_id`` on to a client of this node.
 
-        ``name`` contains the client's id. Return False if this node has no such client.
+        ``name`` is the redirect's id, which begins with the id of that client. Returns False if
+        this node has no such client.
         """
         target_id = _target_id(name)
         with self._lock:
@@ -156,15 +173,15 @@ class Redirects:
     # ---- Any thread ----
 
     def _begin_locked(self, name: bytes, member_id: MemberId) -> _Redirection:
-        # ``cron`` does not run while there are no redirections, so ``_last_cron_s`` may be old.
-        # Reset it, or the idle time would count as time without a heartbeat from the other node.
+        # ``cron`` runs only while a cross-node REDIRECT exists, so ``_last_cron_s`` may be old.
+        # Reset it, or the new redirect would seem to have missed heartbeats before it even began.
         if not self.needs_cron:
             self._last_cron_s = self._clock.now_s()
         self._node.internal.note_activity()
         return _Redirection(name, member_id, self._now_s)
 
     def has_target(self, target_id: int) -> bool:
-        """Whether a local client is the target of another node's redirection."""
+        """Whether this node's client ``target_id`` receives invalidations from another node."""
         return target_id in self._incoming
 
     def on_target_closed(self, target_id: int) -> None:
@@ -176,23 +193,24 @@ class Redirects:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether a redirection exists, or a lost target has yet to be handled."""
+        """Whether any cross-node REDIRECT exists, or a broken one has yet to be cleaned up."""
         return bool(self._outgoing or self._lost) or any([*self._incoming.values()])
 
     def cron(self) -> None:
-        """Send heartbeats, and end each redirection whose other node has stopped sending them."""
+        """Send heartbeats to other nodes, and end the REDIRECTs to or from any silent node."""
         passed_s = self._clock.now_s() - self._last_cron_s
         if passed_s < HEARTBEAT_S:
             return
         self._last_cron_s += passed_s
         self._now_s += min(passed_s, HEARTBEAT_GAP_S_MAX)
-        # End a redirection after two election timeouts of silence. A node may take just as long to
-        # notice that it has lost its primary, so caches are no staler than without a redirect.
+        # End a redirect after two election timeouts without a heartbeat. A client's cache may be
+        # stale for that long. It can be just as stale without REDIRECT, because a node may need
+        # that long to notice that it has lost its primary.
         since_s = self._now_s - 2 * self._node.config.election_timeout_max_s
         me, ended = self._node.identity.member_id.encode(), list[bytes]()
         known: defaultdict[MemberId, list[bytes]] = defaultdict(list)
-        # Hold the lock, so that no invalidation is sent between reading a count and sending the
-        # heartbeat with it.
+        # A heartbeat says how many invalidations were sent so far. Hold the lock, so that no more
+        # are sent between reading that count and sending the heartbeat.
         with self._lock:
             for each in (
                 *self._outgoing.values(),
@@ -234,13 +252,14 @@ class Redirects:
     # ---- Thread raft-loop ----
 
     def _on_invalidation(self, name: bytes, count: bytes, text: bytes) -> None:
-        # If decoding fails, the message counts as missing.
+        # Decode before counting the message. If decoding raises, the counts of the two nodes then
+        # differ, which ends the redirect as if the message were lost.
         invalidations = decode_argvs(text)[1] if text else [None]
         with self._lock:
             redirection = self._find(name)
             if redirection is None:
-                # This node does not know the redirection. It will tell the sender so in answer to
-                # the sender's next heartbeat.
+                # This node has no redirect with that id. Ignore the message. The sending node
+                # learns that the redirect has ended from our answer to its next heartbeat.
                 return
             redirection.count += 1
             is_next = redirection.count == int(count)
@@ -250,10 +269,11 @@ class Redirects:
             self._end_redirections([name])
 
     def _on_heartbeat(self, sender: bytes, *args: bytes) -> None:
-        """Handle another node's heartbeat, which lists its redirections with their message counts.
+        """Handle another node's heartbeat, whose ``args`` are pairs of redirect id and count.
 
-        A redirection ends if this node does not know it, or has counted fewer invalidation messages
-        than the sender, because one was then lost.
+        The count says how many invalidation messages that node has sent or received for the
+        redirect. If our count is lower, a message was lost, so the redirect is ended. An unknown
+        redirect is ended too.
         """
         ended = []
         with self._lock:
@@ -270,25 +290,27 @@ class Redirects:
     # ---- Caller holds the lock ----
 
     def has_remote_target(self, target_id: int) -> bool:
-        """Whether this node redirects to that client on another node."""
+        """Whether ``target_id`` is a client on another node to which we send invalidations."""
         return target_id in self._outgoing
 
     def send_invalidations(self, target_id: int, invalidations: Invalidations) -> None:
-        """Send invalidations to the target's node."""
+        """Send invalidations to the node on which the client ``target_id`` is connected."""
         outgoing = self._outgoing[target_id]
         keys = [each for each in invalidations if each is not None]
         text = encode_argvs(0, keys) if len(keys) == len(invalidations) else b""
         outgoing.count += 1
-        # An empty text tells the target to flush its whole cache. Send that if the keys don't fit
-        # in a message.
+        # If the keys don't fit into one message, send b"" instead. That tells the receiving client
+        # to flush its whole cache.
         text = text if len(text) <= APPEND_BYTES_MAX else b""
-        # If the message is lost, the other node soon notices the gap.
+        # Messages are numbered, so the other node notices a lost one at the next message or
+        # heartbeat.
         self._send(outgoing.member_id, _INVALIDATE, outgoing.name, b"%d" % outgoing.count, text)
 
     def send_missed_flush(self, target: RedirectTarget) -> None:
-        """Tell a redirect target to flush its whole cache, if it has missed any invalidation.
+        """Tell the client ``target`` to flush its whole cache, if it has missed any invalidation.
 
-        It misses those that arrive from another node before its connection is ready for pushes.
+        Another node may redirect invalidations to this client before its connection is ready for
+        push messages. Those invalidations are dropped, and ``needs_flush`` records that.
         """
         for each in self._incoming.get(target.id, {}).values():
             if each.needs_flush:

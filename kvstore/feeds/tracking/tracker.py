@@ -39,9 +39,11 @@ from kvstore.protocol.resp import encode_push
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from raft.node import RaftNode
 
-KEYS_PER_LOCK_MAX: Final = 1000  # keys tracked or untracked per hold of the lock
-# Deletions that no client made, although they may share a log entry with a client's writes. NOLOOP
-# must not hide them.
+# Track or untrack at most this many keys at a time, and release the lock in between.
+KEYS_PER_LOCK_MAX: Final = 1000
+# The internal commands for eviction and expiry. They can be in the same log entry as a client's own
+# writes. NOLOOP suppresses the invalidations from such an entry, but must not suppress those from
+# these commands.
 _SYSTEM_DELETIONS: Final = frozenset((b"EVICT", b"PURGE"))
 
 
@@ -78,12 +80,12 @@ class Tracker(ApplyObserver):
         self.table = TrackingTable()
         self._clients: dict[ClientCache, TrackingClient] = {}
         self._targets: dict[int, CacheSet] = {}  # by target id: the clients that redirect to it
-        # The clients for which the entries being applied have queued invalidations. ``on_applied``
-        # sends the invalidations afterwards.
+        # While log entries are applied, this collects the clients that have new invalidations.
+        # ``on_applied`` sends the invalidations afterwards.
         self._changed: CacheSet = {}
-        # True if all caches were flushed, and no client has read and no entry was applied since. A
-        # node without a primary calls ``invalidate_all`` periodically, and this keeps it from
-        # repeating the flush.
+        # True while all clients' caches are known to be empty: they were flushed, and nothing was
+        # read or applied since. A node without a primary calls ``invalidate_all`` periodically, and
+        # this flag keeps it from repeating the flush.
         self._is_all_invalidated = False
         # Handles CLIENT TRACKING REDIRECT when the two clients are on different nodes.
         self.redirects = Redirects(node, find, self._on_target_lost, lock=self.lock)
@@ -157,7 +159,7 @@ class Tracker(ApplyObserver):
     def skip_own_writes(self, cache: ClientCache, entries: range) -> None:
         """For NOLOOP, drop the unsent invalidations that the client's own writes have caused.
 
-        ``entries`` has the indexes of log entries that hold only this client's writes.
+        ``entries`` is a range of log indexes. No other client may have written in those entries.
         """
         if cache.mode.no_loop:
             with self.lock:
@@ -176,7 +178,8 @@ class Tracker(ApplyObserver):
     def stop_holding_invalidations(self, cache: ClientCache) -> None:
         """Stop holding invalidations, now that all replies are sent."""
         cache.awaits_reply = False
-        # Send the invalidations that were held. Later ones are sent by the thread that causes them.
+        # Send the invalidations that piled up while the replies were being sent. From now on, a
+        # write's invalidations are sent as soon as the write is applied.
         if cache.has_invalidations:
             with self.lock:
                 self._send_invalidations([cache])
@@ -186,8 +189,9 @@ class Tracker(ApplyObserver):
     def limit_keys(self, keys_max: int) -> None:
         """Limit the number of tracked keys; 0 means no limit.
 
-        This must be quick, because applying the log waits for it. So if many keys are over the
-        limit, all caches are flushed. Evicting the keys one by one would take seconds.
+        This runs while the log is applied, so it must be quick. Invalidating many excess keys one
+        by one would take seconds. So in that case, every client is told to flush its whole cache
+        instead.
         """
         with self.lock:
             self.table.keys_max = keys_max
@@ -217,7 +221,7 @@ class Tracker(ApplyObserver):
         self._on_target_lost(target.id)
 
     def _on_target_lost(self, target_id: int) -> None:
-        """Invalidate the caches of all clients that redirect to a lost target."""
+        """Flush the cache of each client whose REDIRECT target ``target_id`` is unreachable."""
         if target_id in self._targets:
             with self.lock:
                 caches = [*self._targets.get(target_id, ())]
@@ -241,7 +245,9 @@ class Tracker(ApplyObserver):
     # ---- The apply thread: see ``ApplyObserver`` ----
 
     def observes_writes(self) -> bool:
-        return True  # the tracker is registered only while a client has tracking on
+        # No check is needed, because the tracker is registered as an observer only while some
+        # client has tracking on.
+        return True
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         with self.lock:
@@ -309,7 +315,11 @@ class Tracker(ApplyObserver):
             client.push(encode_push([b"tracking-redir-broken", cache.mode.redirect], 3))
 
     def _encode_pending(self, cache: ClientCache, listener: InvalidationReceiver) -> bytes:
-        """Take a cache's pending invalidations, encoded for ``listener``."""
+        """Remove a tracking client's pending invalidations, and return them encoded.
+
+        ``listener`` is the client that will receive them: the tracking client, or its REDIRECT
+        target.
+        """
         if not cache.has_invalidations:
             return b""
         invalidations = group_invalidations(cache, self.table.take_invalidations(cache))

@@ -44,7 +44,7 @@ class ClientCache:
         self.keys: set[bytes] = set()  # the tracked keys
         # Pending invalidations, each with the first and last log index that changed the key.
         self.invalidated: dict[bytes, tuple[int, int]] = {}
-        self.needs_flush = False  # everything is invalid
+        self.needs_flush = False  # the client must be told to drop its whole cache
         self.awaits_reply = False  # invalidations are held until the reply is sent
         self.has_lost_target = False  # whether the client's redirect target is gone
         # whether CLIENT CACHING applies to the client's next command
@@ -59,9 +59,10 @@ class ClientCache:
         self.invalidated.clear()
 
     def skip_own_writes(self, entries: range) -> None:
-        """Drop the unsent invalidations for keys that only these log entries have changed.
+        """For NOLOOP, drop the unsent invalidations that the client's own writes have caused.
 
-        This is for NOLOOP. The entries hold the client's own writes.
+        ``entries`` holds the log indexes of those writes. An invalidation stays if another entry
+        has changed the same key.
         """
         own = [key for key, ends in self.invalidated.items() if all(end in entries for end in ends)]
         for key in own:
@@ -73,20 +74,23 @@ CacheSet = dict[ClientCache, None]  # ordered
 
 
 class TrackingTable:
-    """Maps keys and prefixes to the caches of this node's clients."""
+    """For CLIENT TRACKING: maps each key or prefix to the clients that may have cached it."""
 
     def __init__(self) -> None:
         self.keys_max = KEYS_MAX  # 0: there is no limit
         self.tracked: dict[bytes, Caches] = {}  # by key, oldest first
         self.items_count = 0  # (key, client) pairs
         self.prefixes: dict[bytes, Caches] = {}  # for broadcast mode
-        # How many prefixes there are of each length. To find a changed key's prefixes, its start is
-        # looked up once for each of these lengths.
+        # How many tracked prefixes there are of each length. To find the prefixes that match a
+        # changed key, ``key[:n]`` is looked up for each length n.
         self._prefix_lengths = Counter[int]()
         self._bytes = 0  # the total size of the tracked key names
 
     def set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
-        """Change a client's mode and prefixes. Its tracked keys stay."""
+        """Change a client's CLIENT TRACKING options, including its BCAST prefixes.
+
+        The keys that are already tracked for the client stay tracked.
+        """
         for prefix in cache.mode.prefixes:
             caches = _without(cache, self.prefixes.pop(prefix))
             if caches:
@@ -98,7 +102,11 @@ class TrackingTable:
             self.prefixes[prefix] = (*self.prefixes.get(prefix, ()), cache)
 
     def track(self, cache: ClientCache, keys: Iterable[bytes]) -> Collection[ClientCache]:
-        """Track keys that a client is about to read. Returns the caches invalidated by eviction."""
+        """Track keys that a client is about to read.
+
+        That may push older keys out of the table. Returns the clients that must be sent
+        invalidations for those keys.
+        """
         for key in keys:
             if key not in cache.keys:
                 caches = self.tracked.get(key, ())
@@ -109,7 +117,10 @@ class TrackingTable:
         return self.evict_excess()
 
     def evict_excess(self) -> Collection[ClientCache]:
-        """Evict the oldest keys while over the limit. Returns the caches invalidated by that."""
+        """Stop tracking the oldest keys until the table is within its limits.
+
+        Returns the clients that must be sent invalidations for those keys.
+        """
         invalidated: CacheSet = {}
         while len(self.tracked) > self.keys_max > 0 or self._bytes > KEYS_BYTES_MAX:
             # Evict in batches, because finding a dict's first key is slow after many deletions at
@@ -154,7 +165,10 @@ class TrackingTable:
         return invalidated
 
     def _invalidate_key(self, key: bytes, index: int, invalidated: CacheSet) -> None:
-        """Invalidate a key in all caches that track it, and add them to ``invalidated``."""
+        """Queue an invalidation for each client that tracks ``key``.
+
+        Those clients are added to ``invalidated``.
+        """
         caches, remaining = self.tracked[key], []
         _queue_invalidation(caches, key, index, invalidated)
         for cache in caches:
@@ -168,7 +182,7 @@ class TrackingTable:
         self._set_trackers(key, tuple(remaining))
 
     def _set_trackers(self, key: bytes, caches: Caches) -> None:
-        """Keep tracking a key only for ``caches``, which must be among those that track it now."""
+        """Reduce the clients that track ``key`` to ``caches``, a subset of the current ones."""
         self.items_count -= len(self.tracked[key]) - len(caches)
         if caches:
             self.tracked[key] = caches
