@@ -15,8 +15,8 @@ PROGRAMS = (
     *("kv_store_server.py", "cluster_manager.py", "example_client.py", "test_replication.py"),
     *("kv-store-server", "kv-cluster", "kv-client", "kv-proxy"),  # as pip installs them
 )
-# Our packages whose names unrelated packages use too. Each maps to the first characters of our
-# ``__init__.py``, by which our package is recognized.
+# Unrelated projects install packages with the same names as these. Each name maps to the first
+# characters of our own ``__init__.py``, which tell our package from theirs.
 PACKAGES = {"raft": '"""Raft: a state'}
 PACKAGES_OF_TOOLS = ("psutil", "rich")
 # The top-level names that this project installs. On PyPI these names are unclaimed or belong to

@@ -19,11 +19,11 @@ class UpstreamState(IntEnum):
 
 DISCONNECTED, CONNECTING, READY, BROKEN, CLOSED = UpstreamState
 
-# For each event, the next state. Any other combination is a bug.
+# For each event, a map from the current state to the next. An event in an unlisted state is a bug.
 TRANSITIONS: Final[Mapping[str, Mapping[UpstreamState, UpstreamState]]] = {
     "connect": {DISCONNECTED: CONNECTING},
-    # The proxy has to send requests of its own on the open socket, for example after the
-    # application's login.
+    # The socket stays open, but the client's requests must wait while the proxy sends setup
+    # commands. For example, the proxy sends ONCE HELLO after the application has logged in.
     "prepare": {READY: CONNECTING},
     "borrow": {DISCONNECTED: READY},  # it takes over an open connection from the pool
     "connected": {CONNECTING: READY},

@@ -1,9 +1,11 @@
 """``WatchList``: the connections that the watchdog, the proxy's periodic timer, has to check.
 
-Idle connections are left out, so that they cost nothing (G21). A connection puts itself on the list
-whenever something happens to it. The watchdog then checks it at each tick, until it no longer waits
-for anything. From then on it *rests*: it is only recorded under its node. If that node fails, its
-resting connections are queued to reconnect.
+An idle connection must cost nothing, so idle connections are not on the list. A connection adds
+itself whenever something happens to it. The watchdog then checks the connection at each tick, until
+it is idle again.
+
+Idle (*resting*) connections are kept apart, grouped by the node that they are connected to. If a
+node fails, all its idle connections are queued to reconnect.
 
 Rule: any code that gives a connection a deadline must put it on the list. This module does no I/O.
 """
@@ -51,8 +53,9 @@ class WatchedClient(Protocol):
 class _Resting(NamedTuple):
     """The idle connections to one node."""
 
-    # The node's ``epoch`` when this entry was created. If the node has another one now, it has
-    # failed or is suspected to have, and these connections must reconnect.
+    # A copy of ``node.epoch``, a marker that is replaced whenever the node fails or is suspected to
+    # have failed. Once the copy differs from the node's marker, the connections in ``upstreams``
+    # must reconnect.
     epoch: object
     upstreams: dict[WatchedUpstream, None]
 
@@ -74,7 +77,7 @@ class WatchList:
             resting.upstreams.pop(upstream, None)
 
     def update(self) -> None:
-        """Stop checking connections that are idle now, and queue those that must reconnect."""
+        """Take idle connections off the list, and queue those of failed nodes to reconnect."""
         for node, resting in [*self._resting.items()]:
             if node.epoch is not resting.epoch:
                 self.to_move.update(self._resting.pop(node).upstreams)

@@ -1,8 +1,8 @@
 """``Watchdog``: one periodic timer that checks all connections of the proxy.
 
-A timer for each request would cost more than the request. The watchdog has a node probed when a
-reply is overdue, and makes connections leave a node that has failed. It visits only the connections
-that ``watch_list.py`` names.
+A timer for each request would cost more than the request. If a reply is overdue, the watchdog
+starts a health check of the node. If the node has failed, the watchdog moves its connections to
+another node. Idle connections are not visited (see ``watch_list.py``).
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
 IDLE_MOVES_MAX: Final = 16  # how many idle connections may reconnect at the same time
-# If this many tasks are running, most of them to reconnect, only one idle connection reconnects per
-# tick. More would delay the connections that have a request.
+# The proxy counts as busy while it runs this many background tasks, which are mostly reconnects. A
+# busy proxy reconnects only one idle connection per tick, so that connections with a waiting
+# request are not delayed.
 BUSY_MOVES_MAX: Final = 4
-# The most bytes of messages that the proxy buffers for all slow subscribers while their node stops.
+# While a node shuts down, the proxy buffers the Pub/Sub messages that slow subscribers have not
+# read yet. This limits the total size of those buffers.
 EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024
 _TICKS_PER_SILENCE: Final = 5
 
@@ -72,8 +74,9 @@ class Watchdog:
     def _read_ahead(self) -> None:
         """While a node is stopping, buffer the messages of slow subscribers in the proxy.
 
-        After its last message, the node sends each subscriber a ticket with which it can continue
-        on another node. The proxy must read that far before the node exits.
+        The last thing that a stopping node sends to a subscriber is a *ticket*: a token for
+        resuming the subscription on another node. To get the ticket before the node exits, the
+        proxy must read all messages in front of it, however slow the subscriber is.
         """
         was_due = self._is_reading_ahead
         self._is_reading_ahead = any(n.detector.has_stopped for n in self._shared.cluster.nodes)

@@ -1,18 +1,23 @@
 """``WriteBarrier``: holds requests back while a disconnected client's write is still pending.
 
-A library that times out closes its connection, and goes on with another. Its old write must not
-take effect after its later requests. A *leaver* is a client that has closed its side before a write
-was answered. Other requests wait until that write is answered, or *fenced*: after ONCE FENCE, no
-node will ever execute it. A *writer* is any client that reads or writes keys. Reads wait too,
-because they may be checking whether the leaver's write has happened.
+A client library that times out closes its connection, and goes on with a new one. The write on the
+old connection must not take effect after the requests on the new one. So other clients wait until
+that write is answered or cancelled. The command ONCE FENCE cancels it: afterwards, no node will
+execute the write. Reads wait too, because they may be checking whether the write has happened.
 
-Rule 1: a leaver may only have half-closed its connection, so its writes are still executed. It is
-dropped only if it gets no reply for --silence-timeout while another writer waits.
-Rule 2: leavers write one after the other, in the order in which they left. If more than
-ORDERED_LEAVERS_MAX pile up, they write concurrently, because their queue would hold up all writers.
-Rule 3: any other writer waits only for the clients that left before it, so it cannot starve.
-Rule 4: one writer sends ONCE FENCE on behalf of all. Otherwise a thousand writers would each fence
-the writes of a thousand leavers.
+In the code, a *leaver* is a client that has disconnected with a write unanswered. ``Writer`` stands
+for any client that uses keys, even one that only reads.
+
+Rule 1: a leaver's writes are still executed, because it may have closed only its sending side. The
+proxy gives up on a leaver only if the node is silent for --silence-timeout while another client
+waits.
+Rule 2: leavers write one after the other, in the order in which they disconnected. If there are
+more than ORDERED_LEAVERS_MAX, they write concurrently, because so long a queue would hold up all
+clients.
+Rule 3: a connected client waits only for the leavers that disconnected earlier, so it cannot
+starve.
+Rule 4: one waiting client sends ONCE FENCE on behalf of all. Otherwise a thousand clients would
+each cancel the writes of a thousand leavers.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ class Writer(Protocol):
 
 
 class WriteBarrier:
-    """Tracks the clients that disconnected with a write unanswered, and those waiting for them."""
+    """Makes clients wait while a disconnected client's write may still take effect."""
 
     def __init__(
         self, cluster: KnownCluster, start: Callable[[Coroutine[Any, Any, None]], None]
@@ -57,7 +62,8 @@ class WriteBarrier:
         self._waiting: dict[Writer, None] = {}
         self._is_running = self._is_pass_due = False
         self._has_changed = asyncio.Event()
-        # The function that sends ONCE FENCE. It is set while a ``fence_soon`` is pending.
+        # The callback that ``fence_soon`` has scheduled, or None. It cancels the unanswered writes
+        # of closed connections.
         self._fence: Callable[[], Awaitable[None]] | None = None
 
     @property
@@ -65,9 +71,10 @@ class WriteBarrier:
         return bool(self._leavers or self._cluster.abandoned)
 
     def hold(self, writer: Writer) -> bool:
-        """Return whether this client must wait for the write of a client that has disconnected.
+        """Return whether ``writer`` must wait, so as not to overtake a disconnected client.
 
-        If so, its ``pass_barrier`` is called when it may send.
+        A disconnected client's unanswered write must not take effect after later requests. If
+        ``writer`` must wait, ``writer.pass_barrier`` is called once it may send.
         """
         if writer in self._leavers:
             return not self._may_write(writer)
@@ -103,9 +110,9 @@ class WriteBarrier:
                 self.hold(writer)
 
     def end_first_leaver_if_silent(self) -> None:
-        """Close the disconnected client that left first, if its node is not answering its write.
+        """Give up on the oldest unanswered write of a disconnected client, if its node hangs.
 
-        Call this only while another client is waiting for that write.
+        Giving up closes that client. Call this only while another client is waiting for the write.
         """
         if self._leavers:
             next(iter(self._leavers)).end_if_silent()
@@ -114,10 +121,11 @@ class WriteBarrier:
         return leaver is next(iter(self._leavers)) or len(self._leavers) > ORDERED_LEAVERS_MAX
 
     def _pass_leavers_soon(self) -> None:
-        """Let the next disconnected client send its writes, in the next loop iteration.
+        """In the next loop iteration, let the next disconnected client send its queued writes.
 
-        It must not send now. The previous client may be in the middle of closing, and has yet to
-        record its unanswered write as one that must be cancelled first.
+        Now would be too early, because the previous client may be in the middle of closing. Closing
+        records that client's unanswered write, so that the write is cancelled before the next one
+        is sent.
         """
         if not self._is_pass_due:
             self._is_pass_due = True
@@ -132,11 +140,11 @@ class WriteBarrier:
     # ---- Fences ----
 
     def fence_soon(self, fence: Callable[[], Awaitable[None]]) -> None:
-        """Call ``fence`` shortly, to keep the writes of closed connections from executing late.
+        """Schedule the callback ``fence``, which cancels closed connections' unanswered writes.
 
-        The call is skipped if another client's request has sent ONCE FENCE by then. The proxy
-        cannot just wait for such a request, because the application's next write may go through
-        another proxy.
+        This proxy would cancel those writes anyway before its next request, and the callback is
+        skipped if that has happened. But no next request may come: the application may go on
+        through another proxy, and the old writes could then take effect after its new ones.
         """
         if self._fence is None:
             self._start(self._fence_for_others())
@@ -163,9 +171,10 @@ class WriteBarrier:
             self._is_running = False
 
     async def _run_round(self, writers: deque[Writer]) -> None:
-        """Let ``writers`` send, once the clients that have disconnected so far can no longer write.
+        """Wait for the pending writes of disconnected clients, and then let ``writers`` send.
 
-        Each of their writes has then been answered, or cancelled by ONCE FENCE.
+        The wait ends when each of those writes has been answered or cancelled. Clients that
+        disconnect during the wait are not waited for.
         """
         leavers = {*self._leavers}
         while leavers := leavers & self._leavers.keys():
@@ -175,8 +184,9 @@ class WriteBarrier:
                 await self._await_change()
         due = {*self._cluster.abandoned}
         while writers:
-            # If ONCE FENCE is needed, one client sends it for all. Choose the one that has waited
-            # least, because it is the least likely to time out meanwhile.
+            # If old writes remain to be cancelled (``due``), one client cancels them on behalf of
+            # all. Choose the newest client, because it is the least likely to time out while it
+            # does so.
             writer = writers.pop() if due else writers.popleft()
             if writer in self._waiting:
                 del self._waiting[writer]

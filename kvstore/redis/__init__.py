@@ -3,12 +3,13 @@
     from kvstore.redis import Redis
     r = Redis.from_url("redis://a:6379,b:6379,c:6379/0")
 
-``kvstore/failover/`` makes the decisions, and its docstring explains the design. ``connection.py``
-drives it, through the sockets of ``client.py`` or the streams of ``asyncio.py``. ``retry.py``,
-``interruptions.py`` and ``pops.py`` clean up after a call that has raised an exception.
+The package ``kvstore/failover/`` decides when to retry and where, and its docstring explains the
+design. ``connection.py`` carries out those decisions, using the sockets of ``client.py`` or the
+streams of ``asyncio.py``. ``retry.py``, ``interruptions.py`` and ``pops.py`` clean up after a call
+that has raised an exception.
 
-A *plain* server is one without the ONCE commands that make retries safe, such as Redis itself. With
-such a server, the client behaves like redis-py.
+Safe retries need this project's ONCE commands. If the server lacks them, as Redis itself does, the
+client behaves like redis-py. The code calls such a server *plain*.
 """
 
 from __future__ import annotations

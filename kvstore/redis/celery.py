@@ -58,11 +58,14 @@ _require_tested_release(kombu)
 
 
 def _apply_urls(client: Any) -> None:
-    """Convert a kombu connection's URLs into a first node, TLS settings and a ``nodes`` option.
+    """Replace a kombu connection's broker URLs by explicit connection parameters.
 
-    kombu must not interpret the URLs itself. It would decide on TLS by the transport's name and not
-    by the scheme. And on failing over to the next URL of a list, it would switch back to its own
-    transport.
+    The first node becomes the host, the other nodes go into the option ``nodes``, and ``rediss://``
+    turns TLS on.
+
+    kombu would get two things wrong if it read the URLs itself. It would choose TLS by the
+    transport's name instead of the URL's scheme. And when failing over to the next URL, it would
+    replace our transport by its built-in Redis transport.
     """
     is_tls = False
     if client.alt or "://" in (client.hostname or ""):
@@ -100,8 +103,8 @@ class _Channel(redis_transport.Channel):
         except redis.ConnectionError as error:
             if "CERTIFICATE_VERIFY_FAILED" not in str(error):
                 raise
-            # Add a hint, because users who come from Celery's own transport may never have named a
-            # CA: it accepts any certificate by default.
+            # Celery's built-in Redis transport accepts any certificate by default. Users who switch
+            # from it may have no CA configured, so tell them how to set one.
             raise redis.ConnectionError(
                 f"{error} Name the cluster's CA with ssl_ca_certs, in the URL or in broker_use_ssl"
             ) from error

@@ -72,7 +72,10 @@ def _hook_sanitize_url(module: Any, default_mask: str) -> None:
 
 
 class BrokerUrl(str):
-    """The URL of the broker's first node. It carries a connection with failover for Flower."""
+    """A broker URL with a connection attached, which Flower uses instead of opening its own.
+
+    The URL names only the first node, whereas the connection can fail over to the others.
+    """
 
     connection: Any  # a kombu connection
 
@@ -92,7 +95,7 @@ class _FlowerBroker:
 
 
 def url_for_flower(url: str, connection: Any) -> BrokerUrl:
-    """Return the URL as a ``BrokerUrl``, and patch Flower to use ``connection`` for it."""
+    """Attach ``connection`` to the URL, and patch Flower to use such attached connections."""
     module = sys.modules.get("flower.utils.broker")
     if module is not None and module.Broker.__new__.__module__ != __name__:
         flower_broker = module.Broker.__new__

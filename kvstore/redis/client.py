@@ -163,8 +163,8 @@ class Connection(RedisPyConnection, redis.Connection):
 
     async def _io_read(self, timeout_s: float, **options: Any) -> Any:
         sock = self._open_socket()
-        # After a timeout, wait for new bytes first. Otherwise redis-py would parse a partial reply
-        # from its start after each wait.
+        # If the previous read timed out, call redis-py only once new bytes have arrived. redis-py
+        # parses an incomplete reply from its start at every call, which would be wasted work.
         if self._silence is not None:
             if not _is_readable(sock, timeout_s):
                 raise redis.TimeoutError("no data")
@@ -251,7 +251,7 @@ class BlockingConnectionPool(_CleanPool, redis.BlockingConnectionPool):
 
 
 class _Pipeline(redis.client.Pipeline):
-    """A pipeline that puts the elements of its blocking pops back if ``execute`` raises."""
+    """A pipeline that undoes its blocking pops if ``execute`` raises, so no element is lost."""
 
     def execute(self, raise_on_error: bool = True) -> list[Any]:
         pops = CallPops()

@@ -4,14 +4,14 @@ The logic is written once, as coroutines over a few ``_io_`` methods. ``asyncio.
 ``client.py`` gives them blocking I/O, so they never suspend and need no event loop. On the fast
 path a request runs no coroutine at all: see ``_send_now`` and each subclass's ``read_response``.
 
-Rule 1: redis-py must never send a write again, because its ``retry`` would make it a new request,
-which the cluster cannot recognize as a duplicate.
+Rule 1: only this class may resend a write, never redis-py's ``retry``. redis-py would send the
+write as a new request, and the cluster would execute it twice.
 Rule 2: an error closes the connection, and says whether a write may have taken effect.
-Rule 3: redis-py's own methods run unchanged during its handshake, and with a *plain* server, which
-is one without the ONCE commands, such as Redis.
+Rule 3: redis-py's own methods run unchanged during its handshake, and with a *plain* server. That
+is a server without this project's commands for safe retries (ONCE), such as Redis.
 Rule 4: a signal handler can raise an exception at any line. The connection's state is then
-uncertain, so it is closed, by this class, ``retry.py`` or the pool. The exception reaches the
-application unchanged.
+uncertain, so the connection is closed. Depending on where the exception strikes, this class,
+``retry.py`` or the pool closes it. The exception reaches the application unchanged.
 """
 
 from __future__ import annotations
@@ -73,13 +73,13 @@ from kvstore.redis.requests import PackedRequests, command_name
 log = logging.getLogger(__name__)
 
 _CONNECT_POLL_S: Final = 0.01
-# If the application interrupts a wait for a reply, the node is probed only if the wait has lasted
-# this long. A shorter one is normal for a healthy node.
+# When the application gives up waiting for a reply, the node gets a health check, but only if the
+# wait has lasted this long. Even a healthy node causes shorter waits.
 _ABANDONED_S_MIN: Final = 0.02
 # The handshake's timeout is multiplied by this in a failover, when many clients connect at once.
 _BUSY_FACTOR: Final = 4
-# The first connection attempt gets this multiple of the node's adaptive timeout. The failure
-# detector gives a silent node twice that timeout, and the third is for TLS.
+# The first attempt to connect may take three times the node's adaptive timeout. That is two times
+# as for any silent node in the failure detector, plus one more for the TLS handshake.
 _HANDSHAKE_FACTOR: Final = 3
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
@@ -141,12 +141,12 @@ class RedisPyConnection(FailoverConnection):
 
     @property
     def awaits_reply(self) -> bool:
-        """Whether a request was sent whose reply has not been read. False with a plain server."""
+        """Whether a request's reply is still unread. Always False if the server is plain Redis."""
         return bool(self._session.in_flight or self._session.queued)
 
     @property
     def retry(self) -> Any:
-        """The caller's retry policy. It repeats reads, but no call that has sent a write."""
+        """The caller's retry policy, wrapped so that it never retries a call that sent a write."""
         return self._retry if self._connector is None else self._no_retry
 
     @retry.setter
@@ -178,7 +178,10 @@ class RedisPyConnection(FailoverConnection):
         return packed
 
     def _is_direct(self) -> bool:
-        """Whether to use redis-py's own methods: in its handshake, or at a server like Redis."""
+        """Whether to bypass failover, and call redis-py's own methods.
+
+        That is so while redis-py performs its handshake, and if the server is plain Redis.
+        """
         return self._is_plain or self._is_connector()
 
     def _is_connector(self) -> bool:
@@ -187,9 +190,10 @@ class RedisPyConnection(FailoverConnection):
     def _skips_check(self) -> bool:
         """Whether to skip the pool's ``can_read`` check, because the connection is new.
 
-        A stopping node may close a new connection at once. The pool would reconnect once, and raise
-        an error if that connection is closed too. Without the check, the first request notices the
-        close and fails over to another node.
+        A stopping node may close a new connection at once. If the check noticed that, the pool
+        would reconnect only once, and raise an error if the second connection were closed too. It
+        is better that the first request notices the close, because a request can fail over to
+        another node.
         """
         is_first, self._checked_closes = self._checked_closes != self._closes, self._closes
         is_idle = not (self.awaits_reply or self._session.is_streaming)
@@ -216,11 +220,11 @@ class RedisPyConnection(FailoverConnection):
     # ---- Sending ----
 
     def _must_defer(self, requests: list[Request]) -> bool:
-        """Queue a request such as UNSUBSCRIBE that interrupts this connection's own handshake.
+        """Queue a request such as UNSUBSCRIBE if it is made in the middle of the handshake.
 
-        Returns whether it was queued. This happens when the garbage collector runs a finalizer that
-        unsubscribes, as Celery's result objects do. If the request were sent at once, its reply
-        would be mistaken for a reply of the handshake.
+        Returns whether the request was queued. The garbage collector can run a finalizer during the
+        handshake, and the finalizers of Celery's result objects unsubscribe. If such a request were
+        sent at once, its reply would be mistaken for a reply of the handshake.
         """
         if not (requests and requests[0][0] in STREAMING and self._is_connector()):
             return False
@@ -247,11 +251,11 @@ class RedisPyConnection(FailoverConnection):
         return self._io_write_unsent()
 
     def _check_countable(self, request: Request, requests: list[Request]) -> None:
-        """Raise DataError if this request would make it impossible to match writes with replies.
+        """Raise DataError if ``request`` would break the rule of one reply for each request.
 
-        That applies to CLIENT REPLY OFF and SKIP, and to SUBSCRIBE and the like in a pipeline with
-        writes. Without writes SUBSCRIBE is allowed, and the session stops matching replies to
-        requests from then on.
+        The client relies on that rule to know which writes were answered. So CLIENT REPLY OFF and
+        SKIP are always refused. SUBSCRIBE and the like are refused in a pipeline with writes.
+        Otherwise they are allowed, and the connection stops counting replies from then on.
         """
         (name, data), session = request, self._session
         if name == b"CLIENT":
@@ -273,15 +277,17 @@ class RedisPyConnection(FailoverConnection):
             count = self._io_write(data)
         except OSError as error:
             raise_interruption(error)
-            # After a timeout, nothing was sent. After any other error, drop the data: the next read
-            # fails too, and starts the failover.
+            # A timeout means that nothing was sent, so keep the data. Any other error means that
+            # the socket is broken, so treat the data as sent. The next read will fail too, and
+            # start the failover.
             count = 0 if isinstance(error, TimeoutError) and not error.errno else len(data)
         self._unsent = b"" if count == len(data) else memoryview(data)[count:]
         return not self._unsent
 
     async def _send_rest(self) -> None:
-        # If the node has failed, reconnect before sending. This does not apply to a subscriber. It
-        # reconnects when it reads, which may happen in another thread.
+        # If the node has failed, reconnect before sending. But stay if replies are still due, or if
+        # CLIENT TRACKING is on, whose state a reconnect would lose. ``_is_outdated`` is always
+        # False for a subscriber, which reconnects when it reads, perhaps in another thread.
         if self._is_outdated() and not (self._session.in_flight or self._session.state.is_tracking):
             self._is_ready = False
         await self._run(None, Deadline.after(self._reply_timeout_s))
@@ -289,10 +295,11 @@ class RedisPyConnection(FailoverConnection):
     # ---- Reading ----
 
     async def _read_pop(self, read: Reader, deadline: Deadline, *, closes: bool) -> Any:
-        """Read the reply to a blocking pop, and decode it to text only after ONCE ACK.
+        """Read the reply to a blocking pop, acknowledge it to the node, and only then decode it.
 
-        An element that cannot be decoded raises an error, and is not put back. It would fail again
-        at each pop, and block its queue forever.
+        The node puts an unacknowledged element back into its list. An element that is not valid
+        text must stay popped, or it would make every later pop fail. So such an element is
+        consumed, and UnicodeDecodeError is raised.
         """
         reply = await self._read(partial(read, disable_decoding=True), deadline, closes=closes)  # type: ignore[call-arg]
         try:
@@ -318,9 +325,9 @@ class RedisPyConnection(FailoverConnection):
     ) -> Any:
         """Return the caller's next reply, or PENDING if the caller only polls and the time is up.
 
-        The fast path in ``read_response`` may have tried to read already. If that raised, it passes
-        the exception as ``failure``. If it got the reply, but queued requests must be sent before
-        returning it, it passes ``reply``.
+        ``read_response`` may have tried a read before calling this method. ``failure`` is the
+        exception that this read raised, if any. ``reply`` is the reply that it got, if queued
+        requests must be sent before the reply is returned.
         """
 
         close_count = self._closes
@@ -333,7 +340,8 @@ class RedisPyConnection(FailoverConnection):
             except exceptions.ResponseError as error:
                 self._on_heard()
                 received = self._error_reply(error)
-            # Raise if another thread has closed the connection meanwhile, which drops the request.
+            # If another thread closed the connection during the read, the request is forgotten, so
+            # raise.
             self._check_not_closed(close_count)
             self._outage = None
             return self._session.on_reply(received)
@@ -401,11 +409,12 @@ class RedisPyConnection(FailoverConnection):
             del error  # breaks a reference cycle through the traceback
 
     def _must_hand_out(self, error: BaseException) -> bool:
-        """Whether to return a popped element to the caller, although the failover has given up.
+        """Whether to return a popped element to the caller instead of raising ``error``.
 
-        The client has confirmed the element's receipt with ONCE ACK, but got no answer. If the
-        cluster has applied the ACK, raising an error would lose the element. This applies only if
-        the pop was the caller's last request.
+        The client acknowledges each blocking pop (ONCE ACK), after which the cluster never puts the
+        element back. If the failover gives up during that acknowledgement, the cluster may have
+        applied it, and raising would lose the element. The element is returned only if no further
+        requests are queued behind the pop.
         """
         session = self._session
         gives_up = isinstance(error, GaveUpError | UnresumableError)
@@ -413,9 +422,10 @@ class RedisPyConnection(FailoverConnection):
         return gives_up and is_last and self._can_move() and find_interruption(error) is None
 
     def _hand_out_element(self) -> Any:
-        """Return a popped element to the caller, although its ONCE ACK was never answered.
+        """Return a popped element to the caller, although no node confirmed our receipt of it.
 
-        The connection keeps its login and other state, and its next request reconnects.
+        The receipt is the command ONCE ACK. The connection keeps its login and other state, and its
+        next request reconnects.
         """
         log.warning(UNCONFIRMED_POP)
         self._is_ready, self._outage = False, None
@@ -436,11 +446,11 @@ class RedisPyConnection(FailoverConnection):
             self._is_ready, self._connector = False, None
 
     def _may_read_on(self, error: BaseException) -> bool:
-        """Whether the connection is still usable after this exception has interrupted a read.
+        """Whether the connection is still usable after ``error`` has interrupted a read.
 
-        A subscriber's connection is usable, because it matches no replies to requests. So is a
-        connection whose task was cancelled: that happens only at an ``await``, where the state is
-        consistent.
+        There are two such cases. A subscriber does not pair replies with requests, so it can't get
+        out of step. And an asyncio task is cancelled only at an ``await``, where the connection's
+        state is consistent.
         """
         if isinstance(error, exceptions.RedisError):
             return False
@@ -464,9 +474,10 @@ class RedisPyConnection(FailoverConnection):
                 if (result := await read()) is not PENDING:
                     return result
             except (exceptions.AuthenticationError, exceptions.BusyLoadingError):
-                # redis-py treats these as connection errors, but here they are replies to the
-                # caller's request, so do not fail over. After ONCE HELLO a node never answers
-                # LOADING itself, so that error can only come from a script.
+                # redis-py counts AuthenticationError and BusyLoadingError as connection errors.
+                # Here they are replies to the caller's request, so do not fail over. A node never
+                # sends LOADING to this client of its own accord, so that error must have come from
+                # a script.
                 raise
             except Exception as error:
                 raise_interruption(error)
@@ -494,7 +505,7 @@ class RedisPyConnection(FailoverConnection):
             raise self._closed_error()
 
     async def _reconnect(self, deadline: Deadline, closes: int) -> None:
-        """Try the nodes in turn until one takes over."""
+        """Try the nodes in turn until one accepts the connection and can serve it."""
         # Wait if another thread is reconnecting. A subscriber is often used by two threads.
         while self._connector is not None:
             await self._io_sleep(_CONNECT_POLL_S)
@@ -522,8 +533,8 @@ class RedisPyConnection(FailoverConnection):
             await self._io_connect()
         else:
             timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
-            # The failure detector cannot interrupt redis-py's handshake. So keep the first attempt
-            # short, because only this timeout gets us away from a node that hangs.
+            # If the node hangs during redis-py's handshake, only this timeout can end the wait: the
+            # failure detector can't interrupt it. So keep the timeout of the first attempt short.
             if self._may_fail_over_early and outage.last_failure is None:
                 timeout_s = min(timeout_s, _HANDSHAKE_FACTOR * self._node.detector.delays.timeout_s)
             await self._connect_within(max(deadline.limit(timeout_s), TIMEOUT_MIN_S))
@@ -532,8 +543,9 @@ class RedisPyConnection(FailoverConnection):
     def _may_queue(self, outage: Outage) -> bool:
         """Whether the node may be busy with many handshakes, so that ours needs a longer timeout.
 
-        That is so in a failover to a node that has just answered another connection. In all other
-        cases the timeout stays short, because nothing else can end a handshake with a hung node.
+        Many clients connect at once during a failover. The longer timeout is used only if the node
+        is known to be alive, because it has just answered another connection. Otherwise the node
+        may be hung, and only the timeout would end the handshake.
         """
         is_heard = now_s() - self._node.detector.heard_s < self._options.silence_s
         return is_heard and outage.is_move_to(self._node)
@@ -556,20 +568,23 @@ class RedisPyConnection(FailoverConnection):
     async def _go_on_without_session(
         self, refusal: ReplyError, outage: Outage, deadline: Deadline
     ) -> None:
-        """Fall back to redis-py's behavior, because the server has refused ONCE HELLO.
+        """Fall back to redis-py's behavior, because the server does not support safe retries.
 
-        Raises a LinkError instead if a write, WATCH or MULTI is pending, which can't be continued
-        safely there. It also does so if an untried node may still accept ONCE HELLO.
+        ``refusal`` is the server's error reply to ONCE HELLO. Raises LinkError instead of falling
+        back in two cases:
+
+        - A write, WATCH or MULTI is pending, and can't safely be continued on this server.
+        - A node that has not been tried yet may still support safe retries.
         """
         session, cluster = self._session, self._cluster
         if is_login_error(refusal):
             raise refusal
-        # The address was discovered and not configured, so it belonged to one of our nodes. Some
-        # other server must have taken it over.
+        # The user did not configure this address: the cluster reported it as one of its nodes. Our
+        # nodes accept ONCE HELLO, so an unrelated server must have taken over the address.
         if self._node not in cluster.given:
             raise LinkError(f"{self._node} has no sessions: {refusal}")
-        # A witness of an old version also refuses ONCE HELLO, but it has no data to serve. This
-        # read raises an error there, so that the witness is not mistaken for plain Redis.
+        # The server may be plain Redis, or an old version of our witness (a node without data).
+        # Both refuse ONCE HELLO. Tell them apart by a read, which raises an error at a witness.
         await self._ask(READ, deadline)
         outage.has_logged_in = True
         needs_session = session.is_in_write or session.state.watches or session.state.transaction

@@ -33,13 +33,16 @@ _TRANSPORT_METHODS: Final = {"_connect", "_wrap_socket_with_ssl", "_connection_a
 
 
 class RefreshedCluster(DiscoveringCluster):
-    """A cluster's nodes as discovered with one login, and the thread that refreshes them."""
+    """A cluster's discovered nodes, and the thread that keeps that list up to date.
+
+    Connections share one such object if they use the same credentials.
+    """
 
     def __init__(self, given: list[KnownNode], make_connection: Callable[..., Any]) -> None:
         super().__init__(given)
         self.make_connection = make_connection  # creates a blocking connection to a host and port
-        # All connection objects that use this cluster, open or not. The thread runs while any
-        # exist.
+        # All connection objects that use this cluster, open or not. The thread that refreshes the
+        # list of nodes runs as long as any of them exists.
         self.connections: weakref.WeakSet[object] = weakref.WeakSet()
         self.refreshers: dict[int, _RefresherThread] = {}  # the running thread, by process id
         self.has_connected = False
@@ -118,10 +121,11 @@ _clusters: Final[dict[object, RefreshedCluster]] = {}
 def refreshed_cluster(
     cluster: KnownCluster, connection: object, options: dict[str, Any]
 ) -> RefreshedCluster:
-    """Return the shared ``RefreshedCluster`` for a new connection, and register it there.
+    """Return the shared ``RefreshedCluster`` for a new connection, and add the connection to it.
 
-    The object is kept even when it has no connections. After an outage, libraries create new
-    connections from the original URL, whose nodes may be gone, so the discovered ones are needed.
+    A ``RefreshedCluster`` is kept even when it has no connections. After an outage, libraries
+    reconnect with the original URL, whose nodes may all be gone. Only the nodes discovered earlier
+    can then be reached.
     """
     _refuse_own_transport(type(connection))
     has_tls = isinstance(connection, redis.SSLConnection | redis.asyncio.SSLConnection)

@@ -33,7 +33,7 @@ _ERROR_REPLIES: Final = (
 def failure_of(error: BaseException) -> LinkError | None:
     """Translate an exception into a LinkError, or return None if it is no connection failure.
 
-    If the exception is the application's own, such as one from a signal handler, it is raised.
+    Re-raises an exception that came from the application's code, such as from a signal handler.
     """
     raise_interruption(error)
     if isinstance(error, LinkError):

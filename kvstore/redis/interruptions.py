@@ -17,7 +17,7 @@ from redis import RedisError
 
 _CLIENT_MODULES: Final = ("kvstore.redis.", "kvstore.failover.", "redis.")
 _GREENLET_MODULES: Final = ("gevent.", "eventlet.")
-# The modules that run during a call, and whose exceptions are about the connection.
+# An exception that is raised in one of these modules comes from our I/O, not from the application.
 _IO_MODULES: Final = (*_CLIENT_MODULES, "asyncio.", "socket.", "ssl.", "encodings.")
 _SOCKET_TIMEOUT: Final = re.compile(r"(.*The \w+ operation )?timed out")
 
@@ -32,8 +32,9 @@ def find_interruption(error: BaseException) -> BaseException | None:
     each: BaseException | None = error
     while each is not None and (traceback := each.__traceback__) is not None:
         if each is not error and not _module_of(traceback).startswith(_CLIENT_MODULES):
-            # The rest of the chain is older than this call: the application was already handling
-            # it.
+            # ``each`` was caught outside the client's modules. So the application was handling
+            # ``each`` before it made this call, and neither ``each`` nor its causes interrupted the
+            # call.
             break
         if _is_from_application(each, traceback):
             return each
@@ -48,9 +49,10 @@ def raise_interruption(error: BaseException) -> None:
 
 
 def raise_if_swallowed(error: BaseException | None) -> None:
-    """Raise the application's own exception if redis-py's pool took it for a socket error.
+    """Re-raise an OSError from the application's code that redis-py's pool has caught.
 
-    The pool would otherwise close the connection and silently go on with a new one.
+    A signal handler may raise TimeoutError, for example. The pool mistakes that for a socket error,
+    and would silently go on with a new connection.
     """
     if error is None or (traceback := error.__traceback__) is None:
         return
@@ -63,8 +65,9 @@ def raise_if_swallowed(error: BaseException | None) -> None:
 
 def _is_from_application(error: BaseException, traceback: TracebackType) -> bool:
     if isinstance(error, RedisError) or not isinstance(error, Exception):
-        # redis-py's errors are not the application's. Nor is a CancelledError that is only the
-        # context of another exception, because asyncio raises its timeouts while handling one.
+        # A RedisError comes from redis-py. A CancelledError gets here only as the ``__context__``
+        # of another exception, which is how asyncio raises its own timeouts. Neither comes from the
+        # application.
         return False
     while (inner := traceback.tb_next) is not None:
         if _is_signal_handler(inner, traceback.tb_frame):
@@ -75,8 +78,9 @@ def _is_from_application(error: BaseException, traceback: TracebackType) -> bool
         return not module.startswith(_IO_MODULES)
     if error.errno or isinstance(error, ssl.SSLError):
         return False
-    # With gevent or eventlet, both a socket timeout and an exception that the application throws
-    # into a greenlet are raised in the library's modules. Only the text tells them apart.
+    # gevent and eventlet raise two kinds of exceptions from their own modules: socket timeouts, and
+    # whatever the application throws into a greenlet. Only the exception's message tells them
+    # apart.
     if module.startswith(_GREENLET_MODULES):
         return not _SOCKET_TIMEOUT.fullmatch(str(error))
     # An exception that was injected into this thread, as by PyThreadState_SetAsyncExc, has no

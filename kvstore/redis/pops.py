@@ -1,14 +1,14 @@
-"""Returns the element of a blocking pop to the cluster if the application did not get it.
+"""Puts the element of a blocking pop back into its list if the application did not get it.
 
-The client confirms each element with ONCE ACK. Until then, the cluster puts the element back by
-itself after a failure. But an exception, such as one from a signal handler, can interrupt the call
-between the ACK and its return. So each layer that the exception passes through calls ``requeue``.
+The client acknowledges each popped element with ONCE ACK. If the client fails before that, the
+cluster puts the element back by itself. But an exception, such as one from a signal handler, can
+interrupt the call after the ACK and before the call returns. So the client's methods catch any
+exception and call ``requeue``. A call that returns normally has nothing more to do, so there is no
+cleanup that a signal could interrupt.
 
 If no node answers the ONCE ACK within ``failover_timeout``, the pop returns its element instead of
-raising, although that may deliver it twice. An error could lose the element, because many workers
-exit on an error, and then nobody could put it back.
-
-A successful call needs no final confirmation, so there is no last step that could be interrupted.
+raising, although the element may then be delivered twice. Raising could lose the element: many
+workers exit on an error, and then nobody is left to put it back.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ _RETRY_S: Final = 1.0
 
 
 class CallerPop(Pop):
-    """A popped element that is put back, from any thread, if the call that popped it raises."""
+    """The result of a blocking pop, with all that is needed to undo the pop from any thread.
+
+    The pop is undone if the client call raises before the application has received the element.
+    """
 
     __slots__ = ("is_settled", "make_connection")
 
@@ -43,7 +46,8 @@ class CallerPop(Pop):
     ) -> None:
         super().__init__(logins, nack)
         self.make_connection = make_connection  # creates a blocking connection with failover
-        self.is_settled = False  # True once the element was put back, or if it must never be
+        # True once the pop has been undone, or if the element must stay popped.
+        self.is_settled = False
         if (reference := _current_call.get()) and (call := reference()) is not None:
             call.append(self)
 
@@ -51,7 +55,8 @@ class CallerPop(Pop):
 class CallPops(list[Pop]):
     """The elements that one client call or pipeline has popped.
 
-    The list outlives the call's use of its connection, so that a late exception can put them back.
+    The call may still raise after it has returned its connection to the pool. The elements must
+    then be put back, so they are recorded here and not only on the connection.
     """
 
     def __init__(self) -> None:
@@ -70,12 +75,12 @@ def keep_popped(pop: Pop) -> None:
 def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
     """Put these popped elements back, in a thread so that the caller's exception is not delayed.
 
-    The thread is not a daemon. So if the exception ends the process, it first waits for the current
-    attempt.
+    The thread is not a daemon. So if the exception ends the program, Python waits for the thread to
+    finish its current try.
     """
     if isinstance(error, ResponseError):
-        # One command of a pipeline got an error reply. As in redis-py, that does not undo the other
-        # commands, so their elements stay popped.
+        # The server answered one command of a pipeline with an error. As in redis-py, the
+        # pipeline's other commands remain in effect, so do not undo their pops.
         return
     if due := [pop for pop in pops if isinstance(pop, CallerPop) and not pop.is_settled]:
         with suppress(RuntimeError):  # the interpreter is shutting down
@@ -87,9 +92,11 @@ def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
 
 
 def _send(pops: list[CallerPop]) -> None:
-    """Put each element back with ONCE NACK. Retry during an outage, unless the process exits."""
+    """Undo each pop with the command ONCE NACK. Retry in an outage, unless the process exits."""
     until_s = now_s() + REQUEUE_S_MAX
-    for pop in reversed(pops):  # reversed, because each goes back to the front of its list
+    # Each element is pushed onto the front of its list, so go backwards to restore the original
+    # order.
+    for pop in reversed(pops):
         while (error := _try_nack(pop)) is not None:
             has_time = now_s() < until_s and threading.main_thread().is_alive()
             if not (has_time and _is_outage(error)):

@@ -41,8 +41,9 @@ class GuardedRetry:
         def on_failure(error: Exception, *details: Any) -> Any:
             if self._may_retry(error, batch_count):
                 return fail(error, *details)
-            # Do not retry. Call ``fail`` only for its cleanup, and ignore its error. It may raise
-            # WatchError, which would wrongly tell the caller that nothing was written.
+            # Do not retry. Still call redis-py's ``fail`` callback, because it resets the
+            # connection. But ignore what ``fail`` raises: a WatchError would wrongly tell the
+            # caller that nothing was written.
             with suppress(RedisError):
                 fail(error, *details)
             raise error
@@ -68,7 +69,8 @@ class GuardedRetry:
         if session.batch_count != batch_count:
             requeue(session.pops, error)
         # As in redis-py, a subscriber stays connected after an exception such as KeyboardInterrupt.
-        # It matches no replies to requests, so it cannot get out of step.
+        # That is safe because a subscriber does not pair replies with requests, so an unread reply
+        # does no harm.
         if connection is None or connection.is_subscriber():
             return None
         return connection if connection.awaits_reply or find_interruption(error) else None

@@ -22,7 +22,7 @@ __all__ = ["SpawnWorker"]
 
 _VARIABLE: Final = "RQ_KVSTORE_OPTIONS"
 
-# With an older RQ, the job's process would ignore this class.
+# Before RQ 3.1, the process that runs a job would not load the ``SpawnWorker`` below.
 if not hasattr(rq.SpawnWorker, "_dump_worker_config"):
     raise ImportError("kvstore.redis.rq needs RQ 3.1 or later: pip install --upgrade rq")
 
@@ -35,8 +35,10 @@ class SpawnWorker(rq.SpawnWorker):
         own = {name: options.pop(name) for name in OWN_OPTIONS if name in options}
         os.environ[_VARIABLE] = urlencode(own, doseq=True)
         connection_class = self.connection.connection_pool.connection_class
-        # Start the job from a copy of this worker, because its connection has to be replaced, and
-        # other threads are using the original.
+        # RQ passes the arguments of the worker's connection to the job's process, where
+        # ``redis.Redis`` would refuse our own options. So start the job with a connection that
+        # lacks them. Set that connection on a copy of the worker, because other threads are using
+        # ``self.connection``.
         starter = copy.copy(self)
         starter.connection = redis.Redis.from_pool(
             redis.ConnectionPool(connection_class=connection_class, **options)
@@ -46,7 +48,11 @@ class SpawnWorker(rq.SpawnWorker):
 
     @classmethod
     def find_by_key(cls, worker_key: str, connection: Any, *args: Any, **options: Any) -> Any:
-        """Look up a worker. In a job's process, switch to a client with failover first."""
+        """Look up a worker, as RQ does.
+
+        RQ calls this in a job's new process with a plain ``redis.Redis``. That client is replaced
+        here by one that can fail over.
+        """
         if _VARIABLE in os.environ and not isinstance(connection, Redis):
             arguments = get_connection_kwargs(connection)
             for name, texts in parse_qs(os.environ[_VARIABLE]).items():

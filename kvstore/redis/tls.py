@@ -1,8 +1,8 @@
 """Connections of redis-py that share their ``SSLContext``, and resume TLS sessions.
 
-Building a context takes as long as dozens of handshakes. redis-py still builds it, so that each of
-its versions can apply its own options. But it does so only once for all connections with equal
-options and unchanged files.
+redis-py builds a context for each connection, which takes as long as dozens of handshakes. Here all
+connections with equal options and unchanged certificate files use one context. That context is
+still built by redis-py's code, because the supported options differ between redis-py's versions.
 """
 
 from __future__ import annotations
@@ -84,13 +84,17 @@ def _version(path: Any) -> tuple[int, int, int] | None:
 
 
 class SharingConnection(redis.SSLConnection):
-    """A blocking TLS connection that shares its context and resumes TLS sessions."""
+    """A blocking TLS connection that resumes TLS sessions.
+
+    All connections with the same options use one ``SSLContext``.
+    """
 
     _sock: Any
     _node_context: NodeContext | None = None
 
     def _wrap_socket_with_ssl(self, sock: socket.socket) -> Any:
-        # With OCSP, redis-py has to check each handshake itself, so nothing is shared.
+        # With OCSP, redis-py has to check each handshake itself, so do not use a shared
+        # ``SSLContext``.
         if self.ssl_validate_ocsp or self.ssl_validate_ocsp_stapled:
             return self._wrap_as_redis_py(sock)
         settings = {n: v for n, v in vars(self).items() if n in _SETTINGS or n.startswith("ssl_")}

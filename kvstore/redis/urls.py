@@ -1,4 +1,7 @@
-"""Joins lists with one URL per node, as in Celery and Django, and masks passwords in URLs."""
+"""Merges several node URLs into one, and masks passwords in URLs.
+
+Celery and Django take a list such as ``redis://a/0;redis://b/0``, which becomes ``redis://a,b/0``.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,8 @@ from urllib.parse import parse_qsl, quote, urlencode
 # The scheme, login, nodes, database and query. The login ends at the last "@".
 _PARTS: Final = re.compile(r"(?:([^/]*)://)?(?:([^/?#]*)@)?([^/?#]*)/?([^?#]*)\??([^#]*)")
 _REDIS_URL: Final = re.compile(r"([\w.:]+\+)?rediss?://", re.IGNORECASE)
-# The methods of Django's caches that create a pool for one URL of LOCATION. The value is the
-# attribute that holds all the URLs.
+# Django's cache backends create a pool for just one of the URLs in LOCATION. This maps each
+# (module, method) that does so to the backend's attribute with the full list of URLs.
 _DJANGO_CALLERS: Final = {
     ("django.core.cache.backends.redis", "_get_connection_pool"): "_servers",
     ("django_redis.client.default", "connect"): "_server",

@@ -1,15 +1,17 @@
 """Reports the commands that scripts call, for statistics, MONITOR and key access (LRU/LFU).
 
-The worker records the calls during a script batch (``CallRecorder``). These rows follow the batch's
-results, and empty ones are omitted:
+The subprocess that runs a batch of scripts records their calls (``CallRecorder``). After the
+scripts' results, it sends the server a report. The report consists of these rows, of which empty
+ones are omitted:
 
-    CALLS "hits misses [name count]*"   keyspace hits and misses, and the calls by command
-    ERROR name code refused count       the calls that failed; refused is 1 if they never ran
+    CALLS "hits misses [name count]*"   keyspace hits and misses, and the calls of each command
+    ERROR name code refused count       calls that failed; refused is 1 if they never ran
     PASSED code count                   errors of calls that the script returned as its reply
     KEYS database key*                  the keys that were accessed
-    CALL request database arg*          each executed call, while a client runs MONITOR
+    CALL request database arg*          one executed call; sent only while a client runs MONITOR
 
-Rule 1: a batch's calls are counted when its entry is applied, so a rerun does not count them twice.
+Rule 1: the calls are counted only when the scripts' log entry is applied. So a script that has to
+run again is not counted twice.
 Rule 2: keys and arguments are recorded only up to a limit. Observing a script must never break it.
 """
 
@@ -31,11 +33,12 @@ OBSERVED_KEYS_BYTES_MAX: Final = 1024 * 1024
 # The most bytes of call arguments that one batch records for MONITOR.
 ARGV_BYTES_MAX: Final = 1024 * 1024
 _OVERHEAD_BYTES: Final = 50
-# A count of this size or more in the worker's report is refused as malformed, because /metrics
-# could not show it.
+# The script worker reports how often each command was called. A count this high is refused as
+# malformed, so that an absurd number can't break /metrics.
 COUNT_MAX: Final = 10**12
 
-_COUNTS_BYTES_MAX: Final = 16 * 1024  # the longest CALLS row that the server accepts
+# The size limit for the text in which the script worker reports its call counts.
+_COUNTS_BYTES_MAX: Final = 16 * 1024
 
 # A call's database and arguments.
 Call = tuple[int, Argv]
@@ -87,7 +90,7 @@ class CallRecorder:
         # the number of calls, by command name
         self.counts: defaultdict[str, int] = defaultdict(int)
         self.request_index = 0  # the running request's index in the batch
-        self.touches = True  # whether that request's calls update LRU/LFU data
+        self.touches = True  # whether the running request updates the LRU/LFU data of keys
         self._errors: defaultdict[tuple[str, str, bool], int] = defaultdict(int)
         self._propagated: defaultdict[str, int] = defaultdict(int)
         # the error of the running script's last failed call
@@ -116,7 +119,7 @@ class CallRecorder:
         self._last_error = error
 
     def record_call(self, name: str, database: int, accessed_keys: Argv, argv: Argv) -> None:
-        """Count an executed call, and record its keys and arguments within the limits."""
+        """Count an executed call. Record its keys and arguments too, up to a size limit."""
         self.counts[name] += 1
         if self.touches or name == "TOUCH":
             for key in accessed_keys:
@@ -144,9 +147,9 @@ class CallRecorder:
             self._propagated[error.resp_code] += 1
 
     def encode_rows(self, hits: int, misses: int) -> Iterator[Argv]:
-        """Yield the report's rows: see the module docstring."""
-        # Join all counts into one argument. This row is sent after every batch of scripts, and one
-        # long argument is cheaper to encode than many short ones.
+        """Yield the recorded calls as rows for the server. The module docstring has the format."""
+        # The CALLS row is sent after every batch of scripts, so it must be cheap. One long argument
+        # is faster to encode than many short ones, so join all counts.
         counts = " ".join([f"{name} {count}" for name, count in self.counts.items()])
         yield [b"CALLS", f"{hits} {misses} {counts}".encode()]
         for (name, code, was_refused), count in self._errors.items():
@@ -204,7 +207,7 @@ def _parse_counts(text: bytes) -> tuple[int, int, Sequence[tuple[str, int]]]:
 
 
 def _parse_name(arg: bytes) -> str:
-    """Return a command's full name. Unknown names get no statistics of their own."""
+    """Return a command's full name, such as CONFIG|GET. An invalid name gives "UNKNOWN"."""
     return full_command_name(arg.split(b"|"))
 
 

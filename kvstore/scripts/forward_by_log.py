@@ -1,18 +1,19 @@
-"""Forwards script requests to the primary through the log.
+"""Forwards script requests to the primary through the Raft log.
 
-A JOB entry stores the request in the replicated state, where any primary finds it. An ANSWER entry
-carries the request's writes and replies, and removes the request from the state. So the request
-executes exactly once, even across failovers.
+A JOB entry stores the request in the replicated state, where any primary finds it. The primary runs
+the request, and logs an ANSWER entry with its writes and replies. ANSWER also removes the request
+from the state. So the request executes exactly once, even across failovers.
 
-This takes two commits, so ``kvstore/scripts/forwarded.py`` sends requests by message when it can.
-It uses the log if the cluster has members of version 0.8.0, if a request is too long for a message,
-or if too many bytes of requests are in flight already.
+This takes two commits, so ``kvstore/scripts/forwarded.py`` normally sends requests straight to the
+primary. It uses the log only if the cluster has members of version 0.8.0, if a request is too long
+for a message, or if too many bytes of requests are in flight already.
 
-Rule 1: an answer to a request that is not in the state is a no-op on every node, so two primaries
-may safely run the same request. Requests in the same batch that saw its writes run again.
-Rule 2: a client gets a definite error only if its request never entered the state.
-Rule 3: no request starts after its deadline, because its client was told that the outcome is
-unknown.
+Rule 1: two primaries may safely run the same request. The second ANSWER finds the request gone from
+the state, and is a no-op on every node. Scripts that ran in the same batch may have seen the
+discarded writes, so they run again.
+Rule 2: a client is told that its request failed only if the request was never stored.
+Rule 3: no request starts after its deadline, because its client has by then been told that the
+outcome is unknown.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ class _LoggedRequest:
 
     request: ScriptRequest
     until_s: float  # when the client is told that the outcome is unknown
-    is_in_state: bool = False  # set once the request's JOB entry is committed
+    # True once the log entry that stores the request in the replicated state is committed.
+    is_in_state: bool = False
 
 
 class LogForwarder:
@@ -84,8 +86,7 @@ class LogForwarder:
         self._finish = finish
         self._lock = threading.Lock()  # guards the fields below
         self._logged: dict[bytes, _LoggedRequest] = {}
-        # The names of the requests in the replicated state that this node has started as the
-        # primary.
+        # On the primary: the names of the forwarded requests that it has started to run.
         self._started: set[bytes] = set()
 
     @property
@@ -95,20 +96,19 @@ class LogForwarder:
 
     @property
     def has_requests(self) -> bool:
-        """Whether any script request that goes through the log is unfinished.
+        """Whether any script request that was forwarded through the Raft log is unfinished.
 
-        That is so if the replicated state holds a request, whichever node it came from, or if this
-        node still waits for a request or is running one.
+        Requests from all nodes count, not only those of this node's clients.
         """
         return bool(self._machine.store.forwarded_scripts or self._logged or self._started)
 
     # ---- On the client's node ----
 
     def forward(self, requests: Sequence[ScriptRequest], origin: Origin, until_s: float) -> None:
-        """Propose a JOB command for each request, which stores it where any primary will find it.
+        """Store each request in the replicated state, where any primary will find and run it.
 
-        ``on_applied`` receives the answers. A request that has none by ``until_s`` fails with an
-        unknown outcome.
+        The primary's answers arrive in ``on_applied``. A request that is unanswered at ``until_s``
+        fails with an unknown outcome.
         """
         logged = {secrets.token_bytes(8): _LoggedRequest(each, until_s) for each in requests}
         writes: list[Write] = []
@@ -153,9 +153,10 @@ class LogForwarder:
                 logged.request.on_done(without_traceback(error), 0)
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Pass the primary's newly applied answers to the local clients that wait for them.
+        """Handle the forwarded scripts, and their results, in newly applied log entries.
 
-        On the primary, also start the script requests that the entries have added to the state.
+        Each result goes to the local client that waits for it. If this node is the primary, it
+        starts each new script request.
         """
         has_news = changes.script_results and (self._logged or self._started)
         if not (has_news or changes.has_script_requests or changes.is_snapshot):
@@ -179,7 +180,8 @@ class LogForwarder:
     def cron(self) -> None:
         """Time out the requests that local clients have waited too long for.
 
-        On the primary, also start each request in the replicated state that is not running yet.
+        On the primary, also start the requests that secondaries have forwarded through the log,
+        unless they are running already.
         """
         requests, now_s = self._machine.store.forwarded_scripts, self._node.clock.now_s()
         with self._lock:
@@ -211,11 +213,11 @@ class LogForwarder:
         self._submit(requests)
 
     def _on_done(self, name: bytes, outcome: Outcome, index: int) -> None:
-        """Handle the end of a forwarded request on this primary, if the request has failed.
+        """On the primary, handle the failure of a script request that a secondary has forwarded.
 
-        An error for the client is proposed as the request's answer. After a Raft error, such as
-        lost leadership, the request stays in the replicated state and is started again. A success
-        needs nothing here, because the log entry with the script's writes has its replies too.
+        A script's error is logged as the request's result. After a Raft error, such as lost
+        leadership, the request stays stored and is started again. On success there is nothing to
+        do, because the replies were logged with the script's writes.
         """
         if isinstance(outcome, KVError | OutdatedError):
             self._propose_result(name, encode_outcome(outcome))
@@ -223,7 +225,7 @@ class LogForwarder:
             self._release(name)
 
     def _propose_result(self, name: bytes, replies: Sequence[bytes]) -> None:
-        """Propose the ANSWER command for a forwarded request that has replies but no writes."""
+        """Log the replies of a forwarded script request that wrote nothing."""
 
         def end(pending: PendingRequest) -> None:
             if pending.error is not None:
@@ -236,9 +238,6 @@ class LogForwarder:
             self._release(name)
 
     def _release(self, name: bytes) -> None:
-        """Mark a forwarded request as not running.
-
-        If the request is still in the replicated state, the next ``cron`` then starts it again.
-        """
+        """Mark a forwarded request as not running, so that ``cron`` restarts it if unanswered."""
         with self._lock:
             self._started.discard(name)

@@ -3,13 +3,14 @@
 Nodes exchange three messages outside the log:
 
     RUN member boot term floor (serial text)...    asks the primary to run requests
-    OUTCOME name index reply...                    answers a request that had no effect
+    OUTCOME name index reply...                    has the replies of a request that needs no
+                                                   log entry, such as a read-only script
     PUBLISHED index                                tells all nodes that the Pub/Sub messages of the
                                                    scripts up to this entry have been sent
 
-A request's name consists of the boot id of the sending process and a serial number. The sender
-waits for no serial below ``floor`` any more. In OUTCOME, ``index`` is the last entry that the
-primary had applied. The answers that go through the log are in
+A request's name consists of the boot id of the sending process and a serial number. ``floor`` is
+the lowest serial number for which the sender still awaits an answer. In OUTCOME, ``index`` is the
+last entry that the primary had applied. The answers that go through the log are in
 ``kvstore/state/forwarded_script_entries.py``.
 
 An outcome is a list of encoded replies. It is empty if a watched key has changed, and begins with
@@ -46,11 +47,12 @@ ASK_AGAIN: Final = [b""]
 # The longest request that is sent to the primary as a direct message. A longer one goes through the
 # log, which sends it in chunks so that it does not delay heartbeats.
 MESSAGE_BYTES_MAX: Final = APPEND_BYTES_MAX
-# The most bytes of replies that the primary sends back in an OUTCOME message. Longer replies go
-# through the log. The limit is lower than that for requests, because one batch of scripts may
-# produce hundreds of these messages at once.
+# The most bytes of replies that the primary sends straight back to the node that forwarded a
+# script. Longer replies are put in the Raft log instead. The limit is far below MESSAGE_BYTES_MAX,
+# because one batch of scripts may produce hundreds of such messages at once.
 OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16
-# While the disk is full, replies can't go through the log, so an OUTCOME message may be larger.
+# Replaces OUTCOME_BYTES_MAX while the disk is full, because long replies can't be put in the Raft
+# log then.
 FULL_DISK_OUTCOME_BYTES_MAX: Final = APP_MESSAGES_BYTES_MAX // 2
 # How long a forwarded request may wait before the primary starts it. This is enough for a wait in
 # the primary's queue and for a failover.
@@ -62,17 +64,18 @@ TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
 BY_HASH: Final = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
 WITH_CODE: Final = frozenset(BY_HASH.values())
 
-# The next four constants are markers that may precede the commands in an encoded request. This
-# marker says that the client's node has a MONITOR client, and so needs the scripts' calls.
+# An encoded request may have the next four flags in front of its commands. This flag says that a
+# client of the sending node runs MONITOR, so the primary must report the commands that the scripts
+# call.
 _WANTS_ARGV: Final = b"WORDS"
 # The client has set CLIENT NO-TOUCH.
 _NO_TOUCH: Final = b"NO-TOUCH"
-# This marker says that the client's node has clients in blocking commands such as BLPOP.
+# Some clients of the sending node are waiting in a blocking command such as BLPOP.
 _BLOCKED: Final = b"BLOCKED"
-# The request has several steps. The number of commands in each step follows.
+# The request is a pipeline of several scripts, commands or transactions. The number of commands in
+# each of them follows.
 _STEPS: Final = b"STEPS "
-# The primary's answer to a request that it has refused because the request would have written
-# during CLIENT PAUSE.
+# The primary's answer to a request that tried to write during CLIENT PAUSE.
 _REFUSED_FOR_PAUSE: Final = [b"", encode_reply(StaleAdmissionError())[1:-2]]
 
 
@@ -92,7 +95,8 @@ class Origin(NamedTuple):
     # whether the node has a MONITOR client
     wants_argv: bool
     has_blocked_clients: bool
-    may_name_touch: bool  # whether all members understand the NO-TOUCH marker
+    # Whether all members are new enough to be told that a client has set CLIENT NO-TOUCH.
+    may_name_touch: bool
 
 
 def request_name(boot_id: bytes, serial: int) -> bytes:
@@ -170,8 +174,8 @@ def kill_kind(request: ScriptRequest) -> str:
 
 def encode_outcome(outcome: Sequence[Reply] | KVError | OutdatedError | None) -> list[bytes]:
     """Encode a request's replies, or the reason why it had no effect."""
-    # OutdatedError means that the request would have written during CLIENT PAUSE. This answer makes
-    # the client's node wait for the end of the pause, and then try again.
+    # OutdatedError means that the request tried to write during CLIENT PAUSE. _REFUSED_FOR_PAUSE
+    # tells the client's node to retry when the pause has ended.
     if isinstance(outcome, OutdatedError):
         return _REFUSED_FOR_PAUSE
     if isinstance(outcome, StepFailedError):
@@ -204,14 +208,14 @@ def result_commands(
     awaits_messages: bool = False,
     is_disk_full: bool = False,
 ) -> list[Write]:
-    """Return the log commands that carry a forwarded request's writes and replies.
+    """Return the commands to log for a script request that a secondary has forwarded.
 
-    The list is empty if the request had no effect and its replies are short. The primary then
-    answers with a direct OUTCOME message, and needs no log entry.
+    They carry the request's writes and replies. The list is empty if the request had no effect and
+    its replies are short. The primary then sends the replies straight to the secondary.
 
-    ``has_other_effects`` says that the request needs the log even without writes: it has published
-    Pub/Sub messages, or its replies must be stored in case the client retries. ``awaits_messages``
-    says that the client's node must hold the replies until the published messages have reached it
+    ``has_other_effects`` forces a log entry even without writes. It is set if the scripts have
+    published Pub/Sub messages, or if the replies must be stored for a retry. ``awaits_messages``
+    tells the secondary to deliver those Pub/Sub messages before it answers the client
     (``kvstore/scripts/forward_publish.py``).
     """
     encoded = encode_outcome(replies) + [HAS_PUBLISHED] * awaits_messages
@@ -220,9 +224,9 @@ def result_commands(
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
         return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
     size_bytes = sum(map(len, encoded))
-    # A script's calls for MONITOR can travel only in the log. But a read-only script must work
-    # while the disk is full. So it is then answered by a direct message, and MONITOR misses its
-    # calls.
+    # MONITOR on the secondary learns of a script's calls only through the log. But a read-only
+    # script must work even if a full disk prevents logging. In that case, send the replies as a
+    # message, and let MONITOR miss the calls.
     if is_disk_full:
         fits_in_message = size_bytes <= FULL_DISK_OUTCOME_BYTES_MAX
     else:

@@ -1,4 +1,4 @@
-"""Decodes a forwarded script request on the primary, whether it came by message or by the log."""
+"""Decodes, on the primary, a script request that a secondary has forwarded."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from raft.node import RaftNode
 
 
 class RequestPreparer:
-    """Decodes forwarded requests, and answers those that need no script to run. Any thread."""
+    """Decodes the script requests that secondaries forward. Any thread may use it.
+
+    Invalid requests, SCRIPT KILL and FUNCTION KILL are answered right away.
+    """
 
     def __init__(
         self,

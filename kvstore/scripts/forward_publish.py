@@ -1,11 +1,13 @@
-"""Holds a forwarded script's reply until the script's Pub/Sub messages have reached this node.
+"""Delays a forwarded script's reply until the script's Pub/Sub messages have reached this node.
 
-The primary publishes a script's messages after it has applied the script's entry, so that the
-messages of all scripts are in log order. A secondary may apply that entry before the messages
-arrive. If it answered at once, the client's next PUBLISH would overtake the script's messages.
+Suppose that a secondary's client runs a script that calls PUBLISH. The script runs on the primary,
+and its reply comes back in a log entry. The primary sends the Pub/Sub messages only after applying
+that entry, to keep them in log order. So the secondary may have the reply before the messages. If
+it answered at once, the client's next PUBLISH could overtake the script's.
 
-So the primary sends PUBLISHED after the messages, on the same connection, and the secondary waits
-for it. PUBLISHED may be lost, so the wait also ends with a new term, or after PUBLISHED_WAIT_S.
+To prevent that, the primary follows the messages with a marker, PUBLISHED, on the same connection.
+The secondary answers the client once the marker has arrived. The marker may be lost, so the wait
+also ends with a new term, or after PUBLISHED_WAIT_S.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ PUBLISHED_WAIT_S: Final = 2.0
 
 
 def announce_published(node: RaftNode, index: int) -> None:
-    """Tell the other nodes that this primary has sent the messages of all scripts up to this entry."""
+    """Tell the other nodes that scripts' Pub/Sub messages have been sent, up to log ``index``."""
     message = encode_argvs(0, [[PUBLISHED_MESSAGE, b"%d" % index]])
     node.peers.broadcast(message, level=PUBLISHED_LEVEL)
 
@@ -39,9 +41,10 @@ class _HeldReply(NamedTuple):
 
 
 class PublishBarrier:
-    """Delays a forwarded script's reply until its Pub/Sub messages have reached this node.
+    """Delays a script's reply on a secondary until the script's Pub/Sub messages have arrived.
 
-    Otherwise the client's next PUBLISH could overtake those messages. Any thread may call this.
+    The script has run on the primary, which sends the reply and the messages separately. Without
+    the delay, the client's next PUBLISH could overtake the messages. This class is thread-safe.
     """
 
     def __init__(self, loop: EventLoop) -> None:
@@ -52,9 +55,10 @@ class PublishBarrier:
         self._held: list[_HeldReply] = []
 
     def call_after(self, index: int, send: Callable[[], None]) -> None:
-        """Call ``send`` once the messages published by the scripts in entry ``index`` have arrived.
+        """Call ``send`` once this node has the Pub/Sub messages of the scripts in entry ``index``.
 
-        If the primary does not confirm that within PUBLISHED_WAIT_S, call ``send`` anyway.
+        The primary announces when it has sent those messages. If the announcement does not come
+        within PUBLISHED_WAIT_S, ``send`` is called anyway.
         """
         with self._lock:
             self._held.append(_HeldReply(index, self._clock.now_s() + PUBLISHED_WAIT_S, send))
@@ -65,10 +69,10 @@ class PublishBarrier:
         self.release(int(index))
 
     def release(self, through_index: int = 0) -> None:
-        """Send the held script replies that need not wait any longer for Pub/Sub messages.
+        """Send each delayed script reply whose Pub/Sub messages have arrived, or that timed out.
 
-        The messages of all log entries up to ``through_index`` count as arrived. Replies that have
-        waited for PUBLISHED_WAIT_S are sent too.
+        ``through_index`` tells this method to stop waiting for the messages of log entries up to
+        that index.
         """
         with self._lock:
             self._published_index = published = max(self._published_index, through_index)

@@ -4,12 +4,13 @@
 
 Rule 1: a request names a term, and only the primary of that term handles it. Any other node stays
 silent, because it can't know whether the request has run.
-Rule 2: the primary remembers the serial of each request that it has started, so a repeated message
-starts nothing. It forgets the serials below the sender's *floor*, which is the lowest serial that
-the sender still waits for.
-Rule 3: a request that had an effect is answered through the log, and never by a message. A request
-without an effect is answered by a message. If that message is lost, the repeated request gets
-ASK_AGAIN, so the primary never has to keep a reply.
+Rule 2: a sender numbers its requests (*serials*). The primary remembers which numbers it has
+started, so a resent request does not run twice. The sender also reports its *floor*, the lowest
+number that it still waits for. The primary forgets all lower numbers.
+Rule 3: the primary never keeps a reply. If a request had an effect, its replies are in its log
+entry, and can't get lost. Otherwise the replies are sent as a message, which can. The sender then
+resends the request, and is told to submit it as a new one (ASK_AGAIN). That is safe, because the
+first run had no effect.
 """
 
 from __future__ import annotations
@@ -53,16 +54,17 @@ class _Sender:
 
     member_id: MemberId
     boot_id: bytes
-    floor: int = 0  # the sender no longer waits for any lower serial
+    floor: int = 0  # The lowest request number for which the sender still awaits an answer.
     started: set[int] = field(default_factory=set)
-    # The serials of the requests that were started and have ended without any effect. If the sender
-    # repeats such a request, it is told that it may forward it anew.
+    # The numbers of the requests that have ended without any effect. If the sender resends one of
+    # them, the answer was lost, and the sender is told to submit the request as a new one.
     without_effect: set[int] = field(default_factory=set)
 
     def raise_floor(self, floor: int) -> None:
         """Forget the requests numbered below ``floor``, which the sender no longer waits for."""
-        # ``self.floor`` starts at 0 in each term, while the sender's serials keep growing, so this
-        # range can be huge. Iterate over the range or over ``started``, whichever is shorter.
+        # ``self.floor`` restarts at 0 in each term, but the sender's request numbers do not. So the
+        # range from the old floor to the new one can be huge. Iterate over that range or over
+        # ``started``, whichever is shorter.
         passed = range(self.floor, floor)
         settled = (
             passed if len(passed) < len(self.started) else [s for s in self.started if s < floor]
@@ -73,7 +75,7 @@ class _Sender:
 
 
 class ScriptReceiver:
-    """Runs the script requests that other nodes send to this primary. Any thread."""
+    """Runs the script requests that other nodes send to this primary. It is thread-safe."""
 
     def __init__(
         self,
@@ -92,14 +94,18 @@ class ScriptReceiver:
         self._preparer = preparer
         self._send = send
         self._submit = submit
-        self._lock = threading.Lock()  # guards the fields below, and those of each sender
+        self._lock = threading.Lock()  # guards the fields below, and all ``_Sender`` objects
         self._term = 0
-        self._senders: dict[bytes, _Sender] = {}  # the senders of the term ``_term``, by boot id
+        # The nodes that have sent requests during ``_term``, by the boot id of their process.
+        self._senders: dict[bytes, _Sender] = {}
 
     def on_message(
         self, member_id: bytes, boot_id: bytes, term: bytes, floor: bytes, *requests: bytes
     ) -> None:
-        """Handle RUN: start the new requests. Continues in ``_on_done`` for each."""
+        """Start the script requests in another node's RUN message, except those seen before.
+
+        ``_on_done`` handles each request's outcome.
+        """
         texts = dict(zip(map(int, requests[::2]), requests[1::2], strict=True))
         with self._lock:
             sender = self._find_sender(member_id.decode(), boot_id, int(term))
@@ -139,9 +145,10 @@ class ScriptReceiver:
         return self._senders[boot_id]
 
     def _restore_codes(self, request: ScriptRequest, codes: Mapping[bytes, bytes | None]) -> bool:
-        """Attach its scripts' code to the request. Return False if a script is unknown.
+        """Look up the source of each script, and store it in ``request``.
 
-        The request holds the code itself, because the cache might evict a script before it runs.
+        Return False if a script is unknown. The request needs its own reference to the source,
+        because the script cache might evict the script before the request runs.
         """
         for sha, sent in codes.items():
             if sent is not None:
@@ -158,9 +165,10 @@ class ScriptReceiver:
         return True
 
     def _on_done(self, sender: _Sender, serial: int, outcome: Outcome, index: int) -> None:
-        """Send a direct answer to a forwarded request that has ended without any effect.
+        """Answer, by a message, a forwarded script request that has ended without any effect.
 
-        A request whose entry was committed does not get here, because that entry has its replies.
+        This is not called for a request whose writes were committed. Its sender reads the replies
+        from the log entry.
         """
         if isinstance(outcome, OutcomeUnknownError):
             # The request's entry may still be committed, so send no answer. The sender will see the
@@ -169,9 +177,9 @@ class ScriptReceiver:
         if isinstance(outcome, AskAgainError):
             replies = ASK_AGAIN
         elif isinstance(outcome, NoLeaderError | NotLeaderError):
-            # This node is no longer able to lead. Send no answer, because the sender would retry at
-            # once and fail again. It will repeat the request after a delay, or conclude from an
-            # entry of a later term that the request was not executed.
+            # This node can't act as the leader now. Do not answer: the sender would retry here at
+            # once, and fail again. Without an answer, the sender resends the request after a delay.
+            # Or it sees a new term begin, which proves that the request was not executed.
             self._record_no_effect(sender, serial)
             return
         elif isinstance(outcome, RaftError) and not isinstance(outcome, OutdatedError):

@@ -13,7 +13,8 @@ from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.function_libraries import Library, library_from_report, library_name
 from kvstore.system.background_process import start_module
 
-# The time limit for loading all libraries. As in Redis, each one may take half a second.
+# The time limit for loading all libraries together. Each library also has its own limit, which is
+# half a second as in Redis.
 TIMEOUT_S: Final = 60.0
 
 

@@ -166,7 +166,7 @@ class _StructFormat:
         return int(digits) if self._at > start else default
 
     def options(self) -> Iterator[tuple[str, int]]:
-        """Yield each option with its size."""
+        """Yield each field of the ``struct`` format string, as (format letter, size in bytes)."""
         while self._at < len(self._text):
             option = self._text[self._at]
             self._at += 1
@@ -196,7 +196,7 @@ class _StructFormat:
         return size
 
     def padding(self, option: str, size: int, position: int) -> int:
-        """Return the number of bytes needed to align an option."""
+        """Return how many padding bytes must precede a field of this type at ``position``."""
         if not size or option == "c":
             return 0
         size = min(size, self._align)
@@ -281,7 +281,7 @@ def _struct_unpack(*arguments: object) -> tuple[object, ...]:
 
 
 def _pop_string_size(found: list[float | bytes]) -> int:
-    """Pop the previous value, which is the size of a ``c0`` string."""
+    """Remove and return the last unpacked value, which the format ``c0`` uses as its length."""
     try:
         return int(_number_argument((found.pop(),), 1))
     except (IndexError, _ArgumentError):

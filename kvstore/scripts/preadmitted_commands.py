@@ -1,10 +1,12 @@
 """The fast path for ``redis.call``: commands that need only a few checks at each call.
 
-``ScriptRunner._admit`` makes all checks of a call. For the commands in this table, most checks
-depend only on the command's name, and the command's function validates the arguments itself. So
-each call needs to check only the number of arguments, the length of the keys, and the ACL.
+Normally ``ScriptRunner._admit`` fully validates each command that a script calls. For many
+commands, most of those checks depend only on the command's name, and can be made in advance. This
+module lists such commands. A call to one needs checks of only the number of arguments, the length
+of the keys, and the ACL.
 
-Rule: the shortcut only skips checks that would pass. Every refusal comes from ``_admit``.
+Rule: the fast path never refuses a call. If one of its checks fails, ``_admit`` runs and produces
+the error.
 """
 
 from __future__ import annotations
@@ -36,9 +38,9 @@ PreadmittedCommands = Mapping[bytes, PreadmittedCommand]  # by name, in upper an
 
 
 def _is_eligible(spec: CommandSpec) -> bool:
-    """Whether a command can take the fast path.
+    """Whether scripts may call this command without a full check of its arguments first.
 
-    It must be a command on keys whose own function does all the validation of its arguments.
+    It must be a command on keys whose implementation rejects invalid arguments by itself.
     """
     return (
         spec.name in COMMAND_FUNCTIONS
@@ -64,7 +66,11 @@ ELIGIBLE: Final[PreadmittedCommands] = {
 
 @cache  # There are only a few combinations of conditions.
 def preadmitted_commands(*needs_check: Callable[[CommandSpec], bool]) -> PreadmittedCommands:
-    """Return the eligible commands for which none of these functions demands a check."""
+    """Return the commands that scripts may call without the full checks.
+
+    Each function in ``needs_check`` is a predicate. A command is left out if any of them is true
+    for it.
+    """
     return {
         name: command
         for name, command in ELIGIBLE.items()

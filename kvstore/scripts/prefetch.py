@@ -6,8 +6,9 @@ another, and their names differ in only one segment. That segment is a number, o
 reply that the script has read, such as a list of ids. So the fetch for ``job:7`` also asks for
 ``job:8`` and ``job:9``.
 
-Rule 1: a wrong guess is cheap. An access pattern prefetches twice as many keys as were used from
-its previous prefetch. If none was used, it stops until scripts access keys sequentially again.
+Rule 1: a wrong guess is cheap. If the script used N of the keys prefetched last time, 2 * N keys
+are prefetched next time. If it used none, prefetching stops until scripts access keys sequentially
+again.
 Rule 2: replies are indexed lazily. Nothing is indexed until a key misses, and each miss indexes
 only a fixed number of elements, so even a long reply costs much less than the fetch.
 
@@ -24,26 +25,31 @@ from typing import Final
 
 from kvstore.protocol.replies import ChunkedBytes
 
-_WINDOW_MAX: Final = 256  # the most keys that one pattern prefetches at a time
-# How many keys to prefetch at the first miss of a new kind of key name, such as ``job:<id>``.
+_WINDOW_MAX: Final = 256  # the most keys to prefetch at once from one series, such as ``job:<id>``
+# How many keys to prefetch when a script first needs an uncached key of a series, such as
+# ``job:<id>``.
 _INITIAL_WINDOW: Final = 4
 # To find N uncached keys to prefetch, look at no more than this many times N elements.
 _SCAN_FACTOR: Final = 10
 
-# How many of a script's recent replies are searched for the id in a missed key's name.
+# A script often builds key names from ids that an earlier command returned. This many of its recent
+# replies are remembered, to predict such names.
 _REPLIES_MAX: Final = 4
-# Replies are only put in a list until this many have gathered, or until a key is not in the cache.
-# Most scripts find all their keys cached, and so pay almost nothing for prefetching.
+# A script's replies are at first only appended to a list. They are processed once the list is this
+# long, or when the script needs an uncached key. Most scripts never do, and so pay almost nothing
+# for prefetching.
 _PENDING_MAX: Final = 12
-# Each cache miss adds this many more strings of each recent reply to that reply's lookup table.
+# The strings in a reply are indexed in steps, so that a long reply causes no long delay. Each cache
+# miss indexes this many more strings of each remembered reply.
 _INDEX_STEP: Final = 500
 _PATTERNS_MAX: Final = 100
 _RECENT_TEMPLATES_MAX: Final = 10
 
-# These find where an id may start and end within a key name: next to a non-alphanumeric byte, or
-# between digits and letters. An id such as a UUID contains many such boundaries, but the text
-# before and after it has few. So only the first _BOUNDARIES_MAX starts and the last _BOUNDARIES_MAX
-# ends are tried.
+# To predict key names, the prefetcher must guess which part of a name is an id, such as ``7`` in
+# ``job:7:lock``. These patterns find the possible starts and ends of that part: next to
+# punctuation, or between digits and letters. A UUID contains many such boundaries, but the text
+# around it has few. So only the first _BOUNDARIES_MAX starts and the last _BOUNDARIES_MAX ends are
+# tried.
 _START: Final = re.compile(rb"(?<![0-9A-Za-z\x80-\xff])|(?<=[A-Za-z\x80-\xff])(?=[0-9])")
 _END: Final = re.compile(rb"(?![0-9A-Za-z\x80-\xff])|(?<=[0-9])(?=[A-Za-z\x80-\xff])")
 _BOUNDARIES_MAX: Final = 8
@@ -58,18 +64,19 @@ KeyTemplate = tuple[bytes, bytes]
 class AccessPattern:
     """Tracks a script's progress through a series of keys, such as ``job:7``, ``job:8``, ...
 
-    The ids in the key names come from a sequence: the integers, or the strings of a reply that the
-    script has read.
+    The script may get the ids (7, 8, ...) by counting, or from a list that a command such as LRANGE
+    has returned.
     """
 
     def __init__(self, index: int, step: int, window: int) -> None:
-        # The position in that sequence of the id in the last key that was not in the cache.
+        # How far the script had got in the list of ids at its last cache miss. If the script
+        # counts, this is the id itself.
         self.index = index
-        self.step = step  # how many positions the script advances from one key to the next
+        self.step = step  # 1 if the script uses every id, 2 if every second, -1 if backwards
         self.window = window  # how many keys to prefetch
-        self.prefetched = 0  # keys prefetched with the last miss
-        self.used = 0  # how many of those were used
-        self.next: bytes | None = None  # the id expected in the next key name
+        self.prefetched = 0  # how many keys were prefetched at the last cache miss
+        self.used = 0  # how many of the prefetched keys the script has used
+        self.next: bytes | None = None  # the id that the script will probably use next
 
     @property
     def next_window(self) -> int:
@@ -77,9 +84,10 @@ class AccessPattern:
         return min(2 * self.used, _WINDOW_MAX) if self.prefetched else self.window
 
     def record_miss(self, index: int) -> None:
-        """Adapt the step and the number of keys to prefetch, after a key was not in the cache.
+        """Update the prediction after the script has needed a key that was not cached.
 
-        ``index`` is the position of that key's id in the sequence of ids.
+        ``index`` is the position of that key's id in the list of ids that the script is working
+        through.
         """
         distance = index - self.index
         if not self.prefetched:
@@ -87,9 +95,11 @@ class AccessPattern:
             self.step = distance or self.step
         elif 0 < distance / (self.step * (self.prefetched + 1)) < 2:
             self.window = self.next_window
-            # Estimate the step anew, because the script may use only every second or third id.
+            # The script may use only every second or third id. Estimate its stride from how far it
+            # has advanced, and how many keys it used on the way.
             self.step = round(distance / (self.used + 1)) or self.step
-        else:  # the script has jumped away from the prefetched keys, so stop prefetching
+        # The script has gone far past the prefetched keys, or has turned back. Stop prefetching.
+        else:
             self.window = 0
         self.index, self.prefetched, self.used = index, 0, 0
 
@@ -109,16 +119,15 @@ class _NumberSequence:
 
 
 class _ReplyElements:
-    """The strings in one reply, which a script may use as ids in key names.
+    """The strings in a reply that a script has received. It may use them as ids in key names.
 
-    The table for looking them up is built bit by bit, and only when keys are not in the cache.
+    An index from string to position is built lazily: each cache miss adds some more strings.
     """
 
     def __init__(self, reply: Iterable[object], size: int) -> None:
         self.size = size
-        # When one of these strings was last found in the name of an uncached key, measured by the
-        # prefetcher's count of cache misses. 0 means never. The least useful reply is forgotten
-        # first.
+        # When this reply last helped to predict a key, as the number of that cache miss. 0 means
+        # never. The reply with the lowest number is forgotten first.
         self.found_at = 0
         self.patterns: dict[KeyTemplate, AccessPattern] = {}
         self._rest = _flatten_strings(reply)
@@ -126,7 +135,7 @@ class _ReplyElements:
         self._indexes: dict[bytes, int] = {}
 
     def index_more(self) -> bool:
-        """Add the reply's next strings to the lookup table. Return False if none were left."""
+        """Index up to _INDEX_STEP more of the reply's strings. Return False if none were left."""
         strings, start = [*islice(self._rest, _INDEX_STEP)], len(self._strings)
         self._strings += strings
         deque(map(self._indexes.setdefault, strings, count(start)), maxlen=0)
@@ -147,8 +156,9 @@ class _ReplyElements:
     def start_pattern(self, index: int, last: AccessPattern | None) -> AccessPattern:
         """Start tracking a script that uses this reply's strings as ids, beginning at ``index``.
 
-        ``last`` tracked keys of the same form, such as ``job:<id>``, for an earlier reply. If there
-        is one, its success decides how many keys are prefetched at first.
+        ``last`` is the tracker from the previous time that a script read such keys (``job:<id>``,
+        for example), or None. The better its predictions were, the more keys are prefetched at
+        first.
         """
         is_end = next(self.elements_after(index, 1), None) is None
         if last is None:
@@ -170,17 +180,21 @@ class Prefetcher:
 
     def __init__(self) -> None:
         self._replies: list[_ReplyElements] = []  # the running script's replies, newest last
-        # The script's newest replies, each with its length. They are moved to ``_replies`` only
-        # when a key is not in the cache, or when too many have gathered.
+        # The newest replies that the script has received, each with its length. They are not
+        # processed yet, because a script without cache misses needs no prefetching. A cache miss,
+        # or a list of _PENDING_MAX items, moves them to ``_replies``.
         self._pending: list[tuple[Iterable[object], int]] = []
         self._numbers = _NumberSequence()
-        # The latest access pattern for each form of key name, such as ``job:<id>``. It outlives the
-        # script, so that the next script starts with what was learned.
+        # For each key template, such as ``job:<id>``: how the last script went through those keys.
+        # The next script starts its prefetching from that.
         self._last_patterns: dict[KeyTemplate, AccessPattern] = {}
         self._miss_count = 0
 
     def observe_reply(self, reply: object) -> None:
-        """Remember a multi-element reply, because the script may build key names from it."""
+        """Remember a list or map reply. Its elements help to predict the script's next keys.
+
+        For example, a script that gets [7, 9] from LRANGE may read ``job:7`` and ``job:9`` next.
+        """
         if (
             isinstance(reply, (list, dict))
             and len(reply) > 1
@@ -189,10 +203,10 @@ class Prefetcher:
             self._hold(reply, len(reply))
 
     def observe_pop(self, reply: object, others: Iterator[object]) -> None:
-        """Remember a popped element and those next in its queue, as they may be ids in key names.
+        """Remember a popped element and the elements behind it, to predict the script's next keys.
 
-        ``others`` yields the next elements. It is read only if the script needs a key that is not
-        cached.
+        For example, a script that pops 7 and reads ``job:7`` will probably do the same for the next
+        id in the queue. ``others`` yields those next elements, and is read only on a cache miss.
         """
         self._hold(chain((reply,), others), 1)
 
@@ -208,8 +222,9 @@ class Prefetcher:
 
     def _add_reply(self, elements: _ReplyElements) -> None:
         read = self._replies
-        # Make room. Forget the newest reply if it has never predicted a key and is no longer than
-        # the new one. Otherwise forget the reply that was useful least recently.
+        # If the list is full, drop one reply. Drop the newest if it has not helped to predict any
+        # key, unless it is longer than the reply being added. Otherwise drop the reply that has
+        # gone longest without helping.
         if len(read) == _REPLIES_MAX:
             last = read[-1]
             if last.found_at or last.size > elements.size:
@@ -218,7 +233,7 @@ class Prefetcher:
         read.append(elements)
 
     def end_script(self) -> None:
-        """Forget the script's replies."""
+        """Forget the replies that the finished script received from its commands."""
         self._replies, self._pending = [], []
 
     def predict_keys(
@@ -226,9 +241,9 @@ class Prefetcher:
     ) -> Mapping[bytes, AccessPattern]:
         """Return the keys that the script will probably need after ``key``, which was not cached.
 
-        Each key maps to the access pattern that predicted it. The caller must count in the pattern
-        how many of its keys were ``prefetched`` and ``used``. ``is_new`` returns False for a key
-        that need not be fetched.
+        Each key maps to the ``AccessPattern`` that predicted it. The caller must increment that
+        object's ``prefetched`` when it fetches the key, and its ``used`` when the script reads the
+        key. ``is_new`` returns False for a key that need not be fetched.
         """
         if len(key) > _NAME_BYTES_MAX:
             return {}
@@ -241,9 +256,9 @@ class Prefetcher:
                     elements.elements_after(index, pattern.step), _SCAN_FACTOR * pattern.window
                 )
                 names = (b"%b%b%b" % (before, each, after) for each in near)
-                # If this sequence of ids predicts no uncached key, try the next sequence. For
-                # example, the queue that the id was popped from may be empty, but counting up from
-                # the id still finds the next jobs.
+                # If this guess yields no uncached key, try the next guess. For example, a script
+                # has popped 7 and read ``job:7``. The queue is empty now and predicts nothing, but
+                # counting up predicts ``job:8``.
                 if ahead := dict.fromkeys(islice(filter(is_new, names), pattern.window), pattern):
                     return ahead
         return {}
@@ -253,10 +268,12 @@ class Prefetcher:
     ) -> Iterator[tuple[_ReplyElements | _NumberSequence, KeyTemplate, int]]:
         """Yield each guess at which part of a key name is an id, best guess first.
 
-        A guess is (the sequence that has the id, the text around the id, the id's position in the
-        sequence). Parts that occur in a recent reply come first: those in a form of key name that
-        was seen before, then the others from longest to shortest. The final guess is the last
-        number in the name.
+        A guess is (the list of ids, the text around the id, the id's position in the list). The
+        order is:
+
+        1. parts that occur in a recent reply, and fit a known template such as ``job:<id>``;
+        2. other parts that occur in a recent reply, from longest to shortest;
+        3. the last number in the name.
         """
         if self._replies:
             self._miss_count += 1
@@ -276,10 +293,10 @@ class Prefetcher:
     def _advance_pattern(
         self, elements: _ReplyElements | _NumberSequence, template: KeyTemplate, index: int
     ) -> AccessPattern:
-        """Record a cache miss, and return the access pattern for this form of key name.
+        """Record a cache miss for a key that fits ``template``, such as ``job:<id>``.
 
-        ``index`` is the position of the key's id in ``elements``. The first miss creates the
-        pattern.
+        The key's id is at position ``index`` in ``elements``. Return the template's
+        ``AccessPattern``, which the first miss creates.
         """
         pattern = elements.patterns.get(template)
         if pattern is None:

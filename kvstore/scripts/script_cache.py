@@ -27,7 +27,7 @@ def sha_of(code: bytes) -> bytes:
 
 
 def encode_script(code: bytes) -> bytes:
-    """Encode a script as a system key's value, which must not be empty."""
+    """Encode a script for the replicated state, where an empty value would mean "absent"."""
     return b"\n" + code
 
 
@@ -43,8 +43,9 @@ class ScriptCache:
         # records for each script what this count was when the script was last used.
         self.added_count = 0
         self._used_at: dict[bytes, int] = {}
-        # When the most recently evicted script was last used, on that clock. It tells whether a
-        # script that a client sent since it connected may have been evicted.
+        # The ``_used_at`` value of the script that was evicted last. Comparing it with
+        # ``added_count`` at the start of a connection tells whether any of that connection's
+        # scripts may have been evicted.
         self.evicted_used_at = -1
         self._last_flush: bytes | None = None  # identifies the last SCRIPT FLUSH applied here
         self._flushes_count = 0

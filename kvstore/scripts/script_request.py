@@ -16,12 +16,12 @@ from kvstore.state.entry_payload import Envelope, Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
 
-# How long other clients' writes are held back while a batch of scripts runs. If the batch takes
-# longer, those writes go ahead, and may force it to run again. They are then held back for twice as
-# long as the first run took.
+# How long other clients' writes are held back while a batch of scripts runs. After this time the
+# writes go ahead. If they change the data, the batch must run again, and writes are then held back
+# for twice the duration of its first run.
 GATE_TIMEOUT_S: Final = 0.05
-# A batch that has run this long starts no further script or command. So most batches end before
-# other clients' writes are let through.
+# A batch that has run this long starts no further script or command. Other clients' writes are held
+# back for the same time, so they rarely conflict with a batch.
 SCRIPT_BATCH_S: Final = GATE_TIMEOUT_S
 
 # The outcome of a script request is one of three things: a reply for each executed command, None if
@@ -32,7 +32,10 @@ OnDone = Callable[[Outcome, int], None]
 
 
 class StepFailedError(KVError):
-    """A script request had no effect because one of its steps failed."""
+    """One script, command or transaction in a request has failed, so nothing took effect.
+
+    ``step`` is its index in the request.
+    """
 
     def __init__(self, step: int, error: KVError) -> None:
         super().__init__(str(error))
@@ -75,9 +78,9 @@ class ScriptRequest:
         blocking commands.
         """
         self.commands = commands
-        # A client that wants exactly-once retries (a *batch session*) has its commands tagged with
-        # their attempt and position. This is the first such tag, or None. Only the first command of
-        # a step is tagged, and no step after the last one that may write.
+        # If the client wants exactly-once retries, its commands carry a ``BatchTag`` by which a
+        # retry is recognized. This is the request's first tag, or None. In a transaction only the
+        # first command has a tag, and reads at the end of a pipeline have none.
         self.first_tag = next((each.batch_tag for each, _ in commands if each.batch_tag), None)
         self.steps = steps or (len(commands),)
         # The client's user may have been deleted since admission. It then has no permissions.
@@ -88,9 +91,10 @@ class ScriptRequest:
         self.address = address  # the client's address
         self.client_name = client_name
         self.name = name
-        # These two are set only if another node has sent the request as a direct message. ``term``
-        # is the only Raft term in which the request may take effect. ``codes`` has the code of its
-        # scripts by SHA-1, because the cache may evict them before the request runs.
+        # ``term`` and ``codes`` are set only if another node sent the request straight to this
+        # primary, not through the log. ``term`` is the only Raft term in which the request may take
+        # effect. ``codes`` has the source of the request's scripts by SHA-1, in case the script
+        # cache evicts them before the request runs.
         self.term = 0
         self.codes: dict[bytes, bytes] = {}
         self.wants_argv = wants_argv
@@ -102,21 +106,23 @@ class ScriptRequest:
 
     @property
     def is_logged(self) -> bool:
-        """Whether another node has forwarded the request through the log, not as a message."""
+        """Whether the request came from another node by way of the Raft log."""
         return bool(self.name) and not self.term
 
     def step_commands(self, step: int) -> Sequence[Argv]:
-        """Return a step's commands with the scripts first, for reporting what is running."""
+        """Return the commands of the request's ``step``-th script, command or transaction.
+
+        Scripts are moved to the front, because the list is used to report what is running.
+        """
         begin = sum(self.steps[:step])
         return scripts_first(self.commands[begin : begin + self.steps[step]])
 
     def keep_commands(self, replies: Sequence[Reply] | None, *, has_written: bool) -> list[Write]:
-        """Return the KEEP commands, which store the replies in the log in case the client retries.
+        """Return the internal commands (KEEP) that log the replies, in case the client retries.
 
-        A retry then gets the stored replies, and does not execute the steps again. The list is
-        empty if the client has not asked for exactly-once retries (a *batch session*). It is also
-        empty if the steps only read and the client has sent no write behind them, because they can
-        then safely run again.
+        A retry then gets the logged replies, and executes nothing. The list is empty if the client
+        has not asked for exactly-once retries. It is also empty if the request can safely run
+        again: it only read, and no write follows it in the client's pipeline.
         """
         if self.first_tag is None or not replies:
             return []
@@ -135,15 +141,15 @@ class ScriptRequest:
         return commands if has_written or precedes_write else []
 
     def fail(self, step: int, error: KVError) -> None:
-        """Fail the request because of this step. Nothing took effect."""
+        """Fail the request, blaming its ``step``-th script or command. Nothing took effect."""
         self.on_done(error if len(self.steps) == 1 else StepFailedError(step, error), 0)
 
 
 def scripts_first(step: Sequence[Write]) -> list[Argv]:
-    """Return the commands of one step, such as a transaction, with the scripts moved to the front.
+    """Return the commands of a transaction, with the scripts moved to the front.
 
-    A step is timed as a whole, and its time is attributed to the first command of this list. A
-    script is the most likely to have taken that time.
+    A transaction is timed as a whole, and its time is attributed to the first command of this list.
+    A script is the most likely to have taken that time.
     """
     argvs = [argv for _, argv in step]
     if len(argvs) > 1:

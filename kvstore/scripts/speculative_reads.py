@@ -10,9 +10,9 @@ other run is discarded and the primary executes the request from scratch
 primary.
 Rule 2: a script that needed the primary is forwarded directly for a while. Not permanently: it may
 write only occasionally.
-Rule 3: a secondary has no write gate. If log entries keep changing the state while a script fetches
-rows, the request also goes to the primary, where other writes wait for it. Such a conflict does not
-show that the script writes, so rule 2 does not apply.
+Rule 3: a secondary can't hold back writes while a script runs. If new log entries keep changing the
+data under a script, the request goes to the primary, which can. Such a conflict does not show that
+the script writes, so rule 2 does not apply.
 Rule 4: requests never wait for the local script worker to start. Until it runs, or if it can't,
 they go to the primary.
 """
@@ -36,12 +36,13 @@ from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 
-# After a script has needed the primary, it is forwarded for this long without being tried locally.
+# A secondary first tries a script itself, and forwards it to the primary if, for example, it
+# writes. For this long afterwards, that script is forwarded without a local try.
 FORWARD_DIRECTLY_S: Final = 10.0
 # The most scripts, or combinations of scripts, that are remembered as needing the primary.
 FORWARD_DIRECTLY_MAX: Final = 10_000
-# A request is forwarded to the primary after this many runs that conflicted with newly applied
-# entries.
+# A secondary must rerun a script if a new log entry changes the data while the script runs. After
+# this many tries, it forwards the request to the primary instead.
 TRIES_MAX: Final = 3
 REQUESTS_MAX: Final = 200  # the most requests in one script batch
 
@@ -50,9 +51,9 @@ _ScriptNames = frozenset[bytes]
 
 
 class SpeculativeRun:
-    """Script requests that a secondary tries together on its own state, in case they only read.
+    """A group of script requests that a secondary runs itself, hoping that they only read.
 
-    A run without requests serves only to start the script worker.
+    An empty group serves only to start the script worker.
     """
 
     def __init__(
@@ -63,27 +64,32 @@ class SpeculativeRun:
     ) -> None:
         self.requests = requests
         self.barrier = barrier  # the completed read barrier that makes the local state current
-        self.on_end = on_end  # ``SpeculativeRunner._on_run_end``, called on script-scheduler
+        # Called on the thread script-scheduler after each try. It is
+        # ``SpeculativeRunner._on_run_end``.
+        self.on_end = on_end
         self.tries_count = 0
-        # The outcome of the last try. ``batch`` is set if it finished, ``timed_out`` if a request
-        # ran too long, and ``has_failed`` after any other failure. If none is set, leadership may
-        # have changed.
+        # The outcome of the last try at running the requests. ``batch`` has the results if the try
+        # finished. ``timed_out`` is the request that ran too long, if any. ``has_failed`` is set
+        # after any other failure. All three stay unset if a Raft error, such as a new leader,
+        # prevented the try.
         self.batch: ScriptBatch | None = None
         self.timed_out: ScriptRequest | None = None
         self.has_failed = False
 
     def for_remaining(self, requests: Sequence[ScriptRequest]) -> SpeculativeRun:
-        """Return a new run for the requests that the worker did not get to in this one."""
+        """Return a new ``SpeculativeRun`` for the requests that did not fit into the last batch."""
         speculation = SpeculativeRun(requests, self.barrier, self.on_end)
-        # Count the new run as a retry, because retries go to the front of the queue. It must not
-        # end up behind newer runs: when runs are merged, all use the read barrier of the last one.
+        # Mark the new object as a retry, which puts it at the front of the queue. Queued objects
+        # are merged, and then all use the read barrier of the last one. So an object with an old
+        # barrier must not be queued behind newer ones.
         speculation.tries_count = 1
         return speculation
 
     def merge(self, earlier: SpeculativeRun) -> None:
-        """Take over the requests of a run that was queued earlier.
+        """Add the requests of ``earlier``, which was queued before this object.
 
-        This run's read barrier is the later one, so it is valid for those requests too.
+        All requests then use ``self.barrier``. That is safe, because it is the later of the two
+        read barriers.
         """
         self.requests = [*earlier.requests, *self.requests]
         self.tries_count = max(self.tries_count, earlier.tries_count)
@@ -117,7 +123,8 @@ class SpeculativeRunner:
         self._observer = observer
         self._lock = threading.Lock()  # guards the fields below
         self._waiting: list[ScriptRequest] = []
-        # A read barrier is in flight. Requests that arrive meanwhile share the next one.
+        # Whether a read barrier is in flight. Requests that arrive during it wait together for the
+        # next barrier.
         self._barrier_in_flight = False
         self._is_ready = False  # the local script worker is running
         self._is_starting = False  # the worker is starting
@@ -129,7 +136,7 @@ class SpeculativeRunner:
     # ---- Any thread ----
 
     def submit(self, requests: Sequence[ScriptRequest]) -> None:
-        """Execute the requests, locally if they may be read-only, otherwise on the primary."""
+        """Try each request on this secondary, or forward it if it is known to need the primary."""
         tried: list[ScriptRequest] = []
         others: list[ScriptRequest] = []
         for request in requests:
@@ -242,9 +249,9 @@ class SpeculativeRunner:
             request for number, request in enumerate(requests) if self._needs_primary(batch, number)
         ]:
             self._forward(for_primary)
-            # The other requests only read, but run them again instead of answering them. The
-            # statistics of the scripts' calls are totals for the batch, so they include the
-            # forwarded requests, which the primary will count too.
+            # The remaining requests only read, and could be answered now. Run them again anyway, to
+            # get correct command statistics. This batch's totals include the forwarded requests,
+            # which the primary will count a second time.
             speculation.requests = [request for request in requests if request not in for_primary]
             if speculation.requests:
                 self._run(speculation)
@@ -254,9 +261,9 @@ class SpeculativeRunner:
     def _needs_primary(self, batch: ScriptBatch, number: int) -> bool:
         """Whether the request wrote, published, or called a script that this node lacks."""
         writes, messages = batch.writes[number], batch.messages[number]
-        # Remember that these scripts need the primary, but only if they really write or publish.
-        # ``writes`` also has read commands that came across an expired key. The primary must delete
-        # that key, but the script's next run will probably not need the primary.
+        # If the scripts write or publish, forward them directly in the future. A read that found an
+        # expired key is listed in ``writes`` too, but does not count. The primary must delete that
+        # key, but the script's next run will probably only read.
         if messages or any("read" not in registry.lookup(argv).flags for _, argv in writes):
             self._skip_speculation(batch.requests[number])
         replies = batch.replies[number] or ()
@@ -268,10 +275,11 @@ class SpeculativeRunner:
         return bool(writes or messages or must_keep) or lacks_script
 
     def _skip_speculation(self, request: ScriptRequest) -> None:
-        """For a while, forward requests that call the same scripts as this one without trying them.
+        """For a while, send requests like this one straight to the primary, without a local try.
 
-        If this request calls several scripts, it is not known which of them needs the primary. So a
-        request that calls just one of them is still tried locally.
+        "Like this one" means that they call exactly the same set of scripts. If the set has several
+        scripts, it is unknown which of them needs the primary. So a request that calls only some of
+        them is still tried locally.
         """
         if names := self._scripts_called_by(request):
             with self._lock:

@@ -1,18 +1,20 @@
 """Keeps the script worker's cached rows and scripts in sync with the store.
 
-A value is stored as rows: one for its key, and one for each block. The worker caches the rows that
-scripts have needed, so a hot queue is not resent with every script batch. A new worker has nothing.
+Data is sent to the worker in *rows*. A row is a key with its value, or one block (slice) of a large
+value. The worker caches the rows that scripts have needed, so a hot queue is not resent with every
+script batch. A new worker has nothing.
 
 Rule 1: the worker trusts only what the server has sent. When the next batch starts, each row that
-scripts have changed is either discarded or replaced by the server's. So it never matters whether the
-scripts' entry was applied, or had the same effect in the store.
+scripts have changed is either discarded or replaced by the server's. So it never matters whether
+the scripts' writes were committed, or had the same effect in the store.
 Rule 2: each sent row is recorded here, under the store lock. If it changes later, the next batch
 starts with its current value. All row changes are reported in one place
 (``kvstore/data/engine/dirty_rows.py``), which persistence relies on too.
 
-So when a batch starts, every row in the worker matches the batch's read version (``ReadVersion``).
-If anything changes after that, the batch's entry is a no-op. If a script fetches a row after such a
-change, the batch aborts immediately and reruns.
+So when a batch starts, every row in the worker matches the store. The batch records the store's
+version at that moment (``ReadVersion``). If the store changes after that, the log entry with the
+batch's writes is a no-op. If a script fetches a row after such a change, the batch aborts
+immediately and reruns.
 
 The worker may drop rows on its own and fetch them again. The record here then lists more rows than
 the worker has, which is harmless.
@@ -53,9 +55,10 @@ class WorkerCacheSync:
         self._machine = machine
         self._cache = cache
         self._shas: set[bytes] = set()  # the SHA-1 of each script that the worker has
-        self._scripts_bytes = 0  # their total size
+        self._scripts_bytes = 0  # the total size of the scripts that the worker has
         self._flushes_count = 0  # the script cache's count of flushes at the last batch
-        self._rows: SentRows | None = None  # what data the worker has; None if it has none
+        # Tracks which keys and blocks the worker has cached. None if it has cached nothing.
+        self._rows: SentRows | None = None
 
     def reset(self) -> None:
         """Forget everything sent, because a new worker has started."""
@@ -90,9 +93,11 @@ class WorkerCacheSync:
     def rows_to_send(self, declared_keys: KeysByDatabase) -> tuple[bytes, Sequence[Argv]]:
         """Return the update that the worker's copy of the data needs before a batch starts.
 
-        The first value says what the worker must drop: b"ALL", or only what scripts have
-        b"CHANGED". The second has the rows (keys and blocks) to send: those that have changed since
-        they were sent, and the batch's declared keys that the worker lacks.
+        The first value says what the worker must drop. b"ALL" means everything, and b"CHANGED"
+        means only what earlier scripts have changed.
+
+        The second value is the data to send: the keys and blocks that have changed since they were
+        last sent, and the keys in ``declared_keys`` that the worker lacks.
         """
         store, sent = self._machine.store, self._rows
         if sent is not None and sent.is_valid_for(store):
@@ -114,11 +119,12 @@ class WorkerCacheSync:
         return self._rows.answer_query(query)
 
 
-# The worker's cache limit. Beyond it, the worker drops all rows and refetches those in use. A queue
-# of 100,000 jobs takes a quarter of this.
+# The most data that the script worker caches. Beyond this size, the worker drops its whole cache,
+# and fetches keys again as scripts need them. For scale, a queue of 100,000 jobs takes about 64
+# MiB.
 ROWS_BYTES_MAX: Final = 256 * 1024 * 1024
 _ROW_OVERHEAD_BYTES: Final = 300
-# The limit on prefetched rows per query: they may be large, and may go unused.
+# The most bytes of prefetched keys and values in one answer to the worker. They may never be used.
 PREFETCH_BYTES_MAX: Final = 1024 * 1024
 
 # The length of the id of a value that is stored in blocks. The key of each block starts with this
@@ -128,10 +134,10 @@ _DATABASE_ARGS: Final = [b"%d" % number for number in range(DATABASES_MAX)]
 
 
 class _BlockChangeTracker(ScriptWorkerRowTracker):
-    """Tracks changes to all blocks of the values that the worker knows.
+    """Tracks which blocks (slices) change in the large values that the worker has cached.
 
-    This includes blocks that the worker has not fetched, because it must keep each value's block
-    directory current.
+    Even a block that the worker has not fetched is tracked. The worker has an index of all the
+    value's blocks, and must keep that index current.
     """
 
     def __init__(self) -> None:
@@ -143,7 +149,8 @@ class _BlockChangeTracker(ScriptWorkerRowTracker):
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        # The keys are those of one value's blocks, so it is enough to check the first.
+        # All of ``keys`` are blocks of the same value, and start with its id. So check only the
+        # first.
         if keys and keys[0][:_ID_BYTES] in self.ids:
             super().touch_all(keys)
 
@@ -153,7 +160,7 @@ class _BlockChangeTracker(ScriptWorkerRowTracker):
 
 
 class SentRows:
-    """Records which rows were sent to the worker, and produces the rows that it lacks.
+    """Records which keys and blocks the script worker has cached, and encodes those it lacks.
 
     The caller holds the store lock.
     """
@@ -174,7 +181,7 @@ class SentRows:
         self._store_blocks.dirty.cached_rows = self._blocks
 
     def close(self) -> None:
-        """Stop tracking changes, because the worker is gone or must drop all rows."""
+        """Stop tracking changes, because the worker is gone or must drop its whole cache."""
         for number in self._keys:
             self.store.databases[number].dirty.cached_rows = None
         self._store_blocks.dirty.cached_rows = None
@@ -182,9 +189,8 @@ class SentRows:
     def is_valid_for(self, store: KeyValueStore) -> bool:
         """Whether the worker may keep its cached rows."""
         trackers = (*self._keys.values(), self._blocks)
-        # The set of ids of the values that the worker knows only grows, even when values are
-        # deleted. Count it toward the size limit, so that it is eventually reset together with the
-        # worker's cache.
+        # ``_blocks.ids`` never shrinks, even when values are deleted. Count it toward the size
+        # limit, so that it is eventually reset together with the worker's cache.
         ids_bytes = _ROW_OVERHEAD_BYTES * len(self._blocks.ids)
         return (
             store is self.store
@@ -196,7 +202,7 @@ class SentRows:
     # ---- Rows, in the format of ``kvstore/scripts/worker_protocol.py`` ----
 
     def changed_rows(self) -> Iterator[Argv]:
-        """Yield the current state of the rows that have changed since they were sent."""
+        """Yield the current version of all data that has changed since the worker received it."""
         for number, tracker in self._keys.items():
             changed, tracker.changed = tracker.changed, {}
             keyspace = self.store.databases[number]
@@ -205,7 +211,8 @@ class SentRows:
         changed, self._blocks.changed = self._blocks.changed, {}
         for key in changed:
             yield self._block_row(key)
-        # The block with the empty key holds the counter for new value ids.
+        # Each large value gets an id from a counter, which is stored as the block with the empty
+        # key. The worker needs the counter to create such values.
         yield self._block_row(b"")
         version = self.store.system_version(LIBRARIES)
         if version != self._libraries_version:
@@ -225,7 +232,7 @@ class SentRows:
         return self._keys[number]
 
     def unsent_rows(self, declared_keys: KeysByDatabase) -> Iterator[Argv]:
-        """Yield the stored form of each key that the batch declares and the worker lacks."""
+        """Yield the data of each key in ``declared_keys`` that the worker has not cached yet."""
         for number, keys in declared_keys.items():
             is_sent = self._tracker_for(number).sizes.__contains__
             yield from self._rows_with_directories(number, filterfalse(is_sent, keys))
@@ -257,9 +264,10 @@ class SentRows:
         raise ValueError
 
     def _key_access_row(self, what: bytes, number: int, key: bytes, *numbers: int) -> Argv:
-        """Answer the worker's query for OBJECT IDLETIME or OBJECT FREQ.
+        """Look up OBJECT IDLETIME or OBJECT FREQ for a script that runs in the worker process.
 
-        The answer is ``USES number``, or ``USES 0 error`` if the command must fail.
+        Return (b"USES", the result), or (b"USES", b"0", the error message) if the command must
+        fail.
         """
         key_access = self.store.context.local.key_access
         try:
@@ -271,13 +279,14 @@ class SentRows:
             return (b"USES", b"0", str(error).encode())
 
     def _existence_rows(self, number: int, keys: Argv, prefetch_keys: Argv) -> Iterator[Argv]:
-        """Answer the worker's EXISTS query, which needs no values.
+        """Answer the script worker's question which keys exist. It does not need their values.
 
-        First yield an ALIVE row that names the keys that exist and have not expired. The other keys
-        are then sent as for a normal fetch.
+        The first item yielded, ALIVE, lists the keys that exist and have not expired. The remaining
+        keys are then answered as in a normal fetch.
 
-        A key in ``prefetch_keys`` is sent whole if its value is short. That costs little, and the
-        worker can keep a value for later batches, whereas ALIVE is valid for only one batch.
+        A key in ``prefetch_keys`` that has a short value is sent with its value instead. That costs
+        little, and the worker can cache a value, whereas ALIVE holds only for the current batch of
+        scripts.
         """
         keyspace, tracker = self.store.databases[number], self._tracker_for(number)
         alive = dict.fromkeys(filter(keyspace.is_alive, keys))
@@ -285,8 +294,8 @@ class SentRows:
             if keyspace.memory_usage(key) > EMBEDDED_BYTES_MAX:
                 alive[key] = None
         for key in alive:
-            # Track changes to the key, although its value is not sent. If a script deletes the key,
-            # the next batch then tells the worker that it is gone, which saves a query.
+            # Track the key as if its value had been sent. If a script deletes the key, the worker
+            # is then told of the deletion when the next batch starts, and need not ask again.
             self._record_sent(tracker, key, 0)
         yield (b"ALIVE", *alive)
         rest = ([*filterfalse(alive.__contains__, each)] for each in (keys, prefetch_keys))
@@ -328,8 +337,9 @@ class SentRows:
     def _block_row(self, key: bytes) -> Argv:
         block = self._store_blocks.get(key)
         if block is None:
-            # The block was deleted, so subtract it from the size of the worker's cache. Otherwise a
-            # busy queue would reach the cache limit with blocks that are long gone.
+            # The block was deleted, so stop counting it toward the size of the worker's cache. A
+            # list that is used as a queue creates and deletes blocks all the time, and would
+            # otherwise reach the cache limit.
             if (size_bytes := self._blocks.sizes.pop(key, None)) is not None:
                 self._size_bytes -= _ROW_OVERHEAD_BYTES + len(key) + size_bytes
             return (b"BLOCK", key)

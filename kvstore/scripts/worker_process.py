@@ -41,7 +41,7 @@ _FLUSH_ADVICE: Final = (
 _WALL_TIME_FACTOR: Final = 12
 # How long the worker may take to read a message and start the first script.
 START_S_MAX: Final = 60.0
-_NO_STEP: Final = 0  # no step has started
+_NO_STEP: Final = 0  # the worker has not started any script or command yet
 _PROGRESS_BYTES: Final = 64 * 1024  # the capacity of a pipe
 _STEP: Final = struct.Struct(">I")
 _POLL_S: Final = 0.1  # how often the server checks on a long-running script
@@ -59,7 +59,10 @@ MALFORMED_MESSAGE_ERRORS: Final = (KVError, LookupError, StopIteration, ValueErr
 
 
 class WorkerDiedError(KVError):
-    """The worker died during the batch's step ``number``. None of the batch's writes took effect."""
+    """The script worker died while running a batch. None of the batch's writes took effect.
+
+    ``number`` is the index of the script, command or transaction that was running.
+    """
 
     def __init__(self, message: str, number: int) -> None:
         super().__init__(message)
@@ -78,8 +81,8 @@ class ScriptWorker:
         check_lupa()
         ours, theirs = socket.socketpair()
         self._pipe = WorkerPipe(ours, WORKER_MESSAGE_BYTES_MAX)
-        # The worker writes the number of each step that it starts to this pipe, counting from 1. If
-        # it dies, the last step reported is to blame.
+        # Before each script, command or transaction, the worker writes that item's number to this
+        # pipe, counting from 1. If the worker dies, the last number shows which item is to blame.
         progress, progress_fd = os.pipe()
         os.set_blocking(progress, False)
         self._progress = open(progress, "rb", buffering=0)  # noqa: SIM115 - closed in ``close``
@@ -115,9 +118,10 @@ class ScriptWorker:
         on_wait: Callable[[float], None],
         script_s_max: float,
     ) -> None:
-        """Run a script batch, allowing each step ``script_s_max`` of CPU time.
+        """Run a batch of scripts in the worker process.
 
-        Raises WorkerDiedError, after which the worker is gone.
+        Each script, command or transaction may use ``script_s_max`` of CPU time. Raises
+        WorkerDiedError, after which the worker is gone.
 
         ``on_fetch`` answers the worker's queries, and ``on_results`` receives the results. Both may
         raise MALFORMED_MESSAGE_ERRORS. ``on_wait`` is called periodically during a long batch, with
@@ -134,7 +138,7 @@ class ScriptWorker:
                 with suppress(TimeoutError):
                     _, message = self._pipe.receive(_POLL_S)
                 if message and message[0][0] in (b"DONE", b"TORN", b"REFUSED"):
-                    # Continues in ``ScriptScheduler._on_results``.
+                    # The batch has ended. ``on_results`` is ``ScriptScheduler._on_results``.
                     on_results(message)
                     return
                 # Answer a progress report first, so that ``on_wait`` below takes it into account.
@@ -162,7 +166,8 @@ class ScriptWorker:
                     else:
                         on_wait(0.0 if step == _NO_STEP else took_s)
                 if message:
-                    # The message is a query, which ``ScriptScheduler._answer_query`` answers.
+                    # The worker asks for something, such as a key. See
+                    # ``ScriptScheduler._answer_query``.
                     self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
         except (PipeError, *MALFORMED_MESSAGE_ERRORS) as error:
             raise self._close_after_error(error) from None
@@ -176,7 +181,7 @@ class ScriptWorker:
         return 0.0
 
     def _close_after_error(self, error: Exception) -> WorkerDiedError:
-        """Stop the worker, and return an error that names the step to blame."""
+        """Stop the worker, and return an error that says which script or command was running."""
         self._poll_progress()
         self.close()
         reason = self._kill_reason or "the script took too much memory, or crashed Lua"
@@ -189,14 +194,17 @@ class ScriptWorker:
         return WorkerDiedError(f"{reason}. Nothing of it was done", self.step)
 
     def _poll_progress(self) -> int:
-        """Return the last step that the worker has reported."""
+        """Return the number, from 1, of the script or command that the worker started last."""
         if progress := self._progress.read(_PROGRESS_BYTES):
             (self._last_started,) = _STEP.unpack(progress[-_STEP.size :])
         return self._last_started
 
     @property
     def step(self) -> int:
-        """The index of the step that was running, or about to, at the last poll."""
+        """The index in the batch of the script or command that was last seen to be running.
+
+        This is 0 if the worker has not started any yet.
+        """
         return max(self._last_started - 1, 0)
 
     @property
@@ -205,7 +213,7 @@ class ScriptWorker:
         return bool(self._kill_reason)
 
     def kill(self, reason: str) -> None:
-        """Kill the worker. The running script fails with ``reason``. Any thread."""
+        """Kill the worker, from any thread. The running script fails with ``reason``."""
         self._kill_reason = reason
         self._process.kill()
 

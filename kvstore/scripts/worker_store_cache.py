@@ -1,14 +1,17 @@
 """The script worker's partial copy of the store.
 
-Commands run on the copy as they do on the store, and missing rows are fetched from the server.
+Commands run on the copy as they do on the store. Whatever the copy lacks is fetched from the
+server, in *rows*: keys with their values, and *blocks*, which are slices of large values.
 ``kvstore/scripts/worker_cache_sync.py`` is the server's side, which keeps the copy consistent.
 
-KEYS, SCAN and DEL fetch no values. They only learn which keys are *alive*: present and not expired.
-That answer is valid until the batch ends, because the time does not advance during a batch.
+KEYS, SCAN and DEL fetch no values. They only learn which keys are *alive*, meaning present and not
+expired. That answer holds until the current batch of scripts ends, because the clock stands still
+during a batch.
 
-Decoded collections (``kvstore/data/engine/open_keys.py``) stay cached from one batch to the next.
-Such an *open key* detects that its record was replaced, but not that one of its blocks was. So all
-open keys are dropped whenever a block is loaded or discarded.
+Collections are also cached in decoded form, from one batch to the next
+(``kvstore/data/engine/open_keys.py``). A decoded collection notices when its key gets a new value,
+but not when one of its blocks is replaced. So all decoded collections are dropped whenever a block
+is loaded or discarded.
 """
 
 from __future__ import annotations
@@ -53,21 +56,26 @@ QueryServer = Callable[[Sequence[Argv]], Sequence[Argv]]
 # The length of a collection's block key. The block keys of a long string have a different length.
 _BLOCK_KEY_BYTES: Final = 16
 
-# If a command needs more uncached keys than this, no further keys are prefetched with them, because
-# the query is large already.
+# Do not prefetch if a command itself needs more than this many uncached keys. The request to the
+# server is large enough already.
 _PREFETCH_MISSES_MAX: Final = 10
 _POPS: Final = frozenset(("LPOP", "RPOP", "RPOPLPUSH", "LMOVE", "ZPOPMIN", "ZPOPMAX"))
 _SCALARS: Final = frozenset((bytes, int, type(None)))  # the types of most replies
-_PEEK_MAX: Final = 64  # queue elements to peek at after a pop
+# After a script pops from a queue, read about this many of the next elements, to predict which keys
+# the script will need.
+_PEEK_MAX: Final = 64
 _PREFETCH_BLOCKS_MAX: Final = 64
-# To find N uncached blocks to prefetch, look at no more than this many times N blocks.
+# When looking for N uncached blocks to prefetch, give up after examining N * _PREFETCH_WINDOW
+# blocks.
 _PREFETCH_WINDOW: Final = 10
 # The cost of one round trip, as the number of key names that can be fetched in the same time.
 _QUERY_COST: Final = 100
-_ALL_NAMES: Final = 2**62  # a cost so high that the server always sends all key names
-# After this many deleted keys, which take about 5 ms, the worker tells the server that the script
-# is making progress and should not be interrupted. Once a script has deleted a key, the keys that
-# SCAN returns count too.
+# The server sends all key names once the worker's queries about them have cost more than that
+# would. Reporting this cost makes it do so at once.
+_ALL_NAMES: Final = 2**62
+# A script that is deleting many keys gets extra time before the server interrupts it. To get that
+# time, the worker reports progress after this many deletions (about 5 ms). After a script's first
+# deletion, each key that SCAN returns counts like a deletion.
 DELETIONS_PER_REPORT: Final = 500
 
 
@@ -75,7 +83,7 @@ class WorkerState:
     """The worker's cached databases, and the blocks of their values."""
 
     def __init__(self, context: ExecutionContext, query_server: QueryServer, level: int) -> None:
-        """``level`` is the cluster level."""
+        """``level`` is the feature version that all members support."""
         self.databases = _WorkerDatabases(self._new_database)
         self.prefetcher = Prefetcher()
         self.libraries = b""  # function libraries: see ``kvstore/state/function_libraries.py``
@@ -110,7 +118,7 @@ class WorkerState:
 
     @contextmanager
     def unlimited_growth(self) -> Iterator[None]:
-        """Lift the limit on added data while a script with the flag ``allow-oom`` runs."""
+        """Let a script with the flag ``allow-oom`` grow the data without any memory limit."""
         guard = self._blocks.memory_guard
         bytes_max, guard.bytes_max = guard.bytes_max, 0
         try:
@@ -119,17 +127,17 @@ class WorkerState:
             guard.bytes_max = bytes_max
 
     def observe_reply(self, number: int, name: str, argv: Argv, reply: Reply) -> None:
-        """Show the prefetcher a reply that a script got. It may name the keys needed next."""
+        """Remember a command's reply, from which the script's next keys may be predicted."""
         if name in _POPS and reply is not None:
             self.prefetcher.observe_pop(reply, self.databases[number].peek_next_pops(name, argv))
         elif type(reply) not in _SCALARS:
             self.prefetcher.observe_reply(reply)
 
     def discard_changes(self, rows: Sequence[Argv]) -> None:
-        """Drop what the previous batch's scripts have changed in this copy of the store.
+        """Drop from the worker's cache whatever the previous batch of scripts has changed.
 
-        The keys and blocks in ``rows`` are left alone, because the caller is about to overwrite
-        them with the server's version.
+        ``rows`` is the fresh data that the server has just sent. Keys and blocks that occur in it
+        are not dropped, because the caller is about to overwrite them.
         """
         resent: defaultdict[bytes, set[bytes]] = defaultdict(set)
         for row in rows:
@@ -153,7 +161,11 @@ class WorkerState:
 
 
 class _WorkerDatabases(Databases["WorkerKeyspace"]):
-    """The server's databases, plus any that scripts have selected."""
+    """The worker's caches, one for each database.
+
+    Iteration covers the databases that are non-empty on the server, and those that scripts have
+    used.
+    """
 
     numbers: Sequence[int] = ()  # the numbers of the server's non-empty databases
 
@@ -182,12 +194,12 @@ class _ChangedRows(DirtyTracker[bytes]):
 
     def touch(self, key: bytes) -> bool:
         self._keys[key] = None
-        # True would make the caller report the row's size for the next save, and the worker never
-        # saves.
+        # The result says whether the caller must report the change's size, for the next save to
+        # disk. The worker never saves.
         return False
 
     def take(self) -> tuple[set[bytes], bool]:
-        """Return and reset the keys of the changed rows, and whether the whole table was replaced."""
+        """Return the changed keys and whether the whole table was replaced. Then forget both."""
         changes = set(self._keys), self._cleared
         self._keys, self._dropped, self._replacement, self._cleared = {}, [], None, False
         return changes
@@ -203,33 +215,34 @@ class WorkerBlocks(Blocks):
         self.dirty = self._changed = _ChangedRows(Table.KEY, BLOCK_TABLE)
         self._query_server = query_server
         # The positions, within their collection, of the blocks that were fetched last. If the next
-        # missing block is adjacent to them, the command is scanning, and twice as many blocks are
-        # fetched. So the range must never be empty.
+        # missing block is adjacent to them, the command is scanning, and the next fetch is twice as
+        # long. The range starts with length 1, because doubling an empty range would fetch nothing.
         self._last_fetched = range(-1, 0)
-        # By collection id: how often a block was fetched out of sequence. The higher the count, the
-        # more blocks are prefetched with the next such fetch.
+        # For each collection, by id: how many cache misses were random accesses, not part of a
+        # scan. The higher the count, the more blocks the next such miss prefetches.
         self._fetch_counts: Counter[int] = Counter()
         self._created_ids: set[int] = set()  # collections that scripts have created
-        # Blocks that scripts have changed, and that must be fetched again. Dropping them is not
-        # enough, because the scripts have also changed their collection's index of blocks, and
-        # loading the server's block repairs that index.
+        # Blocks that scripts have changed, and that must be fetched again right away. Each
+        # collection has an index of its blocks, which the scripts have changed too. Loading the
+        # server's version of a block repairs the index, whereas just dropping the block would not.
         self._to_refetch: list[bytes] = []
-        # For each value whose size a script has asked for, by id: the correction to add to its
-        # local ``memory_bytes`` to get its true size. The local counter alone is wrong, because it
-        # covers only what scripts have changed here.
+        # The worker has only parts of a large value, so its ``memory_bytes`` counter is not the
+        # value's true size. This maps the value's id to the difference. It is filled when a script
+        # asks for a value's size.
         self._size_offsets: dict[int, int] = {}
-        # Each block's boundary (the lowest name that belongs in it), as the server last sent it.
-        # When the server reports a block as deleted, it sends no content, so this is how the block
-        # is found in its collection's sorted index.
+        # For each block, the lowest member name that belongs in it, as last received. A
+        # collection's index of blocks is sorted by these names. The notice that a block was deleted
+        # does not include the name, so it is looked up here.
         self._boundaries: dict[bytes, bytes] = {}
 
     # ---- Between batches ----
 
     def discard_changes(self, resent: set[bytes]) -> None:
-        """Drop the blocks that scripts have changed, or mark them to be fetched again.
+        """Discard the changes that scripts have made to cached blocks (slices of large values).
 
-        The blocks in ``resent`` are left alone, because the server has just sent their current
-        version.
+        A changed block of a collection that existed before is marked to be fetched again. Other
+        changed blocks are dropped. The blocks in ``resent`` are left alone, because the server has
+        just sent their current version.
         """
         changed, _ = self._changed.take()
         made, self._created_ids = self._created_ids, set()
@@ -241,23 +254,24 @@ class WorkerBlocks(Blocks):
             if len(key) != _BLOCK_KEY_BYTES:
                 if rows := self._rows.get(number):
                     rows.blocks.pop(key, None)
-                    # Forget the value's id together with its last block. A script may have taken
-                    # the id in a write that was never committed, and the store may then use it for
-                    # another value.
+                    # If no block of this long string remains, forget its id too. The string may
+                    # have been created by a script whose writes were never committed. The store may
+                    # then give the same id to another value.
                     if not rows.blocks:
                         del self._rows[number]
             elif number in made:
-                # A script has created this collection. If that write was never committed, the store
-                # may use the same id for another collection, so forget the collection entirely.
+                # A script created this collection, and the script's writes may never have been
+                # committed. The store may then give the collection's id to another one, so forget
+                # all that is cached under the id.
                 self._rows.pop(number, None)
             elif number in self._rows:
                 self._to_refetch.append(key)
 
     def refetch_discarded(self) -> None:
-        """Fetch the server's version of the blocks that scripts have changed only in this copy.
+        """Fetch again the cached blocks that scripts have changed, but the real store has not.
 
-        Normally the server sends changed blocks unasked. It does not if the scripts' writes were
-        never applied to the store, for example because the batch has to run again.
+        That happens if the scripts' writes were discarded, for example because the scripts must run
+        again. The server sends a block unasked only if the block has changed in the store.
         """
         keys, self._to_refetch = self._to_refetch, []
         if not keys:
@@ -272,7 +286,11 @@ class WorkerBlocks(Blocks):
             self.load_row(*row)
 
     def load_row(self, kind: bytes, *args: bytes) -> None:
-        """Load a BLOCK from the server, or a DIRECTORY: the index of a collection's blocks."""
+        """Cache a part of a large value that the server has sent.
+
+        ``kind`` is BLOCK for a slice of the value, or DIRECTORY for the index of a collection's
+        slices.
+        """
         if kind == b"BLOCK":
             self._load_block(*args)
         else:
@@ -335,9 +353,11 @@ class WorkerBlocks(Blocks):
     def _keys_to_fetch(self, directory: BlockDirectory, at: int) -> Iterable[bytes]:
         """Return the keys of the blocks to fetch when the block at position ``at`` is not cached.
 
-        In a sequential scan, the following blocks are fetched with it, twice as many each time.
-        With random access, one more block is fetched with each miss in that collection. Such
-        scripts tend to need every block in the end, and one fetch takes as long as a short script.
+        In a sequential scan, each fetch takes twice as many blocks as the one before.
+
+        With random access, a collection's first miss fetches one block, its second miss two, and so
+        on. Scripts that access a collection randomly tend to need all of it in the end, and each
+        fetch takes as long as a short script.
         """
         keys, asked = directory.keys, self._last_fetched
         ahead = 2 * len(asked)
@@ -372,8 +392,9 @@ class WorkerBlocks(Blocks):
 
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         if directory.id in self._size_offsets:
-            # A script has asked for this collection's size. To keep it correct, the sizes of the
-            # removed blocks must be subtracted below, so fetch them first.
+            # This collection's size is being tracked, so the sizes of the removed blocks must be
+            # subtracted from it. A block's size is known only if the block is cached, so fetch the
+            # missing ones.
             self._fetch_missing(directory.keys[start:stop])
         for key in directory.keys[start:stop]:
             self.dirty.touch(key)
@@ -409,8 +430,8 @@ class WorkerBlocks(Blocks):
         if not is_pointer(part):
             return 0
         number = value_id_of(part[1:])
-        # A collection's index of blocks is fetched if needed. A long string has no such index, so
-        # ``rows`` is None if none of its blocks is cached.
+        # ``rows`` is the cached part of the value. For a collection, ``directory`` fetches it if
+        # necessary. For a long string, it is None if nothing of the string is cached.
         rows = self.directory(part) if is_collection_pointer(part) else self._rows.get(number)
         counted_bytes, blocks = (0, {}) if rows is None else (rows.memory_bytes, rows.blocks)
         if number not in self._size_offsets:
@@ -426,7 +447,10 @@ class WorkerBlocks(Blocks):
         return super().string_chunks(pointer)
 
     def _block_keys(self, part: bytes) -> Iterable[bytes]:
-        """Return the keys of the blocks that ``part`` points to. Inline data has no blocks."""
+        """Return the keys of a large value's blocks, given the pointer to them in ``part``.
+
+        The result is empty if ``part`` is not a pointer, but the small value itself.
+        """
         if is_collection_pointer(part):
             return self.directory(part).keys
         return self.chunk_keys(part) if is_pointer(part) else ()
@@ -470,34 +494,36 @@ class WorkerKeyspace(Keyspace):
         self._worker_blocks = blocks
         self._query_server = query_server
         self._prefetcher = prefetcher
-        # The number of the server's database from which this one fetches. It differs from
-        # ``number`` after a script's SWAPDB, which the server has not applied yet.
+        # The database number to use when fetching keys from the server. It differs from ``number``
+        # after a script's SWAPDB, because the server has not applied the swap yet.
         self._server_database = number
         self._known: set[bytes] = set()  # keys whose value, or absence, is cached
-        # Whether the names of all keys have been fetched, as for KEYS. A key whose value has not
-        # been fetched is then in the table with a placeholder, and is not in ``_known``.
+        # Whether the names of all keys have been fetched, as for KEYS. If so, ``_table`` lists
+        # every key, but only the keys in ``_known`` have their real value. The others have a dummy
+        # value.
         self._has_names = False
-        # Of the keys that are known only by name, those that may have expired. They must be fetched
-        # to find out.
+        # The keys that may have expired, among those whose name was fetched without the value. Such
+        # a key must be fetched to find out whether it still exists.
         self._expiry_candidates: set[bytes] = set()
         # Keys that the server has confirmed to exist during this batch, without sending their
-        # values. An entry no longer counts once its key is in ``_known``. Each key maps to the
-        # access pattern that predicted it, or to None if it was not prefetched.
+        # values. Ignore an entry if its key is also in ``_known``, which is more recent. A
+        # prefetched key maps to the ``AccessPattern`` that predicted it, and any other key to None.
         self._alive: dict[bytes, AccessPattern | None] = {}
-        # Whether this batch has deleted a key that existed before the deleting request. Only then
-        # does SCAN count as progress, which lets a script run longer (see ``_count_progress``).
+        # Whether a script in this batch has deleted a key that its own request did not create. From
+        # then on, SCAN counts as progress too, and earns the script more time (see
+        # ``_count_progress``).
         self._has_deleted = False
-        # The furthest SCAN cursor that has counted as progress in this batch. Scanning the same
-        # keys again does not count.
+        # A script that scans and deletes keys gets more time as long as it scans new keys. This is
+        # the furthest SCAN cursor that has earned it time in this batch.
         self._scanned_to = 0
         self._keys_until_report = DELETIONS_PER_REPORT
-        # What this batch's queries for DBSIZE, SCAN and RANDOMKEY have cost so far, in units of the
-        # time to fetch one key name. Once that reaches the number of keys, the server sends all
-        # names instead.
+        # The total cost of the DBSIZE, SCAN and RANDOMKEY queries that this batch has sent to the
+        # server. A cost of 1 is the time to fetch one key name. Once the cost reaches the number of
+        # keys, fetching all names is cheaper than asking on, so the server sends them all.
         self._names_cost = 0
-        # Prefetched keys that no script has used yet, each with the access pattern that predicted
-        # it and with its stored form. They are loaded on first use, so that the pattern can count
-        # its hits.
+        # Prefetched keys that no script has used yet. Each maps to the ``AccessPattern`` that
+        # predicted it, and to its data. A key moves into the cache proper only on first use, which
+        # is how the prefetcher learns that its prediction was right.
         self._prefetched: dict[bytes, tuple[AccessPattern, Argv]] = {}
         # The store keeps a checksum of all its data. The worker's copy needs none.
         self._record_hash = _no_hash
@@ -508,7 +534,10 @@ class WorkerKeyspace(Keyspace):
         """Drop the keys that scripts have changed, so that they are fetched again when needed.
 
         The keys in ``resent`` are left alone, because the server has just sent their current
-        version. Return False if the caller must drop this whole database instead.
+        version.
+
+        Return False if a script has flushed the database or fetched all key names. The caller must
+        then drop this database's whole cache.
         """
         changed, is_cleared = self._changed.take()
         if is_cleared or self._has_names:
@@ -527,11 +556,11 @@ class WorkerKeyspace(Keyspace):
         return True
 
     def load_row(self, key: bytes, row: Argv) -> None:
-        """Load a key's row from the server. An empty row means that the key does not exist."""
+        """Cache a key's data as the server sent it. An empty ``row`` means there is no such key."""
         self._known.add(key)
         self._prefetched.pop(key, None)
         if row == self._table.stored(key):
-            # Nothing to do. Usually a script has made this change here before the store applied it.
+            # The cache already has this value, usually because a script in this worker wrote it.
             return
         if row:
             self._store_row(*self._table.decode(key, *row))
@@ -543,8 +572,8 @@ class WorkerKeyspace(Keyspace):
     def _ensure_cached(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
         """Fetch those of the keys that are not cached yet.
 
-        If ``needs_values`` is False, it is enough to know that a key is alive, so its row may not
-        be fetched.
+        If ``needs_values`` is False, the caller only needs to know whether each key exists, so the
+        values may stay unfetched.
         """
         missing, known, ahead = [], self._known, self._prefetched
         for key in keys:
@@ -552,8 +581,9 @@ class WorkerKeyspace(Keyspace):
                 continue
             if self._has_names and key not in self._table:
                 # All key names are cached and this one is not among them, so the key does not
-                # exist. Mark it as known now. Otherwise, if the command creates the key, a later
-                # access would fetch it and overwrite it with "missing".
+                # exist. Cache that fact now. Otherwise the command might create the key, and a
+                # later access would ask the server, whose answer "no such key" would erase the new
+                # value.
                 self.load_row(key, ())
                 continue
             if key not in ahead:
@@ -575,11 +605,10 @@ class WorkerKeyspace(Keyspace):
             )
 
     def _with_listed_keys(self, missing: Sequence[bytes]) -> Sequence[bytes]:
-        """Return ``missing``, and perhaps all other keys that KEYS or SCAN has listed.
+        """Return the keys to fetch: ``missing``, and perhaps all keys that KEYS or SCAN returned.
 
-        The others are added if a key in ``missing`` came from such a listing. A script that reads
-        one listed key will probably read them all, and in an order that the prefetcher may not
-        predict.
+        The latter are added if a key in ``missing`` is one of them. A script that reads one result
+        of KEYS or SCAN will probably read them all, in an order that is hard to predict.
         """
         if not any(key in self._alive and self._alive[key] is None for key in missing):
             return missing
@@ -588,7 +617,7 @@ class WorkerKeyspace(Keyspace):
         return [*dict.fromkeys((*missing, *listed))]
 
     def _fetch(self, missing: Sequence[bytes], *, needs_values: bool) -> None:
-        """Fetch the rows of these keys, and prefetch those that scripts will probably need next."""
+        """Fetch these keys from the server, and prefetch those likely to be needed next."""
         known, prefetched = self._known, self._prefetched
         names = self._table if self._has_names else None
         ahead: dict[bytes, AccessPattern] = {}
@@ -619,7 +648,11 @@ class WorkerKeyspace(Keyspace):
                 self._worker_blocks.load_row(table, *row)
 
     def _load_fetched(self, key: bytes, row: Argv, ahead: Mapping[bytes, AccessPattern]) -> None:
-        """Load a key from the server. If it was only prefetched, keep it aside until used."""
+        """Cache a key that the server has sent.
+
+        A key in ``ahead`` was only prefetched, and goes into ``_prefetched`` until a script uses
+        it.
+        """
         if key in ahead:
             ahead[key].prefetched += 1
             self._prefetched[key] = ahead[key], row
@@ -652,13 +685,15 @@ class WorkerKeyspace(Keyspace):
         ``question`` starts with COUNT, PAGE or RANDOM. Return the server's answer, or None if all
         names are cached now, so that the caller can work out the answer itself.
 
-        The server sends all names if ``question`` is empty, or once this batch's questions have
-        cost as much as sending them would. So a script that scans everything makes few round trips.
+        All names are fetched if ``question`` is empty. They are also fetched once this batch's
+        questions have taken as long as fetching all names would. So a script that scans everything
+        makes few round trips.
         """
         if self._has_names:
             return None
-        # Other clients' writes wait only briefly for a script, unless it reports that it is
-        # deleting keys. Listing keys uses up that time, so report the very next deletion.
+        # The server holds other clients' writes back for a script only briefly, but extends the
+        # time if the script reports deletions. This query may use up most of the time. So report
+        # the very next deletion, instead of waiting for DELETIONS_PER_REPORT of them.
         self._keys_until_report = 0
         self._names_cost += _QUERY_COST + len(self.dirty.touched_keys) if question else _ALL_NAMES
         numbers = self.context.now_ms, self._server_database, self._names_cost
@@ -696,8 +731,9 @@ class WorkerKeyspace(Keyspace):
 
     def scan_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
         page, end = self._fetch_page(position, keys_min)
-        # A script that scans and deletes may run longer, because it is making progress. Count each
-        # range of the cursor only once, or an endless loop of SCANs would never be interrupted.
+        # A script that deletes keys is given more time for each page that it scans. Count a page
+        # only if the cursor has not been there before. Otherwise an endless loop of SCANs would
+        # never be interrupted.
         if self._has_deleted and position >= self._scanned_to:
             self._scanned_to = end or POSITIONS
             self._count_progress(len(page))
@@ -717,13 +753,14 @@ class WorkerKeyspace(Keyspace):
         return super().random_key(below) if answer is None else next(iter(answer), None)
 
     def report_expired(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
-        """Fetch all keys of a multi-key read in one query, and delete the expired ones.
+        """Fetch all keys of a multi-key read in one round trip, and delete the expired ones.
 
-        ``get`` deletes an expired key too, but some commands never call it.
+        The base class only reports expired keys, hence the name. The deletion can't be left to
+        ``get``, because some commands never call ``get``.
         """
         keys = list(keys)
-        # Only names are needed, as for KEYS or SCAN, and all names are cached. There may be very
-        # many, so fetch only the keys that may have expired, and take the others as existing.
+        # The command needs no values, and all key names are cached. There may be very many keys, so
+        # fetch only those that may have expired. All the others are known to exist.
         if self._has_names and not needs_values:
             may_have_expired = self._expiry_candidates.__contains__
             self._alive.update(dict.fromkeys(filterfalse(may_have_expired, keys)))
@@ -744,7 +781,8 @@ class WorkerKeyspace(Keyspace):
         keeps_version: bool = False,
     ) -> None:
         if key not in self._known:
-            # Fetch the old row, because an expiry in the past has an effect only if the key exists.
+            # Fetch the key first, because an expiry in the past has an effect only if the key
+            # exists.
             if expiry is not None:
                 self._ensure_cached((key,))
             self._known.add(key)
@@ -773,9 +811,10 @@ class WorkerKeyspace(Keyspace):
         return count
 
     def _delete_without_row(self, key: bytes) -> None:
-        """Delete a key that the server has confirmed to exist, without fetching its value.
+        """Delete a key that is known to exist, without first fetching its value from the server.
 
-        If blocks of the value are cached, they stay until the server reports their deletion.
+        If parts of a large value are cached, they stay until the server reports that they are
+        deleted.
         """
         if (walk := self._alive.pop(key)) is not None:
             walk.used += 1
@@ -793,8 +832,9 @@ class WorkerKeyspace(Keyspace):
     def _count_progress(self, keys_count: int) -> None:
         """Count deleted or scanned keys, and report them to the server at regular intervals.
 
-        The server then keeps other clients' writes and scripts waiting for longer, so that a script
-        which clears many keys need not start over (rule 8 in ``kvstore/scripts/scheduler.py``).
+        Each report earns the script more time, during which other clients' writes and scripts keep
+        waiting. Without that, a script that clears many keys would be interrupted and have to start
+        over (rule 8 in ``kvstore/scripts/scheduler.py``).
         """
         self._keys_until_report -= keys_count
         if self._keys_until_report <= 0:
@@ -816,9 +856,9 @@ class WorkerKeyspace(Keyspace):
             other._expiry_candidates,
             self._expiry_candidates,
         )
-        # Make the next DBSIZE, SCAN or RANDOMKEY fetch all key names. Normally the server answers
-        # these, and the answer is corrected for the keys that scripts have changed here. After a
-        # swap it is no longer known which keys those are.
+        # Normally the server answers DBSIZE, SCAN and RANDOMKEY, and the worker adjusts the answer
+        # for the keys that scripts have changed. After SWAPDB the worker can't tell which keys
+        # those are. So make the next such command fetch all key names instead.
         self._names_cost = other._names_cost = _ALL_NAMES
         self._server_database, other._server_database = (
             other._server_database,

@@ -14,24 +14,27 @@ class WriteGate:
 
     def __init__(self, wake_loop: Callable[[], None]) -> None:
         self._wake_loop = wake_loop
-        # Writers read this without the lock, so they pay nothing while the gate is open. A write
-        # may therefore slip through just as the gate closes. That is safe: at worst the scripts run
-        # again.
+        # True while clients' writes must wait for running scripts. Writers read this without the
+        # lock, for speed, so a write may slip through just as it becomes True. That is safe: the
+        # conflict is detected, and the scripts run again.
         self.is_closed = False
         self._lock = threading.Lock()
         self._deferred: list[Callable[[], None]] = []
 
     def defer_if_closed(self, propose: Callable[[], None]) -> bool:
-        """If the gate is closed, queue ``propose`` to be called by ``open`` and return True."""
+        """If writes must wait for running scripts, queue ``propose`` and return True.
+
+        ``open`` calls the queued functions.
+        """
         with self._lock:
             if self.is_closed:
                 self._deferred.append(propose)
             return self.is_closed
 
     def holds_back_loop(self) -> bool:
-        """Whether the gate is closed, so that the event loop must hold its queued writes back.
+        """Whether the event loop must hold its writes back, because scripts are running.
 
-        If so, ``open`` will wake the loop.
+        If so, the loop will be woken when writes may go ahead again.
         """
         if not self.is_closed:
             return False
@@ -45,7 +48,10 @@ class WriteGate:
             self.is_closed = True
 
     def open(self) -> None:
-        """Open the gate and submit the deferred proposals. Does nothing if it is already open."""
+        """Stop holding writes back for scripts, and propose the writes that have waited.
+
+        Does nothing if writes are not being held back.
+        """
         if not self.is_closed:
             return
         with self._lock:

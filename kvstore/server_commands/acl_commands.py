@@ -93,8 +93,9 @@ def _update_user(
         return None if text == old else text
 
     update = service.proposer.update_system_key
-    # If the user is still as the ACL file defined it at bootstrap, save that definition before
-    # changing it. Comparing the file with the saved copy later shows whether the file was edited.
+    # If this user has not changed since the cluster was created, its rules are those from the ACL
+    # file. Save a copy of them before the first change. Comparing the ACL file with that copy later
+    # shows whether the file was edited.
     if line := first_text(service.store, name):
         update(FILE_USER + name, USERS_LEVEL, lambda old: None if old else line)
     return update(USER + name, USERS_LEVEL, change_text)
@@ -111,9 +112,10 @@ def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
         )
     own = service.access.node_hashes
     is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
-    # Versions up to 0.9.0 copied a node's configured passwords into the replicated user, so the
-    # cluster keeps a list of passwords that may be such unwanted copies. Remove from that list any
-    # password that this command sets on purpose.
+    # Versions up to 0.9.0 copied a node's configured passwords into the replicated default user,
+    # where they stay valid even after the configuration changes. The cluster keeps a list of
+    # passwords that may be such leftovers. A password that this command sets is wanted, so take it
+    # off that list.
     if given := suspects(service.store) & _hashes_of(rules, b">"):
         forget = partial(without_hashes, hashes=given)
         service.proposer.update_system_key(OLD_DEFAULT_USER, USERS_LEVEL, forget)

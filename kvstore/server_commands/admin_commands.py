@@ -126,7 +126,10 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
 
 
 def running_step(service: Service) -> StepProgress | None:
-    """Return the progress of a snapshot that this node is receiving or preparing, if any."""
+    """Return the progress of a snapshot that this node is receiving, or copying to send it.
+
+    Return None if there is no such snapshot.
+    """
     if (incoming := service.machine.snapshot_progress) is not None:
         return incoming
     # SQLite reports no progress while it copies the state for an outgoing snapshot. Estimate it by
@@ -367,8 +370,9 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     if former is not None and not node.peers.is_alive(former.member_id):
         others = members.without_member(former.member_id)
         _check_newcomer(node, others, newcomer)
-        # Remove the old member only if a majority of the remaining voters is alive. Otherwise the
-        # cluster's only way to recover may be to restart the old member with its data.
+        # The newcomer replaces a dead member of the same name. Remove that member only if a
+        # majority of the remaining voters is alive. Without such a majority, the cluster might need
+        # the dead member and its data to recover.
         if not others.has_quorum(
             {node.identity.member_id, *filter(node.peers.is_alive, others.voters)}
         ):
@@ -391,8 +395,8 @@ def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) ->
         found = getattr(error, "strerror", None) or str(error)
     else:
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
-            # If the node accepted the connection but did not answer, assume version 0.1.0, which
-            # does not answer its peers while it is joining.
+            # If the newcomer accepted the connection but did not answer, assume that it runs
+            # version 0.1.0. That version answers no peers until it has joined.
             peer_version = answer.peer_version if isinstance(answer, Hello) else FIRST_VERSION
             if peer_version.level >= (level := node.internal.cluster_level):
                 return
@@ -539,8 +543,8 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
 def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> SnapshotReader:
     """Open a snapshot that includes every write acknowledged so far. Raises KVError.
 
-    That needs a majority. ``whole`` is for rescuing the data when there is none: the snapshot then
-    has whatever this node has applied.
+    That needs a majority of the nodes. To rescue the data of a cluster without a majority, pass
+    ``whole=True``. The snapshot then has whatever this node has applied.
     """
     try:
         if not whole:

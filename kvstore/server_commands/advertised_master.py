@@ -21,10 +21,10 @@ from raft.core.membership import MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 
-# If the Raft leader loses its connection to the node that clients know as the master, it advertises
-# itself as master after one of these delays. DEAD_S applies if the connections in both directions
-# are down, so that the node seems dead. PARTITIONED_S applies if one is still up, to give the other
-# time to reconnect.
+# Redis clients are told that one node is the master, and that need not be the Raft leader. If the
+# leader loses contact with that node, it names itself as master after a delay. The delay is DEAD_S
+# if the connections in both directions are down. It is PARTITIONED_S if only one is down, because
+# that connection may well come back.
 DEAD_S: Final = 0.1
 PARTITIONED_S: Final = 1.0
 # The expected maximum time until a dead master is replaced, if a majority is up.
@@ -41,15 +41,15 @@ def _find_member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None
 def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStatus:
     """Return a copy of ``status`` in which the member ``advertised`` appears as the leader.
 
-    The status is returned unchanged if this node can't serve, because it then names no master to
-    clients anyway.
+    ``advertised`` is the node that Redis clients are told is the master. A node that can't serve
+    tells clients of no master at all, so its status is returned unchanged.
     """
     master = _find_member(status, advertised)
     if master is None or status.leader is None or not status.is_serving:
         return status
     role = Role.LEADER if advertised == status.identity.member_id else Role.FOLLOWER
     if master.is_leader and (status.role, status.leader) == (role, master.member):
-        return status  # the member already is the leader, so skip the costly copy
+        return status  # already the leader, so skip the costly copying of ``status``
     return replace(
         status,
         role=role,
@@ -59,10 +59,10 @@ def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStat
 
 
 def without_other_learners(status: NodeStatus) -> NodeStatus:
-    """Return the status without the permanent learners, except for this node itself.
+    """Return the status without the other nodes that are permanent non-voters (learners).
 
-    A permanent learner serves only the applications on its own machine. Clients connect to every
-    node that they are told of, but such a machine may be behind a firewall or off at night.
+    Such a node serves only the applications on its own machine, which may be behind a firewall or
+    off at night. It is hidden because clients connect to every node that they are told of.
     """
     me = status.identity.member_id
     members = tuple(
@@ -74,8 +74,9 @@ def without_other_learners(status: NodeStatus) -> NodeStatus:
 def as_standalone(status: NodeStatus) -> NodeStatus:
     """Return the status as if this node were a master without replicas.
 
-    This is for the clients of kv-proxy. They must not learn addresses that would let them bypass
-    the proxy, and must not reject the proxy as a replica.
+    This is for clients that connect through kv-proxy. If they learned the nodes' addresses, they
+    could bypass the proxy. And if they saw the role "replica", they might refuse to use the
+    connection.
     """
     me = _find_member(status, status.identity.member_id)
     members = () if me is None else (replace(me, is_leader=True),)
@@ -123,7 +124,11 @@ def _has_live_master(service: Service, status: NodeStatus) -> bool:
 
 
 class MasterAdvertiser:
-    """Decides when the leader should advertise itself as master."""
+    """Decides when the Raft leader should become the master that Redis clients are told of.
+
+    Some clients reconnect whenever the master changes. So a newly elected leader takes that role
+    only if the current master has failed.
+    """
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -131,10 +136,10 @@ class MasterAdvertiser:
         self._missing_since_s: float | None = None
 
     def due_master(self) -> MemberId | None:
-        """Decide whether this node should become the master that clients are told about.
+        """Return this node's member id if Redis clients should now be told that it is the master.
 
-        Return its member id if so, and otherwise None. That is the case if it is the Raft leader,
-        and the current master is gone or unhealthy. Called periodically.
+        They should if this node is the Raft leader, and the node that they know as the master is
+        gone or unhealthy. Otherwise return None. Called periodically.
         """
         service = self._service
         if (advertised := service.routing.master) == service.node.identity.member_id:

@@ -47,8 +47,9 @@ class Parameter(NamedTuple):
     # if the parameter can't change at runtime.
     set: Callable[[Service, bytes], ApplyChange] | None = None
     immutable_reason: str = IMMUTABLE
-    # Completes a value that sets only a part of the parameter, such as one client class of
-    # client-output-buffer-limit, from the current value. Raises ValueError.
+    # Turns a partial value into a full one, by taking the missing parts from the current value. For
+    # example, CONFIG SET client-output-buffer-limit may name only one class of clients. Raises
+    # ValueError.
     complete: Callable[[Service, bytes], bytes] = lambda service, text: text
 
 
@@ -89,12 +90,14 @@ def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
 def _guarantee(
     get: Callable[[Service], str], weakest: str, flag: str, parse: ValueParser = YES_OR_NO
 ) -> Parameter:
-    """Return a parameter such as ``appendonly``, which reports a guarantee but can't change it.
+    """Return a durability parameter such as ``appendonly``, on which CONFIG SET has no effect.
 
-    CONFIG SET succeeds, without any effect, unless it asks for more than the node provides. For
-    example, ``appendonly no`` is always accepted, but ``appendonly yes`` is refused on a node that
-    was started with --in-memory. In that example, ``weakest`` is "no" and ``flag`` is
-    "--in-memory".
+    CONFIG SET succeeds unless it asks for more durability than the node provides. For example,
+    ``appendonly no`` is always accepted, but ``appendonly yes`` is refused on a node that was
+    started with --in-memory.
+
+    ``weakest`` is the value that promises the least ("no"). ``flag`` is the option that causes that
+    value ("--in-memory"), for the error message.
     """
 
     def accept(service: Service, text: bytes) -> ApplyChange:
@@ -119,8 +122,9 @@ def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
 def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
     """Return client-output-buffer-limit for all client classes, updated with those in ``text``."""
     limits = parse_limits(text)
-    # Wait for recent writes to apply here. Otherwise the merge could undo a change that was just
-    # made to another client class through a different node.
+    # The limits that ``text`` omits keep their current values, so this node must be up to date.
+    # Otherwise setting ``normal`` here could undo a change to ``pubsub`` that was just made through
+    # another node.
     service.proposer.try_catch_up()
     return format_limits({**service.settings.buffer_limits, **limits}).encode()
 
@@ -185,8 +189,8 @@ _FROM_ROWS: Final = {name: _parameter_of(row) for name, row in BY_REDIS_NAME.ite
 _TLS: Final = _FROM_ROWS["tls-cert-file"].immutable_reason
 _OWN: Final[dict[str, Parameter]] = {
     **_FROM_ROWS,
-    # The following parameters report what this store does. Client libraries read some of them on
-    # every connect.
+    # The following Redis parameters are not settings here, but have values that describe this
+    # store's behavior. Client libraries read some of them on every connect.
     "appendonly": _guarantee(lambda s: _yes_or_no(not s.settings.in_memory), "no", "--in-memory"),
     "appendfsync": _guarantee(
         lambda s: s.settings.fsync, "no", "--fsync no", enum_parser("everysec", "always", "no")
@@ -246,6 +250,7 @@ def prepare_change(service: Service, name: str, value: bytes) -> ApplyChange:
     """Validate a new value, and return the function that applies it. Raises ValueError."""
     change = PARAMETERS[name].set
     if change is None or current_value(service, name) == value:
-        # Always accept the current value, because tools write back what they have read.
+        # Accept the current value even for a read-only parameter. Some tools read all parameters
+        # with CONFIG GET, and then set them all again.
         return _no_change
     return change(service, value)

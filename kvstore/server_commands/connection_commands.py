@@ -224,7 +224,8 @@ def _client_reply(client: Client, argv: Argv) -> Reply:
         raise BadRequestError(
             f"CLIENT REPLY {mode.decode()} is not allowed inside a transaction: send it before MULTI"
         )
-    # Use ``max`` so that SKIP does not turn replies back on after OFF.
+    # SKIP suppresses only the next reply, whereas OFF suppresses all. Keep the higher count, so
+    # that SKIP after OFF leaves replies off.
     client.replies_to_skip = (
         0 if mode == b"ON" else max(client.replies_to_skip, _REPLIES_TO_SKIP[mode])
     )

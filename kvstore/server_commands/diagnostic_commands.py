@@ -43,8 +43,8 @@ class _NodeSlowLog(NamedTuple):
     """One node's answer to a slow log query."""
 
     is_leader: bool
-    own_count: int  # the number of slow log entries for commands that ran only on this node
-    log_count: int  # the number for commands from the Raft log, which every node runs
+    own_count: int  # the number of slow commands that are not in the Raft log, such as reads
+    log_count: int  # the number of slow commands from the Raft log, which every node runs
     newest: Sequence[SlowLogEntry]
 
     @classmethod
@@ -58,8 +58,8 @@ class _NodeSlowLog(NamedTuple):
 def _local_slow_log(service: Service, args: Argv) -> Sequence[bytes]:
     """Return this node's slow log, encoded for ``_NodeSlowLog.decode``.
 
-    ``args[0]`` is the number of newest entries to include, or -1 for all. It applies separately to
-    commands that ran only here and to commands from the Raft log.
+    ``args[0]`` is a count N, or -1 for all. The result has the newest N slow commands from the Raft
+    log, and the newest N other slow commands, such as reads.
     """
     count = int(args[0])
     entries = service.machine.slow_log.entries.copy()

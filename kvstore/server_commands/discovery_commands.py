@@ -237,13 +237,14 @@ class SwitchMasterNotifier:
         if (master := known_primary(status)) is None:
             return
         self._seen = seen
-        # Leadership may have gone from A to B and back to A since the last call. The master looks
-        # unchanged then, but clients that were sent to B need an event to return. They need none if
-        # secondaries serve all requests, because they can stay at B.
+        # Leadership may have gone from A to B and back to A since the last call. The master then
+        # looks unchanged, but some clients may have moved to B. Publish +switch-master to bring
+        # them back, unless secondaries serve all requests, in which case they can stay at B.
         is_back = seen[0] > changes + 1 and not service.full_nodes_serve_as_secondaries
         new = Address(master.host, master.port)
-        # Also publish an event for the first master that this node learns of, with the same old and
-        # new address. Clients that asked before a master was known are waiting for it.
+        # Also publish +switch-master when this node first learns of a master, because clients that
+        # asked earlier are waiting for that event. There is no old address then, so the event names
+        # the new address twice.
         old = self._address or new
         if new != self._address or is_back:
             log.info("announced to Redis clients master=%s", master.node_id)
@@ -270,7 +271,7 @@ def cluster_slots(status: NodeStatus) -> Reply:
 
 
 def _shard_members(status: NodeStatus) -> list[MemberStatus]:
-    """Return the master, then the other data members that this node reaches.
+    """Return the master, followed by the other reachable members that store data.
 
     Raises NoPrimaryError.
     """
@@ -441,7 +442,7 @@ def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
 
 
 def _target_store_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
-    """Return the CLUSTER NODES lines for a master and its replicas in the migration's target."""
+    """Return the CLUSTER NODES lines for one shard of the store that the keys have moved to."""
     ranges = _slot_ranges_by_master(shards)[master]
     slots = " ".join(
         f"{each.first}-{each.last}" if each.first < each.last else f"{each.first}"
@@ -469,7 +470,10 @@ def target_store_cluster_replicas(shards: Sequence[Shard], wanted: str) -> Reply
 
 
 def target_store_cluster_info(shards: Sequence[Shard]) -> Reply:
-    """Return the reply to CLUSTER INFO after a migration: it describes the keys' new store."""
+    """Return the reply to CLUSTER INFO after all keys have been moved to another store.
+
+    The reply describes that other store.
+    """
     nodes = {node for shard in shards for node in shard.nodes}
     return _format_cluster_info(
         is_ok=True, nodes_count=len(nodes) + 1, size=len(_slot_ranges_by_master(shards)), epoch=0
@@ -543,9 +547,9 @@ _SENTINEL_ALTERNATIVES: Final = {b"FAILOVER": _USE_FAILOVER}
 @handles("CLUSTER NODES")
 def _nodes(client: Client, argv: Argv) -> Reply:
     service, settings = client.service, client.service.settings
-    # Some clients require a "myself" line. If this node serves no keys, because it is a witness or
-    # the keys have migrated, describe it as a master without slots. Clients then send it no
-    # commands on keys.
+    # Some clients require a "myself" line. This node may have no keys to serve: it may be a
+    # witness, or all keys may have been moved to another store. In that case, describe it as a
+    # master without slots, so that clients send it no commands on keys.
     name = to_redis_node_id(service.node.identity.member_id)
     address = Address(settings.advertise_host, settings.advertise_port)
     myself = f"{name} {address}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"

@@ -38,9 +38,11 @@ def create_watcher(
 ) -> tuple[Watcher, int]:
     """Create the watcher for a FOLLOW request. Return it, and the revision to start after.
 
-    ``since`` is the revision that the client gave with SINCE, or None to start now. If it is 0, the
-    returned revision is 0 too, which tells ``start_watching`` to send all existing keys first. The
-    client must have an output buffer. Raises KVError or a RaftError.
+    ``since`` is the revision that the client gave with SINCE, or None to start now. SINCE 0 asks
+    for all existing keys first, and then for the changes. In that case 0 is returned, and
+    ``start_watching`` sends the keys.
+
+    The client must have an output buffer. Raises KVError or a RaftError.
     """
     if len(patterns) > PATTERNS_MAX:
         raise TooLargeError(f"a client may follow {PATTERNS_MAX} patterns at most")

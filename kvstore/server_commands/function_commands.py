@@ -193,8 +193,8 @@ def _running_function(client: Client, found: Sequence[Library]) -> Reply:
     """Describe the long-running function, under its registered name, or return None."""
     names = {each.name.lower(): each.name for library in found for each in library.functions}
     for answer in client.service.cluster_queries.query_all(_RUNNING_QUERY).found:
-        # Take the first answer that is not empty. Only the primary gives one, and only while a
-        # function has been running for long.
+        # All nodes are asked, but at most one answer is not empty: that of the primary, if it is
+        # running a slow function now.
         if answer:
             took_ms, *args = answer
             name = names.get(args[1].lower(), args[1])

@@ -63,7 +63,10 @@ _PERCENTILES: Final = {"p50": 500, "p99": 990, "p99.9": 999}
 
 
 def command_stats(service: Service) -> Mapping[str, object]:
-    """Return the Commandstats section: a line per command used, and one each for reads and writes."""
+    """Return the Commandstats section of INFO.
+
+    It has a line for each command that was used, one line for all reads, and one for all writes.
+    """
     statistics = service.statistics
     errors: Counter[str] = Counter()
     for (name, _), count in list(statistics.error_counts.items()):
@@ -121,10 +124,10 @@ _NO_ID: Final = "0" * 40
 
 
 def replication_section(service: Service, status: NodeStatus) -> Mapping[str, object]:
-    """Return the Replication section.
+    """Return the Replication section of INFO.
 
-    ``status`` must name the advertised master, because ioredis compares the role here with the
-    answer of SENTINEL.
+    The leader in ``status`` must be the node that SENTINEL replies name as the master, which need
+    not be the Raft leader. ioredis checks that the two replies agree.
     """
     if is_serving_primary(status):
         others = connected_secondaries(status)
@@ -146,7 +149,8 @@ def replication_section(service: Service, status: NodeStatus) -> Mapping[str, ob
             "connected_slaves": 0,
         }
     return fields | {
-        # The cluster's data has a single history, so the cluster id serves as the replication id.
+        # In Redis, the replication id changes when a replica is promoted. Here all nodes share one
+        # Raft log across failovers, so the cluster id serves as the replication id.
         "master_replid": to_redis_node_id(status.identity.cluster_id),
         "master_replid2": _NO_ID,
         "master_repl_offset": status.commit_index,
@@ -171,9 +175,9 @@ def _master_link_fields(
     fields: dict[str, object] = {}
     if primary is not None:
         fields = {"master_host": primary.host, "master_port": primary.port}
-    # The node that is reported as master need not be the Raft leader, but a secondary gets
-    # heartbeats only from the leader. If the two differ, use the time since the last contact with
-    # the leader.
+    # Clients may be told that the master is a node other than the Raft leader. But this node gets
+    # heartbeats only from the leader. So if there is no time of last contact with the master,
+    # report the one for the leader.
     silent_s = {m.member: m.silent_s for m in status.members if m.silent_s is not None}
     heard_s = silent_s.get(primary, min(silent_s.values(), default=-1)) if primary else -1
     fields |= {
@@ -338,7 +342,7 @@ def info(client: Client, argv: Argv) -> Reply:
 
 
 def info_text(service: Service, argv: Argv, *, is_proxied: bool = False) -> Reply:
-    """Return the reply to INFO without waiting."""
+    """Return the reply to INFO at once, without waiting for a CONFIG SET in progress."""
     wanted = {arg.lower().decode(errors="replace") for arg in argv[1:]} or {"default"}
     node, parts = _Node(service, is_proxied=is_proxied), []
     for title, make in _SECTIONS.items():
@@ -397,8 +401,8 @@ def _is_loading(service: Service, status: NodeStatus) -> bool:
     if service.machine.is_loading:
         return True
     if settings.witness or (settings.replica_reads == "stale" and not node.halt_reason):
-        # A witness has nothing to load, and with --replica-reads stale a node answers reads without
-        # catching up first.
+        # Neither kind of node ever answers LOADING here. A witness has no data to load. With
+        # --replica-reads stale, a node answers reads even before it has caught up.
         return False
     return not (status.is_serving and service.has_caught_up)
 

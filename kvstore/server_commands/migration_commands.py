@@ -30,8 +30,9 @@ from kvstore.version import MIGRATION_LEVEL
 SCANNED_KEYS: Final = 1000
 READ_BYTES_MAX: Final = 1 << 20
 STOP_MS_MAX: Final = 10_000
-# How long HANDOVER STOP waits for clients to acknowledge the elements that they have popped with
-# BLPOP and the like. Until then, an element may still be put back into its key.
+# HANDOVER STOP pauses writes for the last phase of a migration. It then waits up to this long for
+# clients to acknowledge what they have popped with BLPOP and the like. An unacknowledged element
+# could be put back after its key has been copied.
 POP_ACK_WAIT_S: Final = 0.5
 
 
@@ -59,7 +60,11 @@ def _handover_status(client: Client, argv: Argv) -> Reply:
 
 @handles("HANDOVER CHANGED")
 def _changed_keys(client: Client, argv: Argv) -> Reply:
-    """Return the revision range that this node has tracked, and the keys changed in it."""
+    """Return [since, current revision, the keys changed between these two revisions].
+
+    ``since`` is the revision in ``argv[2]``, or a later one if this node began to track changes
+    only later.
+    """
     client.service.proposer.catch_up()
     since, revision, keys = client.service.changed_keys.changed_after(parse_int(argv[2]))
     return [since, revision, keys]
@@ -68,18 +73,20 @@ def _changed_keys(client: Client, argv: Argv) -> Reply:
 class _KeySnapshot(NamedTuple):
     """The values of some keys at one instant."""
 
-    strings: dict[bytes, bytes]  # the string keys without an expiry, which is most keys
+    strings: dict[bytes, bytes]  # the strings without a TTL; most keys are of this kind
     others: dict[bytes, int]  # maps each remaining key to its expiry, as PEXPIRETIME returns it
-    frozen: Keyspace  # a snapshot with the values of the keys in ``others``
+    frozen: Keyspace  # a read-only copy of the keys that are not in ``strings``
     remaining: list[bytes]  # keys that exceeded the size limit, and must be requested again
 
     def encode(self) -> list[Reply]:
         """Encode the reply to HANDOVER READ. Call this without the store lock.
 
-        The string keys are packed into two bulk strings, which are fast to parse. The first has the
-        lengths of all names and then of all values. The second has their bytes in the same order.
-        Each other key is a list of its name, its value and its expiry in Unix time. That value is a
-        bulk string for a string, and a list with one DUMP payload for any other type.
+        The keys in ``strings`` are packed into two bulk strings, which are fast to parse. The first
+        has the lengths of all names and then of all values. The second has their bytes in the same
+        order.
+
+        Each key in ``others`` becomes [name, value, expiry in Unix time]. A string's value is sent
+        as it is. A value of any other type is sent as [its DUMP payload].
         """
         args = [*self.strings, *self.strings.values()]
         lengths = struct.pack(f">{len(args)}I", *map(len, args))
@@ -117,9 +124,10 @@ def _read(client: Client, argv: Argv) -> Reply:
 
 @handles("HANDOVER SCAN")
 def _scan(client: Client, argv: Argv) -> Reply:
-    """HANDOVER SCAN: return the next cursor, and a page of keys encoded as for HANDOVER READ.
+    """HANDOVER SCAN: like SCAN, but return the values too, for migrating keys to another store.
 
-    Unlike SCAN, this still works after the migration, when clients are redirected to the new store.
+    ``_KeySnapshot.encode`` has the format. Unlike SCAN, this still works after the migration, when
+    clients are redirected to the new store.
     """
     service = client.service
     service.proposer.catch_up()
@@ -164,8 +172,9 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
         last = MigrationState.decode(old)
         if last is not None and last.is_done:
             raise BadRequestError("all keys have moved already")
-        # A pause that has timed out is removed only by the next log entry, so check its deadline
-        # too.
+        # An earlier HANDOVER STOP may have paused writes. That pause stays stored after its
+        # deadline until the next log entry removes it, so check whether it is really still in
+        # effect.
         if last is not None and not last.is_pause_over(service.node.cluster_clock.now_ms()):
             raise BusyError("writes have stopped already")
         name = MigrationState(service.node.cluster_clock.now_ms() + duration_ms).encode()
@@ -194,8 +203,8 @@ def _await_pop_acks(service: Service) -> None:
 def _finish(client: Client, argv: Argv) -> Reply:
     """HANDOVER FINISH: from now on, redirect all clients to the new store's shards in ``argv[3]``.
 
-    ``argv[2]`` is the token from HANDOVER STOP. The command fails if that write pause has ended,
-    because the new store may then lack some writes.
+    The caller has paused writes with HANDOVER STOP, which returned the token in ``argv[2]``. FINISH
+    fails if that pause has ended, because the new store may then lack some writes.
     """
     try:
         done = MigrationState(shards=parse_shards(argv[3])).encode()
@@ -205,8 +214,9 @@ def _finish(client: Client, argv: Argv) -> Reply:
     def finish(old: bytes) -> bytes | None:
         if old == done:
             return None  # this is a retry, and the migration is already finished
-        # The write pause that the caller began has ended, so there may be writes that it has not
-        # copied. A later pause does not help, so the token must match exactly.
+        # The token must be that of the current write pause. Otherwise the caller's pause has ended,
+        # and clients may have written keys that the caller has not copied. That is so even if
+        # another pause has begun since.
         if old != argv[2]:
             raise MismatchError("there were more writes in the meantime, so all keys stay here", 0)
         return done
@@ -222,7 +232,7 @@ def _resume_writes(client: Client, argv: Argv) -> Reply:
 
 
 def _end_write_pause(service: Service) -> None:
-    """End the write pause of HANDOVER STOP. Do nothing if the migration is already finished."""
+    """Let writes resume after a migration has paused them, unless the migration is finished."""
     service.proposer.update_system_key(
         MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if _is_write_pause(old) else None
     )

@@ -2,7 +2,8 @@
 
 ONCE makes requests safe to retry. A client sends its requests in numbered *batches* within a
 *session*, so the cluster can recognize a batch that is sent again.
-``kvstore/client_state/batch_session.py`` explains that part. This module has the helper commands:
+``kvstore/client_state/batch_session.py`` explains batches and sessions. This module has the helper
+commands:
 
     ONCE ID                          return a token that identifies this connection
     ONCE PROBE READ|LOCAL token...   check this node, and describe the connections with these tokens
@@ -37,13 +38,21 @@ syntax error.
 PROBE and PROXY need no login. Otherwise a revoked password, or the rate limit on failed logins,
 would make a healthy node look dead. That is safe because a token can't be guessed.
 
-PROXY returns ``[token, --max-request-bytes, is logged in, is serving, seconds until a silent client
-counts as gone, whether a new connection would have this user without a login]``. Nodes before
-version 0.13.0 leave out the last two items. After PROXY, the node looks like a standalone master on
-this connection. If the node later closes the connection on purpose, PROBE returns CLOSED for it. If
-an address is given, the node shows it in place of the proxy's, and stops trusting the connection
-because of the proxy's host or certificate. The address itself grants no access, because anybody can
-claim one.
+PROXY returns a list with these items. Nodes before version 0.13.0 leave out the last two.
+
+1. The connection's token.
+2. The value of --max-request-bytes.
+3. Whether the connection is logged in.
+4. Whether the node is serving.
+5. The seconds until a silent client counts as gone.
+6. Whether a new connection would have the same user without logging in.
+
+After PROXY, the node looks like a standalone master on this connection. If the node later closes
+the connection on purpose, PROBE returns CLOSED for it.
+
+If PROXY gives the client's address, the node shows that address in place of the proxy's. The
+connection then counts as remote and without a certificate, even if the proxy is local or has one.
+The address itself grants no access, because anybody can claim one.
 
 These subcommands run on the event loop unless they have to wait. They never take the store lock,
 because a busy node must answer them too.
@@ -72,8 +81,8 @@ from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.status import Availability
 
-# The most batches in one ONCE FENCE. A proxy needs at most one for each of its connections, and it
-# has fewer than this.
+# The most batches of requests that one ONCE FENCE may cancel. A proxy cancels at most one batch for
+# each of its connections, and never has this many connections.
 FENCES_MAX: Final = 50_000
 _CLOSED: Final = SimpleString("CLOSED")
 _AFTER_ALL_ATTEMPTS: Final = b"%d" % (SESSION_BATCH_ATTEMPTS_MAX + 1)
@@ -106,8 +115,8 @@ class _Token(NamedTuple):
 def once(client: Client, argv: Argv) -> Reply:
     """Dispatch a ONCE subcommand to its handler.
 
-    BATCH, RESUME, ACK and NACK have no handler here. They get this far only if they are used
-    wrongly, and are refused.
+    Valid uses of BATCH, RESUME, ACK and NACK are handled before this function is reached. So if one
+    of them arrives here, it is refused.
     """
     subcommand = argv[1].upper()
     if client.parser is None or client.wire_protocol != "resp":
@@ -123,7 +132,9 @@ def once(client: Client, argv: Argv) -> Reply:
 def _hello(client: Client, argv: Argv) -> int:
     """ONCE HELLO: switch the connection to retry-safe mode, in which writes come in batches.
 
-    Return the lowest batch number that the client may use. It is based on the cluster's clock.
+    Return the lowest number that the client may give to a batch. The cluster refuses numbers that
+    are too old for it to recognize a retry. So numbers are derived from the cluster's clock, which
+    keeps new ones above that limit.
     """
     service = client.service
     _require_batch_sessions(client)
@@ -167,8 +178,9 @@ def _id(client: Client, argv: Argv) -> bytes:
 def _from(client: Client, argv: Argv) -> Reply:
     if _Token.parse(argv[2]).cluster_id == client.service.node.identity.cluster_id:
         client.writes.has_inherited = True
-    # The earlier connection was to another cluster, so its writes may have been lost in a restore.
-    # To make WAIT report that, record a fake write of term 0, which can never be committed.
+    # The client's earlier connection was to another cluster, from whose backup this one may have
+    # been restored. Its writes may be lost, so WAIT must not confirm them. Record a fake write of
+    # term 0: it is never committed, so WAIT treats it as lost.
     else:
         client.writes.uncommitted[0] = 1
     return OK
@@ -189,8 +201,8 @@ def _fence(client: Client, argv: Argv) -> Reply:
         raise BadRequestError("a session or a batch is out of range")
     fences = [(NO_ENVELOPE, [b"FENCE", *pair, _AFTER_ALL_ATTEMPTS]) for pair in pairs]
     for reply, _ in write_results(client.service.proposer.propose(fences), len(fences)):
-        # The errors EXPIRED and RESUME count as success. They mean that the cluster already refuses
-        # this batch's commands, which is the purpose of the fence.
+        # The purpose of ONCE FENCE is that the cluster refuses the batch's commands from now on.
+        # The errors EXPIRED and RESUME mean that it does so already, so they count as success.
         if isinstance(reply, KVError) and reply.resp_code not in ("EXPIRED", "RESUME"):
             raise reply
     return OK
@@ -218,10 +230,11 @@ def _script(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE PROBE")
 def _probe(client: Client, argv: Argv) -> Reply:
-    """ONCE PROBE: report the activity of the connections whose tokens (from ONCE ID) are given.
+    """ONCE PROBE: tell a client whether this node is still working on its other connections.
 
-    With READ, first confirm that this node could serve a linearizable read. With STATE, append the
-    node's state, such as SERVING or STOPPING.
+    Each connection is identified by the token that ONCE ID returned on it. With READ, first confirm
+    that this node could serve a linearizable read. With STATE, append the node's state, such as
+    SERVING or STOPPING.
     """
     service, mode = client.service, argv[2].upper()
     client.is_probing = True
@@ -240,10 +253,10 @@ def _probe(client: Client, argv: Argv) -> Reply:
 
 
 def _availability(service: Service) -> Availability:
-    """Return the node's availability, as ONCE PROBE STATE reports it.
+    """Return whether this node can serve a failover client, or the client should move on.
 
     Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary, or if
-    the cluster does not support ONCE yet.
+    the cluster does not support the ONCE commands yet.
     """
     found = service.node.internal.availability()
     is_redirecting = not (service.node.is_leader or service.serves_as_secondary)
@@ -255,10 +268,10 @@ def _availability(service: Service) -> Availability:
 
 
 def _describe_connection(service: Service, text: bytes) -> Reply:
-    """Describe, for ONCE PROBE, the connection that has the token ``text``.
+    """Describe a connection, given the identifier ``text`` that ONCE ID returned on it.
 
-    Return None if it belongs to another node, [] or CLOSED if it has ended, and otherwise its
-    activity counters.
+    Return None if the connection belongs to another node, and [] or CLOSED if it has ended.
+    Otherwise return [is executing, bytes received, bytes sent, ms since the last push].
     """
     token = _Token.parse(text)
     if token.member_id != service.node.identity.member_id:

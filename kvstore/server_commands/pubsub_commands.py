@@ -63,7 +63,10 @@ def _unsubscribe(client: Client, argv: Argv) -> Reply:
 
 
 def has_ticket(argv: Argv) -> bool:
-    """Whether this validated ONCE command is the form of ONCE FROM that resumes subscriptions."""
+    """Whether this is ``ONCE FROM ticket``, which resumes a stopped node's subscriptions here.
+
+    ``argv`` must be a validated ONCE command.
+    """
     return argv[1].upper() == b"FROM" and argv[2].startswith(TICKET_PREFIX)
 
 
@@ -167,8 +170,9 @@ def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadR
         return BadRequestError("Replica can't interact with the keyspace")
     if client.protocol == 3 or not client.is_subscribed:
         return None
-    # Also allow ONCE FENCE, which kv-proxy may insert before a client's own command. The error
-    # should go to the client's command, not to the inserted one.
+    # Also allow ONCE FENCE, which kv-proxy may insert before a client's command. If the client's
+    # command is not allowed while subscribed, that command should get the error below, not the
+    # inserted one.
     if spec.name in _ALLOWED_WHILE_SUBSCRIBED or [*argv[:2]] == [b"ONCE", b"FENCE"]:
         return None
     name = spec.name.lower()

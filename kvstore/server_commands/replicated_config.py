@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 def _encode(values: Mapping[str, bytes]) -> bytes:
-    """Encode the values for the system key; empty if there are none."""
+    """Encode the CONFIG SET values for the replicated state. Returns b"" if there are none."""
     rows = [(name.encode(), value) for name, value in sorted(values.items())]
     return encode_argvs(0, rows) if rows else b""
 
@@ -85,8 +85,8 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
     except Exception:
         log.exception("CONFIG SET %s has failed at this node", name)
     # Warn if CONFIG SET now overrides a value from this node's flags or configuration file. A
-    # starting node may replay many old CONFIG SETs, so warn only at the first, and omit its value,
-    # which may be outdated.
+    # starting node may replay many old CONFIG SETs of one setting, so warn only when the override
+    # begins. The warning omits the new value, which a later CONFIG SET may replace.
     origin = name in BY_REDIS_NAME and service.settings.origins.get(BY_REDIS_NAME[name].name)
     if origin and had_effect and current_value(service, name) != own:
         log.warning(
@@ -96,8 +96,8 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
             name,
         )
     elif origin and not had_effect and value is None:
-        # The override was removed. Log that too, so that an earlier "has no effect" warning,
-        # perhaps from replaying the log at startup, is not the last word on this setting.
+        # The node's own flag or configuration file applies again. Log that, because the log may
+        # have an earlier warning that CONFIG SET overrides it, and that warning is now outdated.
         log.info("%s has effect again: CONFIG SET %s was undone", origin, name)
 
 
@@ -124,9 +124,9 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
             f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
             "needs a majority of them. Bring back the missing nodes, then try again"
         ) from None
-    # The replicated values did not change, but apply them again anyway. This node may have a
-    # different value, from a CONFIG SET that stayed local because a member was too old to replicate
-    # it.
+    # The cluster already had these values, so nothing was written. Apply them on this node anyway,
+    # because its values may differ. An earlier CONFIG SET may have changed only this node, at a
+    # time when some member was too old to replicate settings.
     if not is_new:
         apply_changes(service, new)
     return is_new

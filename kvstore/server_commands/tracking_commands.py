@@ -72,10 +72,11 @@ def _parse_mode(argv: Argv) -> TrackingMode:
 
 
 def _check_session_can_stay(client: Client) -> None:
-    """Redirect a client to the primary now, if this secondary would redirect its first read.
+    """Raise a redirect to the primary if this secondary would not serve the client's reads.
 
-    This applies to clients that retry by themselves (after ONCE HELLO). A later redirect would move
-    such a client to a new connection, and it would lose its client-side cache.
+    This applies only to clients that fail over by themselves, which they declare with ONCE HELLO.
+    Such a client follows a redirect by opening a new connection, which loses its client-side cache.
+    So redirect it before it starts to cache.
     """
     service = client.service
     is_served = client.is_readonly or client.is_served_by_any_node or service.is_starting

@@ -120,9 +120,9 @@ def _count_replicas(client: Client, wanted: int) -> int:
 
 
 def _count_synced(client: Client, wanted: int) -> Sequence[int]:
-    """Return the reply to WAITAOF: whether this node has synced the writes, and how many others.
+    """Return the reply to WAITAOF: (1 if this node has synced the writes, replicas that have).
 
-    The counting of the others may stop at ``wanted``, so the true number may be higher.
+    Counting may stop once ``wanted`` replicas are found, so the true number may be higher.
     """
     status, service = _status_or_require_primary(client), client.service
     replicas, is_local, sure = _connected_replicas(status), False, 0
@@ -143,20 +143,22 @@ def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
 
 
 def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) -> tuple[bool, int]:
-    """Estimate, on a secondary, where the committed entry ``index`` is on disk.
+    """Work out, on a secondary, which nodes must have the committed entry ``index`` on disk.
 
-    Return whether this node has written it, and a lower bound on how many of ``replicas`` have
-    synced it. The bound needs no match indexes, because it follows from the size of a majority.
+    Return whether this node has the entry, and a lower bound on how many of ``replicas`` have
+    synced it. A secondary does not know the others' progress. But it knows that a committed entry
+    is on a majority of the voters.
     """
     is_local = service.node.internal.is_stable(index)
     membership = service.node.internal.membership_if_settled()
-    # During a membership change it is unknown which set of voters committed the entry, so claim no
-    # replicas.
+    # During a membership change, it is unknown which voters made up the majority for entry
+    # ``index``. So the only safe lower bound is 0.
     if membership is None:
         return is_local, 0
-    # A majority has the entry. For a lower bound, subtract from it every voter that is not a
-    # connected, fsyncing replica. Use the majority of one voter fewer, in case the primary has just
-    # removed a voter and this node does not know yet.
+    # A majority of the voters has the entry, but it is unknown which ones. In the worst case, that
+    # majority includes every voter that WAITAOF may not count, so subtract those. The primary may
+    # just have removed a voter without this node knowing. So compute the majority as if there were
+    # one voter fewer.
     quorum = (len(membership.voters) + 1) // 2
     uncounted = set(membership.voters) - _fsyncing_nodes(service, replicas)
     return is_local, max(0, quorum - len(uncounted))
@@ -200,9 +202,9 @@ def _may_be_lost(client: Client) -> bool:
 def _cover_inherited_writes(client: Client) -> None:
     """Make WAIT cover the writes that the client made before it reconnected. Raises a RaftError.
 
-    This applies if the client has named its earlier connection with ONCE FROM. The log indexes of
-    those writes are unknown, but they were committed before they were acknowledged. So after a read
-    barrier, this node's applied index is at least as high, and WAIT waits for that index.
+    A client asks for this with ONCE FROM. The log indexes of its earlier writes are unknown, but
+    those writes are committed. So after a read barrier this node has applied them all, and WAIT can
+    wait for this node's applied index instead.
     """
     if client.writes.has_inherited:
         service = client.service
@@ -218,8 +220,9 @@ def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
     """Return the members whose logs have the client's last write, as far as the primary knows."""
     is_primary = status.role is Role.LEADER
     progress = _match_indexes(status) if is_primary else _query_primary(client.service, status)
-    # Check for lost writes only after getting the match indexes. After a failover in between, those
-    # indexes could refer to entries that have replaced the client's writes.
+    # A failover can replace the client's uncommitted writes by other entries at the same indexes.
+    # Check for that only after getting the match indexes, or a failover between the two steps would
+    # go unnoticed.
     if _may_be_lost(client):
         return set()
     return {member for member, match in progress.items() if match >= client.writes.last_index}

@@ -1,8 +1,8 @@
-"""The commands that a witness answers, and its redirects for all others.
+"""The commands that a witness answers. It redirects all other commands to the primary.
 
-A witness has no data and therefore no ACL, so it can't check permissions. It answers only commands
-about the topology, and those that client libraries send on connect. ``raft/apply/witness.py`` has
-its role in the cluster.
+A witness is a voter without data (see ``raft/apply/witness.py``). It has no ACL either, so it can't
+check permissions. It answers only commands about the topology, and those that client libraries send
+on connect.
 """
 
 from __future__ import annotations
@@ -48,8 +48,9 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
         return None
     service = client.service
     follows_redirects = _follows_redirects(client) or spec.name == "ONCE"
-    # Redirect a plain-text client to the Raft leader, the only node that serves it. A Redis client
-    # goes to the node that is advertised as master, which may be a secondary.
+    # Only the Raft leader serves clients of the plain-text protocol (not RESP), so redirect those
+    # to the leader. Redirect a Redis client to the node that SENTINEL and INFO name as the master,
+    # which need not be the leader.
     status = (
         service.node.status() if client.wire_protocol == "lines" else advertised_status(service)
     )

@@ -1,10 +1,9 @@
-"""``ActiveClients``: tracks which clients may have changed recently, and keeps an index of all
-clients.
+"""``ActiveClients``: tracks which clients may have changed recently, and indexes all clients.
 
-An idle client must cost nothing, so neither the cron nor a report may visit every client. A client
-is *active* from any change of its connection until the next check finds it without a request
-(``kvstore/connections/client_timeouts.py``). The index caches what reports need to know about each
-client, and refreshes that only for the active ones.
+An idle client must cost nothing, so neither the cron nor a report may visit every client. Whenever
+something happens on a connection, its client is marked as *active*. A periodic check removes the
+mark once the client has no request in progress (``kvstore/connections/client_timeouts.py``). The
+index caches what reports need to know about each client, and is refreshed only for the active ones.
 
 Rule: mark a client as active after the change, not before it. A check unmarks a client before it
 reads the client's state, so either that check or the next one sees the change.
@@ -63,7 +62,7 @@ class ActiveClients:
         return self._ids.copy()
 
     def take_ids(self) -> set[int]:
-        """Unmark all clients, and return the ids of those that were active."""
+        """Return the ids of the clients marked as recently active, and clear those marks."""
         with self._lock:
             taken = self.ids()
             self._ids.difference_update(taken)

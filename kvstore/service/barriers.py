@@ -16,14 +16,16 @@ from kvstore.protocol.would_block import WouldBlockError
 from raft.core.errors import RaftError
 from raft.util.clock import Clock
 
-# The callback at the end of a barrier. It gets None, or the error if the barrier has failed.
+# Called when a wait for this node to catch up with the log has ended. The argument is the error, or
+# None on success.
 OnPassed = Callable[[RaftError | None], None]
 
 
 class Barrier(NamedTuple):
     """A way to wait until this node has applied the writes that a client may have seen elsewhere.
 
-    All commands that ask for the same barrier before it starts can share one wait.
+    Commands that are queued with the same ``Barrier`` object can share one call of ``start``,
+    provided that they arrived before that call.
     """
 
     start: Callable[[OnPassed], None]  # Any thread may call it, and it does not block.
@@ -31,7 +33,7 @@ class Barrier(NamedTuple):
     timeout_s: float = math.inf
 
     def wait(self, clock: Clock) -> None:
-        """Start the barrier, and block until it is passed. Raises a RaftError."""
+        """Block until this node has caught up, or for ``timeout_s``. Raises a RaftError."""
         done = threading.Event()
         errors: list[RaftError] = []
 
@@ -51,7 +53,10 @@ class Barrier(NamedTuple):
 
 
 class BarrierNeededError(WouldBlockError):
-    """Raised on the event loop by a command that must wait for ``barrier`` and then run again."""
+    """A command can't run until this node has caught up, and must not block the event loop.
+
+    The caller waits with ``barrier``, and then runs the command again.
+    """
 
     def __init__(self, barrier: Barrier) -> None:
         self.barrier = barrier

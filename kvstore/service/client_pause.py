@@ -1,8 +1,9 @@
-"""Holds this node's clients during CLIENT PAUSE, and during the write pause of a migration.
+"""Makes this node's clients wait during CLIENT PAUSE, and while a migration pauses writes.
 
 Both pauses are replicated state (``kvstore/state/pause.py``, ``kvstore/state/migration.py``). A
-node may admit a write before it has heard of a pause. The store then refuses that write, and the
-client waits here before it tries again.
+node that has not heard of a pause yet may still propose a client's write. That write is refused
+when its log entry is applied. The client's request then waits for the end of the pause, and is
+proposed again.
 
 Only client requests wait. Elections, replication and peer requests continue.
 """
@@ -18,7 +19,7 @@ from kvstore.state.pause import PAUSE_KEY, Pause
 
 
 class ClientPause:
-    """Holds this node's clients while the state says that they are paused."""
+    """Makes this node's clients wait during CLIENT PAUSE, or a migration's write pause."""
 
     def __init__(self, machine: StoreMachine, now_ms: Callable[[], int]) -> None:
         """``now_ms`` returns the cluster time."""
@@ -67,12 +68,12 @@ class ClientPause:
     def wait_if_paused(
         self, *, writes: bool, wait_s: float, gives_up: Callable[[], bool] = lambda: False
     ) -> bool:
-        """Return whether writes (or reads, if ``writes`` is False) are paused at the time of the
-        call.
+        """Return whether writes (or reads, if ``writes`` is False) are paused.
 
-        If they are, this waits for up to ``wait_s`` before it returns True, so call it in a loop.
-        It does not wait if ``gives_up()`` is true. Code that makes ``gives_up()`` true must then
-        call ``wake``.
+        If they are, this waits for up to ``wait_s`` and then returns True, so call it in a loop.
+
+        ``gives_up`` says whether the caller has stopped caring, in which case there is no wait. It
+        is checked only before the wait, so call ``wake`` whenever its answer becomes True.
         """
         with self._changed:
             self.is_active = self._left_ms(writes=True) > 0

@@ -1,8 +1,9 @@
 """``ClosedTokens``: remembers which connections of proxies this node has closed on purpose.
 
-To a proxy, a socket that CLIENT KILL has closed looks the same as one that a failure has closed. So
-the proxy gives each connection a token, and asks about that token with ONCE PROBE before it moves
-the connection to another node.
+If a connection to a node breaks, the proxy moves it to another node. It must not do so after CLIENT
+KILL, but to the proxy a killed socket looks the same as a broken one. So the proxy first asks the
+node (ONCE PROBE) whether it closed the connection on purpose. A *token* is the identifier by which
+the proxy names the connection.
 """
 
 from __future__ import annotations

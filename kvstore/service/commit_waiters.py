@@ -1,12 +1,12 @@
-"""Asks the primary for prompt news of commits while this node's clients wait for others' writes.
+"""Asks the primary to report each commit at once while this node's clients wait for writes.
 
 To save messages, the primary normally tells a secondary of commits late
 (``raft/core/replication_policy.py``). That would delay blocked clients, keyspace notifications,
 invalidations, FOLLOW and Redis replicas.
 
-A read or a write needs nothing here, because the primary knows which commit it waits for. PUBLISH
-and MONITOR do not go through the log. ``ScriptForwarder.forward`` asks by itself for forwarded
-scripts.
+Nothing else needs this module. If a secondary's own read or write waits for a commit, the primary
+knows that and reports the commit at once. PUBLISH and MONITOR do not go through the log. For
+forwarded scripts, ``ScriptForwarder.forward`` asks the primary itself.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from raft.node import RaftNode
 
 
 class CommitWaiters:
-    """Keeps this node subscribed to commits while any of its clients waits for other clients'
-    writes.
+    """Asks the primary to report commits without delay while a client here waits for writes.
+
+    Examples are clients in BLPOP, and subscribers to keyspace notifications.
     """
 
     def __init__(
@@ -32,9 +33,10 @@ class CommitWaiters:
         self._replicas = replicas
 
     def renew(self) -> None:
-        """Renew the subscription to commits if any client is waiting.
+        """If any client waits for others' writes, ask the primary to report commits at once.
 
-        Any thread calls this when a wait begins, and the cron calls it regularly.
+        The request expires, so the cron calls this regularly. It must also be called, from any
+        thread, when a client begins to wait.
         """
         feeds = self._feeds
         if (

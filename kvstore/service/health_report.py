@@ -27,8 +27,8 @@ from kvstore.service.service import Service
 from kvstore.state.memory_budget import data_bytes_max
 from raft.status import NodeStatus
 
-# A node still counts as full for this long after it was full. Otherwise a node that hovers around
-# its limit would rarely be reported.
+# Keep reporting "memory full" for this long after the node was last over its limit. Otherwise the
+# report would usually miss a node that hovers around the limit.
 FULL_FOR_S: Final = 2.0
 
 
@@ -69,8 +69,8 @@ class HealthReport(NamedTuple):
         """All problems of the cluster, the worst first."""
         reports = [(self.status.identity.node_id, self.own)]
         for name, report in self.peers.items():
-            # Believe only the primary that a member is down. A follower that can't reach a member
-            # may be at fault itself.
+            # Ignore a report that a member is down, unless it comes from the primary. If a follower
+            # can't reach a member, the fault may be the follower's own.
             ignored = () if report is self._primary_report else (Code.NODE_DOWN, Code.LEARNER_AWAY)
             found = [each for each in report.problems if each.code not in ignored]
             reports.append((name, [*map(beside_a_majority, found)] if self._serves else found))
@@ -85,9 +85,9 @@ class HealthReport(NamedTuple):
             name for each in problems if each.code == Code.LINK_CUT for name in each.nodes
         }
         well = sum(m.member.voter and m.member.node_id not in down for m in status.members)
-        # Raft takes some seconds to count a silent member as failed. So also compute how many more
-        # failures the cluster can survive from the voters that look healthy now, and show the lower
-        # number.
+        # Raft takes some seconds to count a silent member as failed, so ``failures_tolerated`` may
+        # be too high. Compute a second estimate from the number of voters that look healthy now,
+        # and show the lower one.
         tolerated = min(self.failures_tolerated, max(0, well - status.voters // 2 - 1))
         tolerance = tolerance_text(well, status.voters, tolerated)
         state = f"{status.leader.node_id} is primary; {tolerance}" if status.leader else ""
@@ -118,7 +118,8 @@ def check_health(service: Service, status: NodeStatus) -> None:
     elif service.health.backup_duty_since_s is None:
         service.health.backup_duty_since_s = service.clock.now_s()
     report = health_report(service, status)
-    if not service.node.internal.is_stopping:  # A stopping node has closed its links.
+    # A stopping node has disconnected from its peers, and would wrongly report them as down.
+    if not service.node.internal.is_stopping:
         service.health.update(report.status, report.own, report.from_primary)
 
 
@@ -135,7 +136,8 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
         heartbeat_s=settings.heartbeat_interval_s,
         data_bytes=service.memory.unevictable_bytes,
         data_bytes_max=data_bytes_max(settings.memory_bytes_max),
-        # A node that can evict keys is a cache. It is normally at its limit, so that is no problem.
+        # Report full memory only if no keys can be evicted. For a cache, being at the limit is
+        # normal.
         was_memory_full=service.clock.now_s() < service.statistics.memory_full_s + FULL_FOR_S
         and not has_candidates(settings.memory_policy, service.store.databases),
         clients=_client_load(service),
@@ -148,11 +150,11 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
 
 
 def _backup_age(service: Service) -> BackupAge | None:
-    """Return the age of the newest backup, or None unless this node is the one that makes backups.
+    """Return the age of the newest backup, or None if making backups is not this node's job.
 
-    Other nodes may not see the backup directory, so they can't report the age. The periodic health
-    check decides whether this node is responsible. The thread ``backups`` is not asked, because an
-    overdue backup must be reported even if that thread hangs.
+    Other nodes may not see the backup directory, so they can't report the age. Whose job it is
+    comes from the periodic health check, not from the thread that makes the backups. An overdue
+    backup must be reported even if that thread hangs.
     """
     state, since_s = service.backup_state, service.health.backup_duty_since_s
     if state is None or since_s is None:

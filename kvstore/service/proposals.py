@@ -44,25 +44,26 @@ from raft.node import RaftNode
 from raft.requests.pending import PendingRequest, wait_for
 
 _OPEN: Final = [b"SESSION", b"OPEN"]
-# ``as_logged`` may change these commands.
+# The commands that may be rewritten before they enter the log: see ``as_logged``.
 _REWRITTEN: Final = frozenset(("SESSION", *RESTORE_COMMANDS))
 # The largest integer that JavaScript, and many other readers of JSON, can hold exactly.
 SESSION_ID_MAX: Final = 2**53 - 1
 # The longest wait of ``try_catch_up``. It is short because client libraries send AUTH and CONFIG
 # GET on every connect, and those must not wait for a dead primary.
 CATCH_UP_TIMEOUT_S: Final = 0.1
-# The most expired keys that are deleted in one round of proposals. One such round for each run of
-# the cron deletes keys as fast as clients can create them.
+# The most expired keys that the primary proposes to delete at one time. Doing so once per run of
+# the cron is enough to keep up with clients that create keys at full speed.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
-# The most keys from a backlog of expired keys that one batch deletes. While clients keep the node
-# busy, this is scaled down to the share of time that background work gets.
+# How many expired keys an idle node deletes at a time when it works off a backlog. A busy node
+# deletes fewer: if background work may take a quarter of its time, it deletes a quarter as many.
 EXPIRY_BACKLOG_KEYS_MAX: Final = 800
-# How often a change of a system key is tried if concurrent changes keep winning. Up to this many
-# clients can change the key at once, and all succeed.
+# The most attempts at a compare-and-swap of a replicated setting, such as an ACL user. One
+# competitor wins each round, so this many concurrent changes all succeed in the end.
 CONFLICTS_MAX: Final = 1000
-# A node that lags behind the log may have permitted a command under an outdated ACL. So a handler
-# calls the function in this variable after catching up. It raises KVError if the command is no
-# longer allowed. The variable is set only while a client's thread runs a handler.
+# Holds a function that checks the running command's permissions again, and raises KVError if they
+# are gone. A lagging node may have permitted the command under an outdated ACL, so a handler calls
+# the function after the node has caught up. The variable is set only while a client's thread runs a
+# handler.
 RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
 
 # The fate of a write that was acknowledged before its commit. It is "in doubt" if its term has
@@ -72,10 +73,12 @@ WriteOutcome = Literal["replicating", "committed", "in doubt", "lost"]
 
 
 class CommittedTerms:
-    """The last committed index of each term in which this node acknowledged writes early.
+    """Remembers, for some Raft terms, the index of the term's last committed entry.
 
-    With asynchronous replication, a write can be lost after its OK. WAIT uses this class to find
-    out. The log can't tell, because it forgets the terms of compacted entries. Any thread.
+    With asynchronous replication, a write gets its OK before it is committed, and can still be
+    lost. WAIT uses this class to find out whether that happened. The log can't tell, because it
+    forgets the terms of compacted entries. Only terms with such early OKs are tracked. Any thread
+    may use this class.
     """
 
     def __init__(self, node: RaftNode) -> None:
@@ -83,7 +86,7 @@ class CommittedTerms:
         # Held during ``refresh``, so that a slower thread can't overwrite a newer index with an
         # older one.
         self._lock = threading.Lock()
-        self._last_index: dict[int, int] = {}  # The keys are terms.
+        self._last_index: dict[int, int] = {}  # the last committed index, by term
 
     def add(self, term: int) -> None:
         self._last_index.setdefault(term, 0)
@@ -136,15 +139,13 @@ class Proposer:
         self._pause = pause
         self._statistics = statistics
         node.internal.pause_cron_if(self._may_pause_cron)
-        # The term, and the running count of TTLs set, when expired keys were last proposed for
-        # deletion. The count's growth since then shows how fast clients create keys that will
-        # expire.
+        # The term, and the total number of TTLs ever set, as of the last purge of expired keys. The
+        # total's growth since then shows how fast clients create keys that will expire.
         self._ttls_seen = (-1, 0)
         # The term and the start time of the last ``try_catch_up`` that succeeded.
         self._confirmed = (-1, 0.0)
         self._forward_to_leader = forward_to_leader
-        # The waits of ``catch_up`` and ``try_catch_up``, in a form that the event loop can run
-        # without blocking.
+        # Non-blocking versions of ``catch_up`` and ``try_catch_up``, for the event loop.
         self.barrier = Barrier(self._catch_up_later)
         self.brief_barrier = Barrier(self._try_catch_up_later, CATCH_UP_TIMEOUT_S)
 
@@ -152,7 +153,8 @@ class Proposer:
     def with_envelopes(commands: Iterable[Argv], database: int) -> list[Write]:
         """Pair each command with its envelope: the metadata that goes into the log with it.
 
-        The envelope holds the database number, and any session ids by which a retry is recognized.
+        The envelope holds the database number. For a command in an exactly-once session, it also
+        holds the session's id and the command's serial number.
         """
         envelope = IN_DATABASE[database]
         writes: list[Write] = []
@@ -176,15 +178,19 @@ class Proposer:
         forward_to_leader: bool | None = None,
         only_in_term: int = 0,
     ) -> None:
-        """Propose ``sets``, ``tagged_sets`` and ``writes``, in this order, without blocking.
+        """Propose clients' writes without blocking.
+
+        ``sets`` are plain SETs that are still in RESP form, and ``tagged_sets`` are such SETs with
+        the ids that make a retry safe. They are proposed in that order, followed by ``writes``.
 
         See ``RaftNode.propose_later`` for the callback and the errors. ``forward_to_leader``
         defaults to whether secondaries serve clients.
 
-        ``acl_revision`` is the revision of the ACL under which clients' writes were admitted. If
-        the ACL has changed since, or clients are paused, the result is OutdatedError, or
-        StaleAdmissionError for each write. If all writes are from one ``user``, changes to other
-        users do not count (from ENTRY_USER_LEVEL on).
+        ``acl_revision`` is the version of the ACL against which the writes were checked. If the ACL
+        has changed since, or clients are paused, the writes are refused. The result is then
+        OutdatedError, or StaleAdmissionError for each write. Pass ``user`` if all writes are from
+        one user. Changes to other users are then ignored, provided that the cluster has reached
+        ENTRY_USER_LEVEL.
 
         At --max-memory, this takes the store lock and appends evictions, which produce extra
         results.
@@ -223,7 +229,7 @@ class Proposer:
             def submit() -> None:
                 try:
                     self.propose_later(writes, on_done, forward_to_leader=forward_to_leader)
-                # If the proposal was held back for a script, this runs later on another thread. An
+                # While scripts run, ``submit`` is deferred, and runs later on another thread. An
                 # exception would not reach the caller from there, so pass the error to the
                 # callback.
                 except RaftError as error:
@@ -237,15 +243,18 @@ class Proposer:
         return wait_for(begin)
 
     def _admitted_index(self, acl_revision: int) -> int:
-        """Return a log index at which the ACL was still at version ``acl_revision``.
+        """Return a log index up to which the ACL has not changed since version ``acl_revision``.
 
-        This is for clusters with older members (below ACL_REVISION_LEVEL), whose entries can't
-        carry that version. The primary gets the index instead, and rejects the writes if the ACL
-        has changed after it. Raises OutdatedError if this node already knows of a change.
+        A write must be rejected if the ACL changed after its permissions were checked. Normally its
+        log entry carries ``acl_revision`` for that purpose, but old members (below
+        ACL_REVISION_LEVEL) don't support this. The write is then proposed with this index, and the
+        primary rejects it if a later entry has changed the ACL.
+
+        Raises OutdatedError if this node already knows of a change.
         """
         store = self._machine.store
-        # Read the index first. If the ACL is unchanged afterwards, it was unchanged at that index
-        # too.
+        # Read the index before checking the ACL. In the other order, an ACL change could be applied
+        # in between, and be covered by the index without being noticed.
         index = store.applied_index
         if acl_revision < store.acl_revision:
             raise OutdatedError("users have changed; try again")
@@ -269,8 +278,9 @@ class Proposer:
     ) -> list[bytes]:
         store = self._machine.store
         level = store.cluster_level.level
-        # Version 0.1.0 (cluster level 1) derives a session's id from its position in the log, and
-        # expects no id in SESSION OPEN. So remove the id.
+        # The command SESSION OPEN is normally logged with the new session's id as an argument.
+        # Version 0.1.0 (cluster level 1) does not expect that argument, and derives the id from the
+        # log position. So remove the argument.
         if level == 1:
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
         if level < ENTRY_USER_LEVEL:
@@ -305,12 +315,15 @@ class Proposer:
         *,
         forward_to_leader: bool | None = None,
     ) -> bool:
-        """Replace a system key's value with ``change(value)``, by compare-and-swap.
+        """Replace a replicated value, such as an ACL user, with ``change(value)``.
 
-        An empty value means that the key is absent. ``change`` is called again after a conflict. If
-        it returns None, nothing is written and the result is False. Raises NotYetKnownError below
-        cluster level ``level``, BusyError after CONFLICTS_MAX conflicts, and what the caller's
-        ``RECHECK_ADMISSION`` raises.
+        An empty value means that the key ``name`` is absent. This is a compare-and-swap, so
+        ``change`` is called again after a conflict. If it returns None, nothing is written and the
+        result is False.
+
+        Raises NotYetKnownError unless all members support feature version ``level``. Raises
+        BusyError after CONFLICTS_MAX conflicts, and KVError if the calling client has just lost the
+        permission for its command.
         """
         for _ in range(CONFLICTS_MAX):
             self.catch_up_for_change(forward_to_leader)
@@ -356,9 +369,10 @@ class Proposer:
         Barrier(start).wait(self._node.clock)
 
     def catch_up_for_change(self, forward_to_leader: bool | None = None) -> None:
-        """Catch up, and check the running command's admission again, before it changes the state.
+        """Wait until this node is up to date, then check the running command's permissions again.
 
-        Raises what ``RECHECK_ADMISSION`` raises, or a RaftError, such as a redirect to the leader.
+        Call this before the command changes the state. Raises KVError if the command is no longer
+        allowed, or a RaftError, such as a redirect to the leader.
         """
         self.catch_up(forward_to_leader)
         if recheck := RECHECK_ADMISSION.get():
@@ -414,12 +428,13 @@ class Proposer:
     def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
         """Yield batches of the periodic log entries that are due, such as expiry and eviction.
 
-        The caller takes the next batch once the previous one is applied. Keys that expire during
-        this call don't prolong it, which keeps the number of entries low. The call also ends early
-        if clients are active, unless memory is over its limit.
+        The caller takes the next batch once the previous one is applied. The iteration ends when
+        the keys that had expired at its start are deleted. Keys that expire later can wait for the
+        next call, which saves entries. The iteration ends earlier if clients are active, unless
+        memory is over its limit.
 
-        ``due_master`` returns the node that Sentinel and Cluster replies should name as the master
-        from now on, or None if that need not change.
+        One of the periodic entries changes which node Sentinel and Cluster replies name as the
+        master. ``due_master`` returns the new master for that entry, or None for no change.
         """
         began_ms = self._node.cluster_clock.now_ms()
         has_more = True
@@ -451,15 +466,15 @@ class Proposer:
 
     @property
     def _client_activity(self) -> tuple[int, int]:
-        """Counters that change with each command here, and each write that a secondary forwards."""
+        """A value that changes whenever a client sends a command here, or a forwarded write."""
         return self._statistics.commands_count, self._node.internal.forwarded_bytes
 
     def _take_purge_allowance(self) -> int:
-        """Return how many expired keys the next batch may delete. The caller holds the store lock.
+        """Return how many expired keys to delete next. The caller holds the store lock.
 
-        There is a base amount, which shrinks while clients keep the node busy. Two more keys are
-        allowed for each TTL set since the last batch, so that keys are deleted faster than clients
-        create them.
+        The number is a quota for the backlog, plus twice the number of TTLs that clients have set
+        since the last call. So keys are deleted faster than clients create them. The quota shrinks
+        while clients keep the node busy.
         """
         term, count = self._node.term, self._machine.local.new_expiries_count
         (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
@@ -479,10 +494,10 @@ def _start(begin: Callable[[Callable[[PendingRequest], None]], None], on_done: O
 
 
 def as_logged(argv: Argv) -> Argv:
-    """Return an admitted command in the form in which it enters the log.
+    """Return a validated command in the form in which it enters the log.
 
-    SESSION OPEN gets a new session id, and RESTORE loses the timestamp that KeyDB adds. Other
-    commands are unchanged.
+    SESSION OPEN, which starts a session for exactly-once writes, gets a new session id as an
+    argument. RESTORE loses the timestamp that KeyDB adds. Other commands are unchanged.
     """
     name = lookup(argv).name
     if name != "SESSION":

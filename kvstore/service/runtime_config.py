@@ -20,7 +20,10 @@ CONFIG_SET_WAIT_S_MAX: Final = 5.0
 
 
 class PendingConfigSet:
-    """A CONFIG SET in progress. Other clients' INFO waits for it until its ``with`` block ends."""
+    """A context manager that marks a CONFIG SET as in progress.
+
+    Until it exits, INFO waits on all other connections, so that INFO shows the new settings.
+    """
 
     def __init__(self, pending: set[PendingConfigSet], clock: Clock) -> None:
         self._clock = clock
@@ -47,10 +50,11 @@ class RuntimeConfig:
 
     # The Redis settings that are accepted, but have no effect in this store.
     ignored: dict[str, str] = field(default_factory=dict)
-    # Held while new settings are put into effect. Both clients' threads and the thread that applies
-    # log entries do that.
+    # Held while new settings are put into effect. That may happen on a client's thread, or on the
+    # thread that applies log entries.
     lock: threading.Lock = field(default_factory=threading.Lock)
-    # This node's startup values, and the cluster-wide values that override them.
+    # ``startup_values`` has the values with which this node was started. ``cluster_values`` has the
+    # values from CONFIG SET, which hold on all nodes and take precedence.
     startup_values: Mapping[str, bytes] = field(default_factory=dict)
     cluster_values: Mapping[str, bytes] = field(default_factory=dict)
     # The CONFIG SETs that are executing now.

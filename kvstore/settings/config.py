@@ -113,9 +113,9 @@ class Mistake(str):
 class RedisOptions:
     """The options from a redis.conf, or from Redis images' variables, that have no flag here."""
 
-    is_given: bool = False  # whether the node was started like a Redis, as with a redis.conf
-    # Whether the node was started like a Redis and without a flag such as --join, so that it runs
-    # alone.
+    is_given: bool = False  # whether the node was given Redis-style options, such as a redis.conf
+    # Whether the node runs alone, without a cluster. It does if it was given Redis-style options,
+    # and no cluster flag such as --join.
     is_single_node: bool = False
     password: str = field(default="", repr=False)  # the value of ``requirepass``
     # Redis' ``protected-mode``. If it is off, users without a password may connect from any host.
@@ -435,7 +435,7 @@ class Settings:
         check=_check_clients,
         group="Limits (64MiB, 64mb and 67108864 are the same size)",
     )
-    # This is only a minimum. The cluster has more databases if another node has asked for more.
+    # --databases is only a minimum: the cluster uses the highest value that any node was given.
     databases: int = flag(
         "databases",
         types.COUNT,
@@ -598,8 +598,9 @@ class Settings:
         Scope.CLUSTER,
         apply="_apply_tracking_limit",
     )
-    # In Redis, other clients get BUSY errors once a script has run this long. Here they never do.
-    # Instead, a value above the scripts' default time limit raises that limit, and 0 removes it.
+    # In Redis, other clients get BUSY errors once a script has run this long. This server never
+    # sends those errors, but kills a script that exceeds a time limit. So here the setting can
+    # raise that time limit above its default, and 0 removes the limit.
     busy_ms: int = directive(
         "busy-reply-threshold", types.integer(), "5000", Scope.CLUSTER, apply="_apply_script_limit"
     )
@@ -634,7 +635,8 @@ class Settings:
     # The settings from flags and environment variables, all written as flags. Values that may
     # contain a secret are left out.
     flags: tuple[str, ...] = field(default=(), compare=False)
-    follows_in_join: bool = False  # whether --join includes this node, but names another first
+    # Whether this node's address is in the --join list, but is not the first one there.
+    follows_in_join: bool = False
     redis: RedisOptions = RedisOptions()
 
     def with_warnings(self, *warnings: str) -> Settings:
@@ -651,7 +653,10 @@ class Settings:
 
     @property
     def dead_peer_timeout_s(self) -> int:
-        """How long a new client's host may be unresponsive before it is disconnected."""
+        """How long a client's host may be unresponsive before the client is disconnected.
+
+        A connection's socket gets this value when the client connects.
+        """
         return min(2 * self.keepalive_s or SILENCE_S_MAX, SILENCE_S_MAX)
 
     @property
@@ -678,6 +683,6 @@ class Settings:
 
 
 ROWS: Final = rows_of(Settings)
-SETTINGS: Final = tuple(row for row in ROWS if row.help)  # the rows that have a flag
+SETTINGS: Final = tuple(row for row in ROWS if row.help)  # the settings with a command-line flag
 BY_REDIS_NAME: Final = {row.redis: row for row in ROWS if row.redis}
 GROUPS: Final = {group: tuple(rows) for group, rows in groupby(SETTINGS, attrgetter("group"))}

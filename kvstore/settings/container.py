@@ -1,11 +1,11 @@
-"""Behavior specific to the container image: running other programs, and Redis images' variables.
+"""Behavior that is specific to the container image.
 
-The image's entry point is ``kv-store-server DEFAULTS --container``, and the container's command
-follows.
+The image can run programs other than the server, and understands the environment variables of Redis
+images. Its entry point is ``kv-store-server``, followed by some default flags and ``--container``.
+Docker appends the container's command to that.
 
 Rule 1: a variable from another Redis image is either honored, or gets an error or a warning that
 says what to do. ``kvstore/settings/bitnami.py`` handles the variables that only Bitnami has.
-
 Rule 2: a password is never copied into a command-line argument, a file or an error message.
 """
 
@@ -55,9 +55,10 @@ NO_PASSWORD: Final = (
 
 
 def split_command(argv: Sequence[str]) -> tuple[Sequence[str] | None, Sequence[str]]:
-    """Split ``argv`` into the image's default flags and the container's command.
+    """Split ``argv`` at ``--container``, with which the Docker image's entry point ends.
 
-    Outside the image, this returns None and all of ``argv``.
+    Return (the entry point's default flags, the command that the user gave the container). If
+    ``--container`` is absent, return (None, ``argv``).
     """
     if MARKER not in argv:
         return None, argv
@@ -104,7 +105,10 @@ def variable_directives(environ: Mapping[str, str]) -> list[Directive]:
 
 
 def apply_variables(settings: Settings, environ: Mapping[str, str]) -> Settings:
-    """Apply the password variables and ALLOW_EMPTY_PASSWORD of other images. Raises ConfigError."""
+    """Apply the password variables of Redis' Docker images, such as ALLOW_EMPTY_PASSWORD.
+
+    Raises ConfigError.
+    """
     for name in _REFUSED:
         if environ.get(name, "").lower() not in ("", "no", "false"):
             raise ConfigError(f"this image can't honor {name}: unset it, and {_USE_JOIN}")
@@ -132,10 +136,11 @@ def _read(source: str, path: Path) -> tuple[str, ...]:
 
 
 def check_reachable(settings: Settings) -> Settings:
-    """Return the settings, or raise ConfigError if a single node would refuse all remote clients.
+    """Check that clients outside the container can use this standalone node.
 
-    A node that listens only on loopback just gets a warning, because it may be meant to serve its
-    own pod or the host's network.
+    Raises ConfigError if the node has no password and would therefore refuse them all. Otherwise
+    returns the settings, with a warning added if the node listens only on loopback. That is no
+    error, because the node may be meant for its own pod or the host's network.
     """
     redis = settings.redis
     if not settings.port:

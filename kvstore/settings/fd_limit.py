@@ -14,8 +14,9 @@ from typing import Final
 # log, the state file, up to 128 peer connections, 64 HTTP connections, and 16 connections that let
 # an operator in when the node is full.
 FILES_RESERVED: Final = 256
-# As a second safeguard, no connection may use one of the last EMERGENCY_FILES descriptors below the
-# limit. If the limit is very low, only the fraction EMERGENCY_FILES_SHARE of it is kept free.
+# In case the count in FILES_RESERVED is too low, no connection may use one of the last
+# EMERGENCY_FILES descriptors below the limit. That keeps some free for the Raft log. If the limit
+# is very low, only the fraction EMERGENCY_FILES_SHARE of it is kept free.
 EMERGENCY_FILES: Final = 64
 EMERGENCY_FILES_SHARE: Final = 1 / 4
 # Some versions of macOS refuse a higher limit than this. Their default is 256.

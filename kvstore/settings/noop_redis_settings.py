@@ -120,8 +120,8 @@ zset-max-listpack-value=64 replica-full-sync-buffer-limit=0
 
 IMMUTABLE: Final = "can't set immutable config"
 
-# The read-only settings with their values, keyed by the error message that CONFIG SET gives. The
-# first group is immutable in Redis too.
+# The read-only settings with their values, grouped by the error message with which CONFIG SET
+# refuses them. The settings under IMMUTABLE are read-only in Redis too.
 _FIXED: Final = {
     IMMUTABLE: """
 aclfile= always-show-logo=no aof_rewrite_cpulist= aof-rewrite-cpulist= appenddirname=appendonlydir
@@ -187,7 +187,7 @@ commandlog-large-reply-max-len
 
 # The directives that this server can't honor. Each maps to (pattern, explanation). A value that
 # matches the pattern is harmless, and is ignored. Any other value gets a warning with the
-# explanation. It is not an error, because version 0.9.0 starts with such a configuration.
+# explanation. An error would break upgrades, because version 0.9.0 accepts these values.
 NOT_HONORED: Final = {
     name: (harmless, instead)
     for names, harmless, instead in (

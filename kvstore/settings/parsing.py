@@ -123,9 +123,9 @@ def parse_settings(
     if path is not None:
         is_redis = is_redis or (path.suffix != ".toml" and is_redis_conf(path))
     elif image and "host" not in flags and not {"advertise-host", *_OF_A_CLUSTER} & {*given}:
-        # The container got no address and no cluster flags, so run as a standalone Redis would. As
-        # a cluster node it would fail: the image listens on every interface, which leaves no
-        # address to advertise.
+        # The container was given neither an address nor a cluster flag, so run as a standalone
+        # Redis would. It could not run as a cluster node: the image listens on all interfaces, so
+        # the node would not know which address to give its peers.
         is_redis = True
     if image and is_redis and path is not None and os.path.isdir(path):
         # Docker creates a directory if a mounted file is missing. Redis reads that as an empty
@@ -252,7 +252,8 @@ def _setting_to_cli_flag(setting: Setting, text: str, directory: Path = Path()) 
 
 # The server's ``main`` handles this flag, and removes it before the settings are parsed.
 CHECK_FLAG: Final = "--check-config"
-# The origin that messages name for the settings that ``_as_single_node`` adds.
+# Error messages say where a setting came from. They name this source for the settings that
+# ``_as_single_node`` adds.
 SINGLE_NODE: Final = "redis.conf"
 _OF_A_CLUSTER: Final = {"join", "bootstrap-expect", "learner", "witness"}
 _OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
@@ -354,8 +355,8 @@ def _as_single_node(given: Mapping[str, RawValue]) -> dict[str, RawValue]:
 def _without_port(settings: Settings, *, is_single_node: bool) -> Settings:
     """Adapt the settings to ``port 0``, which means that clients use only the Unix socket.
 
-    Only a single node may do that. It has no peers, so its peer port becomes any free port, on
-    loopback unless --http-port is set.
+    Only a node without peers may do that. Its unused peer port becomes any free port on loopback.
+    With --http-port the configured host is kept, because the HTTP server listens on the same host.
     """
     if not is_single_node:
         raise ConfigError("port 0: the nodes of a cluster find each other by that port. Name one")
@@ -440,7 +441,11 @@ _SERVICE_LINK = re.compile(r"(tcp|udp|sctp)://\S+")
 
 
 def kubernetes_service_variables(environ: Mapping[str, str]) -> list[str]:
-    """The variables that look like a setting, but were set by Kubernetes for a service."""
+    """Return the environment variables that look like our port settings, but are not.
+
+    For each Service, Kubernetes sets a variable such as ``NAME_PORT=tcp://10.0.0.1:6379``, whose
+    name can collide with ours.
+    """
     names = (setting.variable for setting in SETTINGS if setting.name.endswith("port"))
     return [name for name in names if _SERVICE_LINK.fullmatch(environ.get(name, ""))]
 
@@ -570,12 +575,13 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     values.join = tuple(address for address in join if address != here)
     home = MEMORY_DIR / f"kv-store-{values.port}" if values.in_memory else Path("data")
     values.may_be_renamed = finds_address and values.node_id is None
-    # This learner's name changes with its IP address. Name its directory after the port instead, so
-    # that it still finds its data.
+    # The data directory is normally named after the node. But this node is a learner that is named
+    # after its IP address, which may change. So name the directory after the port, and the node
+    # finds its data under any address.
     if values.may_be_renamed:
         values.data_dir = values.data_dir or home / f"learner-{values.port}"
-    # Nodes with --bootstrap-expect, and learners that find their own address, may all be started
-    # with the same command line. Naming each after its address keeps the names unique.
+    # Several nodes may be started with the same command line: those with --bootstrap-expect, and
+    # learners without --host. Name each after its address, so that the names are unique.
     is_named_by_address = values.bootstrap_expect or finds_address
     usual_name = "witness" if values.witness else "node1"
     values.node_id = values.node_id or (
@@ -600,8 +606,8 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
 def _choose_hosts(values: SimpleNamespace) -> bool:
     """Fill in the defaults of ``host`` and ``advertise_host``.
 
-    Return True if this is a learner without --host that has found its own address, from the route
-    to the nodes in --join.
+    A learner without --host detects its own address: it is the local address from which this
+    machine reaches the nodes in --join. Return True if the address was detected that way.
 
     Such a learner listens on every interface, because both local applications and the other nodes
     must reach it. That is safe even for the client port: remote clients need the password, and are
@@ -623,10 +629,12 @@ def _wildcard_bind_host(host: str) -> str:
 
 
 def _source_address_for(addresses: Iterable[Address]) -> str:
-    """Return this machine's source address for reaching the first remote one of ``addresses``.
+    """Return the local IP address from which this machine reaches ``addresses``.
 
-    Returns "" if all of them are local. Raises OwnAddressUnknownError if there is no route yet, as
-    while a machine boots. Starting anyway would give the node a different name and data directory.
+    The first address on another machine decides. Returns "" if all are on this machine.
+
+    Raises OwnAddressUnknownError if there is no route yet, as while a machine boots. The node's
+    name and data directory depend on the result, so the node must not start without it.
     """
     error_text = ""
     for address in addresses:

@@ -33,7 +33,8 @@ def read_passwords(path: Path) -> tuple[str, ...]:
 def why_unreadable(path: Path, error: OSError) -> str:
     """Explain why a file can't be read.
 
-    Names the parent directory if that lacks the permission, because this is easily overlooked.
+    If the user may not enter one of the file's parent directories, name that directory. This cause
+    is easily overlooked.
     """
     if not isinstance(error, PermissionError):
         return str(error.strerror)

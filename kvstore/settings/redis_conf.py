@@ -71,8 +71,8 @@ def leading_directives(path: Path) -> Iterator[str]:
 def kept_stdin() -> Path:
     """Return a path for reading the standard input, for ``redis-server -``.
 
-    The standard input is first replaced by a temporary file with the same contents, so that the
-    image's health check can read the directives too.
+    The standard input is first replaced by a temporary file with the same contents. A pipe can be
+    read only once, but the Docker image's health check must read the directives too.
     """
     with tempfile.TemporaryFile(dir=MEMORY_DIR if os.access(MEMORY_DIR, os.W_OK) else None) as copy:
         with open(0, "rb", closefd=False) as stdin:

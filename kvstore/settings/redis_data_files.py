@@ -3,8 +3,10 @@
 Several Redis servers may share a ``dir`` if their ``dbfilename`` differs, but nodes can't share a
 data directory. So each ``dbfilename`` gets a data directory of its own, called a *store* here:
 
-    DIR/                      for dump.rdb, or for the name that was using DIR first
-    DIR/kv-stores/NAME.d/     for any other name. If this directory exists, it is always used
+- The store for dump.rdb is ``DIR`` itself. If a node with another ``dbfilename`` already has its
+  data in ``DIR``, that node keeps it.
+- The store for any other name is ``DIR/kv-stores/NAME.d/``. If this directory exists, it is always
+  used.
 
 Each store has a file called ``dbfilename``, which contains the name that owns the store. Stores of
 version 0.9.0 and earlier lack that file, and are claimed by the first node that starts on them.
@@ -36,8 +38,9 @@ class RedisDataFiles:
     # Where SAVE writes. Normally that is ``dir``. If no ``dir`` is set and other nodes may have the
     # same working directory, it is the node's data directory.
     save_dir: Path
-    # The configured data directory. If it belongs to another ``dbfilename``, this node's data is in
-    # the subdirectory ``separate_store`` instead.
+    # The configured data directory. Several nodes may be configured with the same one, if their
+    # ``dbfilename`` differs. Only one of them uses the directory itself, and each other node uses
+    # its subdirectory ``separate_store``.
     data_dir: Path
     dbfilename: str = DUMP_NAME
     appendonly: bool = False
@@ -63,11 +66,11 @@ class RedisDataFiles:
         return [each for each in stores if _owner(each) not in (None, self.dbfilename)]
 
     def choose_store(self, *, may_be_shared: bool) -> Path:
-        """Return the directory for this node's data: ``data_dir`` or its ``separate_store``.
+        """Return the directory for this node's data: ``data_dir``, or a subdirectory of it.
 
-        Like Redis servers, nodes with different ``dbfilename`` may share a ``dir``. If
-        ``may_be_shared`` allows that and another name already owns ``data_dir``, the node uses the
-        subdirectory. Once that subdirectory exists, it is always used.
+        Like Redis servers, nodes with different ``dbfilename`` may share a ``dir``. If ``data_dir``
+        is reserved for another ``dbfilename``, this node gets its own subdirectory, unless
+        ``may_be_shared`` is False. Once that subdirectory exists, it is always used.
         """
         if os.path.isdir(self.separate_store):
             return self.separate_store
@@ -78,10 +81,10 @@ class RedisDataFiles:
 
 
 def saves_in_data_dir(store: Path) -> bool:
-    """Return whether SAVE writes into this data directory when no ``dir`` is set.
+    """Return whether SAVE writes its RDB file into the data directory if no ``dir`` is set.
 
-    Normally it writes into the working directory then, as Redis does. But a data directory that was
-    created by version 0.9.0 or earlier, or without a Redis configuration, keeps its dump.
+    Normally the file goes into the working directory, as in Redis. It goes into the data directory
+    ``store`` if that was created by version 0.9.0 or earlier, or without a Redis configuration.
     """
     is_unclaimed = os.path.exists(store / IDENTITY_NAME) and _owner(store) is None
     return is_unclaimed or os.path.exists(store / KEEPS_DUMP_FILE)

@@ -82,7 +82,7 @@ class Translation:
         self.warnings.append(str(directive.error(f"this is not honored: {instead}")))
 
     def options(self, files: RedisDataFiles) -> RedisOptions:
-        """Return the results that have no flag of their own, such as the password and the users."""
+        """Return the parsed directives that match none of our flags, such as ``requirepass``."""
         return RedisOptions(
             password=self.password,
             is_protected=self.is_protected,
@@ -246,9 +246,10 @@ def _bind(result: Translation, directive: Directive) -> None:
     else:  # prefer a non-loopback address, which other nodes can reach, and then IPv4
         host = min(needed, key=lambda each: (bool(_LOOPBACK.fullmatch(each)), ":" in each))
     result.set("host", host, directive)
-    # Mark an extra address as optional, with a dash, if it is loopback or is listed together with
-    # 0.0.0.0. The machine may not have it (::1, for example). Version 0.9.0 starts anyway in that
-    # case, so this version must too.
+    # A leading dash marks a ``bind`` address as optional: the node starts even if it can't listen
+    # there. Add the dash to each further address that is loopback, or is listed together with
+    # 0.0.0.0. The machine may lack such an address (::1, for example). Version 0.9.0 starts without
+    # it, so an upgrade must not fail on it.
     result.more_hosts = tuple(
         each
         if each in needed and host != "0.0.0.0" and not _LOOPBACK.fullmatch(each)
@@ -384,7 +385,7 @@ def _buffer_limit(result: Translation, directive: Directive) -> None:
 
 
 class Row(NamedTuple):
-    """A group of directives with their handlers, shown as one row in the manual's table."""
+    """A group of redis.conf directives with their handlers. The manual lists it as one row."""
 
     meaning: str
     shown: Mapping[str, Handler]  # the directives that the manual lists
@@ -398,7 +399,7 @@ def _each(names: str | Iterable[str], handler: Handler) -> dict[str, Handler]:
 _NO_TLS_OPTIONS: Final = _refused("a node has no such option for TLS: remove it", unless="")
 _USE_JOIN: Final = "remove it. For several nodes, give each --bootstrap-expect and --join"
 
-# If a directive is in several rows, the last row's handler wins.
+# All redis.conf directives, in groups. If a directive is in several groups, the last one wins.
 TABLE: Final = (
     Row(
         "not needed, because they tune Redis' own code, or concern only its replicas or Redis Cluster",

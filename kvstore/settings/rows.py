@@ -11,13 +11,14 @@ from kvstore.settings.value_types import ValueType
 
 
 class Scope(Enum):
-    """Where CONFIG SET changes a setting."""
+    """Which nodes are affected when CONFIG SET changes a setting."""
 
     START = auto()  # CONFIG SET can't change the setting; that takes a restart
-    # CONFIG SET changes it only on the receiving node, until that node restarts. This is for
-    # settings that concern one machine.
+    # CONFIG SET changes the setting only on the node that gets the command, until that node
+    # restarts. This is for settings that concern one machine.
     NODE = auto()
-    # CONFIG SET changes it on all nodes. The value survives restarts, and overrides their flags.
+    # CONFIG SET changes the setting on all nodes. The new value survives restarts, and takes
+    # precedence over a node's command-line flags.
     CLUSTER = auto()
 
 

@@ -1,7 +1,7 @@
 """Explains a syntax error in a TOML file. ``tomllib`` gives the position, but seldom the cause.
 
-A line may hold a secret, so only the caller's ``Advise`` decides whether to repeat it. This module
-does no I/O.
+The faulty line may contain a password, so this module never quotes its value. Only the caller's
+``Advise`` callback may do that. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -32,7 +32,9 @@ _FIRST_START_FILES: Final = ("restore-from", "acl-file")
 
 _IN_BYTES: Final = " bytes. A size may have a unit, as in 64mb"
 _USEFUL_MEMORY_BYTES_MIN: Final = 100_000
-_LIKELY_MIB_MIN: Final = 64  # a smaller number without a unit probably means gigabytes
+# For the hint about a forgotten unit: ``--max-memory 512`` probably means 512mb, but a number below
+# this probably means gigabytes.
+_LIKELY_MIB_MIN: Final = 64
 
 
 def tiny_memory_warning(memory_bytes_max: int) -> str:
@@ -89,8 +91,8 @@ def check_setting_conflicts(settings: Settings) -> None:
     _check_tls(settings)
     if settings.in_memory and settings.data_dir.parent.parent != MEMORY_DIR:
         raise ConfigError("--in-memory keeps nothing on disk: use either it or --data-dir")
-    # --restore-from is also valid with only --join: this node then waits for another node to
-    # restore the backup, and joins it.
+    # --restore-from with just --join is valid too. This node then restores nothing itself. It waits
+    # until another node has restored the backup, and then joins that node's cluster.
     follows = settings.join_is_given and not settings.witness
     has_peers = (settings.bootstrap_expect or follows) and not settings.learner
     if settings.restore_from is not None and not (settings.primary or has_peers):

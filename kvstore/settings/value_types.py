@@ -158,8 +158,8 @@ def _parse_log_level(text: str) -> str:
 
 
 def _log_level_from_redis(text: bytes) -> str:
-    # Accept the level "nothing" outside ``enum_parser``, so that the error message lists only the
-    # levels that Redis 7.0 lists.
+    # "nothing" is a valid level, but is not passed to ``enum_parser``. That function's error
+    # message lists the levels, and must match the message of Redis 7.0, which lacks "nothing".
     if text.lower() == b"nothing":
         return "nothing"
     return enum_parser("debug", "verbose", "notice", "warning")(text).replace("notice", "info")
@@ -174,7 +174,8 @@ def choice(*words: str, metavar: str = "") -> ValueType:
 def integer(low: int = 0, high: int = INT64_MAX) -> ValueType:
     """Return the value type for an integer from ``low`` to ``high``.
 
-    The range is checked only in a redis.conf and in CONFIG SET, so do not use this type for a flag.
+    Do not use this type for a setting with a command-line flag. The range is checked for a
+    redis.conf and for CONFIG SET, but a flag's value would go unchecked.
     """
     return ValueType("NUMBER", int, from_redis=partial(parse_number, low=low, high=high))
 

@@ -3,11 +3,14 @@
 A client sends its requests in numbered *batches*, one at a time
 (``kvstore/client_state/batch_session.py`` has the wire protocol). Each logged command carries a
 ``BatchTag``: the session, the batch number, the attempt, and the command's position in the batch.
-After a lost connection the client makes another attempt at any node, which first commits a *fence*:
+After a lost connection, the client sends the batch again, to any node. That node first commits a
+*fence*, which keeps delayed commands of the earlier attempts from executing. This module applies
+two log commands:
 
     FENCE session batch attempt     end all earlier attempts at this batch
-    KEEP reply...                   keep these replies, which the script worker has produced, under
-                                    the command's tag; it has no arguments if they were too large
+    KEEP reply...                   store a script's replies for a retry. The log has only a
+                                    script's writes, so the store does not know its replies.
+                                    KEEP has no arguments if the replies were too large
 
 Rule 1: a session's (batch, attempt, position) only grows, and a command with a lower tag is not
 executed. So a frozen node that wakes up can't execute an attempt that was fenced.
@@ -26,9 +29,9 @@ affect neither the state hash nor the choice of the session to drop. Each node d
 its own memory budget.
 
 Rule 5: after a client has acknowledged a blocking pop (ONCE ACK), it may still ask to put the
-element back (ONCE NACK). The *undo record* that makes this possible *is* replicated. It is kept
-until the client begins its next batch after the ACK, or until newer records exceed a budget that is
-the same on all nodes.
+element back (ONCE NACK). So the session keeps a copy of the element, the *undo record*. Unlike the
+replies, that record is replicated. It is kept until the client begins its next batch after the ACK,
+or until newer records exceed a budget that is the same on all nodes.
 
 ``kvstore/state/store.py`` calls this module while it applies an entry, under the store lock.
 """
@@ -57,26 +60,29 @@ BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one i
 # one batch, and for all sessions on one node.
 BATCH_REPLIES_BYTES_MAX: Final = 1024 * 1024
 ALL_REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024
-# An *undo record* holds a popped element, so that it can be put back. This limits their total size.
-# A single record above the limit is still kept, but displaces all others.
+# The size limit for all *undo records* together. An undo record holds a popped element, so that the
+# pop can be undone. A single record above the limit is still kept, but all others are then
+# discarded.
 UNDO_RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024
 # A reply up to this size is stored even if its batch has reached BATCH_REPLIES_BYTES_MAX.
 SHORT_REPLY_BYTES: Final = 64
-# An error reply up to this size is always stored too. A longer error can only come from a script
-# that has run, so a retry may safely report it as "executed, but the reply was not kept".
+# An error reply up to this size is stored even if its batch has reached BATCH_REPLIES_BYTES_MAX. If
+# a reply was not stored, a retry is told "executed, but the reply was not kept", which is false for
+# a refused command. Only a script that did execute can produce a longer error.
 SHORT_ERROR_BYTES: Final = 1024
 # The memory that a session and a kept reply use in addition to the reply's bytes.
 SESSION_OVERHEAD_BYTES: Final = 500
 REPLY_OVERHEAD_BYTES: Final = 120
 
-# Batch sessions share a table on disk with the sessions of ``kvstore/state/sessions.py``, whose row
-# ids are lower. The row with this id holds the *floor*: the highest batch number of any dropped
-# session. A batch session is saved under this number plus its own id.
+# On disk, batch sessions share a table with the sessions of ``kvstore/state/sessions.py``, whose
+# row ids are lower than FLOOR_ROW. The batch session with id N is saved in row FLOOR_ROW + N. Row
+# FLOOR_ROW itself holds the highest batch number of any dropped session.
 FLOOR_ROW: Final = 1 << 62
 SESSION_ID_MAX: Final = FLOOR_ROW - 1
 
-# A command's encoded reply. A transaction has one item for each command that the store executed.
-# None means that the reply was too large to keep.
+# A reply that is stored in case the client retries, in encoded form. It has one item for a single
+# command, and one item per executed command for a transaction. None means that the reply was too
+# large to store.
 KeptReply = Sequence[bytes] | None
 # This is stored as the reply of a transaction that was aborted because a watched key had changed.
 WATCH_FAILED: Final = (b"",)
@@ -85,35 +91,38 @@ _NEVER_MS: Final = 2**63
 _NS_PER_MS: Final = 10**6
 _FLOOR: Final = struct.Struct(">Q")
 _pack_for_hash = struct.Struct(">QQHHQ").pack
-# The header of a saved session: the fields batch, attempt, done_count, used_ms, used_order and
-# settled_pop, and whether the session still has its replies. Each reply follows as an argument
-# list: the command's position in the batch, then "+" and the reply, or "-" if it was too large.
+# The header of a saved ``BatchSession``: six of its integer attributes (see ``to_row``), and a flag
+# for whether it still has its replies.
+#
+# Each reply follows as an argument list. The list has the command's position in the batch, and then
+# either "+" and the reply, or "-" if the reply was too large.
 _ROW: Final = struct.Struct(">QHHQQQ?")
-# A saved session lists its replies by position. Its undo record, which puts a popped element back,
-# is saved in that list under this position.
+# A saved session is a list of (command's position, reply). The record for undoing the session's
+# last pop is saved in the same list, with -1 as its position.
 _UNDO_POSITION: Final = -1
 
 
 class BatchExpiredError(KVError):
-    """The batch's session is unknown, and may have been dropped after executing a part of it.
+    """The cluster has forgotten the client's session, so it can't tell which commands have run.
 
-    So none of the batch's remaining commands will be executed.
+    To rule out duplicates, none of the remaining commands in the client's batch will be executed.
     """
 
     resp_code = "EXPIRED"
 
 
 class ResumeError(OutcomeUnknownError):
-    """The node can't finish this batch of requests. The client should resend it with ONCE RESUME.
+    """This node can't finish the client's batch of requests.
 
-    It had better do so at another node.
+    The client should resend the batch, preferably to another node. It marks the batch as a retry
+    with the command ONCE RESUME.
     """
 
     resp_code = "RESUME"
 
 
 class BatchSession:
-    """How far a client's latest batch of requests was executed, with the replies for a retry."""
+    """One client's exactly-once state: which of its latest commands have run, and their replies."""
 
     __slots__ = (
         *("attempt", "batch", "done_count", "hash", "id"),
@@ -124,33 +133,39 @@ class BatchSession:
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self.batch = self.attempt = 0
-        # The commands of the batch before this position have been executed, or never will be.
+        # The position in the batch of the next command that may execute. Each earlier command has
+        # been executed, or never will be.
         self.done_count = 0
-        # The number of the batch that holds the client's latest *settled* blocking pop, or 0. A pop
-        # is settled once the client has acknowledged it, or an attempt to put its element back has
-        # failed.
+        # The batch number of the client's latest *settled* blocking pop, or 0. A pop is settled
+        # once the cluster will not put the element back by itself. Either the client has
+        # acknowledged the element, or the cluster has tried to put it back and failed.
         self.settled_pop = 0
-        self.undo_record = b""  # how to put back that pop's element, if the client sends ONCE NACK
+        # The data needed to undo the client's latest acknowledged pop, in case the client asks for
+        # that with ONCE NACK.
+        self.undo_record = b""
         self.used_ms = 0
-        self.used_order = 0  # a sequence number of the last use, to restore LRU order on load
+        self.used_order = 0  # higher means used more recently; restores the LRU order on load
         self.hash = 0
         # The replies stored for a retry, by the command's position in the batch. A command whose
         # position is missing was not executed. None means that this node has discarded all replies
         # of the batch to save memory.
         self.replies: dict[int, KeptReply] | None = {}
         self.replies_bytes = 0
-        # For each read whose reply was too large to store: a digest of the versions of its keys, by
-        # position in the batch. A retry may repeat the read if they are unchanged. Not saved to
-        # disk.
+        # If a read's reply is too large to store, a retry may run the read again, provided that its
+        # keys have not changed. To check that, this maps the read's position in the batch to a
+        # digest of its keys' versions. It is not saved to disk.
         self.read_versions: dict[int, bytes] | None = None
 
     def compute_hash(self) -> int:
-        """Return this session's contribution to the state hash. Kept replies are left out."""
+        """Return this session's part of the hash by which nodes compare their states.
+
+        The replies stored for retries are left out, because they may differ between nodes.
+        """
         head = _pack_for_hash(self.id, self.batch, self.attempt, self.done_count, self.settled_pop)
         return crc32(self.undo_record, crc32(head)) if self.undo_record else crc32(head)
 
     def to_row(self) -> bytes:
-        """Serialize everything but the id."""
+        """Serialize the session for saving. Its id is left out, because the row's id implies it."""
         progress = self.batch, self.attempt, self.done_count, self.used_ms, self.used_order
         head = _ROW.pack(*progress, self.settled_pop, self.replies is not None)
         kept = self.replies
@@ -200,10 +215,11 @@ def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
 
 
 def is_always_kept(reply: Sequence[bytes]) -> bool:
-    """Return whether a reply is short enough to be stored even if its batch is over the size limit.
+    """Return whether a reply is so short that it is always stored for a retry.
 
-    Errors get a higher limit than other replies. If a reply is dropped for its size, a retry tells
-    the client that the command was executed, which would be wrong for a command that failed.
+    Longer replies are dropped once a batch's replies exceed their size limit. A retry then reports
+    "executed, but the reply was not kept". That would be false for a command that failed, so error
+    replies may be longer than others.
     """
     is_error = all(part[:1] == b"-" for part in reply)
     return sum(map(len, reply)) <= (SHORT_ERROR_BYTES if is_error else SHORT_REPLY_BYTES)
@@ -214,7 +230,7 @@ def _size_bytes(reply: KeptReply) -> int:
 
 
 class BatchSessions:
-    """The table of batch sessions, in order of last use."""
+    """Each client's state for exactly-once retries (``BatchSession``), in order of last use."""
 
     def __init__(self, dirty: DirtyTracker[int]) -> None:
         self.floor = 0
@@ -223,10 +239,11 @@ class BatchSessions:
         self._dirty = dirty
         self._sessions: OrderedDict[int, BatchSession] = OrderedDict()
         self._used_order = 0
-        # The sessions that can still put back an acknowledged pop, least recently used first.
+        # The sessions whose last blocking pop can still be undone, least recently used first.
         self._with_undo_record: OrderedDict[int, BatchSession] = OrderedDict()
         self._undo_records_bytes = 0
-        # Local to this node: the sessions that have kept replies, the oldest batch first.
+        # The sessions that hold replies for a retry, ordered by the age of those replies, oldest
+        # first. This may differ between nodes.
         self._with_replies: OrderedDict[int, BatchSession] = OrderedDict()
         self._replies_bytes = 0
 
@@ -243,16 +260,17 @@ class BatchSessions:
         return self._sessions.get(session_id)
 
     def refusal(self, tag: BatchTag, now_ms: int) -> BatchExpiredError | ResumeError | None:
-        """Return None if the command with this tag may be executed, or else the error for it.
+        """Return None if the command identified by ``tag`` may be executed, or else the error.
 
-        A command is refused if its session has moved past it, or if its session may have been
-        dropped. So no command is executed twice.
+        A command is refused if its session has already seen that command, a later one, or a newer
+        attempt. It is also refused if its session may have been dropped. So no command is executed
+        twice.
         """
         session_id, batch, attempt, position, _ = tag
         if batch > max(self.floor, now_ms * _NS_PER_MS) + BATCH_SESSION_TTL_MS * _NS_PER_MS:
-            # Once a session is dropped, no new session may begin at or below its batch number
-            # (``floor``). Batch numbers are timestamps, so one far in the future would then lock
-            # out all other clients.
+            # Batch numbers are timestamps, and this one is far in the future. When a session is
+            # dropped, its batch number becomes the minimum for all new sessions (``floor``). This
+            # number would make that minimum so high that no other client could start a session.
             return ResumeError("the batch number is far ahead of cluster time: see ONCE HELLO")
         session = self._sessions.get(session_id)
         if session is None:
@@ -264,20 +282,21 @@ class BatchSessions:
         return None
 
     def are_independent(self, session_ids: Sequence[int]) -> bool:
-        """Return True if executing a command in one of these sessions can't get another refused.
+        """Return True if commands of these sessions can't cause each other to be refused.
 
-        That is not certain if a session is listed twice. Nor is it certain if the table would
-        overflow: an old session is then dropped, and new sessions with older batch numbers are
-        refused.
+        They can if a session is listed twice. They also can if the new sessions would exceed
+        BATCH_SESSIONS_MAX. An old session is then dropped, after which new sessions with lower
+        batch numbers are refused.
         """
         distinct = {*session_ids}
         new_count = sum(session_id not in self._sessions for session_id in distinct)
         return len(distinct) == len(session_ids) and len(self) + new_count <= BATCH_SESSIONS_MAX
 
     def fence(self, session_id: int, batch: int, attempt: int, now_ms: int) -> None:
-        """Begin a retry of a batch, so that commands of earlier attempts are refused from now on.
+        """Record that the client is retrying a batch of requests, in attempt number ``attempt``.
 
-        Raises BatchExpiredError or ResumeError if this attempt is itself refused.
+        From now on, delayed commands from its earlier attempts are refused. Raises
+        BatchExpiredError or ResumeError if this attempt is itself refused.
         """
         if refusal := self.refusal(BatchTag(session_id, batch, attempt, 2**16, 0), now_ms):
             raise refusal
@@ -292,10 +311,11 @@ class BatchSessions:
         *,
         bytes_max: float = math.inf,
     ) -> None:
-        """Record that ``count`` commands were executed, and store their reply for a retry.
+        """Record that a command was executed, and store its reply in case the client retries.
 
-        ``tag`` identifies the first command, and all had the same ``reply``. If the replies of all
-        sessions then exceed ``bytes_max`` or ALL_REPLIES_BYTES_MAX, the oldest are discarded.
+        With ``count``, this covers that many consecutive commands, starting at ``tag``, which all
+        returned ``reply``. If the replies of all sessions then exceed ``bytes_max`` or
+        ALL_REPLIES_BYTES_MAX, the oldest are discarded.
         """
         session_id, batch, attempt, position, _ = tag
         session = self._advance(session_id, batch, attempt, position + count, now_ms)
@@ -318,10 +338,10 @@ class BatchSessions:
             self._discard_replies(oldest)
 
     def keep_versions(self, tag: BatchTag, versions_digest: Callable[[], bytes | None]) -> None:
-        """Record the versions of a read's keys, if its reply was too large to store for a retry.
+        """If a read's reply was too large to store for a retry, store its keys' versions instead.
 
-        The retry can then run the read again, provided that the keys have not changed. Call this
-        after ``keep``.
+        A retry can then run the read again, provided that the keys have not changed. The read must
+        already have been recorded with the method ``keep``.
         """
         session = self._sessions[tag.session]
         is_too_large = (session.replies or {}).get(tag.position, ()) is None
@@ -332,7 +352,10 @@ class BatchSessions:
     def _advance(
         self, session_id: int, batch: int, attempt: int, done_count: int, now_ms: int
     ) -> BatchSession:
-        """Record how far a session has got, and mark it as just used. Creates a missing session."""
+        """Set a session's batch, attempt and count of executed commands, and mark it as just used.
+
+        Creates the session if it does not exist.
+        """
         self._touch(session_id)
         session = self._sessions.get(session_id)
         if session is None:
@@ -344,8 +367,9 @@ class BatchSessions:
             self._sessions.move_to_end(session_id)
         if session.undo_record:
             self._with_undo_record.move_to_end(session_id)
-            # A client pops in one batch, and acknowledges the pop in the next. Once a third batch
-            # begins, the client can no longer ask to put the element back, so drop the undo record.
+            # The client pops in batch A and acknowledges the element in batch B. It may ask to undo
+            # the pop only until it begins batch C. So when C begins, drop the saved copy of the
+            # element.
             if session.batch not in (batch, session.settled_pop):
                 self._discard_undo_record(session)
         # A client begins a new batch only when it has all replies to the last one, so drop those.
@@ -361,20 +385,25 @@ class BatchSessions:
         return session
 
     def is_pop_settled(self, session_id: int, batch: int) -> bool:
-        """Whether the blocking pop in this batch was acknowledged, or could not be undone."""
+        """Whether the cluster must no longer put back the element that was popped in ``batch``.
+
+        That is so once the client has acknowledged the element, or putting it back has failed.
+        """
         session = self._sessions.get(session_id)
         return session is not None and session.settled_pop == batch != 0
 
     def set_settled_pop(self, session_id: int, batch: int) -> None:
-        """Record that the blocking pop in this batch was acknowledged, or could not be undone.
+        """Record that the cluster must no longer put back the element popped in ``batch``.
 
-        A ``batch`` of 0 clears that mark. Either way, the session's undo record is discarded, so
-        the element that it holds can't be put back any more. Does nothing if the session does not
-        exist.
+        That is so once the client has acknowledged the element, or putting it back has failed. Pass
+        0 to record that there is no such pop.
+
+        Either way, any element that the session has saved for ONCE NACK is discarded. Does nothing
+        if the session does not exist.
         """
         if session := self._sessions.get(session_id):
-            # Call this before changing ``settled_pop``. It also announces the change to a save in
-            # progress, which must copy the session while it still has its old values.
+            # A save to disk may be in progress, and must copy the session before it changes.
+            # ``_discard_undo_record`` triggers that copy, so it must come before the assignment.
             self._discard_undo_record(session)
             session.settled_pop = batch
             self._update_hash(session)
@@ -382,11 +411,13 @@ class BatchSessions:
     def keep_undo_record(
         self, session_id: int, record: bytes, now_ms: int, *, bytes_max: int | None
     ) -> None:
-        """Store how to undo a pop that was just acknowledged, in case the client sends ONCE NACK.
+        """Save a just acknowledged pop's element, in case the client asks to put it back.
 
-        The oldest records of other sessions are discarded to make room. ``bytes_max`` limits the
-        size of all records if a memory limit is set. It must be the same on all nodes, because the
-        records are replicated state.
+        The client does that with ONCE NACK. The oldest records of other sessions are discarded to
+        make room.
+
+        ``bytes_max`` is a further limit on the size of all records, or None. All nodes must pass
+        the same value, because the records are replicated state.
         """
         session = self._sessions.get(session_id)
         if session is None or (bytes_max is not None and len(record) > bytes_max):
@@ -398,12 +429,12 @@ class BatchSessions:
         session.undo_record = record
         self._with_undo_record[session_id] = session
         self._undo_records_bytes += len(record)
-        # Mark the session as just used. After a restart, ``load`` orders the undo records by their
-        # sessions' last use, and must arrive at the same order as the nodes that kept running.
+        # Mark the session as just used. All nodes must discard old undo records in the same order,
+        # and a restarted node rebuilds that order from each session's last use.
         self._advance(session_id, session.batch, session.attempt, 0, now_ms)
 
     def undo_record(self, session_id: int, batch: int) -> bytes:
-        """Return how to undo the acknowledged pop in this batch; b"" if that is not kept."""
+        """Return the data needed to undo the blocking pop in ``batch``, or b"" if unavailable."""
         session = self._sessions.get(session_id)
         return session.undo_record if session and session.settled_pop == batch else b""
 
@@ -455,13 +486,20 @@ class BatchSessions:
         self.expires_ms = _NEVER_MS
 
     def drop_all(self) -> None:
-        """Drop all sessions. After a restore, they would not know what their clients did since."""
+        """Drop all sessions, after a restore from a backup.
+
+        The restored sessions lack the commands executed after the backup, so they could mistake a
+        retry for a new request.
+        """
         self.expire(_NEVER_MS)
 
     # ---- To the disk and back ----
 
     def row(self, row_id: int) -> SessionRow | None:
-        """Return the row to save under this id: a session, ``floor``, or None if it is unused."""
+        """Return what to save to disk under ``row_id``, or None if there is nothing.
+
+        Row FLOOR_ROW holds ``self.floor``. Each higher row holds one session.
+        """
         if row_id == FLOOR_ROW:
             return (row_id, _FLOOR.pack(self.floor)) if self.floor else None
         session = self._sessions.get(row_id - FLOOR_ROW)

@@ -61,17 +61,21 @@ def needs_dry_run(commands: Sequence[Argv], headroom_bytes: int) -> bool:
 
 
 def only_first_may_not_fit(keys: Keyspace, writes: Sequence[Write]) -> bool:
-    """Return whether all writes of a transaction but the first are sure to fit into memory.
+    """Return whether only a transaction's first write could exceed the memory limit.
 
-    No dry run is needed then, because the first write checks the memory limit itself before it
-    changes anything. This saves computing a ZUNIONSTORE twice if only DEL or EXPIRE follows it.
+    If so, the transaction needs no dry run: the first write checks the limit itself before it
+    changes anything. For example, ZUNIONSTORE followed by EXPIRE is then computed once, instead of
+    once in the dry run and again for real.
     """
     headroom_bytes = keys.blocks.memory_guard.bytes_max - keys.data_bytes
     return not needs_dry_run([argv for _, argv in writes[1:]], headroom_bytes)
 
 
 def check_transaction(keys: Keyspace, writes: Sequence[Write]) -> None:
-    """Raise OutOfMemoryError unless the writes fit under the current log entry's memory limit."""
+    """Raise OutOfMemoryError if a transaction's writes would exceed the memory limit.
+
+    The limit comes from the log entry that is being applied, so it is the same on all nodes.
+    """
     with DryRun(keys, keys.context.now_ms) as dry_run:
         dry_run.run(writes, keys.blocks.memory_guard.bytes_max, [argv for _, argv in writes])
 
@@ -79,7 +83,7 @@ def check_transaction(keys: Keyspace, writes: Sequence[Write]) -> None:
 class _RequestGuard(MemoryGuard):
     """Checks the memory limit for a whole transaction or script, not for each command alone.
 
-    A command's need includes all that the earlier commands have added.
+    Each command is charged for its own data plus all that the earlier commands have added.
     """
 
     start_bytes = 0  # the size of the data before the request
@@ -104,17 +108,18 @@ class DryRun:
         return self
 
     def __exit__(self, *_: object) -> None:
-        # If the writes did not fit, tell the real store how much memory they need. Eviction then
-        # makes room for the client's retry.
+        # If the dry run hit the memory limit, pass the amount of memory that it needed on to the
+        # store. Eviction then frees that much, so that the client's retry succeeds.
         self._store_guard.copy_wanted_from(self._guard)
         self._overlay.close()
 
     def run(self, writes: Sequence[Write], bytes_max: int, admitted: Sequence[Argv]) -> None:
-        """Execute the writes of one transaction or script on the overlay, to see whether they fit.
+        """Try a transaction's or script's writes on a scratch view of the store.
 
         Raises OutOfMemoryError if they grow the data beyond ``bytes_max``; 0 means no limit.
-        ``admitted`` are the commands that the client sent. The limit is raised by their size,
-        because the node checked that size when it accepted the request.
+
+        ``admitted`` are the commands as the client sent them. The node has already checked that it
+        has room for data of their size, so that size is allowed on top of ``bytes_max``.
         """
         context, databases, guard = self._overlay.context, self._overlay.databases, self._guard
         context.next_revision = context.revision + 1
@@ -131,7 +136,8 @@ class DryRun:
                 raise
             except KVError:
                 pass  # a command that fails changes nothing
-            # Most commands add little, and don't check the memory limit themselves. Their additions
-            # can add up, so check the total after the last write, and after each one like COPY.
+            # Most commands add little data, and don't check the memory limit themselves. But many
+            # small writes add up, so check the total after the last write. Also check after each
+            # command that can add much more than its arguments, such as COPY.
             if name in _AMPLIFYING or number == len(writes):
                 guard.require(keys.data_bytes, 0, 0, context.now_ms)

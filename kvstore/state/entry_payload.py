@@ -1,14 +1,19 @@
 """Encodes write commands, with their envelopes, as the payload of log entries.
 
-An entry is stored and committed whole, but each of its commands succeeds or fails alone. Each
-command has an *envelope*: its database, and its position in the client's session or batch session,
-by which a retry is recognized. The *cluster level*, the feature version that all members support,
-decides which formats may be written. There are four formats:
+An entry is stored and committed whole, but each of its commands succeeds or fails alone.
 
-- Format 4 holds many commands. After the header comes one *column* for each envelope field that
-  any command uses, and then the arguments. An entry of fast-path SETs instead has their batch
-  tags, if any, and then the SETs in RESP as the clients sent them. From level 9 on, the header
-  of client writes ends with their ACL revision. From level 10 on, their user's name may follow.
+Each command has an *envelope*, which holds its database number and any ids by which a retry is
+recognized. Those ids are a ``SessionTag`` for a command sent with SESSION DO, and a ``BatchTag``
+for a command sent with ONCE BATCH.
+
+The *cluster level*, the feature version that all members support, decides which formats may be
+written. There are four formats:
+
+- Format 4 holds many commands. After the header comes one array (*column*) for each envelope field
+  that any command uses, and then the arguments. An entry with only plain SETs instead has their
+  BatchTags, if any, and then the SETs in RESP as the clients sent them. From level 9 on, the header
+  of client writes ends with the version of the ACL against which they were checked. From level 10
+  on, their user's name may follow.
 - Format 3 holds many commands, without columns. Clusters below level 6 use it.
 - Format 2 holds one command of a client session. Clusters at level 1 use it.
 - Format 1 holds one command. The servers use it for their internal entries.
@@ -42,13 +47,13 @@ from kvstore.protocol.replies import Argv
 from kvstore.version import ENVELOPES_LEVEL
 from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 
-# The session's id, the command's serial, and the first serial whose reply the client has not
-# received yet.
+# Identifies a command in a client's exactly-once session: (the session's id, the command's sequence
+# number, the lowest sequence number that the client has no reply for yet).
 SessionTag = tuple[int, int, int]
 
 
-# An entry of plain SETs may combine the batches of several clients. Each batch is a *run*, given by
-# the BatchTag of its first SET and by its number of SETs.
+# One log entry may hold plain SETs from several clients. This has an item (a *run*) for each
+# client's consecutive SETs: the ``BatchTag`` that identifies the first SET, and the number of SETs.
 TaggedRuns = Sequence[tuple[BatchTag, int]]
 
 
@@ -57,13 +62,15 @@ class Envelope(NamedTuple):
 
     database: int = 0
     session_tag: SessionTag | None = None  # None if the command is not in a session
-    batch_tag: BatchTag | None = None  # None unless the command came in an ``ONCE BATCH``
+    # Identifies the command for exactly-once retries. It is None unless the client sent the command
+    # with ``ONCE BATCH``.
+    batch_tag: BatchTag | None = None
 
 
 Write = tuple[Envelope, Argv]
 
-# For each database, the envelope of commands that belong to no session. These objects are shared,
-# and most writes use the one for database 0.
+# For each database, an ``Envelope`` that has only the database's number. All commands without retry
+# ids share these objects.
 IN_DATABASE: Final = tuple(map(Envelope, range(DATABASES_MAX)))
 NO_ENVELOPE: Final = IN_DATABASE[0]
 
@@ -71,7 +78,8 @@ NO_ENVELOPE: Final = IN_DATABASE[0]
 _FORMAT_SINGLE: Final = 1
 # Format 1: the format number, now_ms and argc. Then come the length of each arg, and the args.
 _HEADER = struct.Struct(">BQI")
-_TIMESTAMP = struct.Struct(">Q")  # follows the format number, except in format 2
+# Every payload has its timestamp right after the first byte, except a payload of format 2.
+_TIMESTAMP = struct.Struct(">Q")
 _FORMAT_SINGLE_IN_SESSION: Final = 2
 # Format 2: the format number and a SessionTag, followed by a payload of format 1.
 _SESSION_HEADER = struct.Struct(">BQQQBQI")
@@ -80,30 +88,32 @@ _FORMAT_ENVELOPES: Final = 4
 # Formats 3 and 4: the format number, now_ms, the number of commands, and the total number of args.
 # Then come each command's argc, the length of each arg, and the args.
 _COMMANDS_HEADER = struct.Struct(">BQII")
-# In format 4, the header is followed by a byte of flags, called ``which``. Most flags announce a
-# *column*: an array with one value for each command, placed before the commands. The column
-# _DATABASES has each command's database, in one byte. The column _SESSIONS has each command's
-# SessionTag, or zeros if it has none.
+# In format 4, the header is followed by a byte of flags, which the code calls ``which``. Most flags
+# say that a certain array (a *column*) precedes the commands, with one value for each command. With
+# _DATABASES, there is an array of database numbers, one byte each. With _SESSIONS, there is an
+# array of SessionTags, with zeros for a command that has none.
 _DATABASES, _SESSIONS = 1, 2
-# This flag announces an array with each command's BatchTag, or zeros if the command has none. It
-# needs cluster level 8.
+# This flag says that the commands are preceded by an array of their ``BatchTag`` retry ids, with
+# zeros for a command that has none. All members must support level 8 (see ``kvstore/version.py``).
 _BATCH_TAGS: Final = 8
 # This flag says that all commands are plain SETs in database 0, outside any session. The rest of
 # the payload is those SETs in RESP, as the clients sent them.
 _SETS: Final = 4
-# Like _SETS, but the SETs belong to batch sessions. Before the RESP come the number of batches, and
-# for each batch the BatchTag of its first SET and its number of SETs.
+# Like _SETS, but the SETs have ids for exactly-once retries. The ids come first: the number of
+# client batches, and for each batch the ``BatchTag`` of its first SET and its number of SETs. The
+# SETs follow in RESP.
 _TAGGED_SETS: Final = 12
-# This flag says that the ACL revision under which the writes were authorized comes directly after
-# the byte of flags. It needs cluster level 9.
+# This flag says that the byte of flags is followed by an *ACL revision*: the version of the ACL
+# against which the writes were checked. All members must support level 9.
 _HAS_ACL_REVISION: Final = 16
 _WITH_ACL_REVISION = struct.Struct(">BQ")
-# This flag says that the ACL revision is followed by the user who sent the writes: the length of
-# the name, and the name. It needs cluster level 10.
+# This flag says that the payload names the user who sent the writes. The name's length and the name
+# follow the field of _HAS_ACL_REVISION. All members must support level 10.
 _HAS_USER: Final = 32
 _USER_LENGTH_BYTES: Final = 4
-# This flag says that the payload has a memory limit for its commands, before the per-command
-# arrays. It needs cluster level 9, and is never combined with _SETS.
+# This flag says that the payload has a memory limit for its commands. The limit precedes the arrays
+# of _DATABASES, _SESSIONS and _BATCH_TAGS. All members must support level 9. The flag is never
+# combined with _SETS.
 _HAS_MEMORY_LIMIT: Final = 128
 _MEMORY_LIMIT_BYTES: Final = 8
 _WHICH_AT: Final = _COMMANDS_HEADER.size  # the offset of the byte of flags
@@ -120,14 +130,16 @@ _RUN = struct.Struct(">QQHHBH")
 # ---- Envelopes as args --------------------------------------------------------------------------
 
 
-# The first argument of a command whose envelope is encoded as arguments is one of these.
+# A command's database and retry ids may be encoded as arguments in front of it, as in ``IN 3 SET k
+# v``. Such a prefix starts with one of these words.
 ENVELOPE_PREFIXES: Final = frozenset((b"IN", b"TAG", b"SESSION"))
 
 
 def split_envelope(argv: Argv, database: int = 0) -> Write:
-    """Strip the IN, TAG and SESSION DO prefixes from a command, and return (envelope, command).
+    """Separate a logged command from the prefixes that give its database and retry ids.
 
-    Raises ValueError for a malformed prefix.
+    For example, ``IN 3 SET k v`` becomes (Envelope(database=3), ``SET k v``). The other prefixes
+    are TAG and SESSION DO. Raises ValueError for a malformed prefix.
     """
     if argv[0] == b"IN":
         database, argv = int(argv[1]), argv[2:]
@@ -144,7 +156,10 @@ def split_envelope(argv: Argv, database: int = 0) -> Write:
 
 
 def inline_envelope(write: Write) -> Argv:
-    """The command with its envelope as prefix args: the inverse of ``split_envelope``."""
+    """Put a command's database and retry ids in front of it, as in ``IN 3 SET k v``.
+
+    This is the inverse of ``split_envelope``.
+    """
     (database, session_tag, batch_tag), argv = write
     if session_tag is not None:
         argv = [b"SESSION", b"DO", *(b"%d" % number for number in session_tag), *argv]
@@ -154,7 +169,7 @@ def inline_envelope(write: Write) -> Argv:
 
 
 def with_batch_tag(write: Write, tag: BatchTag | None) -> Write:
-    """The command with this tag in its envelope."""
+    """Return a copy of ``write`` whose ``batch_tag`` is ``tag``."""
     (database, session_tag, _), argv = write
     return Envelope(database, session_tag, tag), argv
 
@@ -165,8 +180,8 @@ def with_batch_tag(write: Write, tag: BatchTag | None) -> Write:
 def encode_payload(now_ms: int, argv: Argv) -> bytes:
     """Encode a timestamp and one validated command as ``Entry.data``.
 
-    If the command needs a database or a session, ``argv`` must already begin with a prefix such as
-    ``IN 3``: see ``inline_envelope``.
+    Any database number or session must already be encoded in ``argv``, as ``inline_envelope`` does.
+    For example, a SET in database 3 is ``IN 3 SET k v``.
     """
     argc = len(argv)
     if argc > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION" and argv[1].upper() == b"DO":
@@ -182,7 +197,7 @@ def encode_payload(now_ms: int, argv: Argv) -> bytes:
 
 
 def encode_argvs(now_ms: int, commands: Sequence[Argv]) -> bytes:
-    """Encode argument lists and their timestamp, in format 3."""
+    """Encode a timestamp and a list of commands. ``decode_argvs`` is the inverse."""
     return _encode(_FORMAT_COMMANDS, now_ms, commands)
 
 
@@ -205,12 +220,12 @@ def encode_batch(
 ) -> bytes:
     """Encode a timestamp and validated commands that are proposed together as ``Entry.data``.
 
-    ``acl_revision`` is the version of the ACL users against which the node checked the writes'
-    permissions. ``user`` is their user, if they all have the same. With these two, the store
-    refuses the writes if the permissions have changed meanwhile. ``memory_limit`` is the size up to
-    which the writes may grow the data.
-
-    ``acl_revision`` and ``memory_limit`` need cluster level 9, and ``user`` needs level 10.
+    - ``level`` is the feature version that all members support.
+    - ``acl_revision`` is the version of the ACL against which the writes were checked. The store
+      refuses the writes if permissions have changed since. It needs level 9.
+    - ``memory_limit`` is the size up to which the writes may grow the data. It needs level 9.
+    - ``user`` is the user who sent all the writes, if there is just one. The store then ignores
+      changes to other users' permissions. It needs level 10.
     """
     if level < ENVELOPES_LEVEL:
         return encode_argvs(now_ms, [*map(inline_envelope, writes)])
@@ -226,7 +241,11 @@ def encode_batch(
 
 
 def _encode_which(which: int, acl_revision: int | None, user: bytes) -> bytes:
-    """Encode a format 4 payload's byte of flags, then the ACL revision and user, if given."""
+    """Encode the fields after a payload's header: the flags, ``acl_revision`` and ``user``.
+
+    The last two are optional. If they are given, the flags that announce them are added to
+    ``which``.
+    """
     if acl_revision is None:
         return bytes((which,))
     if not user:
@@ -260,7 +279,8 @@ def pack_into_entries(
     """Encode ``writes`` into as few entries as possible, and yield each payload with its commands.
 
     The commands of one entry take at most SHARED_ENTRY_BYTES_MAX, unless it has only one command.
-    At cluster level 1, each command gets its own entry.
+    If ``level`` is 1, some member supports only one command per entry, so each command gets its
+    own.
     """
     if level == 1:
         yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
@@ -284,10 +304,10 @@ def pack_into_entries(
 
 
 def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
-    """Merge groups of fast-path SETs that are proposed together, and yield one group per entry.
+    """Combine several clients' plain SETs into few log entries, and yield each entry's SETs.
 
-    A merged group has at most SHARED_ENTRY_BYTES_MAX, but an input group is never split. The
-    cluster must have reached ENVELOPES_LEVEL.
+    An entry gets at most SHARED_ENTRY_BYTES_MAX, except that an item of ``groups`` is never split.
+    Use this only if all members support ENVELOPES_LEVEL.
     """
     begin = size_bytes = 0
     for end, group in enumerate(groups):
@@ -302,10 +322,11 @@ def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSet
 def merge_tagged_sets(
     groups: Sequence[tuple[BatchTag, FastPathSets]],
 ) -> Iterator[tuple[FastPathSets, TaggedRuns]]:
-    """Like ``merge_fast_path_sets``, for SETs that carry a BatchTag so that they can be retried.
+    """Like ``merge_fast_path_sets``, for SETs that have ids for exactly-once retries.
 
-    Each input group is one client's batch, with the tag of its first SET. For each log entry, this
-    yields the merged SETs, and the tag and length of each batch among them.
+    Each item of ``groups`` is (the id of the first SET, one client's SETs). For each log entry,
+    this yields the combined SETs, and a list of (the id of the first SET, the number of SETs) for
+    each client in it.
     """
     rest = iter(groups)
     for merged in merge_fast_path_sets([sets for _, sets in groups]):
@@ -326,8 +347,8 @@ def encode_set_commands(
 ) -> bytes:
     """Encode plain ``SET key value`` requests as ``Entry.data``, keeping their RESP bytes.
 
-    If the SETs belong to batch sessions, ``runs`` has each batch's first tag and its number of
-    SETs.
+    ``runs`` is given if the SETs have ids for exactly-once retries. For each client's consecutive
+    SETs, it has the id of the first SET and the number of SETs.
     """
     count = len(sets.keys)
     header = _COMMANDS_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
@@ -339,7 +360,10 @@ def encode_set_commands(
 
 
 def with_timestamp(data: bytes, now_ms: int) -> bytes:
-    """Replace a payload's timestamp. The payload must not have format 2."""
+    """Replace a payload's timestamp.
+
+    This does not work for _FORMAT_SINGLE_IN_SESSION, which has its timestamp at another offset.
+    """
     return b"".join((data[:1], _TIMESTAMP.pack(now_ms), data[1 + _TIMESTAMP.size :]))
 
 
@@ -361,9 +385,10 @@ def payload_timestamp(data: bytes) -> int:
 
 
 def payload_acl_revision(data: bytes) -> int | None:
-    """Decode only the ACL revision under which the entry's writes were authorized.
+    """Return the version of the ACL against which a log entry's writes were checked.
 
-    Returns None if the payload has none, as in the entries that the servers propose themselves.
+    The rest of the payload is not decoded. Returns None if the payload has no such version, as in
+    the entries that the servers propose themselves.
     """
     is_whole = len(data) >= _USER_AT
     if is_whole and data[0] == _FORMAT_ENVELOPES and data[_WHICH_AT] & _HAS_ACL_REVISION:
@@ -373,7 +398,10 @@ def payload_acl_revision(data: bytes) -> int | None:
 
 
 def payload_user(data: bytes) -> bytes:
-    """Decode only the user of a payload that has an ACL revision; empty if it names none."""
+    """Return the name of the user who sent a log entry's writes, or b"" if it is not recorded.
+
+    Call this only if ``payload_acl_revision`` is not None for the payload.
+    """
     return data[_USER_AT + _USER_LENGTH_BYTES : _decode_which(data)[1]]
 
 
@@ -386,9 +414,10 @@ def payload_memory_limit(data: bytes) -> int:
 
 
 def _decode_which(data: bytes) -> tuple[int, int]:
-    """Return the flags of a format 4 payload, and the offset just after its ACL revision and user.
+    """Return a payload's flags, and the offset after the optional ACL version and user name.
 
-    The two flags that announce those optional fields are cleared in the result.
+    The payload must have _FORMAT_ENVELOPES. The returned flags never include _HAS_ACL_REVISION or
+    _HAS_USER.
     """
     if not (which := data[_WHICH_AT]) & _HAS_ACL_REVISION:
         return which, _WHICH_AT + 1
@@ -403,8 +432,8 @@ def decode_set_commands(
 ) -> tuple[int, FastPathSets, TaggedRuns] | None:
     """Decode the output of ``encode_set_commands``. Returns None for any other payload.
 
-    ``known`` caches SETs that are already parsed, keyed by their bytes. A cache hit is removed from
-    it.
+    ``known`` maps RESP bytes to their parsed SETs. If it has this payload's SETs, they are not
+    parsed again, and their entry is removed from ``known``.
     """
     if len(data) <= _WHICH_AT or data[0] != _FORMAT_ENVELOPES or not data[_WHICH_AT] & _SETS:
         return None
@@ -427,7 +456,7 @@ def decode_set_commands(
 
 
 def _decode_runs(data: bytes, at: int) -> tuple[TaggedRuns, int]:
-    """Decode the list of (first BatchTag, number of SETs) at ``at``, and return it with its end.
+    """Decode the ``TaggedRuns`` at offset ``at``. Return them, and the offset after them.
 
     The list is empty if the data is truncated.
     """
@@ -439,9 +468,10 @@ def _decode_runs(data: bytes, at: int) -> tuple[TaggedRuns, int]:
 
 
 def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
-    """Decode a payload into its timestamp, and the commands with their envelopes.
+    """Decode a log entry's payload into its timestamp and its commands.
 
-    Raises ValueError if the payload is malformed, or has an unknown format or column.
+    Each command comes with an ``Envelope``, which has its database and retry ids. Raises ValueError
+    if the payload is malformed, or has a format or flag that this version does not know.
     """
     if len(data) <= _WHICH_AT or data[0] != _FORMAT_ENVELOPES:
         now_ms, commands = decode_argvs(data)

@@ -1,23 +1,26 @@
 """The log commands for scripts that a secondary forwards to the primary.
 
-A *script request* is one or more EVALs or the like from a secondary's client, identified by a name.
-The secondary can forward it in two ways. If it sends the request directly to the primary, the
-primary logs only the result:
+A *script request* is one or more EVALs or the like from a secondary's client. Each request has a
+unique name. The secondary can forward it in two ways.
 
-    REPLY name has-written calls reply*          the replies, in the same entry as the writes
+Normally the secondary sends the request directly to the primary. The primary runs it, and logs the
+writes together with this command:
 
-REPLY changes no state, so the store can't detect a duplicate. The primary must log it at most once
-(``kvstore/scripts/forward_receiver.py``).
+    REPLY name has-written calls reply*
 
-If the secondary writes the request to the log (``kvstore/scripts/forward_by_log.py``), the request
-waits in the replicated state until a primary answers it:
+``reply*`` are the replies for the client, and ``calls`` are the commands that the scripts called,
+for MONITOR. The store keeps no record of such a request, so it would not notice if the request were
+logged twice. The primary must prevent that (``kvstore/scripts/forward_receiver.py``).
 
-    JOB name text                                a script request from a client of another node
-    CALLED name text                             the commands that its scripts called, if requested
-    ANSWER name count reply* (EXEC's args)       the request's replies and its writes
+Alternatively the secondary writes the request to the log (``kvstore/scripts/forward_by_log.py``).
+That takes these commands:
 
-CALLED precedes ANSWER in the same transaction. ``ForwardedScriptTable`` applies these commands,
-under the store lock.
+    JOB name text                            stores the request until a primary answers it
+    CALLED name text                         has the commands that its scripts called, for MONITOR
+    ANSWER name count reply* (EXEC's args)   removes the request, and has its replies and writes
+
+The secondary logs JOB. The primary logs CALLED, if needed, and then ANSWER in the same transaction.
+``ForwardedScriptTable`` applies these commands, under the store lock.
 """
 
 from __future__ import annotations
@@ -46,13 +49,16 @@ def encode_script_reply(
 def encode_script_result(
     name: bytes, replies: Sequence[bytes], writes: Sequence[Write] = ()
 ) -> Argv:
-    """Build the ANSWER command for a script request."""
+    """Build the log command (ANSWER) with the replies and writes of a forwarded script."""
     done = encode_exec(writes) if writes else ()
     return [b"ANSWER", name, b"%d" % len(replies), *replies, *done]
 
 
 def decode_script_result(argv: Argv) -> tuple[Sequence[bytes], Argv]:
-    """Split an ANSWER into its replies and the EXEC with the script's writes, which may be empty."""
+    """Split the output of ``encode_script_result`` into the replies and the writes.
+
+    The writes have the form of one EXEC command, or are an empty list if there are none.
+    """
     end = 3 + int(argv[2])
     return argv[3:end], argv[end:]
 
@@ -65,42 +71,48 @@ class _Store(Protocol):
 
 
 class ForwardedScriptTable:
-    """Reports the results of forwarded scripts, and holds the requests that wait in the state."""
+    """Applies the log commands for scripts that secondaries forward to the primary.
+
+    It stores each request until the primary answers it, and passes the results on to this node.
+    """
 
     def __init__(self, store: _Store, system: SystemKeyspace) -> None:
         # A weak reference, because a cycle would keep a replaced store in memory.
         self._store: _Store = proxy(store)
         self._system = system
-        # The requests that wait for the primary, by name. The store shares this dict, so it must
-        # never be replaced by another one.
+        # The scripts that secondaries have forwarded through the log, and that the primary has not
+        # answered yet. The keys are the requests' unique names. The store shares this dict, so it
+        # must never be replaced by another one.
         self.requests: dict[bytes, bytes] = {}
-        # The commands that each request's scripts have called, by request name. A CALLED entry
-        # stores them here, and the ANSWER that follows reports them.
+        # For MONITOR: the commands that each forwarded request's scripts have called. They arrive
+        # in the log just before the request's result, and wait here to be reported with it.
         self._calls: dict[bytes, bytes] = {}
 
     def commands(self) -> dict[bytes, CommandFunction]:
-        """Return the handlers of this table's log commands.
+        """Return the functions that apply the log commands for forwarded scripts.
 
-        ANSWER is not among them. The store applies it, and calls ``complete``.
+        The command with a script's result (ANSWER) is missing, because it contains writes. The
+        store executes those itself, and calls the method ``complete``.
         """
         return {b"REPLY": self._apply_reply, b"JOB": self._apply_job, b"CALLED": self._apply_called}
 
     def load(self) -> None:
-        """Rebuild ``requests`` from the system keys, after those have been loaded."""
+        """Rebuild the dict ``requests`` from the saved state, once that has been loaded."""
         for name in self._system.suffixes(SCRIPT_REQUEST):
             if text := self._system.text_of(SCRIPT_REQUEST + name):
                 self.requests[name] = text
 
     def drop_all(self) -> None:
-        """Delete all requests, without an answer."""
+        """Delete all forwarded script requests that are still unanswered. They will never run."""
         for name in [*self.requests]:
             self._set_request(name, b"")
 
     def complete(self, answer: Argv) -> Argv:
         """Apply ANSWER, the log command with which the primary finishes a forwarded script.
 
-        Removes the waiting request, and queues its replies for this node's observers. Returns an
-        EXEC with the script's writes for the caller to execute, or an empty list if there are none.
+        Deletes the stored request, and reports the replies to this node, in case the client is
+        connected here. Returns an EXEC with the script's writes for the caller to execute, or an
+        empty list if there are none.
         """
         name, store = answer[1], self._store
         replies, written = decode_script_result(answer)
@@ -119,13 +131,13 @@ class ForwardedScriptTable:
         return OK
 
     def _apply_job(self, keys: Keyspace, argv: Argv) -> Reply:
-        """JOB: store a script request until a primary answers it."""
+        """Apply the log command JOB, which stores a secondary's script for the primary to run."""
         _, name, text = argv
         self._set_request(name, text)
         return OK
 
     def _apply_called(self, keys: Keyspace, argv: Argv) -> Reply:
-        """CALLED: remember which commands a request's scripts called, until its ANSWER is applied."""
+        """Remember which commands a forwarded script called, to report them with its result."""
         if argv[1] in self.requests:
             self._calls[argv[1]] = argv[2]
         return OK

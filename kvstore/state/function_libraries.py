@@ -121,7 +121,7 @@ def library_body(code: bytes) -> bytes:
 
 
 def encode_functions(functions: Iterable[Function]) -> bytes:
-    """Encode a library's functions, for the process that runs Lua to send them to the node."""
+    """Encode a library's list of functions, which the Lua subprocess sends to the server."""
     return encode_argvs(0, [*map(_function_to_args, functions)])
 
 

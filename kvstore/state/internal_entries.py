@@ -38,7 +38,8 @@ from raft.core.messages import PeerVersion
 
 # The most keys in one PURGE. Applying it takes a few milliseconds, during which all clients wait.
 PURGE_KEYS_MAX: Final = 500
-# A system key: the member id of the advertised master (``kvstore/server_commands/advertised_master.py``).
+# The key of a replicated value: the member id of the node that Redis clients are told is the
+# master. That need not be the Raft leader (``kvstore/server_commands/advertised_master.py``).
 ADVERTISED_MASTER: Final = b"announced master"
 
 
@@ -72,14 +73,15 @@ def due_payloads(
     *,
     keys_max: int = PURGE_KEYS_MAX,
 ) -> Sequence[bytes]:
-    """Return the payloads of the internal entries that the primary should propose now.
+    """Return the payloads of the housekeeping entries that the primary should propose now.
 
-    If ``new_master`` is given, an entry advertises it to Redis clients. About ``keys_max`` expired
-    keys are purged at most, divided evenly among the databases. The caller holds the store lock.
+    These entries delete expired keys, for example: roughly ``keys_max`` at most, divided evenly
+    among the databases. If ``new_master`` is given, one entry makes it the node that Redis clients
+    are told is the master. The caller holds the store lock.
     """
     if not node.cluster_clock.is_synchronized:
-        # A new primary knows the cluster time only once it has applied its log. Until then, it
-        # can't give an entry a timestamp.
+        # Each entry needs a timestamp. A new primary continues the cluster's clock from the
+        # timestamps in its log, so it must apply that log first.
         return ()
     now_ms = node.cluster_clock.now_ms()
     payloads = [
@@ -109,9 +111,9 @@ def _split_for_purges(pairs: Sequence[tuple[bytes, int]]) -> Iterable[Sequence[t
 
 
 def advertise_master_request(store: KeyValueStore, master: MemberId) -> list[bytes]:
-    """Build the command that advertises ``master`` to Redis clients.
+    """Build the command that makes ``master`` the node that Redis clients see as the master.
 
-    It is a compare-and-set, so it has no effect if another master is advertised first.
+    It is a compare-and-set, so it has no effect if a competing change is committed first.
     """
     version = store.system_version(ADVERTISED_MASTER)
     return [b"SYSTEM", ADVERTISED_MASTER, b"%d" % version, master.encode()]
@@ -126,7 +128,10 @@ def purge_request(pairs: Iterable[tuple[bytes, int]]) -> list[bytes]:
 
 
 def due_level_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
-    """A LEVEL entry, if all members support a higher level than the cluster level."""
+    """Return an entry that raises the cluster's feature level, if all members support more.
+
+    The list is empty otherwise.
+    """
     if store.cluster_level.level == PROGRAM.level:
         return []
     lowest = min((PROGRAM, *node.peers.versions()), key=lambda each: each.level)
@@ -137,10 +142,10 @@ def due_level_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
 
 
 def due_clock_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
-    """Return a CLOCK entry if the members' wall clocks have moved relative to cluster time.
+    """Return an entry that updates the clock offset, if the members' wall clocks have shifted.
 
-    Cluster time is the steady clock by which TTLs count. The entry sets a new offset from it to
-    Unix time.
+    TTLs count by *cluster time*, a steady clock that nobody can set. The offset is the difference
+    between Unix time and cluster time.
     """
     if store.cluster_level.level == 1:
         return []
@@ -163,7 +168,10 @@ _PEER_AUTH_REQUEST: Final = (b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes")
 
 
 def due_node_numbers_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
-    """The entry that assigns a node number to each member that has none."""
+    """Return an entry that gives a small number to each member that has none, or else [].
+
+    These numbers make client ids unique across the cluster.
+    """
     if store.cluster_level.level < NODE_NUMBERS_LEVEL:
         return []
     numbers = decode_node_numbers(store.system_value(NODE_NUMBERS))
@@ -180,12 +188,13 @@ def bootstrap_payloads(
 ) -> list[bytes]:
     """Return the first entries of a cluster that is bootstrapped at Unix time ``now_ns``.
 
-    The cluster's revisions start at the Unix time in microseconds. So, if the clock is right, they
-    are higher than those of any earlier cluster with the same data. They are still small enough to
-    be exact in JavaScript.
+    A cluster that is restored from a backup must not reuse the old cluster's revisions (write
+    counter values). So revisions start at the Unix time in microseconds. If the clock is right,
+    that is higher than the old cluster can have counted. Such numbers are still small enough to be
+    exact in JavaScript.
     """
-    # The state's clock never goes back, so timestamp 0 leaves a restored state at the time of its
-    # backup.
+    # The state's clock never goes back, so a timestamp of 0 does not change it. Use 0 after a
+    # restore, to leave the clock at the time of the backup.
     timestamp_ms = 0 if is_restored else now_ns // 1_000_000
     level, version, _ = PROGRAM
     payloads = [
@@ -193,8 +202,8 @@ def bootstrap_payloads(
         encode_payload(timestamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),
         encode_payload(timestamp_ms, _PEER_AUTH_REQUEST),
     ]
-    # The SYSTEM command sets the number of databases only if none is stored (version 0). So a state
-    # that was restored from a backup keeps the number that it has stored.
+    # This is a compare-and-set that expects version 0, so it sets the number of databases only if
+    # none is stored yet. A state that was restored from a backup keeps its own number.
     if databases > DATABASES:
         request = [b"SYSTEM", DATABASE_COUNT, b"0", b"%d" % databases]
         payloads.append(encode_payload(timestamp_ms, request))
@@ -204,9 +213,10 @@ def bootstrap_payloads(
 def empty_state_payloads(now_ns: int, databases: int) -> list[bytes]:
     """Return the entries that prepare an empty state, so that Redis' files can be loaded into it.
 
-    They are those of ``bootstrap_payloads``, except the one that sets PEER_AUTH_REQUIRED. That
-    entry marks the end of the bootstrap: ACL users set before it count as the cluster's initial
-    users. So it is left for the real bootstrap, which follows the loading.
+    These are the entries of ``bootstrap_payloads``, without the one that marks the end of the
+    bootstrap (PEER_AUTH_REQUIRED). Only ACL users that are created before that mark count as the
+    cluster's initial users. So the mark is written later, by the real bootstrap that follows the
+    loading.
     """
     level, renew, _, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
     return [level, renew, *others]

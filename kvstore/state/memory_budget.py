@@ -1,13 +1,14 @@
 """How ``--max-memory`` is divided between the data and a node's caches and buffers.
 
-As in Redis, ``--max-memory`` covers the whole process. A node computes its use by counting the data
-and adding the maximum overhead. It can't use the resident size, because memory that deletes have
-freed stays with the process until it is defragmented. A node that evicted keys by its resident size
-would delete everything.
+As in Redis, ``--max-memory`` covers the whole process. A node computes its memory use as the size
+of its data, plus the most that the rest of the process can need. It can't use the resident size,
+because memory that deletes have freed stays with the process until it is defragmented. A node that
+evicted keys by its resident size would delete everything.
 
-Each buffer that fills only under load gets a share of the limit: a ``_SHARE`` of 16 means one
-sixteenth. Together these buffers fit into the margin that the manual allows above the limit
-(docs/adr/0036).
+Some buffers fill only under load. Each is limited to a fraction of ``--max-memory``, which a
+constant named ``..._SHARE`` gives as a divisor: 16 means one sixteenth. The manual says that the
+process may exceed ``--max-memory`` by a quarter under load, and these buffers together fit into
+that quarter (docs/adr/0036).
 """
 
 from __future__ import annotations
@@ -36,26 +37,29 @@ _CACHE_SHARE: Final = 16
 # A compaction uses three page caches: for the state file, for its copy, and for sorting.
 _CACHES_COUNT: Final = 3
 # The size limit for the history of recent key changes, which the FOLLOW command replays to clients.
-# The history mostly refers to the same value objects as the keys do, so it really needs less.
+# The history's real memory use is lower, because it shares most values with the keyspace.
 RECENT_BYTES_MAX: Final = 32 << 20
 _RECENT_SHARE: Final = 32
-# A --max-memory up to this size is too small for a whole process, so it limits only the data. Above
-# this size, the data gets an eighth of each further byte, and the rest goes toward the process's
-# overhead. From 158 MiB on, the limit covers the data and all of the overhead.
+# A --max-memory up to this size is too small for a whole process, so the data may use all of it,
+# and the process's overhead comes on top. Above this size, the data limit grows by only 1 MiB for
+# every 8 MiB of --max-memory. At 158 MiB, the difference has become large enough for all of the
+# overhead.
 _DATA_ONLY_BYTES_MAX: Final = 82 << 20
 _TRANSITION_SHARE: Final = 8
-_MARGIN_SHARE: Final = 4  # the margin above the limit, for buffers that fill under load
+_MARGIN_SHARE: Final = 4  # under load, the process may exceed --max-memory by a quarter
 # The cache of Raft log entries gets 1/64 of --max-memory. While a node is slow to apply entries,
 # the cache may grow to ``raft.core.log.UNAPPLIED_FACTOR`` times that size.
 _LOG_SHARE: Final = 64
-# Requests in flight. The share is small because a request is in memory in several copies.
+# Requests in flight get 1/64 of --max-memory. That is little, because each request is in memory in
+# several copies.
 _REQUESTS_SHARE: Final = 64
 _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
-# Queue workers may exceed the data limit by at most a quarter of --max-memory. This matters only
-# for a tiny limit, where their usual 8 MiB could be more than all the data.
+# Job queue workers may add some data beyond the data limit, so that they can drain a full node.
+# That allowance is at most a quarter of --max-memory. The cap matters only for a tiny --max-memory,
+# because the allowance would otherwise be at least 8 MiB.
 _RESERVE_SHARE: Final = 4
 _BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
 
@@ -100,9 +104,9 @@ def save_bytes_max(memory_bytes_max: int) -> int:
 
 
 def kept_replies_bytes_max(memory_bytes_max: int) -> int:
-    """Return the size limit for the replies that are stored for retries of ``ONCE BATCH``.
+    """Return the size limit for the replies that are stored in case clients retry.
 
-    These replies count as data, so without a limit they could crowd out the keys.
+    These replies count toward the same memory limit as the keys, and must not crowd them out.
     """
     return _buffer_bytes(memory_bytes_max, _SAVE_SHARE)
 
@@ -125,19 +129,26 @@ def data_bytes_max(memory_bytes_max: int) -> int:
 
 
 def covers_process(memory_bytes_max: int) -> bool:
-    """Whether this ``--max-memory`` has room for all of a node's overhead beside the data."""
+    """Whether this ``--max-memory`` is large enough to cover the whole process.
+
+    A small value limits only the data, and the interpreter and caches come on top.
+    """
     return data_bytes_max(memory_bytes_max) + _overhead_bytes(memory_bytes_max) <= memory_bytes_max
 
 
 def command_margin_bytes(memory_bytes_max: int) -> int:
-    """Return how far a running write, with its temporary copies, may exceed the data limit."""
+    """Return how much memory beyond the data limit one write may use while it executes.
+
+    This includes the write's temporary copies of values.
+    """
     return max(memory_bytes_max // _COMMAND_SHARE, _COMMAND_BYTES_MIN)
 
 
 def consumer_reserve_bytes(memory_bytes_max: int) -> int:
-    """Return by how many bytes a queue worker may exceed the data limit, to put a job back.
+    """Return how many bytes beyond the data limit a job queue's worker may write.
 
-    This is at most half of ``command_margin_bytes``, and does not come on top of it.
+    A worker needs that to requeue a job on a full node. These bytes are part of
+    ``command_margin_bytes``, and at most half of it.
     """
     return min(memory_bytes_max // _RESERVE_SHARE, command_margin_bytes(memory_bytes_max) // 2)
 

@@ -30,8 +30,8 @@ from kvstore.state.local.slow_log import SlowLogEntry, truncated_arg, truncated_
 from kvstore.statistics.recent import WINDOW_S, Interval, RequestSample
 from raft.util.json_input import parse_json
 
-# The most rows in each list of a node's summary. TOP shows fewer, but it first adds up the rows of
-# all nodes, and drops those that the user may not see.
+# The most rows in each list that a node reports for TOP. This is more than TOP shows, because TOP
+# picks its rows only after merging all nodes' lists and removing what the user may not see.
 ROWS_MAX: Final = 100
 # How far back to look in the slow log. The status page's chart covers the same time.
 SLOW_LOG_S: Final = 3600
@@ -48,7 +48,7 @@ class Summary(TypedDict):
 
     node: NodeSummary
     window_s: float
-    # This field is sent only for nodes of version 0.8.0, which still read it.
+    # Only nodes of version 0.8.0 read this field. It is sent for their sake.
     is_disk_stuck: bool
     # For each command: (name, number of calls, total seconds).
     commands: list[tuple[str, int, float]]

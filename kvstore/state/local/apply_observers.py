@@ -1,18 +1,20 @@
 """Observers: the only way in which a node's subsystems learn what the log has changed.
 
 Rule 1: a *write* is one command or a whole transaction. An observer is notified of each of its
-commands, and then once of its end. There is no "begin" notification, so an error can't leave a
-"begin" without its "end". Reads never reach an observer.
+commands, and then once of its end. The start of a write is not announced, because an error could
+then leave an observer with a start but no end. Reads never reach an observer.
 
-Rule 2: after each call of ``apply``, the *subscribed* observers get one ``AppliedChanges`` record,
-with keyspace events, script results and the like. An observer subscribes only while it has clients
-to serve, so that an idle one costs nothing. It subscribes before it reads the state or proposes a
-write, so that it misses no entry. An observer of writes is always subscribed.
+Rule 2: an observer is *added* once, and can then *subscribe* and unsubscribe at any time. After
+each call of ``apply``, the subscribed observers get one ``AppliedChanges`` record, with keyspace
+events, script results and the like. An observer subscribes only while it has clients to serve, so
+that an idle one costs nothing. It subscribes before it reads the state or proposes a write, so that
+it misses no entry. An observer of writes is always subscribed.
 
 Rule 3: after a rare event, such as a snapshot, a new term or a changed system key, that record goes
 to all observers, subscribed or not. The hooks for the changed system keys are called first.
 
-Rule 4: observers are notified in the order in which they were added, not in which they subscribed.
+Rule 4: observers are notified in the order in which they were added. When they subscribed does not
+matter.
 
 Rule 5: observers belong to the node (``kvstore/state/local/local_state.py``), so they survive when
 a snapshot replaces the store.
@@ -86,9 +88,10 @@ class AppliedChanges:
 
     @property
     def has_rare_news(self) -> bool:
-        """Whether something rare happened, such as a snapshot or a new term.
+        """Whether something infrequent has happened, such as a snapshot or a new term.
 
-        All observers must then be notified, even those that have unsubscribed for lack of clients.
+        Observers without clients normally get no notifications, but they must be told of such
+        events.
         """
         return bool(
             self.is_snapshot or self.is_new_term or self.system_keys or self.has_script_requests
@@ -122,9 +125,9 @@ class ApplyObserver:
     def observes_writes(self) -> bool:
         """Return whether to call ``on_sets``, ``on_command`` and ``on_write_end`` from now on.
 
-        The store asks when an observer is added or removed, after installing a snapshot, and after
-        a system key has changed. So if the answer depends on a system key, it changes at the same
-        command on all nodes.
+        The store asks when an observer is added or removed, and after installing a snapshot. It
+        also asks after each change to a *system key*, a replicated setting. So an observer that is
+        switched on by such a setting starts at the same command on all nodes.
         """
         return False
 
@@ -195,7 +198,7 @@ def notify_observers(
     for observer in observers:
         try:
             notify(observer)
-        except Exception:  # a bug; only this observer loses its state
+        except Exception:  # a bug in this observer; reset it, and go on with the others
             log.exception(
                 "%s failed at an entry of the log, and starts again", type(observer).__name__
             )

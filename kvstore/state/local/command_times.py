@@ -9,12 +9,12 @@ from typing import Final
 from kvstore.commands.registry import command_name
 
 MEAN_WEIGHT: Final = 1 / 32  # the weight of the newest call in a moving average
-# If a command's average time is above LONG_MEAN_S, its newest call gets this higher weight. A high
-# average makes the fair queue delay the command, so it must fall quickly if one slow call caused
-# it.
+# A command with a high average time is made to wait behind other clients' commands. One slow call
+# must not have that effect for long. So an average above LONG_MEAN_S adapts faster: the newest call
+# gets the weight LONG_MEAN_WEIGHT.
 LONG_MEAN_S, LONG_MEAN_WEIGHT = 0.002, 1 / 4
-# An average is dropped when its command has not been called for this long, or for twice the average
-# if that is longer.
+# Forget a command's average time if the command has not been called for this long. For a very slow
+# command, wait for twice its average time instead.
 MEAN_AGE_S: Final = 1.0
 
 
@@ -30,10 +30,12 @@ class CommandTimes:
         # Whether the times of applied log entries go into ``totals_s``. Every node applies the same
         # commands, so only the primary counts them.
         self.counts_applied = True
-        # The moving average time of each write command and script. Secondaries keep it too.
+        # The moving average time of each write command and script. Unlike ``totals_s``, it is
+        # updated on every node.
         self.means_s: dict[bytes, float] = {}
-        # Since when each command's average has been unchanged, keyed by (name, average).
-        # ``expire_means`` takes an unchanged average to mean that the command was not called.
+        # Maps (command name, its average) to the time when that average was first seen. Each call
+        # changes the average, so this tells ``expire_means`` how long a command has not been
+        # called.
         self._unchanged_since_s: dict[tuple[bytes, float], float] = {}
 
     def update_mean(self, name: bytes, took_s: float) -> None:
@@ -44,7 +46,8 @@ class CommandTimes:
     def expire_means(self, now_s: float) -> None:
         """Drop the average time of each command that has not been called for a while.
 
-        For example, a node that is no longer the primary stops running most scripts.
+        Such an average may be outdated. For example, it may date from when this node was the
+        primary, and ran all scripts.
         """
         previous, self._unchanged_since_s = self._unchanged_since_s, {}
         for name, mean_s in self.means_s.copy().items():

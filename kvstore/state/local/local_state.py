@@ -35,12 +35,13 @@ class LocalState(LocalKeyState):
         super().__init__()
         # These two lists are never changed in place. They are replaced, under the store lock.
         self.observers: Sequence[ApplyObserver] = ()
-        self.write_observers: Sequence[ApplyObserver] = ()  # the observers that want writes
+        # Those of ``observers`` that are notified of every write command.
+        self.write_observers: Sequence[ApplyObserver] = ()
         self._lock = threading.Lock()  # guards changes to _subscribed and subscribers
         self._subscribed: set[ApplyObserver] = set()
-        # The observers whose ``on_applied`` is called after every apply: those that have
-        # subscribed, and all of ``write_observers``. They are in the same order as in
-        # ``observers``.
+        # Those of ``observers`` whose ``on_applied`` is called after every apply, in the same
+        # order. An observer is included if it has asked for that with ``set_subscribed``, or is in
+        # ``write_observers``.
         self.subscribers: Sequence[ApplyObserver] = ()
         self.system_key_hooks = SystemKeyHooks()
         # The keys that the current command has modified. Filled only if there are write observers.
@@ -55,9 +56,9 @@ class LocalState(LocalKeyState):
         # The size limit for the replies that are stored for retries of ``ONCE BATCH``. It is
         # derived from --max-memory.
         self.kept_replies_bytes_max = math.inf
-        # The entries that this node has proposed, in decoded form. ``decoded_writes`` has results
-        # of ``decode_payload``, keyed by the payload. ``decoded_sets`` has parsed fast-path SETs,
-        # keyed by their bytes.
+        # Two caches that save decoding the entries that this node has proposed itself.
+        # ``decoded_writes`` maps a payload to the result of ``decode_payload``. ``decoded_sets``
+        # maps the RESP bytes of plain SETs to their parsed form.
         self.decoded_writes: dict[bytes, tuple[int, Sequence[tuple[Any, Argv]]]] = {}
         self.decoded_sets: dict[bytes, FastPathSets] = {}
 
@@ -89,15 +90,15 @@ class LocalState(LocalKeyState):
         The caller must not hold the store lock.
         """
         if changes.has_rare_news:
-            # The hooks come first, so that a client that has just lost a permission gets nothing
-            # more from an observer.
+            # Run the hooks first, because they put ACL changes into effect. Otherwise an observer
+            # could still send a notification to a client that has just lost its permission.
             self.system_key_hooks.dispatch(changes)
             notify_observers(self.observers, methodcaller("on_applied", changes))
         elif self.subscribers:
             notify_observers(self.subscribers, methodcaller("on_applied", changes))
 
     def notify_command(self, index: int, database: int, argv: Argv, reply: Reply) -> None:
-        """Tell the observers of a command in entry ``index``, and of the keys that it has touched."""
+        """Notify ``write_observers`` that a command was applied, and which keys it modified."""
         touched = self.touched
         notify_observers(
             self.write_observers,

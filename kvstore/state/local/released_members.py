@@ -1,7 +1,9 @@
-"""Members of ``KeyValueStore`` that exist only for programs written against earlier releases.
+"""Attributes and methods of ``KeyValueStore`` that exist only for backward compatibility.
 
-They concern node-local state, and the server itself uses none of them. Observers with the interface
-of 0.7.0, which has ``on_transaction``, get an adapter.
+Programs written against earlier releases use them, but the server does not. They all concern
+node-local state. Such programs may also register observers in the style of version 0.7.0, with a
+method ``on_transaction``. ``_ObserverAdapter`` translates today's notifications for those
+observers.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from kvstore.state.local.slow_log import SlowLog
 
 
 class ReleasedMembers(ABC):
-    """A base class of ``KeyValueStore`` with the attributes that programs for version 0.7.0 use."""
+    """A mixin that keeps ``KeyValueStore`` compatible with programs written for version 0.7.0."""
 
     local: LocalState
     stream: Any
@@ -59,9 +61,9 @@ class ReleasedMembers(ABC):
         self.set_observers([each for each in self.observers if each is not observer])
 
     def set_change_keeper(self, keeper: Any) -> None:
-        """Register an observer that records changes for the FOLLOW command.
+        """Register an observer that records key changes, which the FOLLOW command streams.
 
-        It joins ``observers`` only once some client has used FOLLOW.
+        The observer gets no notifications until some client has used FOLLOW.
         """
         self.change_keeper = keeper
         self.set_observers(self.observers)
@@ -96,14 +98,18 @@ class ReleasedMembers(ABC):
         self.local.changes.script_results = results
 
     def take_script_results(self) -> Sequence[ScriptResult] | None:
-        """The script results since the last call; None if there are no new results or requests."""
+        """Return the results of forwarded scripts that were applied since the last call.
+
+        The list is empty if only new script requests have arrived. Return None if neither results
+        nor requests have.
+        """
         changes = self.local.take_changes()
         has_news = changes.has_script_requests or changes.script_results
         return changes.script_results if has_news else None
 
 
 class _ObserverAdapter(ApplyObserver):
-    """Passes notifications on to a store's observers with the interface of 0.7.0."""
+    """Translates a store's notifications for observers that were written for version 0.7.0."""
 
     def __init__(self, store: ReleasedMembers) -> None:
         self.observers: Sequence[Any] = ()

@@ -25,18 +25,21 @@ from raft.util.clock import REAL_CLOCK
 # shown is replaced by a note of how many were left out.
 SLOW_ARGS_MAX: Final = 32
 SLOW_ARG_BYTES_MAX: Final = 128
-# A slow write is recorded when it is applied, but its client is known only when the reply is sent.
-# At most UNCLAIMED_MAX slow writes wait for their client to be filled in. They stop waiting after
-# UNCLAIMED_ENTRIES_MAX further entries of the Raft log.
+# A slow write is recorded when it is applied, at which point its client is unknown. The client's
+# address is added later, when the reply is sent. That is tried only for the last UNCLAIMED_MAX slow
+# writes, and only within the last UNCLAIMED_ENTRIES_MAX entries of the Raft log.
 UNCLAIMED_MAX: Final = 32
 UNCLAIMED_ENTRIES_MAX: Final = 100
 
-# These commands never appear in the slow log. For a transaction (EXEC) or a script's result
-# (ANSWER, REPLY), the commands that it ran appear instead. VERSION is internal, and appears as the
-# WATCH that caused it.
+# These commands of the Raft log never appear in the slow log, because something else is shown in
+# their place:
+#
+# - EXEC: the commands of the transaction.
+# - ANSWER and REPLY, which carry a forwarded script's result: the commands that ran.
+# - VERSION, which implements WATCH: the client's WATCH.
 _RECORDED_ELSEWHERE: Final = frozenset((b"EXEC", b"ANSWER", b"REPLY", b"VERSION"))
-# How many arguments of these internal commands may be shown. The others hold password hashes, or
-# data in an internal format.
+# For each of these internal commands, how many leading arguments the slow log shows. The remaining
+# arguments are redacted, because they hold password hashes or data in an internal format.
 _VISIBLE_ARGS: Final = {
     b"SYSTEM": 3,
     b"JOB": 2,
@@ -84,9 +87,9 @@ class SlowLog:
         self.clock = REAL_CLOCK  # in a node, ``StoreMachine`` sets its own
         self.entries: deque[SlowLogEntry] = deque(maxlen=128)  # the newest last
         self.slower_than_s = 0.01  # the threshold; infinity turns the slow log off
-        # The latest slow writes from the Raft log. They are recorded without a client, which
-        # ``attribute_to_clients`` may fill in later. Most never get a client, because it is
-        # connected to another node.
+        # The latest slow writes from the Raft log. They are recorded without a client address,
+        # which ``attribute_to_clients`` may add later. Most never get one, because they came from a
+        # client of another node.
         self.unclaimed: deque[SlowLogEntry] = deque(maxlen=UNCLAIMED_MAX)
         self._lock = threading.Lock()  # guards entries, unclaimed and _last_id
         self._last_id = 0
@@ -111,9 +114,10 @@ class SlowLog:
         *,
         index: int = 0,
     ) -> None:
-        """Add one slow log entry for commands that were timed together, showing the first command.
+        """Add one slow log entry for a group of commands that took ``duration_s`` in total.
 
-        ``index`` is their index in the Raft log, or 0 if they don't come from the log.
+        The entry shows the first command. ``index`` is the commands' index in the Raft log, or 0 if
+        they don't come from that log.
         """
         first = commands[0][2:] if commands[0][0] == b"DELIVER" else commands[0]
         if first[0] in _RECORDED_ELSEWHERE:
@@ -134,17 +138,19 @@ class SlowLog:
     def attribute_to_clients(
         self, last_index: int, done: Iterable[tuple[Iterable[Argv], str, bytes]]
     ) -> None:
-        """Fill in the client of recent slow writes, by matching them with commands just answered.
+        """Add the client's address and name to recent slow log entries for writes.
 
-        Each item of ``done`` has one client's commands, its address and its name. Only writes up to
-        Raft log index ``last_index`` are considered.
+        A write is recorded without its client. ``done`` lists the commands that were just answered,
+        as (commands, client address, client name). A slow log entry with the same arguments as one
+        of those commands gets that client. Only writes up to Raft log index ``last_index`` are
+        considered.
         """
         with self._lock:
             while self.unclaimed and self.unclaimed[0].index <= last_index - UNCLAIMED_ENTRIES_MAX:
                 self.unclaimed.popleft()
             due = [e for e in self.unclaimed if e.index <= last_index and not e.address]
-        # Search without the lock. There may be very many commands, and the thread that applies the
-        # Raft log would have to wait.
+        # Look for the slow writes in ``done`` without holding the lock. ``done`` may be very long,
+        # and the thread that applies the Raft log needs the lock too.
         keys = {arg[:SLOW_ARG_BYTES_MAX] for entry in due for arg in entry.args[1:2]}
         for commands, address, client_name in done if due else ():
             for argv in map(unwrap_session, commands):
@@ -181,7 +187,8 @@ def merge_slow_logs(
     Every node records a slow write, so writes are taken only from ``primary``, which is one of
     ``logs``.
     """
-    # Only the node that received a write knows its client.
+    # A write's client is recorded only on the node that the client is connected to, so look in all
+    # logs.
     known = {(e.index, *e.args): e for log in logs for e in log if e.index and e.address}
     merged = [entry for log in logs for entry in log if not entry.index]
     for entry in primary:
