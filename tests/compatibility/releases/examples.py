@@ -25,7 +25,7 @@ NOT_RUN_TODAY: Final = {
     r"^docs/PROXY.md (python|javascript|ruby|php|go)\n": "tests/compatibility/libraries/test_proxy_examples.py runs them",
     r"^docs/LIBRARIES.md (?!python|\w+\n(\[cache|\$wg|PREFECT))": "test_library_examples.py runs them",
     r"^docs/LIBRARIES.md (ini|php)\n": "needs Gitea, MediaWiki or Prefect",
-    r"^docs/(PRODUCTION|DISASTER_RECOVERY)": "tests/project/guides runs them",
+    r"^docs/(PRODUCTION|DISASTER_RECOVERY|CLUSTERING.md bash\n# On )": "tests/project/guides runs them",
     r"^\S+ text\n": "the output of a command, or flags of another program",
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"\npip install ": "tests/project/test_packaging.py installs",

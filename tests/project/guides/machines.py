@@ -29,7 +29,7 @@ import pytest
 from tests.support.program import PACKAGES, ROOT
 
 ADDRESSES: Final = {
-    **{f"kv{number}": f"10.0.0.{number}" for number in (1, 2, 3, 4)},
+    **{f"kv{number}": f"10.0.0.{number}" for number in (1, 2, 3, 4, 5)},
     "admin": "10.0.0.10",
     "app": "10.0.0.20",
     "s3": "10.0.0.30",

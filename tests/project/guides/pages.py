@@ -17,7 +17,9 @@ from tests.support.program import ROOT
 
 PRODUCTION: Final = ROOT / "docs/PRODUCTION.md"
 DISASTER_RECOVERY: Final = ROOT / "docs/DISASTER_RECOVERY.md"
-GUIDES: Final = PRODUCTION, DISASTER_RECOVERY
+CLUSTERING: Final = ROOT / "docs/CLUSTERING.md"
+GUIDES: Final = PRODUCTION, DISASTER_RECOVERY  # all their code blocks are steps or output
+PAGES_WITH_STEPS: Final = *GUIDES, CLUSTERING
 OUTPUTS: Final = ROOT / "tests/project/guides/outputs.md"
 MOMENT: Final = re.compile(r"--at '\d{4}-[^']+'")
 _HEADING_OR_STEP: Final = re.compile(

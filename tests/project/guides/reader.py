@@ -14,9 +14,9 @@ from typing import Final
 
 from tests.project.guides.machines import ADDRESSES, Machines
 from tests.project.guides.pages import (
-    GUIDES,
     MOMENT,
     OUTPUTS,
+    PAGES_WITH_STEPS,
     Step,
     comparable,
     steps,
@@ -36,7 +36,7 @@ LOOKS: Final = re.compile(
 class Reader:
     """Types each step as the page has it, and compares the output. Only the moment of a mistake is replaced."""
 
-    def __init__(self, machines: Machines, guides: Sequence[Path] = GUIDES) -> None:
+    def __init__(self, machines: Machines, guides: Sequence[Path] = PAGES_WITH_STEPS) -> None:
         self.guides = guides
         self.machines = machines
         self.moment = ""  # the ``--at`` that a tool has advised
@@ -212,12 +212,21 @@ def _renewal(reader: Reader) -> None:
     reader.follow("Renew certificates", "Check the cluster", "Top with traffic")
 
 
+def _five_machines(reader: Reader) -> None:
+    reader.machines.log_out()
+    reader.add("kv4", "kv5")
+    reader.follow("Add machines: grow from three to five", "All five addresses are known")
+    # The remaining majority needs both new nodes.
+    reader.lose("kv1", "kv2")
+    reader.follow("Two of five machines are lost")
+
+
 # What can happen after ``set_up_production``, with the reader's way back.
 STORIES: Final[dict[str, Callable[[Reader], None]]] = {
     story.__name__.removeprefix("_"): story
     for story in (
         *(_renewal, _one_machine, _new_address, _majority, _survivor_alone),
         *(_all_nodes, _all_but_the_bucket_and_the_keys, _all_but_the_bucket),
-        _flushall,
+        *(_flushall, _five_machines),
     )
 }

@@ -1,4 +1,4 @@
-"""docs/PRODUCTION.md and docs/DISASTER_RECOVERY.md work as printed, on machines that share no directory.
+"""PRODUCTION, DISASTER_RECOVERY and CLUSTERING's recipe work as printed, on machines that share no directory.
 
 Every block runs on the machines that it names, with the default timers, and must print what the page
 or ``outputs.md`` shows, apart from ids, times, figures and which node is primary.
@@ -27,7 +27,15 @@ import pytest
 from kvstore.cli.manual import pages, search
 from tests.compatibility.releases.examples import git
 from tests.project.guides.machines import ADDRESSES, Machines
-from tests.project.guides.pages import GUIDES, OUTPUTS, Step, comparable, steps, steps_with_outputs
+from tests.project.guides.pages import (
+    GUIDES,
+    OUTPUTS,
+    PAGES_WITH_STEPS,
+    Step,
+    comparable,
+    steps,
+    steps_with_outputs,
+)
 from tests.project.guides.reader import STORIES, Reader, ReleasedReader, RepeatingReader
 from tests.raft.support.released import RELEASED
 
@@ -49,7 +57,9 @@ def test_each_step_of_the_operations_guides_prints_the_documented_output(
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("story", ["new_address", "majority", "survivor_alone", "flushall"])
+@pytest.mark.parametrize(
+    "story", ["new_address", "majority", "survivor_alone", "flushall", "five_machines"]
+)
 def test_guide_steps_still_work_if_interrupted_and_repeated(reader: Reader, story: str):
     reader = RepeatingReader(reader.machines)
     reader.set_up_production()
@@ -86,7 +96,7 @@ def test_every_guide_step_is_run_by_a_test_scenario(monkeypatch: pytest.MonkeyPa
     for story in (Reader.set_up_production, *STORIES.values()):
         story(Reader(Mock()))
 
-    assert taken == {*steps_with_outputs(GUIDES), *steps(OUTPUTS)}
+    assert taken == {*steps_with_outputs(PAGES_WITH_STEPS), *steps(OUTPUTS)}
 
 
 @pytest.mark.parametrize(
