@@ -14,6 +14,8 @@ from typing import Final
 
 from kvstore.commands.registry import COMMANDS
 from kvstore.health.codes import Code
+from kvstore.http import metrics as node_metrics
+from kvstore.proxy import health as proxy_metrics
 from kvstore.settings import redis_directives
 from kvstore.settings.config import GROUPS
 from kvstore.text.manual_links import MESSAGES_SECTION
@@ -84,6 +86,7 @@ def render_tables() -> dict[str, str]:
         "redis.conf": _redis_conf_table(),
         "commands": _commands_tables(),
         "problems": _problems_table(),
+        "metrics": _metrics_table(),
         "decisions": _decisions_table(),
         "files": _manifest(),
     }
@@ -142,6 +145,16 @@ def _problems_table() -> str:
     """List the problem codes that have no section of their own."""
     rows = ((f"`{code}`", code.cure) for code in Code if code.section == MESSAGES_SECTION)
     return _table(("problem", "do"), rows)
+
+
+def _metrics_table() -> str:
+    """List the metrics of a node and of the proxy, each with its labels and its help text."""
+    lines = ["metric | meaning", "---|---"]
+    for module in (node_metrics, proxy_metrics):
+        for name, text in module.METRICS.items():
+            labels = f"{{{','.join(module.LABELS[name])}}}" if name in module.LABELS else ""
+            lines.append(f"`{name}{labels}` | {text}")
+    return "\n".join(lines)
 
 
 def _decisions_table() -> str:

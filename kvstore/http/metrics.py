@@ -4,7 +4,8 @@ Names follow Prometheus' conventions: base units, and ``_total`` for counters. T
 figures just for this module: a scrape reads what it tracks anyway. This needs the package
 ``prometheus_client``.
 
-To add a metric, yield it from ``_counters`` or ``_gauges``, with a name that ends in its unit.
+To add a metric, give it a row in ``METRICS``, with a name that ends in its unit, and yield its
+value from ``_counters`` or ``_gauges``. ``make tables`` puts it into docs/MONITORING.md.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.health.node_checks import unready_reason
 from kvstore.memory.resident_memory import resident_bytes
@@ -34,6 +35,63 @@ _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 # The histograms' buckets, as powers of two in microseconds: from 64 µs to 34 s. Shorter durations
 # fall into the first bucket, and longer ones into +Inf.
 _BUCKETS: Final = range(6, 26)
+# Each metric's help text, in the order of the manual. A name that ends in ``_total`` is a counter,
+# one that ends in ``_duration_seconds`` is a histogram, and all others are gauges.
+METRICS: Final = {
+    "kv_up": "Whether /readyz succeeds.",
+    "kv_problem": "1 for each current problem.",
+    "kv_has_trouble": "Whether STATUS reports an alarm.",
+    "kv_failures_tolerated": "How many more voters may fail.",
+    "kv_voters": "Members that vote.",
+    "kv_cut_links": "Pairs of other voters that can't reach each other.",
+    "kv_node_info": "Always 1.",
+    "kv_is_primary": "Whether this node is the primary.",
+    "kv_is_witness": "Whether this node is the witness.",
+    "kv_is_busy": "Whether CPU or network load is high.",
+    "kv_uptime_seconds": "Time since the node started.",
+    "kv_requests_total": "Requests answered.",
+    "kv_request_duration_seconds": "Time to answer a request.",
+    "kv_event_loop_busy_seconds_total": "Time that the event loop has worked.",
+    "kv_connections_total": "Client connections accepted.",
+    "kv_rejected_connections_total": "Client connections refused.",
+    "kv_connected_clients": "Open client connections.",
+    "kv_queued_clients": "Clients that wait for their turn.",
+    "kv_keys": "Keys in all databases.",
+    "kv_expired_keys_total": "Keys that have expired.",
+    "kv_evicted_keys_total": "Keys evicted by the memory limit.",
+    "kv_keyspace_hits_total": "Keys that reads found.",
+    "kv_keyspace_misses_total": "Keys that reads missed.",
+    "kv_data_bytes": "Estimated memory used by the data.",
+    "kv_max_data_bytes": "Memory limit for the data, or 0.",
+    "kv_resident_memory_bytes": "Resident memory of the process.",
+    "kv_state_file_bytes": "Size of the state file.",
+    "kv_log_bytes": "Size of the log on disk.",
+    "kv_log_entries": "Entries in the log.",
+    "kv_log_write_duration_seconds": "Log writes, including fsync.",
+    "kv_log_sync_seconds": "Duration of the last small log write.",
+    "kv_disk_free_bytes": "Free disk space for the log.",
+    "kv_disk_is_slow": "Whether recent log syncs were slow.",
+    "kv_disk_is_stuck": "Whether the disk takes no writes.",
+    "kv_term": "Raft's term.",
+    "kv_commit_index": "The last committed entry.",
+    "kv_applied_index": "The last applied entry.",
+    "kv_leader_changes_total": "New primaries that this node has seen.",
+    "kv_member_lag_entries": "A member's lag. Only the primary reports it.",
+    "kv_member_link_up": "Whether this node reaches a member.",
+    "kv_member_clock_ahead_seconds": "How far a member's clock is ahead.",
+    "kv_member_round_trip_seconds": "Median round trip to a voter, unless the cluster is idle.",
+    "kv_member_is_slow": "Whether a voter answers late without being busy.",
+    "kv_backup_interval_seconds": "The value of --backup-every.",
+    "kv_backup_age_seconds": "Age of the last good backup, or +Inf.",
+    "kv_backup_failed": "Whether the last backup or its command failed.",
+}
+LABELS: Final = {
+    "kv_problem": ("code", "severity", "member"),
+    "kv_node_info": ("node_id", "member_id", "cluster_id", "version"),
+    "kv_requests_total": ("command", "result"),
+    "kv_request_duration_seconds": ("kind",),
+    **{name: ("member",) for name in METRICS if name.startswith("kv_member_")},
+}
 
 
 def render_metrics(service: Service) -> tuple[bytes, str]:
@@ -53,46 +111,31 @@ class _Collector:
         self._service = service
 
     def collect(self) -> Iterator[Metric]:
-        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
-        from prometheus_client.core import HistogramMetricFamily as Histogram
-
         service, status = self._service, self._service.node.status()
-        requests = CounterMetricFamily(
-            "kv_requests", "Requests by command and result.", labels=["command", "result"]
-        )
+        requests = _family("kv_requests_total")
         for (command, result), count in _request_counts(service.statistics).items():
             requests.add_metric([command, result], count)
         yield requests
-        durations = Histogram(
-            "kv_request_duration_seconds",
-            "From receiving a request to its answer.",
-            labels=["kind"],
-        )
+        durations = _family("kv_request_duration_seconds")
         timers = {"read": service.statistics.reads, "write": service.statistics.writes}
         for kind, timer in timers.items():
             durations.add_metric([kind], *_histogram(timer))
         yield durations
-        writes = Histogram("kv_log_write_duration_seconds", "Log writes, including fsync.")
+        writes = _family("kv_log_write_duration_seconds")
         writes.add_metric([], *_histogram(service.node.internal.write_durations()))
         yield writes
-        for name, text, total in _counters(service):
-            yield CounterMetricFamily(name, text, value=total)
         health = health_report(service, status)
-        problems = GaugeMetricFamily(
-            "kv_problem",
-            "1 for each problem of the cluster, and each member that it concerns.",
-            labels=["code", "severity", "member"],
-        )
+        problems = _family("kv_problem")
         found = {(p.code, p.severity, name) for p in health.problems for name in p.nodes}
         for labels in sorted(found):
             problems.add_metric(labels, 1)
         yield problems
         gauges = _gauges(service, health), _data_gauges(service), _backup_gauges(service)
-        for name, text, value in itertools.chain(*gauges):
-            yield GaugeMetricFamily(name, text, value=value)
-        info = GaugeMetricFamily(
-            "kv_node_info", "Always 1.", labels=["node_id", "member_id", "cluster_id", "version"]
-        )
+        for name, value in itertools.chain(_counters(service), *gauges):
+            family = _family(name)
+            family.add_metric([], value)
+            yield family
+        info = _family("kv_node_info")
         me = status.identity
         info.add_metric([me.node_id, me.member_id, me.cluster_id, PROGRAM.version], 1)
         yield info
@@ -100,31 +143,11 @@ class _Collector:
 
     @staticmethod
     def _member_metrics(members: Sequence[MemberStatus]) -> Iterator[Metric]:
-        from prometheus_client.core import GaugeMetricFamily
-
-        lag = GaugeMetricFamily(
-            "kv_member_lag_entries",
-            "Entries that a member is behind; reported by the primary only.",
-            labels=["member"],
-        )
-        link = GaugeMetricFamily(
-            "kv_member_link_up", "Whether this node reaches a member.", labels=["member"]
-        )
-        clock = GaugeMetricFamily(
-            "kv_member_clock_ahead_seconds",
-            "How far a member's clock is ahead of the members' common time.",
-            labels=["member"],
-        )
-        round_trip = GaugeMetricFamily(
-            "kv_member_round_trip_seconds",
-            "Median round trip to a voter; measured only while the cluster has requests.",
-            labels=["member"],
-        )
-        slow = GaugeMetricFamily(
-            "kv_member_is_slow",
-            "Whether a voter answers late although it is not busy.",
-            labels=["member"],
-        )
+        lag = _family("kv_member_lag_entries")
+        link = _family("kv_member_link_up")
+        clock = _family("kv_member_clock_ahead_seconds")
+        round_trip = _family("kv_member_round_trip_seconds")
+        slow = _family("kv_member_is_slow")
         for each in members:
             labels = [each.member.node_id]
             # Report no lag for a permanent learner that is unreachable, so that it triggers no
@@ -141,6 +164,18 @@ class _Collector:
             if each.link and each.member.voter:
                 slow.add_metric(labels, each.is_slow)
         yield from (lag, link, clock, round_trip, slow)
+
+
+def _family(name: str) -> Any:
+    """Return a metric without samples. The arguments of its ``add_metric`` depend on its type."""
+    from prometheus_client import core
+
+    text, labels = METRICS[name], LABELS.get(name, ())
+    if name.endswith("_total"):
+        return core.CounterMetricFamily(name, text, labels=labels)
+    if name.endswith("_duration_seconds"):
+        return core.HistogramMetricFamily(name, text, labels=labels)
+    return core.GaugeMetricFamily(name, text, labels=labels)
 
 
 def _request_counts(statistics: Statistics) -> Mapping[tuple[str, str], int]:
@@ -163,80 +198,57 @@ def _histogram(durations: LatencyHistogram) -> tuple[list[tuple[str, float]], fl
     return [*rows, ("+Inf", float(total))], durations.total_s
 
 
-def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
-    statistics, lost = service.statistics, service.store.context.local.removed_counts
-    accepted, refused = statistics.connections_count, statistics.refusals_count
-    yield "kv_connections", "Client connections accepted.", accepted
-    yield "kv_rejected_connections", "Client connections refused.", refused
-    yield "kv_expired_keys", "Keys that have expired.", lost["expired"]
-    yield "kv_evicted_keys", "Keys evicted by the memory limit.", lost["evicted"]
-    yield "kv_keyspace_hits", "Keys that reads found.", service.store.context.local.hits
-    yield "kv_keyspace_misses", "Keys that reads missed.", service.store.context.local.misses
-    yield (
-        "kv_event_loop_busy_seconds",
-        "Time that the event loop has worked. Its rate is the share of time in which it is busy.",
-        service.node.loop.iterations_s,
-    )
-    yield (
-        "kv_leader_changes",
-        "New primaries that this node has seen.",
-        service.node.internal.leader_changes,
-    )
+def _counters(service: Service) -> Iterator[tuple[str, float]]:
+    statistics, local = service.statistics, service.store.context.local
+    yield "kv_connections_total", statistics.connections_count
+    yield "kv_rejected_connections_total", statistics.refusals_count
+    yield "kv_expired_keys_total", local.removed_counts["expired"]
+    yield "kv_evicted_keys_total", local.removed_counts["evicted"]
+    yield "kv_keyspace_hits_total", local.hits
+    yield "kv_keyspace_misses_total", local.misses
+    yield "kv_event_loop_busy_seconds_total", service.node.loop.iterations_s
+    yield "kv_leader_changes_total", service.node.internal.leader_changes
 
 
-def _gauges(service: Service, health: HealthReport) -> Iterator[tuple[str, str, float]]:
+def _gauges(service: Service, health: HealthReport) -> Iterator[tuple[str, float]]:
     status = health.status
-    yield "kv_up", "Whether this node is ready, as in /readyz.", not unready_reason(status)
-    yield (
-        "kv_is_primary",
-        "Whether this node is the primary.",
-        NodeRole.of(status) == NodeRole.PRIMARY,
-    )
-    yield "kv_is_witness", "Whether this node is the witness, which has no data.", status.is_witness
-    yield "kv_has_trouble", "Whether STATUS reports an alarm.", bool(health.trouble)
-    yield "kv_term", "Raft's term.", status.term
-    yield "kv_commit_index", "The last committed entry.", status.commit_index
-    yield "kv_applied_index", "The last applied entry.", status.applied_index
-    yield "kv_log_entries", "Entries in the log.", status.last_index - status.first_index + 1
-    yield "kv_voters", "Members that vote.", status.voters
-    yield "kv_failures_tolerated", "How many more voters may fail.", health.failures_tolerated
-    yield (
-        "kv_cut_links",
-        "Pairs of other voters that can't reach each other.",
-        len(status.cut_links),
-    )
-    yield "kv_is_busy", "Whether this node uses much of a core or network.", status.is_busy
-    yield "kv_disk_is_slow", "Whether the last syncs of the log were slow.", status.is_disk_slow
-    yield "kv_disk_is_stuck", "Whether the disk takes no writes.", status.is_disk_stuck
-    yield "kv_log_sync_seconds", "Duration of the last small write to the log.", status.sync_s
-    yield "kv_log_bytes", "Size of the log on disk.", service.node.disk.size_bytes
-    yield "kv_disk_free_bytes", "Free disk space for the log.", service.node.disk.bytes_free()
-    yield "kv_connected_clients", "Open client connections.", len(service.clients)
-    waiting = service.fair_queue.waiting_count
-    yield "kv_queued_clients", "Clients whose next request waits for its turn.", waiting
-    yield ("kv_uptime_seconds", "Time since the node started.", service.statistics.uptime_s)
+    yield "kv_up", not unready_reason(status)
+    yield "kv_is_primary", NodeRole.of(status) == NodeRole.PRIMARY
+    yield "kv_is_witness", status.is_witness
+    yield "kv_has_trouble", bool(health.trouble)
+    yield "kv_term", status.term
+    yield "kv_commit_index", status.commit_index
+    yield "kv_applied_index", status.applied_index
+    yield "kv_log_entries", status.last_index - status.first_index + 1
+    yield "kv_voters", status.voters
+    yield "kv_failures_tolerated", health.failures_tolerated
+    yield "kv_cut_links", len(status.cut_links)
+    yield "kv_is_busy", status.is_busy
+    yield "kv_disk_is_slow", status.is_disk_slow
+    yield "kv_disk_is_stuck", status.is_disk_stuck
+    yield "kv_log_sync_seconds", status.sync_s
+    yield "kv_log_bytes", service.node.disk.size_bytes
+    yield "kv_disk_free_bytes", service.node.disk.bytes_free()
+    yield "kv_connected_clients", len(service.clients)
+    yield "kv_queued_clients", service.fair_queue.waiting_count
+    yield "kv_uptime_seconds", service.statistics.uptime_s
 
 
-def _backup_gauges(service: Service) -> Iterator[tuple[str, str, float]]:
+def _backup_gauges(service: Service) -> Iterator[tuple[str, float]]:
     if (state := service.backup_state) is None:
         return
     age_s = state.age_s
-    yield "kv_backup_interval_seconds", "--backup-every.", state.every_s
-    yield (
-        "kv_backup_age_seconds",
-        "Age of the last good backup that this node knows of; +Inf: none.",
-        math.inf if age_s is None else age_s,
-    )
-    yield "kv_backup_failed", "Whether the last backup or its command failed.", state.has_failed
+    yield "kv_backup_interval_seconds", state.every_s
+    yield "kv_backup_age_seconds", math.inf if age_s is None else age_s
+    yield "kv_backup_failed", state.has_failed
 
 
-def _data_gauges(service: Service) -> Iterator[tuple[str, str, float]]:
-    yield "kv_resident_memory_bytes", "Resident memory of the process.", resident_bytes()
+def _data_gauges(service: Service) -> Iterator[tuple[str, float]]:
+    yield "kv_resident_memory_bytes", resident_bytes()
     if service.settings.witness:
         return
     store = service.store
-    yield "kv_keys", "Keys in all databases.", len(store)
-    yield "kv_data_bytes", "Estimated memory used by the data.", store.memory_bytes
-    limit = data_bytes_max(service.settings.memory_bytes_max)
-    yield "kv_max_data_bytes", "What --max-memory leaves for the data; 0: no limit.", limit
-    yield "kv_state_file_bytes", "Size of the state file.", service.machine.file_bytes()
+    yield "kv_keys", len(store)
+    yield "kv_data_bytes", store.memory_bytes
+    yield "kv_max_data_bytes", data_bytes_max(service.settings.memory_bytes_max)
+    yield "kv_state_file_bytes", service.machine.file_bytes()

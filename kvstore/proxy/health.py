@@ -21,17 +21,27 @@ from kvstore.proxy.server import Proxy, listen_error
 _TIMEOUT_S: Final = 5.0
 _HEAD_BYTES_MAX: Final = 16 * 1024
 _CONNECTIONS_MAX: Final = 16
-_COUNTER_HELP: Final = {
-    "connections": "Connections of applications that were accepted.",
-    "refused_connections": "Connections that were refused, because the open files would not suffice.",
-    "requests": "Requests of applications.",
-    "moves": "Changes of the node in use.",
-    "resumed_connections": "Connections that went on after a failure, with requests in flight.",
-    "unknown_requests": "Requests that were given up, and may have taken effect.",
-    "failed_requests": "Requests that were given up, and had no effect.",
-    "requeued_pops": "Elements of blocking pops that went back, because their client had gone.",
-    "abandoning_clients": "Clients that left before a write was answered: their timeout is too short.",
+# Each metric's help text. A name that ends in ``_total`` is a counter, and all others are gauges.
+# ``make tables`` puts them into docs/MONITORING.md.
+METRICS: Final = {
+    "kv_proxy_ready": "Whether /readyz succeeds.",
+    "kv_proxy_node_in_use": "Whether the proxy uses this node.",
+    "kv_proxy_moves_total": "Moves to another node.",
+    "kv_proxy_clients": "Open client connections.",
+    "kv_proxy_connections_total": "Client connections accepted.",
+    "kv_proxy_refused_connections_total": "Connections refused at the limit of open files.",
+    "kv_proxy_resumed_connections_total": "Connections whose requests survived a failure.",
+    "kv_proxy_requests_total": "Requests received.",
+    "kv_proxy_unknown_requests_total": "Failed requests that may have taken effect.",
+    "kv_proxy_failed_requests_total": "Failed requests that had no effect.",
+    "kv_proxy_requeued_pops_total": "Popped elements put back because their client left.",
+    "kv_proxy_abandoning_clients_total": "Clients that left before a write was answered.",
+    "kv_proxy_pooled_connections": "Connections in the pool.",
+    "kv_proxy_idle_connections": "Pooled connections that are free.",
+    "kv_proxy_waiting_clients": "Clients that wait for a pooled connection.",
+    "kv_proxy_kept_connections": "Connections that one client keeps.",
 }
+LABELS: Final = {"kv_proxy_node_in_use": ("node",), "kv_proxy_kept_connections": ("reason",)}
 
 
 class HealthServer:
@@ -97,19 +107,14 @@ class HealthServer:
 
     def _metrics(self) -> str:
         proxy, shared = self._proxy, self._proxy.shared
+        in_use = {str(node): int(node is shared.node) for node in shared.cluster.nodes}
         lines = [
-            *_family("ready", "gauge", "Whether /readyz succeeds."),
-            f"kv_proxy_ready {int(not self._unready_reason())}",
-            *_family("clients", "gauge", "Connected applications."),
-            f"kv_proxy_clients {len(proxy.clients)}",
-            *_family("node_in_use", "gauge", "For each known node, whether it is the one in use."),
+            *_family("kv_proxy_ready", int(not self._unready_reason())),
+            *_family("kv_proxy_clients", len(proxy.clients)),
+            *_labelled_family("kv_proxy_node_in_use", in_use),
         ]
-        for node in shared.cluster.nodes:
-            label = str(node).replace("\\", "\\\\").replace('"', '\\"')
-            lines.append(f'kv_proxy_node_in_use{{node="{label}"}} {int(node is shared.node)}')
         for name, count in asdict(shared.counters).items():
-            lines += _family(f"{name}_total", "counter", _COUNTER_HELP[name])
-            lines.append(f"kv_proxy_{name}_total {count}")
+            lines += _family(f"kv_proxy_{name}_total", count)
         if shared.pool is not None:
             lines += _pool_metrics(shared.pool)
         return "\n".join([*lines, ""])
@@ -118,16 +123,29 @@ class HealthServer:
 def _pool_metrics(pool: Pool) -> list[str]:
     kept_counts = pool.count_kept()
     return [
-        *_family("pooled_connections", "gauge", "Connections to nodes that belong to the pool."),
-        f"kv_proxy_pooled_connections {pool.count_pooled()}",
-        *_family("idle_connections", "gauge", "Pooled connections that a client could borrow now."),
-        f"kv_proxy_idle_connections {pool.count_idle()}",
-        *_family("waiting_clients", "gauge", "Clients that wait for a pooled connection."),
-        f"kv_proxy_waiting_clients {pool.count_waiting()}",
-        *_family("kept_connections", "gauge", "Connections that one client keeps, by reason."),
-        *(f'kv_proxy_kept_connections{{reason="{why}"}} {kept_counts[why]}' for why in KeepReason),
+        *_family("kv_proxy_pooled_connections", pool.count_pooled()),
+        *_family("kv_proxy_idle_connections", pool.count_idle()),
+        *_family("kv_proxy_waiting_clients", pool.count_waiting()),
+        *_labelled_family(
+            "kv_proxy_kept_connections", {str(why): kept_counts[why] for why in KeepReason}
+        ),
     ]
 
 
-def _family(name: str, kind: str, text: str) -> list[str]:
-    return [f"# HELP kv_proxy_{name} {text}", f"# TYPE kv_proxy_{name} {kind}"]
+def _family(name: str, value: int) -> list[str]:
+    return [*_header(name), f"{name} {value}"]
+
+
+def _labelled_family(name: str, values: dict[str, int]) -> list[str]:
+    """The lines of a metric that has one label. ``values`` has a sample for each label value."""
+    (label,) = LABELS[name]
+    lines = _header(name)
+    for text, value in values.items():
+        escaped = text.replace("\\", "\\\\").replace('"', '\\"')
+        lines.append(f'{name}{{{label}="{escaped}"}} {value}')
+    return lines
+
+
+def _header(name: str) -> list[str]:
+    kind = "counter" if name.endswith("_total") else "gauge"
+    return [f"# HELP {name} {METRICS[name]}", f"# TYPE {name} {kind}"]

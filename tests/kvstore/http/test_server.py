@@ -17,6 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvstore.backups.backup_state import BackupState
 from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, to_json
+from kvstore.http.metrics import METRICS
 from kvstore.manager.backups import verify
 from kvstore.manager.ports import find_free_ports
 from kvstore.statistics.stats import Sample, merge_histories
@@ -97,6 +98,19 @@ def test_metrics_route_counts_requests_in_prometheus_format(trio: Cluster) -> No
     assert found["kv_requests_total", "incr", "ERR"] == 1
     assert found["kv_is_primary", None, None] == 1
     assert found["kv_log_write_duration_seconds_count", None, None] > 0
+
+
+def test_node_exports_exactly_the_metrics_that_the_manual_lists(tmp_path: Path) -> None:
+    backups = "--backup-every=1h", f"--backup-to={tmp_path}"
+    with Cluster(*STEADY_TIMERS, *backups, f"--http-port={find_free_ports(3)[0]}") as cluster:
+        where = url(cluster, cluster.primary(), "/metrics")
+
+        def exported() -> set[str]:
+            return set(re.findall(r"# TYPE (\w+)", fetch(where)[1].decode()))
+
+        cluster.eventually(lambda: "kv_backup_failed" in exported(), "backups are scheduled")
+
+        assert exported() == METRICS.keys()
 
 
 def test_backup_downloaded_over_http_is_intact(trio: Cluster, tmp_path: Path) -> None:

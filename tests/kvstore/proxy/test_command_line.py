@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import socket
 import stat
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 
 from kvstore.manager.ports import find_free_ports
 from kvstore.proxy.command_line import main
+from kvstore.proxy.health import METRICS
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import Application
 from tests.support.processes.cluster import ANSWER_S
@@ -101,6 +103,14 @@ def test_kv_proxy_serves_on_a_unix_socket_that_replaces_a_stale_one(
 
         proxy.terminate()
         assert (proxy.process.wait(ANSWER_S), [*tmp_path.iterdir()]) == (0, [])
+
+
+@pytest.mark.cluster
+def test_proxy_exports_exactly_the_metrics_that_the_manual_lists(start_proxy):
+    with Cluster(1) as cluster:
+        metrics = start_proxy(cluster.nodes, "--pool").get("/metrics")[1]
+
+    assert set(re.findall(r"# TYPE (\w+)", metrics)) == METRICS.keys()
 
 
 @pytest.mark.cluster

@@ -11,6 +11,7 @@ from types import ModuleType
 
 import pytest
 
+from kvstore.http.metrics import METRICS
 from tests.kvstore.http.test_access import http_port
 from tests.kvstore.http.test_server import fetch
 
@@ -38,10 +39,9 @@ def test_every_alert_has_a_promtool_test_case() -> None:
 
 
 def test_alerts_and_dashboards_use_only_metrics_that_nodes_export() -> None:
-    metrics = (ROOT / "kvstore/http/metrics.py").read_text()
     for path in (RULES, PANELS):
         for name in set(re.findall(r"\bkv_[a-z_]+", path.read_text())):
-            assert name.removesuffix("_total").removesuffix("_bucket") in metrics, name
+            assert name.removesuffix("_bucket") in METRICS, name
 
 
 def test_grafana_panels_use_rate_interval_for_every_range() -> None:
