@@ -1,6 +1,7 @@
 """The steps of a guide: blocks of commands, the machines on which they run, and the output that the page shows.
 
-A ``bash`` block begins with a comment such as ``# On kv1, kv2 and kv3:``, or else runs on ``admin``.
+A ``bash`` block begins with a comment such as ``# On kv1, kv2 and kv3:``. Those of BACKUPS have
+none, and run on ``admin``. On other pages, a block without that comment is not a step.
 A ``text`` block that follows it directly is what each of these machines prints. Without one, they
 print what ``outputs.md`` has for that step, or else nothing.
 """
@@ -18,7 +19,9 @@ from tests.support.program import ROOT
 PRODUCTION: Final = ROOT / "docs/PRODUCTION.md"
 DISASTER_RECOVERY: Final = ROOT / "docs/DISASTER_RECOVERY.md"
 BACKUPS: Final = ROOT / "docs/BACKUPS.md"
-GUIDES: Final = PRODUCTION, DISASTER_RECOVERY, BACKUPS
+CLUSTERING: Final = ROOT / "docs/CLUSTERING.md"
+GUIDES: Final = PRODUCTION, DISASTER_RECOVERY, BACKUPS  # all their code blocks are steps or output
+PAGES_WITH_STEPS: Final = *GUIDES, CLUSTERING
 OUTPUTS: Final = ROOT / "tests/project/guides/outputs.md"
 MOMENT: Final = re.compile(r"--at '\d{4}-[^']+'")
 _HEADING_OR_STEP: Final = re.compile(
@@ -53,12 +56,16 @@ class Step:
     shown: str
 
 
+def _is_step(page: Path, match: re.Match[str]) -> bool:
+    return bool(match["commands" if page in (BACKUPS, OUTPUTS) else "machines"])
+
+
 def steps(page: Path) -> list[Step]:
     found: list[Step] = []
     section = ""
     for match in _HEADING_OR_STEP.finditer(page.read_text()):
         section = match["heading"] or section
-        if match["commands"]:
+        if _is_step(page, match):
             machines = tuple(re.split(", | and ", match["machines"] or "admin"))
             shown = match["shown"] or ""
             found.append(Step(page, section, len(found), machines, match["commands"], shown))
@@ -80,7 +87,9 @@ def steps_with_outputs(guides: Sequence[Path]) -> list[Step]:
 def record(step: Step, commands: str, output: str) -> None:
     """Write a step into its page, as it was typed and with its output."""
     text = step.page.read_text()
-    match = [each for each in _HEADING_OR_STEP.finditer(text) if each["commands"]][step.number]
+    match = [each for each in _HEADING_OR_STEP.finditer(text) if _is_step(step.page, each)][
+        step.number
+    ]
     lines = "".join(f"{line.rstrip()}\n" for line in output.strip("\n").splitlines())
     blocks = f"```bash\n{commands}```\n" + (f"\n```text\n{lines}```\n" if lines else "")
     step.page.write_text(text[: match.start()] + blocks + text[match.end() :])
