@@ -370,7 +370,9 @@ def _start_with_data(run: Run, loaded: Path) -> None:
 
 
 def _files_bytes(directory: Path) -> int:
-    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
+    """Return the size of a node's files, without the log that is archived for restores."""
+    files = (path for path in directory.rglob("*") if path.is_file() and path.suffix != ".kept")
+    return sum(path.stat().st_size for path in files)
 
 
 def _measure(run: Run, operations: Sequence[str], loaded: Path) -> bool:
