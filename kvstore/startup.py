@@ -108,7 +108,7 @@ def explain_import_error(error: ImportError) -> str:
                 "it, or install this program into a virtual environment of its own"
             )
     if name == "raft" and not _is_source_checkout():
-        # pip has replaced our ``raft`` package with another version of it.
+        # The installed ``raft`` package is not the version that this program needs.
         return _reinstall_advice(error.name)
     if find_spec(name) is not None:
         return ""

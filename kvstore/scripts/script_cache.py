@@ -27,7 +27,7 @@ def sha_of(code: bytes) -> bytes:
 
 
 def encode_script(code: bytes) -> bytes:
-    """Encode a script for the replicated state, where an empty value would mean "absent"."""
+    """Prefix a script with a newline, because storing an empty value would delete the key."""
     return b"\n" + code
 
 
@@ -43,9 +43,8 @@ class ScriptCache:
         # records for each script what this count was when the script was last used.
         self.added_count = 0
         self._used_at: dict[bytes, int] = {}
-        # The ``_used_at`` value of the script that was evicted last. Comparing it with
-        # ``added_count`` at the start of a connection tells whether any of that connection's
-        # scripts may have been evicted.
+        # The ``_used_at`` value of the last evicted script. If a connection began at a higher
+        # ``added_count``, none of the scripts that it has used was evicted.
         self.evicted_used_at = -1
         self._last_flush: bytes | None = None  # identifies the last SCRIPT FLUSH applied here
         self._flushes_count = 0
@@ -93,7 +92,7 @@ class ScriptCache:
 
     @property
     def flushes_count(self) -> int:
-        """The number of flushes so far. The worker drops its scripts when it changes."""
+        """The number of SCRIPT FLUSHes so far. When it grows, the worker must drop its scripts."""
         with self._lock:
             self._apply_cluster_flush()
             return self._flushes_count

@@ -16,12 +16,11 @@ from kvstore.state.entry_payload import Envelope, Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
 
-# How long other clients' writes are held back while a batch of scripts runs. After this time the
-# writes go ahead. If they change the data, the batch must run again, and writes are then held back
-# for twice the duration of its first run.
+# How long running scripts may block other clients' writes. After that, a write can conflict with
+# the scripts, which then run again with a longer timeout.
 GATE_TIMEOUT_S: Final = 0.05
-# A batch that has run this long starts no further script or command. Other clients' writes are held
-# back for the same time, so they rarely conflict with a batch.
+# A batch of scripts starts no further script or command after this long. So it usually ends at
+# about the time when other clients' writes are unblocked.
 SCRIPT_BATCH_S: Final = GATE_TIMEOUT_S
 
 # The outcome of a script request is one of three things: a reply for each executed command, None if
@@ -68,14 +67,18 @@ class ScriptRequest:
         touches: bool = True,
         has_blocked_clients: bool = False,
     ) -> None:
-        """``steps`` has the number of commands in each step. By default there is one step.
+        """Create a request to run ``commands`` in the script worker.
 
-        ``touches`` is False after CLIENT NO-TOUCH.
+        - ``steps`` splits ``commands`` into atomic groups, by giving each group's length. The
+          default is one group.
+        - ``touches`` says whether to update the keys' LRU/LFU data. It is False after CLIENT
+          NO-TOUCH.
 
-        Three arguments are only for a request that another node has forwarded
-        (``kvstore/scripts/forwarded.py``). ``name`` identifies the request. ``wants_argv`` says
-        that the other node has a MONITOR client, and ``has_blocked_clients`` that it has clients in
-        blocking commands.
+        The following are only for a request from another node (``kvstore/scripts/forwarded.py``):
+
+        - ``name`` identifies the request.
+        - ``wants_argv`` says that the other node has a MONITOR client.
+        - ``has_blocked_clients`` says that the other node has clients in BLPOP or the like.
         """
         self.commands = commands
         # If the client wants exactly-once retries, its commands carry a ``BatchTag`` by which a
@@ -91,10 +94,11 @@ class ScriptRequest:
         self.address = address  # the client's address
         self.client_name = client_name
         self.name = name
-        # ``term`` and ``codes`` are set only if another node sent the request straight to this
-        # primary, not through the log. ``term`` is the only Raft term in which the request may take
-        # effect. ``codes`` has the source of the request's scripts by SHA-1, in case the script
-        # cache evicts them before the request runs.
+        # The next two fields are set only if a secondary sent the request directly, not through the
+        # log.
+        #
+        # The request must be committed in Raft term ``term``, or not at all. ``codes`` maps SHA-1
+        # to source code, in case the cache evicts a script before the request runs.
         self.term = 0
         self.codes: dict[bytes, bytes] = {}
         self.wants_argv = wants_argv
@@ -110,19 +114,21 @@ class ScriptRequest:
         return bool(self.name) and not self.term
 
     def step_commands(self, step: int) -> Sequence[Argv]:
-        """Return the commands of the request's ``step``-th script, command or transaction.
+        """Return the commands of the script or transaction at index ``step``, for display.
 
-        Scripts are moved to the front, because the list is used to report what is running.
+        Script calls such as EVAL come first in the result.
         """
         begin = sum(self.steps[:step])
         return scripts_first(self.commands[begin : begin + self.steps[step]])
 
     def keep_commands(self, replies: Sequence[Reply] | None, *, has_written: bool) -> list[Write]:
-        """Return the internal commands (KEEP) that log the replies, in case the client retries.
+        """Return KEEP commands, which put this request's replies into the Raft log.
 
-        A retry then gets the logged replies, and executes nothing. The list is empty if the client
-        has not asked for exactly-once retries. It is also empty if the request can safely run
-        again: it only read, and no write follows it in the client's pipeline.
+        If the client retries, it gets the logged replies and nothing runs again.
+
+        The list is empty if the client has not asked for exactly-once retries. It is also empty for
+        a read-only request, which can run again. The exception is a read with a write later in its
+        pipeline, because a second run would see that write.
         """
         if self.first_tag is None or not replies:
             return []
@@ -141,7 +147,10 @@ class ScriptRequest:
         return commands if has_written or precedes_write else []
 
     def fail(self, step: int, error: KVError) -> None:
-        """Fail the request, blaming its ``step``-th script or command. Nothing took effect."""
+        """Fail the whole request, because the script or command at index ``step`` got ``error``.
+
+        No part of the request has taken effect.
+        """
         self.on_done(error if len(self.steps) == 1 else StepFailedError(step, error), 0)
 
 

@@ -39,7 +39,8 @@ from raft.requests.pending import PendingRequest
 # A secondary first tries a script itself, and forwards it to the primary if, for example, it
 # writes. For this long afterwards, that script is forwarded without a local try.
 FORWARD_DIRECTLY_S: Final = 10.0
-# The most scripts, or combinations of scripts, that are remembered as needing the primary.
+# A secondary remembers which scripts it had to forward to the primary. This limits that table's
+# size.
 FORWARD_DIRECTLY_MAX: Final = 10_000
 # A secondary must rerun a script if a new log entry changes the data while the script runs. After
 # this many tries, it forwards the request to the primary instead.
@@ -51,9 +52,9 @@ _ScriptNames = frozenset[bytes]
 
 
 class SpeculativeRun:
-    """A group of script requests that a secondary runs itself, hoping that they only read.
+    """Script requests that a secondary runs itself, hoping that they only read.
 
-    An empty group serves only to start the script worker.
+    A run without requests is used to start the script worker process ahead of time.
     """
 
     def __init__(
@@ -63,33 +64,35 @@ class SpeculativeRun:
         on_end: Callable[[SpeculativeRun], None],
     ) -> None:
         self.requests = requests
-        self.barrier = barrier  # the completed read barrier that makes the local state current
-        # Called on the thread script-scheduler after each try. It is
-        # ``SpeculativeRunner._on_run_end``.
+        # The finished read barrier (Raft ReadIndex), which ensures that the scripts read current
+        # data.
+        self.barrier = barrier
+        # ``SpeculativeRunner._on_run_end``. The scheduler's thread calls it each time it has tried
+        # to run the requests.
         self.on_end = on_end
         self.tries_count = 0
-        # The outcome of the last try at running the requests. ``batch`` has the results if the try
-        # finished. ``timed_out`` is the request that ran too long, if any. ``has_failed`` is set
-        # after any other failure. All three stay unset if a Raft error, such as a new leader,
-        # prevented the try.
+        # At most one of the next three fields describes how the last run ended:
+        #
+        # - ``batch``: the results, if the run finished.
+        # - ``timed_out``: the request that ran too long.
+        # - ``has_failed``: any other failure, except a Raft error such as a change of leader.
         self.batch: ScriptBatch | None = None
         self.timed_out: ScriptRequest | None = None
         self.has_failed = False
 
     def for_remaining(self, requests: Sequence[ScriptRequest]) -> SpeculativeRun:
-        """Return a new ``SpeculativeRun`` for the requests that did not fit into the last batch."""
+        """Return a new run for ``requests``, which this run had no time or room for."""
         speculation = SpeculativeRun(requests, self.barrier, self.on_end)
-        # Mark the new object as a retry, which puts it at the front of the queue. Queued objects
-        # are merged, and then all use the read barrier of the last one. So an object with an old
-        # barrier must not be queued behind newer ones.
+        # Count the new run as a retry, so that it goes to the front of the queue. Merged runs all
+        # use the read barrier of the last one in the queue. This run's barrier is old, so at the
+        # back it could cause stale reads.
         speculation.tries_count = 1
         return speculation
 
     def merge(self, earlier: SpeculativeRun) -> None:
-        """Add the requests of ``earlier``, which was queued before this object.
+        """Take over the requests of ``earlier``, a run that was queued before this one.
 
-        All requests then use ``self.barrier``. That is safe, because it is the later of the two
-        read barriers.
+        This run's read barrier is the newer of the two, so it is valid for all the requests.
         """
         self.requests = [*earlier.requests, *self.requests]
         self.tries_count = max(self.tries_count, earlier.tries_count)
@@ -109,10 +112,12 @@ class SpeculativeRunner:
         has_sent_script: Callable[[bytes], bool],
         observer: ScriptObserver,
     ) -> None:
-        """``run`` queues requests in the local scheduler. ``forward`` sends them to the primary.
+        """Create the runner with these callbacks.
 
-        ``has_sent_script`` takes a SHA-1, and returns whether this node has sent that script to the
-        current primary.
+        - ``run`` passes requests to this node's script scheduler.
+        - ``forward`` sends requests to the primary.
+        - ``has_sent_script`` tells whether the script with a given SHA-1 was sent to the current
+          primary.
         """
         self._node = node
         self._cache = cache
@@ -128,9 +133,10 @@ class SpeculativeRunner:
         self._barrier_in_flight = False
         self._is_ready = False  # the local script worker is running
         self._is_starting = False  # the worker is starting
-        self._disabled_until_s = 0.0  # until then, all requests go straight to the primary
-        # For each set of scripts that has needed the primary: the time until which requests with
-        # that set are forwarded without being tried locally.
+        # Until this time, the secondary runs no scripts itself, and forwards them all.
+        self._disabled_until_s = 0.0
+        # Maps the scripts of a request that had to be forwarded to a deadline. Until the deadline,
+        # requests with the same scripts go straight to the primary.
         self._forward_until_s: dict[_ScriptNames, float] = {}
 
     # ---- Any thread ----
@@ -148,7 +154,7 @@ class SpeculativeRunner:
         self._start_barrier()
 
     def _should_speculate(self, request: ScriptRequest) -> bool:
-        """Whether to try the request locally, because nothing shows yet that it needs the primary."""
+        """Whether this secondary should try to run the request before forwarding it."""
         names = self._scripts_called_by(request)
         if names is None:
             return False
@@ -160,7 +166,7 @@ class SpeculativeRunner:
             return all(self._forward_until_s.get(each, 0.0) <= now_s for each in (names, *alone))
 
     def _scripts_called_by(self, request: ScriptRequest) -> _ScriptNames | None:
-        """Return the scripts that the request calls, or None if it needs the primary in any case."""
+        """Return the names or SHA-1s of the request's scripts, or None if it must be forwarded."""
         if request.watched:
             return None
         names: set[bytes] = set()
@@ -176,9 +182,9 @@ class SpeculativeRunner:
                     return None
                 names.add(sha)
             elif spec.name in ("EVAL", "EVAL_RO"):
-                # After EVAL, a client expects EVALSHA to work through any node. Other nodes forward
-                # unknown scripts to the primary, so forward this EVAL unless the primary has the
-                # script already.
+                # After EVAL, a client expects EVALSHA to work on any node. A node that lacks the
+                # script forwards the EVALSHA, so the primary must have the script. If it may not
+                # have it yet, forward this EVAL.
                 sha = sha_of(argv[1])
                 if self._cache.get_replicated(sha) is None and not self._has_sent_script(sha):
                     return None
@@ -211,8 +217,8 @@ class SpeculativeRunner:
             is_ready = self._is_ready
             starts = barrier.error is None and not (is_ready or self._is_starting)
             self._is_starting |= starts
-        # If the read barrier has failed, it has already waited for a primary in vain. Fail the
-        # requests, because forwarding them would only make them wait again.
+        # The read barrier fails only after it has waited for a primary. Forwarding the scripts
+        # would repeat that wait, so fail them now.
         if barrier.error is not None:
             for request in requests:
                 request.on_done(barrier.error, 0)
@@ -227,7 +233,7 @@ class SpeculativeRunner:
     # ---- Thread script-scheduler ----
 
     def _on_run_end(self, speculation: SpeculativeRun) -> None:
-        """Answer, retry or forward the requests of a finished speculative run."""
+        """Answer, retry or forward the requests that this secondary has just tried to run."""
         batch, requests = speculation.batch, speculation.requests
         with self._lock:
             self._is_ready, self._is_starting = batch is not None, False
@@ -249,9 +255,9 @@ class SpeculativeRunner:
             request for number, request in enumerate(requests) if self._needs_primary(batch, number)
         ]:
             self._forward(for_primary)
-            # The remaining requests only read, and could be answered now. Run them again anyway, to
-            # get correct command statistics. This batch's totals include the forwarded requests,
-            # which the primary will count a second time.
+            # The other requests only read, but run them again to keep the command statistics
+            # correct. This run's statistics must be dropped, because they include the forwarded
+            # requests, which the primary counts too.
             speculation.requests = [request for request in requests if request not in for_primary]
             if speculation.requests:
                 self._run(speculation)
@@ -261,9 +267,9 @@ class SpeculativeRunner:
     def _needs_primary(self, batch: ScriptBatch, number: int) -> bool:
         """Whether the request wrote, published, or called a script that this node lacks."""
         writes, messages = batch.writes[number], batch.messages[number]
-        # If the scripts write or publish, forward them directly in the future. A read that found an
-        # expired key is listed in ``writes`` too, but does not count. The primary must delete that
-        # key, but the script's next run will probably only read.
+        # If the scripts write or publish, send their next calls straight to the primary. A read
+        # that only deletes an expired key is exempt, because the next call will probably find no
+        # such key.
         if messages or any("read" not in registry.lookup(argv).flags for _, argv in writes):
             self._skip_speculation(batch.requests[number])
         replies = batch.replies[number] or ()
@@ -275,11 +281,10 @@ class SpeculativeRunner:
         return bool(writes or messages or must_keep) or lacks_script
 
     def _skip_speculation(self, request: ScriptRequest) -> None:
-        """For a while, send requests like this one straight to the primary, without a local try.
+        """For a while, forward calls of this request's scripts without first running them here.
 
-        "Like this one" means that they call exactly the same set of scripts. If the set has several
-        scripts, it is unknown which of them needs the primary. So a request that calls only some of
-        them is still tried locally.
+        If the request calls scripts A and B, either may be the one that needs the primary. So only
+        requests that call exactly A and B are affected.
         """
         if names := self._scripts_called_by(request):
             with self._lock:

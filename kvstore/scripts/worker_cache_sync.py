@@ -1,23 +1,22 @@
-"""Keeps the script worker's cached rows and scripts in sync with the store.
+"""Keeps the script worker's cached data and scripts in sync with the store.
 
 Data is sent to the worker in *rows*. A row is a key with its value, or one block (slice) of a large
-value. The worker caches the rows that scripts have needed, so a hot queue is not resent with every
-script batch. A new worker has nothing.
+value. The worker caches rows, so a hot queue is not resent for every batch of scripts.
 
-Rule 1: the worker trusts only what the server has sent. When the next batch starts, each row that
-scripts have changed is either discarded or replaced by the server's. So it never matters whether
-the scripts' writes were committed, or had the same effect in the store.
-Rule 2: each sent row is recorded here, under the store lock. If it changes later, the next batch
-starts with its current value. All row changes are reported in one place
-(``kvstore/data/engine/dirty_rows.py``), which persistence relies on too.
+Rule 1: the worker keeps no change that a script has made. Before the next batch, it drops each
+changed row, or gets the server's version. So the cache is correct even if the scripts' writes were
+never committed.
 
-So when a batch starts, every row in the worker matches the store. The batch records the store's
-version at that moment (``ReadVersion``). If the store changes after that, the log entry with the
-batch's writes is a no-op. If a script fetches a row after such a change, the batch aborts
-immediately and reruns.
+Rule 2: this module records each row that it sends, under the store lock. If the row changes in the
+store, it is sent again before the next batch. ``kvstore/data/engine/dirty_rows.py`` reports the
+changes.
 
-The worker may drop rows on its own and fetch them again. The record here then lists more rows than
-the worker has, which is harmless.
+So when a batch starts, every row in the worker matches the store. If the store changes after that,
+the log entry with the batch's writes is a no-op (see ``ReadVersion``). If a script fetches a row
+after such a change, the batch aborts immediately and reruns.
+
+The worker may drop rows without telling the server. That is harmless, because it can fetch them
+again.
 
 Runs on the thread ``script-scheduler``. The worker's side is
 ``kvstore/scripts/worker_store_cache.py``.
@@ -56,7 +55,7 @@ class WorkerCacheSync:
         self._cache = cache
         self._shas: set[bytes] = set()  # the SHA-1 of each script that the worker has
         self._scripts_bytes = 0  # the total size of the scripts that the worker has
-        self._flushes_count = 0  # the script cache's count of flushes at the last batch
+        self._flushes_count = 0  # how many SCRIPT FLUSHes the worker has been told of
         # Tracks which keys and blocks the worker has cached. None if it has cached nothing.
         self._rows: SentRows | None = None
 
@@ -68,10 +67,10 @@ class WorkerCacheSync:
     def scripts_to_send(
         self, scripts: Mapping[bytes, bytes | None]
     ) -> tuple[bool, Mapping[bytes, bytes]]:
-        """Return whether the worker must drop all its scripts, and the scripts that it lacks.
+        """Return (whether the worker must clear its script cache, the scripts to send to it).
 
-        From now on the worker is assumed to have the returned scripts, so the caller must send
-        them. Call this only after all earlier SCRIPT LOAD and SCRIPT FLUSH commands are applied.
+        The caller must send those scripts, because they are now recorded as sent. Call this only
+        after all earlier SCRIPT LOAD and SCRIPT FLUSH commands are applied.
         """
         flushes_count = self._cache.flushes_count
         is_full = len(self._shas) > SCRIPTS_MAX or self._scripts_bytes > SCRIPTS_BYTES_MAX
@@ -91,13 +90,13 @@ class WorkerCacheSync:
     # ---- The caller holds the store lock ----
 
     def rows_to_send(self, declared_keys: KeysByDatabase) -> tuple[bytes, Sequence[Argv]]:
-        """Return the update that the worker's copy of the data needs before a batch starts.
+        """Return (what to drop, data to send), to update the script worker's cache.
 
-        The first value says what the worker must drop. b"ALL" means everything, and b"CHANGED"
-        means only what earlier scripts have changed.
+        The worker must drop either everything (b"ALL"), or only the data that scripts have modified
+        (b"CHANGED").
 
-        The second value is the data to send: the keys and blocks that have changed since they were
-        last sent, and the keys in ``declared_keys`` that the worker lacks.
+        The data to send is whatever has changed in the store since it was last sent, plus any of
+        ``declared_keys`` that the worker lacks.
         """
         store, sent = self._machine.store, self._rows
         if sent is not None and sent.is_valid_for(store):
@@ -134,10 +133,10 @@ _DATABASE_ARGS: Final = [b"%d" % number for number in range(DATABASES_MAX)]
 
 
 class _BlockChangeTracker(ScriptWorkerRowTracker):
-    """Tracks which blocks (slices) change in the large values that the worker has cached.
+    """Tracks changes to the large values that the script worker has cached.
 
-    Even a block that the worker has not fetched is tracked. The worker has an index of all the
-    value's blocks, and must keep that index current.
+    A large value is stored in slices called blocks. The worker keeps a list of all the value's
+    blocks, so it must also learn of changes to blocks that it has not fetched.
     """
 
     def __init__(self) -> None:
@@ -149,8 +148,8 @@ class _BlockChangeTracker(ScriptWorkerRowTracker):
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        # All of ``keys`` are blocks of the same value, and start with its id. So check only the
-        # first.
+        # ``keys`` name blocks of one value, so they all start with the same value id. Check only
+        # the first.
         if keys and keys[0][:_ID_BYTES] in self.ids:
             super().touch_all(keys)
 
@@ -187,10 +186,10 @@ class SentRows:
         self._store_blocks.dirty.cached_rows = None
 
     def is_valid_for(self, store: KeyValueStore) -> bool:
-        """Whether the worker may keep its cached rows."""
+        """Whether the script worker's cache can be updated to match ``store`` without a reset."""
         trackers = (*self._keys.values(), self._blocks)
-        # ``_blocks.ids`` never shrinks, even when values are deleted. Count it toward the size
-        # limit, so that it is eventually reset together with the worker's cache.
+        # ``_blocks.ids`` keeps the ids of deleted values, and so only grows. Count it toward
+        # ROWS_BYTES_MAX, so that a cache reset eventually clears it.
         ids_bytes = _ROW_OVERHEAD_BYTES * len(self._blocks.ids)
         return (
             store is self.store
@@ -202,7 +201,7 @@ class SentRows:
     # ---- Rows, in the format of ``kvstore/scripts/worker_protocol.py`` ----
 
     def changed_rows(self) -> Iterator[Argv]:
-        """Yield the current version of all data that has changed since the worker received it."""
+        """Yield the updates that bring the script worker's cached data up to date."""
         for number, tracker in self._keys.items():
             changed, tracker.changed = tracker.changed, {}
             keyspace = self.store.databases[number]
@@ -211,8 +210,8 @@ class SentRows:
         changed, self._blocks.changed = self._blocks.changed, {}
         for key in changed:
             yield self._block_row(key)
-        # Each large value gets an id from a counter, which is stored as the block with the empty
-        # key. The worker needs the counter to create such values.
+        # To create a large value, the worker needs the counter that gives such values their ids.
+        # That counter is stored in the block table, under the empty key.
         yield self._block_row(b"")
         version = self.store.system_version(LIBRARIES)
         if version != self._libraries_version:
@@ -264,10 +263,9 @@ class SentRows:
         raise ValueError
 
     def _key_access_row(self, what: bytes, number: int, key: bytes, *numbers: int) -> Argv:
-        """Look up OBJECT IDLETIME or OBJECT FREQ for a script that runs in the worker process.
+        """Answer a script's OBJECT IDLETIME or OBJECT FREQ with a USES message to the worker.
 
-        Return (b"USES", the result), or (b"USES", b"0", the error message) if the command must
-        fail.
+        The message holds the number. If the command fails, it holds 0 and the error text.
         """
         key_access = self.store.context.local.key_access
         try:
@@ -279,14 +277,13 @@ class SentRows:
             return (b"USES", b"0", str(error).encode())
 
     def _existence_rows(self, number: int, keys: Argv, prefetch_keys: Argv) -> Iterator[Argv]:
-        """Answer the script worker's question which keys exist. It does not need their values.
+        """Tell the script worker which of these keys exist, mostly without sending their values.
 
-        The first item yielded, ALIVE, lists the keys that exist and have not expired. The remaining
-        keys are then answered as in a normal fetch.
+        The first item, ALIVE, lists the keys that exist and have not expired. All other keys go
+        through ``_fetched_rows``.
 
-        A key in ``prefetch_keys`` that has a short value is sent with its value instead. That costs
-        little, and the worker can cache a value, whereas ALIVE holds only for the current batch of
-        scripts.
+        Short values of ``prefetch_keys`` are sent anyway. The worker can keep a value in its cache,
+        but must forget the ALIVE list after each batch of scripts.
         """
         keyspace, tracker = self.store.databases[number], self._tracker_for(number)
         alive = dict.fromkeys(filter(keyspace.is_alive, keys))
@@ -294,15 +291,16 @@ class SentRows:
             if keyspace.memory_usage(key) > EMBEDDED_BYTES_MAX:
                 alive[key] = None
         for key in alive:
-            # Track the key as if its value had been sent. If a script deletes the key, the worker
-            # is then told of the deletion when the next batch starts, and need not ask again.
+            # Track changes to this key, although its value is not sent. If a script deletes the
+            # key, the server confirms the deletion before the next batch. That saves the worker a
+            # query.
             self._record_sent(tracker, key, 0)
         yield (b"ALIVE", *alive)
         rest = ([*filterfalse(alive.__contains__, each)] for each in (keys, prefetch_keys))
         yield from self._fetched_rows(number, *rest)
 
     def _fetched_rows(self, number: int, keys: Argv, prefetch_keys: Argv) -> Iterator[Argv]:
-        """Yield the requested keys' rows, and prefetched ones up to PREFETCH_BYTES_MAX."""
+        """Yield the data of ``keys``, and up to PREFETCH_BYTES_MAX of ``prefetch_keys``."""
         keyspace, tracker = self.store.databases[number], self._tracker_for(number)
         missing = [key for key in (*keys, *prefetch_keys) if key not in keyspace]
         for key in missing:

@@ -28,16 +28,17 @@ from kvstore.protocol.replies import Argv
 from kvstore.scripts.worker_protocol import PipeError, WorkerPipe
 from kvstore.version import VERSION
 
-# The default of busy-reply-threshold, in seconds of CPU time. After this time Redis starts to
-# accept SCRIPT KILL. Here the script is simply killed, because it has no effect until it finishes.
-# Operators can raise the setting.
+# The default of busy-reply-threshold, in seconds of CPU time. After this time, Redis starts to
+# accept SCRIPT KILL, whereas this server kills the script. Killing is safe, because a script's
+# writes are applied only after it finishes.
 SCRIPT_S_MAX: Final = 5.0
 _FLUSH_ADVICE: Final = (
     "In 5 s a script can delete about 300,000 keys, or search a database of about a million. "
     "At such sizes, call SCAN from the client, and UNLINK each page"
 )
-# A script's time limit counts CPU time. It is also killed once its wall-clock time exceeds this
-# multiple of the limit. The factor is generous, because a loaded machine may give it little CPU.
+# The script time limit counts CPU time. As a backstop, a script is also killed after this multiple
+# of the limit in wall-clock time. The factor is high, because a script gets little CPU on a loaded
+# machine.
 _WALL_TIME_FACTOR: Final = 12
 # How long the worker may take to read a message and start the first script.
 START_S_MAX: Final = 60.0
@@ -129,7 +130,7 @@ class ScriptWorker:
         """
         step, since_s, cpu_s = _NO_STEP, time.monotonic(), 0.0
         poll_s = since_s + _POLL_S
-        self._poll_progress()  # drain the previous batch's progress
+        self._poll_progress()  # discard progress reports left over from earlier scripts
         self._last_started = _NO_STEP
         try:
             self._pipe.send(now_ms, batch, START_S_MAX)
@@ -138,10 +139,11 @@ class ScriptWorker:
                 with suppress(TimeoutError):
                     _, message = self._pipe.receive(_POLL_S)
                 if message and message[0][0] in (b"DONE", b"TORN", b"REFUSED"):
-                    # The batch has ended. ``on_results`` is ``ScriptScheduler._on_results``.
+                    # The worker has sent its final message for these scripts.
                     on_results(message)
                     return
-                # Answer a progress report first, so that ``on_wait`` below takes it into account.
+                # A PROGRESS message can earn the script more time. Handle it before ``on_wait``
+                # below decides whether to kill the script.
                 if message and message[0][0] == b"PROGRESS":
                     self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
                     message = ()
@@ -194,7 +196,7 @@ class ScriptWorker:
         return WorkerDiedError(f"{reason}. Nothing of it was done", self.step)
 
     def _poll_progress(self) -> int:
-        """Return the number, from 1, of the script or command that the worker started last."""
+        """Return which script or command of the batch the worker started last. The first is 1."""
         if progress := self._progress.read(_PROGRESS_BYTES):
             (self._last_started,) = _STEP.unpack(progress[-_STEP.size :])
         return self._last_started
@@ -266,8 +268,8 @@ def main() -> None:
     def begin(step: int) -> None:
         os.write(progress_fd, _STEP.pack(step + 1))
 
-    # The server kills a script that takes too long. If the server dies, this thread ends the worker
-    # instead.
+    # A dead server can't kill a script that loops forever. So this thread exits the worker process
+    # when the server's socket closes.
     threading.Thread(
         target=_exit_on_hangup, args=(sock_fd,), name="script-watchdog", daemon=True
     ).start()

@@ -5,13 +5,10 @@ server, in *rows*: keys with their values, and *blocks*, which are slices of lar
 ``kvstore/scripts/worker_cache_sync.py`` is the server's side, which keeps the copy consistent.
 
 KEYS, SCAN and DEL fetch no values. They only learn which keys are *alive*, meaning present and not
-expired. That answer holds until the current batch of scripts ends, because the clock stands still
-during a batch.
+expired. All scripts of a batch see the same time, so no key expires until the batch ends.
 
-Collections are also cached in decoded form, from one batch to the next
-(``kvstore/data/engine/open_keys.py``). A decoded collection notices when its key gets a new value,
-but not when one of its blocks is replaced. So all decoded collections are dropped whenever a block
-is loaded or discarded.
+Collections are also cached in decoded form (``kvstore/data/engine/open_keys.py``). That cache can't
+detect that a single block was replaced. So it is cleared whenever a block is loaded or discarded.
 """
 
 from __future__ import annotations
@@ -53,7 +50,8 @@ from kvstore.version import BLOCKS_LEVEL, COMPACT_KEYS_LEVEL
 # Sends a query to the server and returns the answer.
 QueryServer = Callable[[Sequence[Argv]], Sequence[Argv]]
 
-# The length of a collection's block key. The block keys of a long string have a different length.
+# The length of the key under which a block (slice) of a collection is stored. Blocks of long
+# strings have keys of another length, which tells the two kinds apart.
 _BLOCK_KEY_BYTES: Final = 16
 
 # Do not prefetch if a command itself needs more than this many uncached keys. The request to the
@@ -68,14 +66,14 @@ _PREFETCH_BLOCKS_MAX: Final = 64
 # When looking for N uncached blocks to prefetch, give up after examining N * _PREFETCH_WINDOW
 # blocks.
 _PREFETCH_WINDOW: Final = 10
-# The cost of one round trip, as the number of key names that can be fetched in the same time.
+# One round trip to the server takes about as long as transferring this many key names.
 _QUERY_COST: Final = 100
-# The server sends all key names once the worker's queries about them have cost more than that
-# would. Reporting this cost makes it do so at once.
+# A query cost that exceeds any number of keys. Passing it in a NAMES query forces the server to
+# send all key names.
 _ALL_NAMES: Final = 2**62
-# A script that is deleting many keys gets extra time before the server interrupts it. To get that
-# time, the worker reports progress after this many deletions (about 5 ms). After a script's first
-# deletion, each key that SCAN returns counts like a deletion.
+# A script that deletes many keys gets extra time as long as it reports progress to the server. It
+# reports after this many keys (about 5 ms). Scanned keys count too, once the script has deleted a
+# key.
 DELETIONS_PER_REPORT: Final = 500
 
 
@@ -134,10 +132,10 @@ class WorkerState:
             self.prefetcher.observe_reply(reply)
 
     def discard_changes(self, rows: Sequence[Argv]) -> None:
-        """Drop from the worker's cache whatever the previous batch of scripts has changed.
+        """Drop the cached keys and blocks that earlier scripts have modified.
 
-        ``rows`` is the fresh data that the server has just sent. Keys and blocks that occur in it
-        are not dropped, because the caller is about to overwrite them.
+        ``rows`` is fresh data from the server, which the caller loads next. The keys and blocks in
+        ``rows`` need not be dropped.
         """
         resent: defaultdict[bytes, set[bytes]] = defaultdict(set)
         for row in rows:
@@ -161,10 +159,9 @@ class WorkerState:
 
 
 class _WorkerDatabases(Databases["WorkerKeyspace"]):
-    """The worker's caches, one for each database.
+    """The script worker's cached keys: one ``WorkerKeyspace`` for each database.
 
-    Iteration covers the databases that are non-empty on the server, and those that scripts have
-    used.
+    Iterating yields each database that has keys on the server, or that a script has used.
     """
 
     numbers: Sequence[int] = ()  # the numbers of the server's non-empty databases
@@ -173,10 +170,10 @@ class _WorkerDatabases(Databases["WorkerKeyspace"]):
         return (self[number] for number in sorted({*self.numbers, *self._made}))
 
     def discard_changes(self, resent: defaultdict[bytes, set[bytes]]) -> None:
-        """Drop the keys that scripts have changed, in all databases.
+        """Drop the keys that scripts have modified from every database's cache.
 
-        ``resent`` has, by database, the keys to leave alone because the server has just sent their
-        current version.
+        ``resent`` maps a database number to keys that stay, because the server has just sent them
+        again.
         """
         self._made = {
             number: keys
@@ -194,8 +191,8 @@ class _ChangedRows(DirtyTracker[bytes]):
 
     def touch(self, key: bytes) -> bool:
         self._keys[key] = None
-        # The result says whether the caller must report the change's size, for the next save to
-        # disk. The worker never saves.
+        # True would ask the caller to report how many bytes must be saved to disk. The worker saves
+        # nothing.
         return False
 
     def take(self) -> tuple[set[bytes], bool]:
@@ -214,25 +211,24 @@ class WorkerBlocks(Blocks):
         super().__init__(BLOCK_TABLE)
         self.dirty = self._changed = _ChangedRows(Table.KEY, BLOCK_TABLE)
         self._query_server = query_server
-        # The positions, within their collection, of the blocks that were fetched last. If the next
-        # missing block is adjacent to them, the command is scanning, and the next fetch is twice as
-        # long. The range starts with length 1, because doubling an empty range would fetch nothing.
+        # The positions of the last fetched blocks within their collection. A miss next to this
+        # range indicates a sequential scan, so twice as many blocks are fetched. The initial length
+        # is 1, because 0 can't be doubled.
         self._last_fetched = range(-1, 0)
         # For each collection, by id: how many cache misses were random accesses, not part of a
         # scan. The higher the count, the more blocks the next such miss prefetches.
         self._fetch_counts: Counter[int] = Counter()
         self._created_ids: set[int] = set()  # collections that scripts have created
-        # Blocks that scripts have changed, and that must be fetched again right away. Each
-        # collection has an index of its blocks, which the scripts have changed too. Loading the
-        # server's version of a block repairs the index, whereas just dropping the block would not.
+        # Blocks (slices of collections) that scripts have modified, and that must be fetched again.
+        # Dropping them is not enough: the scripts have also changed the collection's index, and
+        # only loading the server's blocks repairs it.
         self._to_refetch: list[bytes] = []
-        # The worker has only parts of a large value, so its ``memory_bytes`` counter is not the
-        # value's true size. This maps the value's id to the difference. It is filled when a script
-        # asks for a value's size.
+        # For each large value, by id: its true size minus the ``memory_bytes`` of its cached part.
+        # Filled when a script asks for a value's size.
         self._size_offsets: dict[int, int] = {}
-        # For each block, the lowest member name that belongs in it, as last received. A
-        # collection's index of blocks is sorted by these names. The notice that a block was deleted
-        # does not include the name, so it is looked up here.
+        # Maps each block of a collection to the member name at which the block starts. A deleted
+        # block is found in the collection's index by that name, which the server does not send with
+        # the deletion.
         self._boundaries: dict[bytes, bytes] = {}
 
     # ---- Between batches ----
@@ -240,9 +236,9 @@ class WorkerBlocks(Blocks):
     def discard_changes(self, resent: set[bytes]) -> None:
         """Discard the changes that scripts have made to cached blocks (slices of large values).
 
-        A changed block of a collection that existed before is marked to be fetched again. Other
-        changed blocks are dropped. The blocks in ``resent`` are left alone, because the server has
-        just sent their current version.
+        Blocks of strings, and of collections that the scripts created, are dropped. Blocks of other
+        collections are queued to be fetched again. The blocks in ``resent`` stay, because the
+        server has just sent them again.
         """
         changed, _ = self._changed.take()
         made, self._created_ids = self._created_ids, set()
@@ -254,24 +250,23 @@ class WorkerBlocks(Blocks):
             if len(key) != _BLOCK_KEY_BYTES:
                 if rows := self._rows.get(number):
                     rows.blocks.pop(key, None)
-                    # If no block of this long string remains, forget its id too. The string may
-                    # have been created by a script whose writes were never committed. The store may
-                    # then give the same id to another value.
+                    # Forget the string's id once its last cached block is gone. If a script created
+                    # the string and was never committed, the store may use that id for another
+                    # value.
                     if not rows.blocks:
                         del self._rows[number]
             elif number in made:
-                # A script created this collection, and the script's writes may never have been
-                # committed. The store may then give the collection's id to another one, so forget
-                # all that is cached under the id.
+                # A script created this collection. If the script was never committed, the store may
+                # use the same id for another value. So drop all that is cached under the id.
                 self._rows.pop(number, None)
             elif number in self._rows:
                 self._to_refetch.append(key)
 
     def refetch_discarded(self) -> None:
-        """Fetch again the cached blocks that scripts have changed, but the real store has not.
+        """Fetch the server's version of the cached blocks that uncommitted scripts have modified.
 
-        That happens if the scripts' writes were discarded, for example because the scripts must run
-        again. The server sends a block unasked only if the block has changed in the store.
+        The server resends a block by itself only if the block has changed in the store. That does
+        not happen when a script's writes are discarded.
         """
         keys, self._to_refetch = self._to_refetch, []
         if not keys:
@@ -392,9 +387,8 @@ class WorkerBlocks(Blocks):
 
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         if directory.id in self._size_offsets:
-            # This collection's size is being tracked, so the sizes of the removed blocks must be
-            # subtracted from it. A block's size is known only if the block is cached, so fetch the
-            # missing ones.
+            # A script has asked for this collection's size, so the size must stay accurate. Fetch
+            # the blocks that are about to be removed, to learn how much to subtract.
             self._fetch_missing(directory.keys[start:stop])
         for key in directory.keys[start:stop]:
             self.dirty.touch(key)
@@ -430,8 +424,8 @@ class WorkerBlocks(Blocks):
         if not is_pointer(part):
             return 0
         number = value_id_of(part[1:])
-        # ``rows`` is the cached part of the value. For a collection, ``directory`` fetches it if
-        # necessary. For a long string, it is None if nothing of the string is cached.
+        # ``rows`` is the cached part of the value. It is None only for a long string of which
+        # nothing is cached.
         rows = self.directory(part) if is_collection_pointer(part) else self._rows.get(number)
         counted_bytes, blocks = (0, {}) if rows is None else (rows.memory_bytes, rows.blocks)
         if number not in self._size_offsets:
@@ -447,9 +441,10 @@ class WorkerBlocks(Blocks):
         return super().string_chunks(pointer)
 
     def _block_keys(self, part: bytes) -> Iterable[bytes]:
-        """Return the keys of a large value's blocks, given the pointer to them in ``part``.
+        """Return the keys of the blocks in which a large value is stored.
 
-        The result is empty if ``part`` is not a pointer, but the small value itself.
+        ``part`` is either a pointer to a large value, or a small value. A small value has no
+        blocks.
         """
         if is_collection_pointer(part):
             return self.directory(part).keys
@@ -502,24 +497,24 @@ class WorkerKeyspace(Keyspace):
         # every key, but only the keys in ``_known`` have their real value. The others have a dummy
         # value.
         self._has_names = False
-        # The keys that may have expired, among those whose name was fetched without the value. Such
-        # a key must be fetched to find out whether it still exists.
+        # Keys that are cached by name only, and may have expired. Each must be fetched to find out
+        # whether it still exists.
         self._expiry_candidates: set[bytes] = set()
-        # Keys that the server has confirmed to exist during this batch, without sending their
-        # values. Ignore an entry if its key is also in ``_known``, which is more recent. A
-        # prefetched key maps to the ``AccessPattern`` that predicted it, and any other key to None.
+        # Keys that exist on the server, but whose values were not fetched. An entry is valid until
+        # the batch of scripts ends, or its key is added to ``_known``.
+        #
+        # The value is the ``AccessPattern`` that caused the key to be prefetched, or None.
         self._alive: dict[bytes, AccessPattern | None] = {}
-        # Whether a script in this batch has deleted a key that its own request did not create. From
-        # then on, SCAN counts as progress too, and earns the script more time (see
-        # ``_count_progress``).
+        # Whether a script in this batch has deleted a key that existed before its request. If so,
+        # SCAN calls earn scripts extra time too (see ``_count_progress``).
         self._has_deleted = False
-        # A script that scans and deletes keys gets more time as long as it scans new keys. This is
-        # the furthest SCAN cursor that has earned it time in this batch.
+        # The highest SCAN cursor that ``scan_page`` has counted as progress in this batch of
+        # scripts. Scanning the same keys again earns a script no extra time.
         self._scanned_to = 0
         self._keys_until_report = DELETIONS_PER_REPORT
-        # The total cost of the DBSIZE, SCAN and RANDOMKEY queries that this batch has sent to the
-        # server. A cost of 1 is the time to fetch one key name. Once the cost reaches the number of
-        # keys, fetching all names is cheaper than asking on, so the server sends them all.
+        # The time that the current scripts have spent asking the server about DBSIZE, SCAN and
+        # RANDOMKEY. The unit is the time to fetch one key name. Once this reaches the number of
+        # keys, the server sends all names.
         self._names_cost = 0
         # Prefetched keys that no script has used yet. Each maps to the ``AccessPattern`` that
         # predicted it, and to its data. A key moves into the cache proper only on first use, which
@@ -531,13 +526,12 @@ class WorkerKeyspace(Keyspace):
     # ---- Between batches ----
 
     def discard_changes(self, resent: set[bytes]) -> bool:
-        """Drop the keys that scripts have changed, so that they are fetched again when needed.
+        """Drop the keys that scripts have modified from the cache, except those in ``resent``.
 
-        The keys in ``resent`` are left alone, because the server has just sent their current
-        version.
+        The server has just sent the current version of the keys in ``resent``.
 
-        Return False if a script has flushed the database or fetched all key names. The caller must
-        then drop this database's whole cache.
+        Return False if the caller must drop this database's whole cache instead. That is needed
+        after a script has flushed the database, or fetched all key names.
         """
         changed, is_cleared = self._changed.take()
         if is_cleared or self._has_names:
@@ -580,10 +574,9 @@ class WorkerKeyspace(Keyspace):
             if key in known or (not needs_values and key in self._alive):
                 continue
             if self._has_names and key not in self._table:
-                # All key names are cached and this one is not among them, so the key does not
-                # exist. Cache that fact now. Otherwise the command might create the key, and a
-                # later access would ask the server, whose answer "no such key" would erase the new
-                # value.
+                # The key is not in the complete list of names, so cache it as missing. Otherwise,
+                # if the command creates the key, a later fetch would overwrite it with the server's
+                # "no such key".
                 self.load_row(key, ())
                 continue
             if key not in ahead:
@@ -648,10 +641,10 @@ class WorkerKeyspace(Keyspace):
                 self._worker_blocks.load_row(table, *row)
 
     def _load_fetched(self, key: bytes, row: Argv, ahead: Mapping[bytes, AccessPattern]) -> None:
-        """Cache a key that the server has sent.
+        """Cache a key that was fetched from the server.
 
-        A key in ``ahead`` was only prefetched, and goes into ``_prefetched`` until a script uses
-        it.
+        ``ahead`` has the keys that were only prefetched. Those wait in ``_prefetched`` until a
+        script uses them.
         """
         if key in ahead:
             ahead[key].prefetched += 1
@@ -682,18 +675,17 @@ class WorkerKeyspace(Keyspace):
     def _ask_about_names(self, *question: bytes) -> Argv | None:
         """Have the server answer DBSIZE, SCAN or RANDOMKEY, or else fetch all key names.
 
-        ``question`` starts with COUNT, PAGE or RANDOM. Return the server's answer, or None if all
-        names are cached now, so that the caller can work out the answer itself.
+        Return the server's answer to ``question``, a query that ``worker_protocol.py`` describes
+        under NAMES. Return None if all key names are now cached, so that the caller can compute the
+        answer.
 
-        All names are fetched if ``question`` is empty. They are also fetched once this batch's
-        questions have taken as long as fetching all names would. So a script that scans everything
-        makes few round trips.
+        The server sends all names if ``question`` is empty, or if many questions have been asked.
+        So a full SCAN takes few round trips.
         """
         if self._has_names:
             return None
-        # The server holds other clients' writes back for a script only briefly, but extends the
-        # time if the script reports deletions. This query may use up most of the time. So report
-        # the very next deletion, instead of waiting for DELETIONS_PER_REPORT of them.
+        # This query may use up most of the script's short time allowance. Reporting a deletion
+        # extends that allowance, so report the very next one.
         self._keys_until_report = 0
         self._names_cost += _QUERY_COST + len(self.dirty.touched_keys) if question else _ALL_NAMES
         numbers = self.context.now_ms, self._server_database, self._names_cost
@@ -731,9 +723,8 @@ class WorkerKeyspace(Keyspace):
 
     def scan_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
         page, end = self._fetch_page(position, keys_min)
-        # A script that deletes keys is given more time for each page that it scans. Count a page
-        # only if the cursor has not been there before. Otherwise an endless loop of SCANs would
-        # never be interrupted.
+        # Scanning earns a script extra time once it has deleted a key. Count each part of the
+        # keyspace only once, or an endless SCAN loop would never be interrupted.
         if self._has_deleted and position >= self._scanned_to:
             self._scanned_to = end or POSITIONS
             self._count_progress(len(page))
@@ -755,12 +746,12 @@ class WorkerKeyspace(Keyspace):
     def report_expired(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
         """Fetch all keys of a multi-key read in one round trip, and delete the expired ones.
 
-        The base class only reports expired keys, hence the name. The deletion can't be left to
-        ``get``, because some commands never call ``get``.
+        Unlike the base class, this deletes the keys instead of only reporting them. ``get`` would
+        delete them too, but some commands never call it.
         """
         keys = list(keys)
-        # The command needs no values, and all key names are cached. There may be very many keys, so
-        # fetch only those that may have expired. All the others are known to exist.
+        # If all key names are cached and the command needs no values, fetch only the keys that may
+        # have expired.
         if self._has_names and not needs_values:
             may_have_expired = self._expiry_candidates.__contains__
             self._alive.update(dict.fromkeys(filterfalse(may_have_expired, keys)))
@@ -781,8 +772,8 @@ class WorkerKeyspace(Keyspace):
         keeps_version: bool = False,
     ) -> None:
         if key not in self._known:
-            # Fetch the key first, because an expiry in the past has an effect only if the key
-            # exists.
+            # An expiry time in the past has an effect only if the key exists. So first fetch the
+            # key from the server.
             if expiry is not None:
                 self._ensure_cached((key,))
             self._known.add(key)
@@ -802,19 +793,17 @@ class WorkerKeyspace(Keyspace):
             else:
                 is_older = self.version(key) < self.context.next_revision
                 self.delete(key)
-                # Deleting keys counts as progress, which lets a script run longer. Count only keys
-                # that existed before the request, because an endless loop could create and delete
-                # its own keys forever.
+                # Deleting keys earns a script extra time. Newly written keys don't count, or a
+                # script could create and delete keys forever.
                 if is_older:
                     self._count_deletion()
             count += 1
         return count
 
     def _delete_without_row(self, key: bytes) -> None:
-        """Delete a key that is known to exist, without first fetching its value from the server.
+        """Delete a key that is known to exist, without fetching its value from the server.
 
-        If parts of a large value are cached, they stay until the server reports that they are
-        deleted.
+        Cached blocks of its value are removed later, when the server reports their deletion.
         """
         if (walk := self._alive.pop(key)) is not None:
             walk.used += 1
@@ -830,11 +819,10 @@ class WorkerKeyspace(Keyspace):
         self._count_progress(1)
 
     def _count_progress(self, keys_count: int) -> None:
-        """Count deleted or scanned keys, and report them to the server at regular intervals.
+        """Count deleted or scanned keys, and report to the server every DELETIONS_PER_REPORT keys.
 
-        Each report earns the script more time, during which other clients' writes and scripts keep
-        waiting. Without that, a script that clears many keys would be interrupted and have to start
-        over (rule 8 in ``kvstore/scripts/scheduler.py``).
+        Each report earns the script more time. A script that clears many keys would otherwise be
+        interrupted and start over (rule 8 in ``kvstore/scripts/scheduler.py``).
         """
         self._keys_until_report -= keys_count
         if self._keys_until_report <= 0:
@@ -856,9 +844,9 @@ class WorkerKeyspace(Keyspace):
             other._expiry_candidates,
             self._expiry_candidates,
         )
-        # Normally the server answers DBSIZE, SCAN and RANDOMKEY, and the worker adjusts the answer
-        # for the keys that scripts have changed. After SWAPDB the worker can't tell which keys
-        # those are. So make the next such command fetch all key names instead.
+        # Make the next DBSIZE, SCAN or RANDOMKEY fetch all key names. The worker normally corrects
+        # the server's answer for the keys that scripts have changed, but SWAPDB loses track of
+        # those keys.
         self._names_cost = other._names_cost = _ALL_NAMES
         self._server_database, other._server_database = (
             other._server_database,

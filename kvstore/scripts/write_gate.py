@@ -22,9 +22,9 @@ class WriteGate:
         self._deferred: list[Callable[[], None]] = []
 
     def defer_if_closed(self, propose: Callable[[], None]) -> bool:
-        """If writes must wait for running scripts, queue ``propose`` and return True.
+        """If running scripts are blocking writes, queue ``propose`` and return True.
 
-        ``open`` calls the queued functions.
+        ``propose`` is called later, when ``WriteGate.open`` unblocks writes.
         """
         with self._lock:
             if self.is_closed:
@@ -48,9 +48,9 @@ class WriteGate:
             self.is_closed = True
 
     def open(self) -> None:
-        """Stop holding writes back for scripts, and propose the writes that have waited.
+        """Unblock writes, and propose those that were queued while scripts ran.
 
-        Does nothing if writes are not being held back.
+        Does nothing if writes are not blocked.
         """
         if not self.is_closed:
             return

@@ -93,9 +93,8 @@ def _update_user(
         return None if text == old else text
 
     update = service.proposer.update_system_key
-    # If this user has not changed since the cluster was created, its rules are those from the ACL
-    # file. Save a copy of them before the first change. Comparing the ACL file with that copy later
-    # shows whether the file was edited.
+    # Before a user's first change, save the rules that it got from the ACL file. A later comparison
+    # with this copy shows whether the file was edited.
     if line := first_text(service.store, name):
         update(FILE_USER + name, USERS_LEVEL, lambda old: None if old else line)
     return update(USER + name, USERS_LEVEL, change_text)
@@ -113,9 +112,8 @@ def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
     own = service.access.node_hashes
     is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
     # Versions up to 0.9.0 copied a node's configured passwords into the replicated default user,
-    # where they stay valid even after the configuration changes. The cluster keeps a list of
-    # passwords that may be such leftovers. A password that this command sets is wanted, so take it
-    # off that list.
+    # where they outlive the configuration. OLD_DEFAULT_USER lists the passwords that may be such
+    # copies. Remove the ones that this command sets on purpose.
     if given := suspects(service.store) & _hashes_of(rules, b">"):
         forget = partial(without_hashes, hashes=given)
         service.proposer.update_system_key(OLD_DEFAULT_USER, USERS_LEVEL, forget)
@@ -123,10 +121,11 @@ def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
 
 
 def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: User | None) -> User:
-    """Apply ACL SETUSER rules to the user ``default``, and return the definition to replicate.
+    """Return the ``default`` user as it is after applying the ACL SETUSER ``rules``.
 
-    ``own`` has the hashes of the passwords from this node's --password-file or ``requirepass``.
-    These are local to the node: the rules can't remove them, and they are left out of the result.
+    ``own`` holds the hashes of this node's passwords from --password-file or ``requirepass``. The
+    rules can't remove those passwords. They are also not copied into the returned user, which is
+    replicated to all nodes.
     """
     assert old is not None
     removed = _hashes_of(rules, b"<") | _hashes_of(rules, b"!")

@@ -2,9 +2,9 @@
 
 Any node reports on itself. Only the primary can change the membership.
 
-The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``. Two have no
-``@handles``: BACKUP replies with a stream, and CLUSTER is dispatched by
-``kvstore/server_commands/discovery_commands.py``, which has Redis' subcommands.
+The handlers follow the conventions of ``kvstore/server_commands/server_commands.py``, but two lack
+the ``@handles`` decorator. BACKUP replies with a stream. The CLUSTER handler is called from
+``kvstore/server_commands/discovery_commands.py``, which implements CLUSTER SLOTS and the like.
 """
 
 from __future__ import annotations
@@ -126,9 +126,9 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
 
 
 def running_step(service: Service) -> StepProgress | None:
-    """Return the progress of a snapshot that this node is receiving, or copying to send it.
+    """Return this node's progress in receiving a Raft snapshot, or in preparing one to send.
 
-    Return None if there is no such snapshot.
+    Return None if the node is doing neither.
     """
     if (incoming := service.machine.snapshot_progress) is not None:
         return incoming
@@ -370,9 +370,8 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     if former is not None and not node.peers.is_alive(former.member_id):
         others = members.without_member(former.member_id)
         _check_newcomer(node, others, newcomer)
-        # The newcomer replaces a dead member of the same name. Remove that member only if a
-        # majority of the remaining voters is alive. Without such a majority, the cluster might need
-        # the dead member and its data to recover.
+        # The joining node replaces a dead member of the same name. Refuse unless a majority of the
+        # other voters is alive, because the cluster might need the dead member's data to recover.
         if not others.has_quorum(
             {node.identity.member_id, *filter(node.peers.is_alive, others.voters)}
         ):
@@ -395,8 +394,8 @@ def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) ->
         found = getattr(error, "strerror", None) or str(error)
     else:
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
-            # If the newcomer accepted the connection but did not answer, assume that it runs
-            # version 0.1.0. That version answers no peers until it has joined.
+            # ``answer`` is None if the joining node accepted the connection but stayed silent.
+            # Assume that it runs version 0.1.0, which stays silent until it has joined.
             peer_version = answer.peer_version if isinstance(answer, Hello) else FIRST_VERSION
             if peer_version.level >= (level := node.internal.cluster_level):
                 return
@@ -543,8 +542,8 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
 def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> SnapshotReader:
     """Open a snapshot that includes every write acknowledged so far. Raises KVError.
 
-    That needs a majority of the nodes. To rescue the data of a cluster without a majority, pass
-    ``whole=True``. The snapshot then has whatever this node has applied.
+    This fails if the cluster has no majority. ``whole=True`` skips the majority check, to rescue
+    data. The snapshot then has only the writes that this node has applied.
     """
     try:
         if not whole:

@@ -21,10 +21,11 @@ from raft.core.membership import MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 
-# Redis clients are told that one node is the master, and that need not be the Raft leader. If the
-# leader loses contact with that node, it names itself as master after a delay. The delay is DEAD_S
-# if the connections in both directions are down. It is PARTITIONED_S if only one is down, because
-# that connection may well come back.
+# The node that Redis clients know as the master need not be the Raft leader. If the leader can't
+# reach that node, the leader becomes the master after one of these delays:
+#
+# - DEAD_S if the links to and from that node are both down.
+# - PARTITIONED_S if only one link is down, because it may well come back.
 DEAD_S: Final = 0.1
 PARTITIONED_S: Final = 1.0
 # The expected maximum time until a dead master is replaced, if a majority is up.
@@ -41,15 +42,15 @@ def _find_member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None
 def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStatus:
     """Return a copy of ``status`` in which the member ``advertised`` appears as the leader.
 
-    ``advertised`` is the node that Redis clients are told is the master. A node that can't serve
-    tells clients of no master at all, so its status is returned unchanged.
+    ``advertised`` is the node that Redis clients know as the master. If this node can't serve
+    clients or knows no leader, ``status`` is returned unchanged.
     """
     master = _find_member(status, advertised)
     if master is None or status.leader is None or not status.is_serving:
         return status
     role = Role.LEADER if advertised == status.identity.member_id else Role.FOLLOWER
     if master.is_leader and (status.role, status.leader) == (role, master.member):
-        return status  # already the leader, so skip the costly copying of ``status``
+        return status  # ``advertised`` already appears as the leader, so skip the costly copy.
     return replace(
         status,
         role=role,
@@ -89,7 +90,11 @@ def advertised_status(service: Service, *, is_proxied: bool = False) -> NodeStat
 
 
 def as_advertised(service: Service, status: NodeStatus, *, is_proxied: bool) -> NodeStatus:
-    """Convert a node status to the one that Redis clients should see."""
+    """Adapt a node status for Redis clients.
+
+    Clients of kv-proxy see a standalone master. Other clients don't see permanent learners, and may
+    be shown a master that is not the Raft leader.
+    """
     if is_proxied:
         return as_standalone(status)
     status = without_other_learners(status)
@@ -124,10 +129,10 @@ def _has_live_master(service: Service, status: NodeStatus) -> bool:
 
 
 class MasterAdvertiser:
-    """Decides when the Raft leader should become the master that Redis clients are told of.
+    """Decides when the Raft leader should announce itself to Redis clients as the master.
 
-    Some clients reconnect whenever the master changes. So a newly elected leader takes that role
-    only if the current master has failed.
+    Some clients reconnect whenever the master changes. So after an election, the old master stays
+    the master unless it has failed.
     """
 
     def __init__(self, service: Service) -> None:

@@ -90,14 +90,13 @@ def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
 def _guarantee(
     get: Callable[[Service], str], weakest: str, flag: str, parse: ValueParser = YES_OR_NO
 ) -> Parameter:
-    """Return a durability parameter such as ``appendonly``, on which CONFIG SET has no effect.
+    """Return a CONFIG parameter, such as ``appendonly``, that reports the node's durability.
 
-    CONFIG SET succeeds unless it asks for more durability than the node provides. For example,
-    ``appendonly no`` is always accepted, but ``appendonly yes`` is refused on a node that was
-    started with --in-memory.
+    CONFIG SET never changes the parameter. It replies OK, unless it asks for more durability than
+    the node provides.
 
-    ``weakest`` is the value that promises the least ("no"). ``flag`` is the option that causes that
-    value ("--in-memory"), for the error message.
+    For ``appendonly``, ``weakest`` is "no" and ``flag`` is "--in-memory". A node that was started
+    with that flag refuses ``appendonly yes``, and names the flag in its error.
     """
 
     def accept(service: Service, text: bytes) -> ApplyChange:
@@ -155,7 +154,7 @@ def _get_replicaof(service: Service) -> str:
 
 
 def _guaranteed_replicas(service: Service) -> int:
-    """Return how many other nodes have a write when it is acknowledged."""
+    """Return how many other nodes are sure to have stored a write before its client gets OK."""
     is_sure = service.settings.replication == "quorum"
     return guaranteed_copies(service.node.membership) if is_sure else 0
 

@@ -62,8 +62,8 @@ def select(client: Client, argv: Argv) -> Reply:
         return OK
     if service.store.databases.count <= number < service.settings.databases:
         client.require_thread()
-        # The client wants a database that this node's --databases allows, but the cluster has not
-        # created yet. Create it now instead of waiting for the background check to do so.
+        # This node's --databases includes the requested database, but the cluster's database count
+        # is still lower. Raise the count now, instead of waiting for a background task to do it.
         service.proposer.add_databases(service.settings.databases)
     client.database = service.store.databases.check(number)
     return OK
@@ -224,8 +224,7 @@ def _client_reply(client: Client, argv: Argv) -> Reply:
         raise BadRequestError(
             f"CLIENT REPLY {mode.decode()} is not allowed inside a transaction: send it before MULTI"
         )
-    # SKIP suppresses only the next reply, whereas OFF suppresses all. Keep the higher count, so
-    # that SKIP after OFF leaves replies off.
+    # Use ``max``, so that CLIENT REPLY SKIP after CLIENT REPLY OFF leaves all replies off.
     client.replies_to_skip = (
         0 if mode == b"ON" else max(client.replies_to_skip, _REPLIES_TO_SKIP[mode])
     )

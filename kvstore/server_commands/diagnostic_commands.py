@@ -44,12 +44,12 @@ class _NodeSlowLog(NamedTuple):
 
     is_leader: bool
     own_count: int  # the number of slow commands that are not in the Raft log, such as reads
-    log_count: int  # the number of slow commands from the Raft log, which every node runs
+    log_count: int  # the number of slow commands that are in the Raft log, such as writes
     newest: Sequence[SlowLogEntry]
 
     @classmethod
     def decode(cls, args: Argv) -> _NodeSlowLog:
-        """Decode the answer of ``_local_slow_log``."""
+        """Decode a node's slow log, as ``_local_slow_log`` has encoded it on that node."""
         _, [(leads, own_count, log_count), *entries] = decode_argvs(*args)
         newest = [*map(SlowLogEntry.decode, entries)]
         return cls(leads == b"1", int(own_count), int(log_count), newest)
@@ -82,11 +82,10 @@ _RESET_SLOWLOG_QUERY: Final = ClusterQuery("FORGET SLOW", _reset_local_slow_log)
 
 
 def _query_slow_logs(client: Client, count: int) -> tuple[Sequence[_NodeSlowLog], _NodeSlowLog]:
-    """Return the slow logs of all nodes that answer, and also the primary's slow log by itself.
+    """Return (the slow logs of all nodes that answer, the primary's slow log).
 
-    A slow write is applied on every node, and may be in every slow log. To avoid duplicates,
-    callers take the writes from the primary's only. If the primary does not answer, another node's
-    is used.
+    Every node may record the same slow write, so callers count writes only in the second value. If
+    the primary does not answer, that value is another node's slow log.
     """
     found = client.service.cluster_queries.query_all(_SLOWLOG_QUERY, b"%d" % count).found
     answers = [_NodeSlowLog.decode(args) for args in found]

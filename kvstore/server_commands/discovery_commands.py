@@ -169,7 +169,7 @@ def _replica_entry(status: MemberStatus, master: Member) -> Reply:
 
 
 def sentinels(status: NodeStatus) -> Reply:
-    """Return all other nodes, described as Sentinels."""
+    """Return the reply to SENTINEL SENTINELS, which lists every other node as a Sentinel."""
     me = status.identity.member_id
     return [_sentinel_entry(m) for m in status.members if m.member.member_id != me]
 
@@ -223,7 +223,7 @@ class SwitchMasterNotifier:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        # The number of leader changes and the master's member id, as of the last check.
+        # As of the last check: (how often the leader has changed, the master's member id).
         self._seen = 0, ""
         self._address: Address | None = None  # the address of the last known master
 
@@ -237,9 +237,9 @@ class SwitchMasterNotifier:
         if (master := known_primary(status)) is None:
             return
         self._seen = seen
-        # Leadership may have gone from A to B and back to A since the last call. The master then
-        # looks unchanged, but some clients may have moved to B. Publish +switch-master to bring
-        # them back, unless secondaries serve all requests, in which case they can stay at B.
+        # Leadership may have moved from A to B and back since the last call, leaving some clients
+        # at B. Publish +switch-master to bring them back to A. That is unnecessary if secondaries
+        # serve all requests.
         is_back = seen[0] > changes + 1 and not service.full_nodes_serve_as_secondaries
         new = Address(master.host, master.port)
         # Also publish +switch-master when this node first learns of a master, because clients that
@@ -250,7 +250,7 @@ class SwitchMasterNotifier:
             log.info("announced to Redis clients master=%s", master.node_id)
             name = service.settings.service_name
             self._publish(SWITCH_CHANNEL, name, *old, *new)
-            # Also publish +slave for each replica, because the node-redis library relies on that.
+            # The node-redis library needs a +slave event for each replica after +switch-master.
             for other in (
                 _replica_members(status) if service.full_nodes_serve_as_secondaries else ()
             ):
@@ -404,7 +404,10 @@ def _slot_ranges_by_master(shards: Sequence[Shard]) -> dict[ShardNode, list[Shar
 
 
 def migrated_shards(shards: Sequence[Shard]) -> Reply:
-    """Return the reply to CLUSTER SHARDS after a migration: the shards of the keys' new store."""
+    """Return the reply to CLUSTER SHARDS after all keys have migrated to another cluster.
+
+    ``shards`` describes that cluster.
+    """
     return [
         {
             b"slots": [slot for each in ranges for slot in (each.first, each.last)],
@@ -426,9 +429,9 @@ def migrated_shards(shards: Sequence[Shard]) -> Reply:
 
 
 def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
-    """Return the reply to CLUSTER NODES after a migration: the nodes of the keys' new store.
+    """Return the reply to CLUSTER NODES after all keys have migrated to another cluster.
 
-    ``myself`` is the line for this node, which comes first.
+    ``shards`` describes that cluster. ``myself`` is the line for this node, which comes first.
     """
     lines = [
         myself,
@@ -442,7 +445,7 @@ def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
 
 
 def _target_store_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
-    """Return the CLUSTER NODES lines for one shard of the store that the keys have moved to."""
+    """Return the CLUSTER NODES lines for ``master`` and its replicas in a migration's target."""
     ranges = _slot_ranges_by_master(shards)[master]
     slots = " ".join(
         f"{each.first}-{each.last}" if each.first < each.last else f"{each.first}"
@@ -547,9 +550,9 @@ _SENTINEL_ALTERNATIVES: Final = {b"FAILOVER": _USE_FAILOVER}
 @handles("CLUSTER NODES")
 def _nodes(client: Client, argv: Argv) -> Reply:
     service, settings = client.service, client.service.settings
-    # Some clients require a "myself" line. This node may have no keys to serve: it may be a
-    # witness, or all keys may have been moved to another store. In that case, describe it as a
-    # master without slots, so that clients send it no commands on keys.
+    # Some clients require a "myself" line, even from a node without keys: a witness, or a node
+    # whose keys have migrated. Such a node lists itself as a master without slots, so clients send
+    # it no key commands.
     name = to_redis_node_id(service.node.identity.member_id)
     address = Address(settings.advertise_host, settings.advertise_port)
     myself = f"{name} {address}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"

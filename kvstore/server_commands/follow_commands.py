@@ -38,11 +38,11 @@ def create_watcher(
 ) -> tuple[Watcher, int]:
     """Create the watcher for a FOLLOW request. Return it, and the revision to start after.
 
-    ``since`` is the revision that the client gave with SINCE, or None to start now. SINCE 0 asks
-    for all existing keys first, and then for the changes. In that case 0 is returned, and
-    ``start_watching`` sends the keys.
+    A revision is a value of the store's write counter. ``since`` is the client's SINCE argument, or
+    None to start now. For SINCE 0 the returned revision is 0, and ``start_watching`` first sends
+    all existing keys.
 
-    The client must have an output buffer. Raises KVError or a RaftError.
+    ``client.output_buffer`` must be set. Raises KVError or a RaftError.
     """
     if len(patterns) > PATTERNS_MAX:
         raise TooLargeError(f"a client may follow {PATTERNS_MAX} patterns at most")
@@ -95,7 +95,7 @@ def _parse_follow(argv: Argv) -> tuple[Sequence[bytes], int | None]:
 
 
 def parse_since(arg: bytes) -> int:
-    """Parse a revision or 0. Raises BadRequestError."""
+    """Parse the argument of FOLLOW's SINCE, a non-negative integer. Raises BadRequestError."""
     since = parse_canonical_int(arg)
     if since is None or since < 0:
         raise BadRequestError("SINCE needs the revision up to which you know everything, or 0")

@@ -190,7 +190,10 @@ _RUNNING_QUERY: Final = ClusterQuery("FUNCTION", _local_running_function, reads=
 
 
 def _running_function(client: Client, found: Sequence[Library]) -> Reply:
-    """Describe the long-running function, under its registered name, or return None."""
+    """Return the ``running_script`` field of FUNCTION STATS, or None if no slow function runs.
+
+    The function's name is spelled as it was registered, even if FCALL used another case.
+    """
     names = {each.name.lower(): each.name for library in found for each in library.functions}
     for answer in client.service.cluster_queries.query_all(_RUNNING_QUERY).found:
         # All nodes are asked, but at most one answer is not empty: that of the primary, if it is

@@ -126,8 +126,8 @@ _NO_ID: Final = "0" * 40
 def replication_section(service: Service, status: NodeStatus) -> Mapping[str, object]:
     """Return the Replication section of INFO.
 
-    The leader in ``status`` must be the node that SENTINEL replies name as the master, which need
-    not be the Raft leader. ioredis checks that the two replies agree.
+    Pass a ``status`` that shows the same master as SENTINEL does, even if that node is not the Raft
+    leader. ioredis checks that INFO and SENTINEL agree.
     """
     if is_serving_primary(status):
         others = connected_secondaries(status)
@@ -175,9 +175,8 @@ def _master_link_fields(
     fields: dict[str, object] = {}
     if primary is not None:
         fields = {"master_host": primary.host, "master_port": primary.port}
-    # Clients may be told that the master is a node other than the Raft leader. But this node gets
-    # heartbeats only from the leader. So if there is no time of last contact with the master,
-    # report the one for the leader.
+    # This node gets heartbeats only from the Raft leader, which may not be the master shown to
+    # clients. If it has not heard from that master, report the time since it heard from the leader.
     silent_s = {m.member: m.silent_s for m in status.members if m.silent_s is not None}
     heard_s = silent_s.get(primary, min(silent_s.values(), default=-1)) if primary else -1
     fields |= {
@@ -401,8 +400,8 @@ def _is_loading(service: Service, status: NodeStatus) -> bool:
     if service.machine.is_loading:
         return True
     if settings.witness or (settings.replica_reads == "stale" and not node.halt_reason):
-        # Neither kind of node ever answers LOADING here. A witness has no data to load. With
-        # --replica-reads stale, a node answers reads even before it has caught up.
+        # A witness has no data to load. A node with --replica-reads stale answers reads even before
+        # it has caught up.
         return False
     return not (status.is_serving and service.has_caught_up)
 

@@ -109,9 +109,9 @@ def _parse_stratum(options: Argv) -> tuple[bytes, int]:
 
 
 def _read_permission(client: Client, database: int) -> Callable[[bytes], bool] | None:
-    """Return a predicate for the keys that the client may read, or None if it may read all.
+    """Return a function that tells whether the client may read a key, or None if it may read all.
 
-    A key that the predicate rejects is not recorded in ACL LOG.
+    The function does not add denials to ACL LOG.
     """
     user = client.user or NO_PERMISSIONS_USER
     if user.is_unrestricted:

@@ -30,9 +30,8 @@ from kvstore.version import MIGRATION_LEVEL
 SCANNED_KEYS: Final = 1000
 READ_BYTES_MAX: Final = 1 << 20
 STOP_MS_MAX: Final = 10_000
-# HANDOVER STOP pauses writes for the last phase of a migration. It then waits up to this long for
-# clients to acknowledge what they have popped with BLPOP and the like. An unacknowledged element
-# could be put back after its key has been copied.
+# How long a migration waits for clients to acknowledge elements that they got from BLPOP and the
+# like. An unacknowledged element could be put back after its key has been copied to the new store.
 POP_ACK_WAIT_S: Final = 0.5
 
 
@@ -60,10 +59,10 @@ def _handover_status(client: Client, argv: Argv) -> Reply:
 
 @handles("HANDOVER CHANGED")
 def _changed_keys(client: Client, argv: Argv) -> Reply:
-    """Return [since, current revision, the keys changed between these two revisions].
+    """Return [start revision, current revision, the keys that changed between the two].
 
-    ``since`` is the revision in ``argv[2]``, or a later one if this node began to track changes
-    only later.
+    The start revision is ``argv[2]``, or the revision at which this node began to track changes,
+    whichever is later.
     """
     client.service.proposer.catch_up()
     since, revision, keys = client.service.changed_keys.changed_after(parse_int(argv[2]))
@@ -74,8 +73,8 @@ class _KeySnapshot(NamedTuple):
     """The values of some keys at one instant."""
 
     strings: dict[bytes, bytes]  # the strings without a TTL; most keys are of this kind
-    others: dict[bytes, int]  # maps each remaining key to its expiry, as PEXPIRETIME returns it
-    frozen: Keyspace  # a read-only copy of the keys that are not in ``strings``
+    others: dict[bytes, int]  # the PEXPIRETIME of each key that is not in ``strings``
+    frozen: Keyspace  # a read-only copy of the keys in ``others``, with their values
     remaining: list[bytes]  # keys that exceeded the size limit, and must be requested again
 
     def encode(self) -> list[Reply]:
@@ -172,9 +171,8 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
         last = MigrationState.decode(old)
         if last is not None and last.is_done:
             raise BadRequestError("all keys have moved already")
-        # An earlier HANDOVER STOP may have paused writes. That pause stays stored after its
-        # deadline until the next log entry removes it, so check whether it is really still in
-        # effect.
+        # Writes may already be paused for a migration. An expired pause stays stored until the next
+        # log entry, so check its deadline.
         if last is not None and not last.is_pause_over(service.node.cluster_clock.now_ms()):
             raise BusyError("writes have stopped already")
         name = MigrationState(service.node.cluster_clock.now_ms() + duration_ms).encode()
@@ -188,8 +186,8 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
 def _await_pop_acks(service: Service) -> None:
     """Wait until clients have acknowledged every element that a blocking pop gave them.
 
-    An unacknowledged element could be put back later, after its key has been copied. On timeout,
-    end the write pause and raise BusyError.
+    Otherwise an element could return to its key after the migration has copied that key. On
+    timeout, let clients write again and raise BusyError.
     """
     until_s = service.clock.now_s() + POP_ACK_WAIT_S
     while service.store.deliveries:
@@ -201,10 +199,10 @@ def _await_pop_acks(service: Service) -> None:
 
 @handles("HANDOVER FINISH")
 def _finish(client: Client, argv: Argv) -> Reply:
-    """HANDOVER FINISH: from now on, redirect all clients to the new store's shards in ``argv[3]``.
+    """HANDOVER FINISH token shards: complete a migration, and redirect all clients to ``shards``.
 
-    The caller has paused writes with HANDOVER STOP, which returned the token in ``argv[2]``. FINISH
-    fails if that pause has ended, because the new store may then lack some writes.
+    The token comes from HANDOVER STOP, which paused writes. FINISH fails if that pause has ended,
+    because the new store may lack the writes made since.
     """
     try:
         done = MigrationState(shards=parse_shards(argv[3])).encode()
@@ -214,9 +212,8 @@ def _finish(client: Client, argv: Argv) -> Reply:
     def finish(old: bytes) -> bytes | None:
         if old == done:
             return None  # this is a retry, and the migration is already finished
-        # The token must be that of the current write pause. Otherwise the caller's pause has ended,
-        # and clients may have written keys that the caller has not copied. That is so even if
-        # another pause has begun since.
+        # ``argv[2]`` identifies the write pause that the caller began. If that pause has ended,
+        # clients may have written keys that the caller has not copied.
         if old != argv[2]:
             raise MismatchError("there were more writes in the meantime, so all keys stay here", 0)
         return done

@@ -16,15 +16,19 @@ commands:
     ONCE SCRIPTS sha...              return 1 for each script that this node has, else 0
     ONCE SCRIPT text                 cache a script as EVAL does, without running it
 
-A token begins with the cluster's id and a colon. If FROM gets a token of another cluster, as after
-a restore, WAIT treats the earlier connection's writes as lost. FROM with a ticket is in
-``pubsub_commands.py``. NODES returns each address as ``host:port``, this node's first.
+A *token* identifies a connection, and begins with the cluster's id and a colon. If FROM gets a
+token of another cluster, as after a restore, WAIT treats the earlier connection's writes as lost.
+
+A *ticket* lets a subscriber continue on another node (see ``pubsub_commands.py``).
+
+NODES returns each address as ``host:port``, this node's first.
 
 PROBE lets a client that is waiting for a reply find out, over a second connection, whether the node
 is still working on it. It takes up to 10,000 tokens. For each, it returns ``[is_executing,
 bytes_received, bytes_sent, ms since the last push or -1]``. It returns ``[]`` if the connection has
 ended, and nil if it belongs to another node. ``is_executing`` is 1 while the node owes a reply that
-it has not produced yet. With READ, PROBE first waits or fails like a read.
+it has not produced yet. PROBE READ first checks that the node can serve a linearizable read.
+PROBE LOCAL skips that check.
 
 PROBE STATE appends one of the following words to that reply. A client should stay at the node in
 the first two cases, and move to another in the others. Nodes before version 0.10.0 answer with a
@@ -47,8 +51,8 @@ PROXY returns a list with these items. Nodes before version 0.13.0 leave out the
 5. The seconds until a silent client counts as gone.
 6. Whether a new connection would have the same user without logging in.
 
-After PROXY, the node looks like a standalone master on this connection. If the node later closes
-the connection on purpose, PROBE returns CLOSED for it.
+On a connection that has sent ONCE PROXY, the node describes itself as a standalone master. If the
+node later closes that connection on purpose, PROBE returns CLOSED for it.
 
 If PROXY gives the client's address, the node shows that address in place of the proxy's. The
 connection then counts as remote and without a certificate, even if the proxy is local or has one.
@@ -81,8 +85,8 @@ from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.status import Availability
 
-# The most batches of requests that one ONCE FENCE may cancel. A proxy cancels at most one batch for
-# each of its connections, and never has this many connections.
+# The most request batches that one ONCE FENCE command may cancel. A proxy cancels at most one batch
+# per connection, so it stays well below this limit.
 FENCES_MAX: Final = 50_000
 _CLOSED: Final = SimpleString("CLOSED")
 _AFTER_ALL_ATTEMPTS: Final = b"%d" % (SESSION_BATCH_ATTEMPTS_MAX + 1)
@@ -90,13 +94,16 @@ _IP_AND_PORT: Final = re.compile(rb"([\d.]{7,15}|\[[\da-f:.]{2,45}\]):\d{1,5}")
 
 
 class _Token(NamedTuple):
-    """The reply to ONCE ID: it identifies a connection, uniquely across clusters and restarts."""
+    """An id for a client connection that is unique across clusters and restarts.
+
+    A client gets it with the command ONCE ID.
+    """
 
     cluster_id: str
     member_id: str
     client_id: int
-    # A random value. It keeps other clients from guessing the token, and keeps the token unique if
-    # a client id is reused after a restart.
+    # A random value, so that other clients can't guess this connection's id. It also keeps the id
+    # unique if ``client_id`` is reused after a restart.
     nonce: str
 
     def encode(self) -> bytes:
@@ -130,11 +137,10 @@ def once(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE HELLO")
 def _hello(client: Client, argv: Argv) -> int:
-    """ONCE HELLO: switch the connection to retry-safe mode, in which writes come in batches.
+    """ONCE HELLO: switch the connection to exactly-once mode, which uses numbered request batches.
 
-    Return the lowest number that the client may give to a batch. The cluster refuses numbers that
-    are too old for it to recognize a retry. So numbers are derived from the cluster's clock, which
-    keeps new ones above that limit.
+    Return the lowest batch number that the client may use. That number is based on the cluster's
+    clock, so it is higher than those of sessions that the cluster has forgotten.
     """
     service = client.service
     _require_batch_sessions(client)
@@ -152,8 +158,8 @@ def _require_batch_sessions(client: Client) -> None:
     service = client.service
     if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL:
         client.require_thread()
-        # A node that has just started may not have applied the entry that enabled the feature yet.
-        # Catch up with the log before refusing.
+        # A node that has just started may not know yet that all members support ONCE. Catch up with
+        # the log, and check again.
         service.proposer.catch_up()
     if (level := service.store.cluster_level.level) < BATCH_SESSIONS_LEVEL:
         raise NotYetKnownError.at(level, BATCH_SESSIONS_LEVEL)
@@ -178,9 +184,9 @@ def _id(client: Client, argv: Argv) -> bytes:
 def _from(client: Client, argv: Argv) -> Reply:
     if _Token.parse(argv[2]).cluster_id == client.service.node.identity.cluster_id:
         client.writes.has_inherited = True
-    # The client's earlier connection was to another cluster, from whose backup this one may have
-    # been restored. Its writes may be lost, so WAIT must not confirm them. Record a fake write of
-    # term 0: it is never committed, so WAIT treats it as lost.
+    # The client's earlier connection was to another cluster, for example before a restore from
+    # backup. Its writes there may be lost, so WAIT must not confirm them. Record an uncommitted
+    # write in term 0, which WAIT will always find to be lost.
     else:
         client.writes.uncommitted[0] = 1
     return OK
@@ -188,10 +194,10 @@ def _from(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE FENCE")
 def _fence(client: Client, argv: Argv) -> Reply:
-    """ONCE FENCE: cancel whatever has not executed yet of the given batches of requests.
+    """ONCE FENCE: keep the remaining commands of the given request batches from executing.
 
     A proxy sends this for clients that have disconnected, so that their writes can't take effect
-    late. It commits one log entry, after which the cluster refuses all commands of those batches.
+    late.
     """
     _require_batch_sessions(client)
     pairs = [*zip(argv[2::2], argv[3::2], strict=True)]
@@ -201,8 +207,8 @@ def _fence(client: Client, argv: Argv) -> Reply:
         raise BadRequestError("a session or a batch is out of range")
     fences = [(NO_ENVELOPE, [b"FENCE", *pair, _AFTER_ALL_ATTEMPTS]) for pair in pairs]
     for reply, _ in write_results(client.service.proposer.propose(fences), len(fences)):
-        # The purpose of ONCE FENCE is that the cluster refuses the batch's commands from now on.
-        # The errors EXPIRED and RESUME mean that it does so already, so they count as success.
+        # EXPIRED and RESUME mean that the batch's commands can no longer execute. That is what the
+        # caller wants, so these errors count as success.
         if isinstance(reply, KVError) and reply.resp_code not in ("EXPIRED", "RESUME"):
             raise reply
     return OK
@@ -218,7 +224,8 @@ def _scripts(client: Client, argv: Argv) -> Reply:
 def _script(client: Client, argv: Argv) -> Reply:
     """ONCE SCRIPT: cache a script without running it.
 
-    The user needs permission for EVAL, EVAL_RO or SCRIPT LOAD, each of which could cache it too.
+    A user who may run EVAL, EVAL_RO or SCRIPT LOAD can already cache scripts, so any of these
+    permissions is enough.
     """
     service, text = client.service, argv[2]
     ways = [b"EVAL", text, b"0"], [b"EVAL_RO", text, b"0"], [b"SCRIPT", b"LOAD", text]
@@ -230,11 +237,11 @@ def _script(client: Client, argv: Argv) -> Reply:
 
 @handles("ONCE PROBE")
 def _probe(client: Client, argv: Argv) -> Reply:
-    """ONCE PROBE: tell a client whether this node is still working on its other connections.
+    """ONCE PROBE: report whether this node is still working on the given connections' requests.
 
-    Each connection is identified by the token that ONCE ID returned on it. With READ, first confirm
-    that this node could serve a linearizable read. With STATE, append the node's state, such as
-    SERVING or STOPPING.
+    The arguments are a mode, and connection ids from ONCE ID. Mode READ first checks that this node
+    could serve a linearizable read. Mode STATE adds the node's state to the reply, such as SERVING
+    or STOPPING.
     """
     service, mode = client.service, argv[2].upper()
     client.is_probing = True
@@ -253,10 +260,10 @@ def _probe(client: Client, argv: Argv) -> Reply:
 
 
 def _availability(service: Service) -> Availability:
-    """Return whether this node can serve a failover client, or the client should move on.
+    """Return this node's state, from which a client decides whether to switch to another node.
 
-    Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary, or if
-    the cluster does not support the ONCE commands yet.
+    Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary. The same
+    holds while some member is too old for exactly-once retries.
     """
     found = service.node.internal.availability()
     is_redirecting = not (service.node.is_leader or service.serves_as_secondary)
@@ -268,10 +275,12 @@ def _availability(service: Service) -> Availability:
 
 
 def _describe_connection(service: Service, text: bytes) -> Reply:
-    """Describe a connection, given the identifier ``text`` that ONCE ID returned on it.
+    """Return ONCE PROBE's report on the connection whose id (from ONCE ID) is ``text``.
 
-    Return None if the connection belongs to another node, and [] or CLOSED if it has ended.
-    Otherwise return [is executing, bytes received, bytes sent, ms since the last push].
+    - For an open connection: [is executing, bytes received, bytes sent, ms since the last push].
+    - CLOSED if it was a proxy's connection, and this node closed it on purpose.
+    - [] if it has ended in any other way.
+    - None if it belongs to another node.
     """
     token = _Token.parse(text)
     if token.member_id != service.node.identity.member_id:
@@ -284,8 +293,8 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
     activity = found.activity
     pushed_s = activity.pushed_s
     push_age_ms = -1 if pushed_s is None else math.ceil((service.clock.now_s() - pushed_s) * 1000)
-    # Read ``is_executing`` before ``sent_bytes``. In the other order, a reply that is finished
-    # between the two reads would show in neither, and the client would think its request was lost.
+    # Read ``is_executing`` before ``sent_bytes``. In the other order, a request that finishes in
+    # between would appear as not executing and not answered. The client would think it was lost.
     return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
 
 

@@ -63,9 +63,9 @@ def _unsubscribe(client: Client, argv: Argv) -> Reply:
 
 
 def has_ticket(argv: Argv) -> bool:
-    """Whether this is ``ONCE FROM ticket``, which resumes a stopped node's subscriptions here.
+    """Whether this is ``ONCE FROM ticket``, sent by a subscriber whose node is shutting down.
 
-    ``argv`` must be a validated ONCE command.
+    The ticket lets the subscriber resume on this node. ``argv`` must be a validated ONCE command.
     """
     return argv[1].upper() == b"FROM" and argv[2].startswith(TICKET_PREFIX)
 
@@ -156,7 +156,7 @@ def _pubsub_shardnumsub(client: Caller, argv: Argv) -> Reply:
 
 
 def pubsub(caller: Caller, argv: Argv) -> Reply:
-    """Run PUBSUB for a script. The handlers of its subcommands accept any ``Caller``."""
+    """Run PUBSUB for a script. The cast is safe, because the handlers need only a ``Caller``."""
     return run_subcommand("PUBSUB", cast("Client", caller), argv)
 
 
@@ -170,9 +170,8 @@ def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadR
         return BadRequestError("Replica can't interact with the keyspace")
     if client.protocol == 3 or not client.is_subscribed:
         return None
-    # Also allow ONCE FENCE, which kv-proxy may insert before a client's command. If the client's
-    # command is not allowed while subscribed, that command should get the error below, not the
-    # inserted one.
+    # kv-proxy may send its own ONCE FENCE command on a subscriber's connection. Allow it, so that
+    # the error below goes only to the client's commands.
     if spec.name in _ALLOWED_WHILE_SUBSCRIBED or [*argv[:2]] == [b"ONCE", b"FENCE"]:
         return None
     name = spec.name.lower()

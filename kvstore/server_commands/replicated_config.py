@@ -96,8 +96,8 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
             name,
         )
     elif origin and not had_effect and value is None:
-        # The node's own flag or configuration file applies again. Log that, because the log may
-        # have an earlier warning that CONFIG SET overrides it, and that warning is now outdated.
+        # The node's flag or configuration file is in effect again. Log this, to supersede the
+        # warning above that CONFIG SET overrides it.
         log.info("%s has effect again: CONFIG SET %s was undone", origin, name)
 
 
@@ -105,7 +105,8 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
     """Set validated values on all nodes, and return whether any has changed.
 
     A value of None restores each node's startup value. The call returns once the values apply on
-    this node. Raises NotYetKnownError while a member runs an older version, or a RaftError.
+    this node. Raises NotYetKnownError if some member is too old to replicate settings. May also
+    raise a RaftError.
     """
 
     def changed(text: bytes) -> bytes | None:
@@ -124,9 +125,9 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
             f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
             "needs a majority of them. Bring back the missing nodes, then try again"
         ) from None
-    # The cluster already had these values, so nothing was written. Apply them on this node anyway,
-    # because its values may differ. An earlier CONFIG SET may have changed only this node, at a
-    # time when some member was too old to replicate settings.
+    # The replicated values are unchanged, but this node may still be using others. While some
+    # member was too old to replicate settings, CONFIG SET changed only the local node. So apply the
+    # values here anyway.
     if not is_new:
         apply_changes(service, new)
     return is_new

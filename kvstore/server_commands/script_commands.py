@@ -126,8 +126,8 @@ def _update_loaded_scripts(
 ) -> None:
     """Add or delete loaded scripts in the replicated state.
 
-    ``texts(store)`` yields (key, value) pairs, where an empty value deletes the key. Each pair is
-    written by compare-and-swap, so it is skipped if another client has changed that key meanwhile.
+    ``texts`` is a function that yields the (key, value) pairs to write. An empty value deletes the
+    key. A pair is skipped if another client changes its key first.
     """
     with service.machine.lock:
         store = service.store
@@ -141,10 +141,9 @@ def _update_loaded_scripts(
 
 
 def _local_eval_scripts_exist(service: Service, args: Argv) -> Sequence[bytes]:
-    """Return 1 or 0 for each SHA-1 in ``args``: whether the primary has cached it from an EVAL.
+    """Return 1 for each SHA-1 in ``args`` that is in this node's EVAL cache, and 0 for the others.
 
-    SCRIPT EXISTS asks all nodes this, but only the primary sees every EVAL. So a secondary always
-    answers 0.
+    A secondary always returns 0, because SCRIPT EXISTS trusts only the primary's cache.
     """
     cache = service.scripts.cache
     return [b"%d" % (service.node.is_leader and cache.get_local(sha) is not None) for sha in args]

@@ -6,7 +6,7 @@ primary.
 Rule 3: WAITAOF counts a node only if that node has confirmed, since its last restart, that it
 fsyncs its log.
 Rule 4: if a failover has lost one of the client's writes, the answer is 0, even if later writes
-have succeeded. After WAIT has reported that, the client's next write starts afresh.
+have succeeded. Once WAIT has reported the loss, the client's next write clears it.
 Rule 5: a secondary knows that a majority has every committed write. It asks the primary for exact
 numbers only if the client wants more copies than that.
 
@@ -143,11 +143,10 @@ def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
 
 
 def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) -> tuple[bool, int]:
-    """Work out, on a secondary, which nodes must have the committed entry ``index`` on disk.
+    """Return (whether this node has synced entry ``index``, how many ``replicas`` surely have).
 
-    Return whether this node has the entry, and a lower bound on how many of ``replicas`` have
-    synced it. A secondary does not know the others' progress. But it knows that a committed entry
-    is on a majority of the voters.
+    The entry must be committed. A secondary does not know the other nodes' progress, so it derives
+    the count from the fact that a majority has the entry.
     """
     is_local = service.node.internal.is_stable(index)
     membership = service.node.internal.membership_if_settled()
@@ -155,19 +154,20 @@ def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) 
     # ``index``. So the only safe lower bound is 0.
     if membership is None:
         return is_local, 0
-    # A majority of the voters has the entry, but it is unknown which ones. In the worst case, that
-    # majority includes every voter that WAITAOF may not count, so subtract those. The primary may
-    # just have removed a voter without this node knowing. So compute the majority as if there were
-    # one voter fewer.
+    # A majority of the voters has the entry, but this node does not know which ones. Assume the
+    # worst case for WAITAOF:
+    #
+    # - The primary has just removed a voter, so the majority may be smaller.
+    # - The majority includes every voter that is not one of the fsyncing ``replicas``.
     quorum = (len(membership.voters) + 1) // 2
     uncounted = set(membership.voters) - _fsyncing_nodes(service, replicas)
     return is_local, max(0, quorum - len(uncounted))
 
 
 def _status_or_require_primary(client: Client) -> NodeStatus:
-    """Return the node's status, after checking that this node may serve the client.
+    """Return the node's status, or redirect the client to the primary by raising a RaftError.
 
-    On a secondary, raises a RaftError if the client has to be redirected to the primary.
+    Only a secondary redirects, and only if ``client.is_served_by_any_node`` is False.
     """
     status = client.service.node.status()
     if status.role is not Role.LEADER and not client.is_served_by_any_node:
@@ -176,7 +176,7 @@ def _status_or_require_primary(client: Client) -> NodeStatus:
 
 
 def _connected_replicas(status: NodeStatus) -> set[MemberId]:
-    """The other voters with data that this node can reach."""
+    """Return the other voting members that this node can reach, except witnesses."""
     return {
         each.member.member_id
         for each in status.members
@@ -200,11 +200,11 @@ def _may_be_lost(client: Client) -> bool:
 
 
 def _cover_inherited_writes(client: Client) -> None:
-    """Make WAIT cover the writes that the client made before it reconnected. Raises a RaftError.
+    """Make WAIT also wait for the writes that the client made before it reconnected.
 
-    A client asks for this with ONCE FROM. The log indexes of its earlier writes are unknown, but
-    those writes are committed. So after a read barrier this node has applied them all, and WAIT can
-    wait for this node's applied index instead.
+    Those writes are committed, but their log indexes are unknown. So catch up with the log, and use
+    this node's applied index as an upper bound. Does nothing unless the client has asked for this
+    with ONCE FROM. Raises a RaftError.
     """
     if client.writes.has_inherited:
         service = client.service
@@ -220,9 +220,8 @@ def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
     """Return the members whose logs have the client's last write, as far as the primary knows."""
     is_primary = status.role is Role.LEADER
     progress = _match_indexes(status) if is_primary else _query_primary(client.service, status)
-    # A failover can replace the client's uncommitted writes by other entries at the same indexes.
-    # Check for that only after getting the match indexes, or a failover between the two steps would
-    # go unnoticed.
+    # After a failover, the match indexes may refer to other entries than the client's writes. So
+    # check for lost writes only after reading the match indexes.
     if _may_be_lost(client):
         return set()
     return {member for member, match in progress.items() if match >= client.writes.last_index}
@@ -258,8 +257,7 @@ def _query_primary(service: Service, status: NodeStatus) -> dict[MemberId, int]:
         answer = service.cluster_queries.query_one(primary.member.member_id, _MATCH_QUERY) or ()
         pairs = zip(answer[::2], answer[1::2], strict=True)
         return {member_id.decode(): int(index) for member_id, index in pairs}
-    # An older primary does not support that query. Send it CLUSTER instead, whose reply has the
-    # match indexes too.
+    # The primary is too old for _MATCH_QUERY. Get the match indexes from its reply to CLUSTER.
     cluster_info = service.query_member(primary.member, "CLUSTER") or {}
     return {
         each["member_id"]: each["match_index"]

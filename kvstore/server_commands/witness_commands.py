@@ -32,8 +32,8 @@ _WITNESS_PERMISSIONS: Final = with_rules(
     &[-+]*
     """.split(),
 )
-# A witness allows PSUBSCRIBE *, because some Sentinel clients send it. Otherwise it allows only
-# Sentinel's own channels, since messages on other channels never reach a witness.
+# A witness carries only Sentinel's channels, and refuses subscriptions to others. The exception is
+# PSUBSCRIBE *, which some Sentinel clients send.
 _MATCH_ALL: Final = [b"*"]
 
 

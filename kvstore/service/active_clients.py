@@ -1,12 +1,14 @@
-"""``ActiveClients``: tracks which clients may have changed recently, and indexes all clients.
+"""``ActiveClients``: finds the recently active clients without visiting the idle ones.
 
-An idle client must cost nothing, so neither the cron nor a report may visit every client. Whenever
-something happens on a connection, its client is marked as *active*. A periodic check removes the
-mark once the client has no request in progress (``kvstore/connections/client_timeouts.py``). The
-index caches what reports need to know about each client, and is refreshed only for the active ones.
+Whenever something happens on a connection, its client is marked as *active*. A periodic check
+clears the mark once the client has no request in progress
+(``kvstore/connections/client_timeouts.py``).
 
-Rule: mark a client as active after the change, not before it. A check unmarks a client before it
-reads the client's state, so either that check or the next one sees the change.
+Reports use an *index* of all clients, such as the count per host. Only the active clients' entries
+in it are refreshed, so an idle client costs nothing.
+
+Rule: change a client's state first, and mark the client afterwards. The periodic check clears the
+mark first, and reads the state afterwards. So no change is missed.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ class IndexedClient(Protocol):
 
 
 class ActiveClients:
-    """Tracks which clients are active, and counts all clients by group. Any thread."""
+    """Tracks which clients were recently active, and counts clients by host, name and user.
+
+    Any thread may use this class.
+    """
 
     def __init__(self, clients: Mapping[int, IndexedClient]) -> None:
         """``clients`` has the connected clients by id, and is kept up to date by its owner."""
@@ -50,7 +55,7 @@ class ActiveClients:
         # ``mark(client_id)`` marks a client as active. Every request calls it, so it is the set's
         # own method rather than a wrapper.
         self.mark: Final = self._ids.add
-        # Guards the following fields, which form the index. It is held only for work in memory.
+        # Guards the per-client data and counts below. It is never held during I/O.
         self._lock = threading.Lock()
         self._groups_by_id: dict[int, ClientGroup] = {}
         self._group_sizes = Counter[ClientGroup]()
@@ -58,7 +63,7 @@ class ActiveClients:
         self._listener_ids: set[int] = set()
 
     def ids(self) -> set[int]:
-        """Return the ids of the active clients."""
+        """Return the ids of the clients that are busy, were recently active, or have just left."""
         return self._ids.copy()
 
     def take_ids(self) -> set[int]:
@@ -70,7 +75,7 @@ class ActiveClients:
         return taken
 
     def group_sizes(self) -> Counter[ClientGroup]:
-        """Return the number of clients in each group."""
+        """Return the number of clients for each combination of host, client name and user."""
         with self._lock:
             self._update_index_locked(self.ids())
             return self._group_sizes.copy()
@@ -82,7 +87,7 @@ class ActiveClients:
             return next(iter(self._host_sizes.most_common(1)), None)
 
     def listener_ids(self) -> set[int]:
-        """Return the ids of the clients that use pub/sub, MONITOR or FOLLOW."""
+        """Return the ids of the clients that use pub/sub, MONITOR, or FOLLOW (the change feed)."""
         with self._lock:
             self._update_index_locked(self.ids())
             return self._listener_ids.copy()
@@ -97,8 +102,9 @@ class ActiveClients:
             self._regroup_locked(client_id, None if client is None else client.group)
 
     def _regroup_locked(self, client_id: int, group: ClientGroup | None) -> None:
-        """Move a client to another group in the index. A ``group`` of None means that the client
-        has left.
+        """Update the client counts after a client has connected, left, or changed name or user.
+
+        ``group`` has its current host, name and user, or is None if the client has left.
         """
         previous = self._groups_by_id.get(client_id)
         if group == previous:

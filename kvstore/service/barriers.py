@@ -1,8 +1,10 @@
-"""``Barrier``: a wait until this node has applied the writes that a client may have seen elsewhere.
+"""``Barrier``: makes a command wait until this node has caught up with the cluster.
 
-A command that needs a barrier calls ``Client.pass_barrier``. On the client's thread, that call
-blocks. On the event loop it raises BarrierNeededError, and ``ClientReader`` runs the command again
-once the barrier has been passed.
+Without that wait, the command could miss a write that its client has already seen on another node.
+
+A command waits by calling ``Client.pass_barrier``. On the client's own thread, that call blocks.
+The event loop must not block, so there it raises BarrierNeededError. ``ClientReader`` runs the
+command again when the wait is over.
 """
 
 from __future__ import annotations
@@ -22,10 +24,10 @@ OnPassed = Callable[[RaftError | None], None]
 
 
 class Barrier(NamedTuple):
-    """A way to wait until this node has applied the writes that a client may have seen elsewhere.
+    """A wait until this node has caught up with the writes made through other nodes.
 
-    Commands that are queued with the same ``Barrier`` object can share one call of ``start``,
-    provided that they arrived before that call.
+    One call of ``start`` can serve many waiting commands, but only those that arrived before the
+    call.
     """
 
     start: Callable[[OnPassed], None]  # Any thread may call it, and it does not block.
@@ -33,7 +35,10 @@ class Barrier(NamedTuple):
     timeout_s: float = math.inf
 
     def wait(self, clock: Clock) -> None:
-        """Block until this node has caught up, or for ``timeout_s``. Raises a RaftError."""
+        """Block until this node has applied the latest writes, but for at most ``timeout_s``.
+
+        May raise a RaftError.
+        """
         done = threading.Event()
         errors: list[RaftError] = []
 

@@ -22,7 +22,7 @@ class ClientPause:
     """Makes this node's clients wait during CLIENT PAUSE, or a migration's write pause."""
 
     def __init__(self, machine: StoreMachine, now_ms: Callable[[], int]) -> None:
-        """``now_ms`` returns the cluster time."""
+        """``now_ms`` reads the clock that all nodes share, by which a pause's end is measured."""
         self._machine = machine
         self._now_ms = now_ms
         # Whether any pause may be in effect. Requests read it without the lock, so they pay almost
@@ -68,12 +68,11 @@ class ClientPause:
     def wait_if_paused(
         self, *, writes: bool, wait_s: float, gives_up: Callable[[], bool] = lambda: False
     ) -> bool:
-        """Return whether writes (or reads, if ``writes`` is False) are paused.
+        """Return False if there is no pause. Otherwise wait for up to ``wait_s``, and return True.
 
-        If they are, this waits for up to ``wait_s`` and then returns True, so call it in a loop.
+        Call this in a loop. ``writes`` selects whether to check for a pause of writes, or of reads.
 
-        ``gives_up`` says whether the caller has stopped caring, in which case there is no wait. It
-        is checked only before the wait, so call ``wake`` whenever its answer becomes True.
+        The wait is skipped if ``gives_up()`` is True. To end a wait that has begun, call ``wake``.
         """
         with self._changed:
             self.is_active = self._left_ms(writes=True) > 0

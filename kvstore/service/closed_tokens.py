@@ -18,7 +18,10 @@ TOKENS_MAX: Final = 20_000
 
 
 class ClosedTokens:
-    """The tokens of the last TOKENS_MAX proxy connections that were closed on purpose. Any thread."""
+    """The ids of the last TOKENS_MAX proxy connections that this node closed on purpose.
+
+    Any thread may use this class.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

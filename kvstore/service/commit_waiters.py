@@ -19,9 +19,10 @@ from raft.node import RaftNode
 
 
 class CommitWaiters:
-    """Asks the primary to report commits without delay while a client here waits for writes.
+    """Makes sure that this node learns of commits at once while its clients wait for changes.
 
-    Examples are clients in BLPOP, and subscribers to keyspace notifications.
+    Examples are clients in BLPOP, and subscribers to keyspace notifications. Without this, the
+    primary may delay telling a secondary of a commit.
     """
 
     def __init__(
@@ -33,10 +34,10 @@ class CommitWaiters:
         self._replicas = replicas
 
     def renew(self) -> None:
-        """If any client waits for others' writes, ask the primary to report commits at once.
+        """Ask the primary to report commits at once, if a client here waits in BLPOP or the like.
 
-        The request expires, so the cron calls this regularly. It must also be called, from any
-        thread, when a client begins to wait.
+        The request expires, so call this periodically. Also call it, from any thread, when a client
+        begins to wait.
         """
         feeds = self._feeds
         if (

@@ -85,9 +85,8 @@ class HealthReport(NamedTuple):
             name for each in problems if each.code == Code.LINK_CUT for name in each.nodes
         }
         well = sum(m.member.voter and m.member.node_id not in down for m in status.members)
-        # Raft takes some seconds to count a silent member as failed, so ``failures_tolerated`` may
-        # be too high. Compute a second estimate from the number of voters that look healthy now,
-        # and show the lower one.
+        # ``failures_tolerated`` may be too high, because Raft takes some seconds to count a silent
+        # member as failed. Cap it by the number of voters that look healthy now (``well``).
         tolerated = min(self.failures_tolerated, max(0, well - status.voters // 2 - 1))
         tolerance = tolerance_text(well, status.voters, tolerated)
         state = f"{status.leader.node_id} is primary; {tolerance}" if status.leader else ""
@@ -97,8 +96,7 @@ class HealthReport(NamedTuple):
     def _serves(self) -> bool:
         """Whether this node can serve clients.
 
-        It can't if its primary reports a lost majority, even though it still hears from that
-        primary.
+        Contact with the primary is not enough: the primary must also still have a majority.
         """
         of_primary = self._primary_report.problems if self._primary_report else ()
         is_lost = any(each.code == Code.NO_MAJORITY for each in of_primary)
@@ -150,11 +148,10 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
 
 
 def _backup_age(service: Service) -> BackupAge | None:
-    """Return the age of the newest backup, or None if making backups is not this node's job.
+    """Return the age of the newest backup, or None if another node makes the backups.
 
-    Other nodes may not see the backup directory, so they can't report the age. Whose job it is
-    comes from the periodic health check, not from the thread that makes the backups. An overdue
-    backup must be reported even if that thread hangs.
+    Only the node that makes the backups is sure to see their directory. The health check says which
+    node that is, so an overdue backup is reported even if the backup thread hangs.
     """
     state, since_s = service.backup_state, service.health.backup_duty_since_s
     if state is None or since_s is None:

@@ -51,19 +51,18 @@ SESSION_ID_MAX: Final = 2**53 - 1
 # The longest wait of ``try_catch_up``. It is short because client libraries send AUTH and CONFIG
 # GET on every connect, and those must not wait for a dead primary.
 CATCH_UP_TIMEOUT_S: Final = 0.1
-# The most expired keys that the primary proposes to delete at one time. Doing so once per run of
-# the cron is enough to keep up with clients that create keys at full speed.
+# The most expired keys that the primary deletes in one round of its periodic cleanup. This is
+# enough to keep up with clients that create keys at full speed.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
-# How many expired keys an idle node deletes at a time when it works off a backlog. A busy node
-# deletes fewer: if background work may take a quarter of its time, it deletes a quarter as many.
+# How many keys an idle node deletes per round from a backlog of expired keys. A busy node scales
+# this by the share of its time that is allowed for background work.
 EXPIRY_BACKLOG_KEYS_MAX: Final = 800
-# The most attempts at a compare-and-swap of a replicated setting, such as an ACL user. One
-# competitor wins each round, so this many concurrent changes all succeed in the end.
+# The most attempts at a compare-and-swap of a replicated setting, such as an ACL user. An attempt
+# fails only when another client's succeeds, so this is enough for 1000 concurrent changes.
 CONFLICTS_MAX: Final = 1000
-# Holds a function that checks the running command's permissions again, and raises KVError if they
-# are gone. A lagging node may have permitted the command under an outdated ACL, so a handler calls
-# the function after the node has caught up. The variable is set only while a client's thread runs a
-# handler.
+# A function that checks the running command against the ACL again, and raises KVError if it is
+# denied. It is called after the node has caught up with the log, because the first check may have
+# used an outdated ACL. It is set only while a client's thread runs a command.
 RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
 
 # The fate of a write that was acknowledged before its commit. It is "in doubt" if its term has
@@ -83,8 +82,7 @@ class CommittedTerms:
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
-        # Held during ``refresh``, so that a slower thread can't overwrite a newer index with an
-        # older one.
+        # Serializes updates of ``_last_index``, so that a slow thread can't write outdated values.
         self._lock = threading.Lock()
         self._last_index: dict[int, int] = {}  # the last committed index, by term
 
@@ -92,8 +90,10 @@ class CommittedTerms:
         self._last_index.setdefault(term, 0)
 
     def refresh(self) -> None:
-        """Update the last committed index of each term. Call it more often than the log is
-        compacted.
+        """Update the last committed index of each tracked term.
+
+        Call this between any two log compactions, because the log forgets the terms of compacted
+        entries.
         """
         if self._last_index:
             self._refresh()
@@ -129,8 +129,8 @@ class Proposer:
     ) -> None:
         """``forward_to_leader`` returns whether clients may write through a secondary.
 
-        ``defer_if_closed`` is the method of ``WriteGate``, which holds writes back while scripts
-        run.
+        ``defer_if_closed(propose)`` queues ``propose`` and returns True if running scripts are
+        blocking writes (see ``WriteGate``).
         """
         self._defer_if_closed = defer_if_closed
         self._node = node
@@ -139,22 +139,24 @@ class Proposer:
         self._pause = pause
         self._statistics = statistics
         node.internal.pause_cron_if(self._may_pause_cron)
-        # The term, and the total number of TTLs ever set, as of the last purge of expired keys. The
-        # total's growth since then shows how fast clients create keys that will expire.
+        # (Raft term, number of TTLs set so far) when expired keys were last purged. Within one
+        # term, the number's growth shows how fast clients create expiring keys.
         self._ttls_seen = (-1, 0)
-        # The term and the start time of the last ``try_catch_up`` that succeeded.
+        # (Raft term, time) at which ``try_catch_up`` began its last successful check that this node
+        # is up to date.
         self._confirmed = (-1, 0.0)
         self._forward_to_leader = forward_to_leader
-        # Non-blocking versions of ``catch_up`` and ``try_catch_up``, for the event loop.
+        # These let the event loop wait, without blocking, until this node has applied all committed
+        # writes. ``brief_barrier`` gives up after a short timeout.
         self.barrier = Barrier(self._catch_up_later)
         self.brief_barrier = Barrier(self._try_catch_up_later, CATCH_UP_TIMEOUT_S)
 
     @staticmethod
     def with_envelopes(commands: Iterable[Argv], database: int) -> list[Write]:
-        """Pair each command with its envelope: the metadata that goes into the log with it.
+        """Pair each command with an ``Envelope``, the metadata that is logged with it.
 
-        The envelope holds the database number. For a command in an exactly-once session, it also
-        holds the session's id and the command's serial number.
+        The metadata is the database number. For a command sent with SESSION DO, it also includes
+        the session id and sequence number, by which a retry is recognized.
         """
         envelope = IN_DATABASE[database]
         writes: list[Write] = []
@@ -180,20 +182,23 @@ class Proposer:
     ) -> None:
         """Propose clients' writes without blocking.
 
-        ``sets`` are plain SETs that are still in RESP form, and ``tagged_sets`` are such SETs with
-        the ids that make a retry safe. They are proposed in that order, followed by ``writes``.
+        The writes are proposed in this order:
+
+        1. ``sets``: SETs without options, still in RESP form.
+        2. ``tagged_sets``: the same, with the ids that make a retry safe.
+        3. ``writes``: all other commands.
+        4. Evictions, if the node is at --max-memory. Choosing them takes the store lock, and their
+           results follow those of the writes.
 
         See ``RaftNode.propose_later`` for the callback and the errors. ``forward_to_leader``
         defaults to whether secondaries serve clients.
 
-        ``acl_revision`` is the version of the ACL against which the writes were checked. If the ACL
-        has changed since, or clients are paused, the writes are refused. The result is then
-        OutdatedError, or StaleAdmissionError for each write. Pass ``user`` if all writes are from
-        one user. Changes to other users are then ignored, provided that the cluster has reached
-        ENTRY_USER_LEVEL.
+        ``acl_revision`` is the version of the ACL that permitted the writes. The writes are refused
+        if the ACL has changed since, or if clients are paused. Either the whole proposal fails with
+        OutdatedError, or each write gets StaleAdmissionError.
 
-        At --max-memory, this takes the store lock and appends evictions, which produce extra
-        results.
+        Pass ``user`` if all writes are from one user. From ENTRY_USER_LEVEL on, changes to other
+        users then cause no refusal.
         """
         forward_to_leader = (
             self._forward_to_leader() if forward_to_leader is None else forward_to_leader
@@ -243,18 +248,17 @@ class Proposer:
         return wait_for(begin)
 
     def _admitted_index(self, acl_revision: int) -> int:
-        """Return a log index up to which the ACL has not changed since version ``acl_revision``.
+        """Return the applied index, after checking that the ACL is still at ``acl_revision``.
 
-        A write must be rejected if the ACL changed after its permissions were checked. Normally its
-        log entry carries ``acl_revision`` for that purpose, but old members (below
-        ACL_REVISION_LEVEL) don't support this. The write is then proposed with this index, and the
-        primary rejects it if a later entry has changed the ACL.
+        Raises OutdatedError if the ACL has changed.
 
-        Raises OutdatedError if this node already knows of a change.
+        This is for clusters whose members are too old to put ``acl_revision`` into log entries. A
+        write is proposed with this index instead. The primary rejects the write if an entry after
+        the index has changed the ACL.
         """
         store = self._machine.store
-        # Read the index before checking the ACL. In the other order, an ACL change could be applied
-        # in between, and be covered by the index without being noticed.
+        # Read the index first. In the other order, an ACL change could be applied between the two
+        # reads, and the returned index would wrongly count it as checked.
         index = store.applied_index
         if acl_revision < store.acl_revision:
             raise OutdatedError("users have changed; try again")
@@ -315,15 +319,17 @@ class Proposer:
         *,
         forward_to_leader: bool | None = None,
     ) -> bool:
-        """Replace a replicated value, such as an ACL user, with ``change(value)``.
+        """Replace the value of the cluster metadata key ``name`` with ``change(value)``.
 
-        An empty value means that the key ``name`` is absent. This is a compare-and-swap, so
-        ``change`` is called again after a conflict. If it returns None, nothing is written and the
-        result is False.
+        Such a key holds an ACL user, for example. An empty value means that the key is absent. If
+        ``change`` returns None, nothing is written and the result is False. After a concurrent
+        update, ``change`` is called again with the new value.
 
-        Raises NotYetKnownError unless all members support feature version ``level``. Raises
-        BusyError after CONFLICTS_MAX conflicts, and KVError if the calling client has just lost the
-        permission for its command.
+        Raises:
+
+        - NotYetKnownError unless all members support feature version ``level``.
+        - BusyError after CONFLICTS_MAX concurrent updates.
+        - KVError if the calling client has just lost the permission for its command.
         """
         for _ in range(CONFLICTS_MAX):
             self.catch_up_for_change(forward_to_leader)
@@ -376,8 +382,8 @@ class Proposer:
         """
         self.catch_up(forward_to_leader)
         if recheck := RECHECK_ADMISSION.get():
-            # Check the permissions only once for each command. Otherwise an ACL command that makes
-            # several changes could revoke its own permission, and stop halfway.
+            # A command that makes several changes calls this method several times. Check only the
+            # first time, or an ACL command could revoke its own permission and stop halfway.
             RECHECK_ADMISSION.set(None)
             recheck()
 
@@ -416,9 +422,9 @@ class Proposer:
     def is_up_to_date(self) -> bool:
         """Whether this node is certain to have all committed writes, so that it need not catch up.
 
-        That holds if it is the primary, has applied all that it has committed, and a majority has
-        confirmed its leadership within the last CATCH_UP_TIMEOUT_S. No other node can be elected so
-        soon, unless this one transfers the leadership.
+        The node must be the primary, and have applied every committed entry. A majority must also
+        have confirmed its leadership within the last CATCH_UP_TIMEOUT_S. That is too short for
+        another node to win an election, except by a leadership transfer.
         """
         node, (term, confirmed_s) = self._node, self._confirmed
         is_recent = term == node.term and node.clock.now_s() < confirmed_s + CATCH_UP_TIMEOUT_S
@@ -426,15 +432,14 @@ class Proposer:
         return is_recent and is_applied and node.is_leader
 
     def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
-        """Yield batches of the periodic log entries that are due, such as expiry and eviction.
+        """Yield batches of the housekeeping log entries that are due, such as expiry and eviction.
 
-        The caller takes the next batch once the previous one is applied. The iteration ends when
-        the keys that had expired at its start are deleted. Keys that expire later can wait for the
-        next call, which saves entries. The iteration ends earlier if clients are active, unless
+        Take the next batch only after the previous one is applied. The iteration ends once the keys
+        that had expired at its start are deleted. It ends earlier if clients are active, unless
         memory is over its limit.
 
-        One of the periodic entries changes which node Sentinel and Cluster replies name as the
-        master. ``due_master`` returns the new master for that entry, or None for no change.
+        ``due_master`` returns the node that Redis clients should now see as the master, or None for
+        no change. Such a change is one of the entries.
         """
         began_ms = self._node.cluster_clock.now_ms()
         has_more = True
@@ -466,27 +471,29 @@ class Proposer:
 
     @property
     def _client_activity(self) -> tuple[int, int]:
-        """A value that changes whenever a client sends a command here, or a forwarded write."""
+        """Two counters that grow with client traffic: local commands, and forwarded writes."""
         return self._statistics.commands_count, self._node.internal.forwarded_bytes
 
     def _take_purge_allowance(self) -> int:
         """Return how many expired keys to delete next. The caller holds the store lock.
 
-        The number is a quota for the backlog, plus twice the number of TTLs that clients have set
-        since the last call. So keys are deleted faster than clients create them. The quota shrinks
-        while clients keep the node busy.
+        To keep ahead of the clients, allow two deletions for each TTL set since the last call.
+        Allow some more for older expired keys, but fewer of those on a busy node.
         """
         term, count = self._node.term, self._machine.local.new_expiries_count
         (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
         if self._pause.pauses_writes:
-            return 0  # As in Redis, nothing expires while CLIENT PAUSE holds writes.
+            return 0  # As in Redis, delete no expired keys during CLIENT PAUSE.
         new_count = count - last_count if term == last_term else 0
         backlog_count = round(self._machine.background.share * EXPIRY_BACKLOG_KEYS_MAX)
         return min(backlog_count + 2 * new_count, PURGE_BATCH_KEYS_MAX)
 
 
 def _start(begin: Callable[[Callable[[PendingRequest], None]], None], on_done: OnPassed) -> None:
-    """Start an asynchronous Raft request. ``on_done`` gets its error even if it is refused at once."""
+    """Start an asynchronous Raft request, and call ``on_done`` with its error or None.
+
+    A RaftError that ``begin`` raises goes to ``on_done`` too.
+    """
     try:
         begin(lambda pending: on_done(pending.error))
     except RaftError as error:

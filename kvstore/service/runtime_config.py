@@ -22,7 +22,8 @@ CONFIG_SET_WAIT_S_MAX: Final = 5.0
 class PendingConfigSet:
     """A context manager that marks a CONFIG SET as in progress.
 
-    Until it exits, INFO waits on all other connections, so that INFO shows the new settings.
+    Other clients' INFO commands are delayed until the CONFIG SET ends, so that they show the new
+    settings.
     """
 
     def __init__(self, pending: set[PendingConfigSet], clock: Clock) -> None:
@@ -61,7 +62,10 @@ class RuntimeConfig:
     pending_config_sets: set[PendingConfigSet] = field(default_factory=set)
 
     def effective_overrides(self) -> dict[str, str]:
-        """Return the cluster-wide CONFIG SET values for display, without those that have no effect."""
+        """Return the cluster-wide CONFIG SET values, for display.
+
+        Redis settings that this server accepts but ignores are left out.
+        """
         return {
             name: printable(value)
             for name, value in self.cluster_values.items()

@@ -52,9 +52,8 @@ _TLS_DIRECTIVES: Final = {
     "TLS_CA_FILE": "tls-ca-cert-file",
     "TLS_AUTH_CLIENTS": "tls-auth-clients",
 }
-# The directives that matter for security. A node that is started with KV Store's own flags ignores
-# Bitnami's settings. Ignoring one of these directives would leave the node unprotected, so the node
-# refuses to start instead.
+# Bitnami settings that protect the node. A node that is configured with KV Store's own flags
+# normally ignores Bitnami's settings. If one of these three is set, it refuses to start instead.
 PROTECTIVE_DIRECTIVES: Final = ("aclfile", "rename-command", "tls-port")
 
 
@@ -159,9 +158,9 @@ def _choose_directory(volume: Path | None, own_dir: Path) -> tuple[Path, list[st
             f"Unless {own_dir} is a named volume, a new container loses that data. Stop the node, "
             f"and move all files from {own_dir} to {volume}"
         ]
-    # Choose the directory that already has data, or ``volume`` if neither has. KV Store's own files
-    # take precedence over Redis' files. Otherwise a dump.rdb that is added later could make the
-    # node switch directories.
+    # Choose whichever of ``volume`` and ``own_dir`` has data, and default to ``volume``. Look for
+    # KV Store's files before Redis' files, so that adding a dump.rdb later can't make the node
+    # switch directories.
     places = (volume, _STORES), (own_dir, _STORES), (volume, _REDIS_FILES), (own_dir, _LOADED_FILES)
     chosen = next((place for place, patterns in places if _has_any(place, patterns)), volume)
     if chosen == own_dir:

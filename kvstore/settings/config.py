@@ -111,7 +111,10 @@ class Mistake(str):
 
 @dataclass(frozen=True, slots=True)
 class RedisOptions:
-    """The options from a redis.conf, or from Redis images' variables, that have no flag here."""
+    """Redis options that have no equivalent KV Store flag.
+
+    They come from a redis.conf, or from the environment variables of Redis' Docker images.
+    """
 
     is_given: bool = False  # whether the node was given Redis-style options, such as a redis.conf
     # Whether the node runs alone, without a cluster. It does if it was given Redis-style options,
@@ -123,7 +126,7 @@ class RedisOptions:
     # The ``user`` directives, each as (origin, arguments). An origin is, for example, "redis.conf:
     # line 3".
     users: tuple[tuple[str, tuple[str, ...]], ...] = field(default=(), repr=False)
-    # Redis' file locations; read them through ``redis_files``
+    # Where Redis keeps its RDB and AOF files. Use ``redis_files`` instead of reading this field.
     data_files: RedisDataFiles | None = None
     # The addresses in ``bind`` other than ``Settings.host``. The node listens there for clients,
     # but not for peers. As in Redis, a leading dash means that the address may be unavailable.
@@ -496,7 +499,7 @@ class Settings:
         "Directory for scheduled backups.",
         derived="backups, next to the data directory, or inside it if only that is writable",
     )
-    # Empty if there is no command. It may contain secrets, so it is never shown to clients.
+    # Empty if --backup-command is not set. It may contain secrets, so it is never shown to clients.
     backup_command: tuple[str, ...] = flag(
         "backup-command",
         types.COMMAND,
@@ -598,9 +601,8 @@ class Settings:
         Scope.CLUSTER,
         apply="_apply_tracking_limit",
     )
-    # In Redis, other clients get BUSY errors once a script has run this long. This server never
-    # sends those errors, but kills a script that exceeds a time limit. So here the setting can
-    # raise that time limit above its default, and 0 removes the limit.
+    # In Redis, other clients get BUSY errors once a script has run this long. This server kills the
+    # script instead. A value below the default acts like the default, except that 0 means no limit.
     busy_ms: int = directive(
         "busy-reply-threshold", types.integer(), "5000", Scope.CLUSTER, apply="_apply_script_limit"
     )

@@ -224,10 +224,11 @@ def flags_set_by_file(path: Path) -> set[str]:
 
 
 def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
-    """Merge two lists of server flags, with ``given`` overriding ``held``.
+    """Merge the server flags ``held`` and ``given``. If both have a flag, ``given`` wins.
 
-    Return one string for each flag. An empty ``--name=`` in ``given`` removes that flag. Paths are
-    made absolute, so that they work from any directory. Raises ConfigError.
+    In the result, each flag and its value form a single string. An empty ``--name=`` in ``given``
+    removes that flag. Paths are made absolute, so that they work from any directory. Raises
+    ConfigError.
     """
     removals = {f"{setting.flag}=": setting.name for setting in SETTINGS}
     flags = _from_command_line(held)
@@ -252,8 +253,7 @@ def _setting_to_cli_flag(setting: Setting, text: str, directory: Path = Path()) 
 
 # The server's ``main`` handles this flag, and removes it before the settings are parsed.
 CHECK_FLAG: Final = "--check-config"
-# Error messages say where a setting came from. They name this source for the settings that
-# ``_as_single_node`` adds.
+# The origin that error messages show for the settings that ``_as_single_node`` adds.
 SINGLE_NODE: Final = "redis.conf"
 _OF_A_CLUSTER: Final = {"join", "bootstrap-expect", "learner", "witness"}
 _OWN_NAMES: Final = {"help", "version", *(setting.name for setting in SETTINGS)}
@@ -339,8 +339,8 @@ def _from_redis(
 
 def _as_single_node(given: Mapping[str, RawValue]) -> dict[str, RawValue]:
     """Add the settings that make a node bootstrap a one-node cluster, like a standalone Redis."""
-    # Set an empty --join (written ","). Otherwise the node would look for a cluster on the ports
-    # 6379 to 6381.
+    # "," is an empty --join list. Without it, the node would look for a cluster on the ports 6379
+    # to 6381.
     given = {"primary": RawValue("true", SINGLE_NODE), **given, "join": RawValue(",", SINGLE_NODE)}
     if given["host"].text in ("*", *EVERY_INTERFACE):
         given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
@@ -389,7 +389,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _parser() -> argparse.ArgumentParser:
-    # pip installs the program under a name of its own, which --help has to show.
+    # --help shows the name by which the program was started: pip's name for it, or the script's.
     installed = "kv-store-server"
     parser = _Parser(
         prog=installed if Path(sys.argv[0]).name == installed else "kv_store_server.py",
@@ -575,13 +575,13 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     values.join = tuple(address for address in join if address != here)
     home = MEMORY_DIR / f"kv-store-{values.port}" if values.in_memory else Path("data")
     values.may_be_renamed = finds_address and values.node_id is None
-    # The data directory is normally named after the node. But this node is a learner that is named
-    # after its IP address, which may change. So name the directory after the port, and the node
-    # finds its data under any address.
+    # The data directory is normally named after the node. This learner is named after its IP
+    # address, which may change. Name the directory after the port instead, so that its path stays
+    # the same.
     if values.may_be_renamed:
         values.data_dir = values.data_dir or home / f"learner-{values.port}"
-    # Several nodes may be started with the same command line: those with --bootstrap-expect, and
-    # learners without --host. Name each after its address, so that the names are unique.
+    # Several nodes may share one command line, if it has --bootstrap-expect, or --learner without
+    # --host. Name such nodes after their addresses, so that the names are unique.
     is_named_by_address = values.bootstrap_expect or finds_address
     usual_name = "witness" if values.witness else "node1"
     values.node_id = values.node_id or (
@@ -629,9 +629,9 @@ def _wildcard_bind_host(host: str) -> str:
 
 
 def _source_address_for(addresses: Iterable[Address]) -> str:
-    """Return the local IP address from which this machine reaches ``addresses``.
+    """Return the local IP address that is used to reach the first remote host in ``addresses``.
 
-    The first address on another machine decides. Returns "" if all are on this machine.
+    Return "" if all of ``addresses`` are on this machine.
 
     Raises OwnAddressUnknownError if there is no route yet, as while a machine boots. The node's
     name and data directory depend on the result, so the node must not start without it.

@@ -1,18 +1,18 @@
 """Locates Redis' data files, and the node's own data, for a node that is configured like a Redis.
 
-Several Redis servers may share a ``dir`` if their ``dbfilename`` differs, but nodes can't share a
-data directory. So each ``dbfilename`` gets a data directory of its own, called a *store* here:
+Several Redis servers may share a ``dir`` if their ``dbfilename`` differs, but each node needs a
+data directory of its own. The code calls that directory a *store*. It is chosen like this:
 
-- The store for dump.rdb is ``DIR`` itself. If a node with another ``dbfilename`` already has its
-  data in ``DIR``, that node keeps it.
-- The store for any other name is ``DIR/kv-stores/NAME.d/``. If this directory exists, it is always
-  used.
+- A node whose ``dbfilename`` is dump.rdb uses ``DIR`` itself, unless a node with another
+  ``dbfilename`` already has its data there.
+- Any other node uses ``DIR/kv-stores/NAME.d/``. If this directory exists, it is always used.
 
-Each store has a file called ``dbfilename``, which contains the name that owns the store. Stores of
-version 0.9.0 and earlier lack that file, and are claimed by the first node that starts on them.
+Each data directory records its node's ``dbfilename`` setting, in a file that is also called
+``dbfilename``. Directories from version 0.9.0 and earlier lack that file, and belong to the first
+node that starts on them.
 
 To change a node's ``dbfilename`` and keep its data, stop the node, delete that file, and start the
-node with the new name. If the store is in ``kv-stores``, rename its directory too.
+node with the new name. If the data directory is in ``kv-stores``, rename the directory too.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class RedisDataFiles:
     """The directives about Redis' data files, under Redis' names."""
 
     dir: Path  # the directory in which Redis would look for its files
-    # Where SAVE writes. Normally that is ``dir``. If no ``dir`` is set and other nodes may have the
-    # same working directory, it is the node's data directory.
+    # Where SAVE writes its RDB file. Normally this is ``dir``. If ``dir`` is not set and several
+    # nodes might share the working directory, it is the node's data directory.
     save_dir: Path
-    # The configured data directory. Several nodes may be configured with the same one, if their
-    # ``dbfilename`` differs. Only one of them uses the directory itself, and each other node uses
-    # its subdirectory ``separate_store``.
+    # The configured data directory. Nodes with different ``dbfilename`` may share this setting. One
+    # node then uses the directory itself, and the others each get a subdirectory
+    # (``separate_store``).
     data_dir: Path
     dbfilename: str = DUMP_NAME
     appendonly: bool = False
@@ -68,9 +68,10 @@ class RedisDataFiles:
     def choose_store(self, *, may_be_shared: bool) -> Path:
         """Return the directory for this node's data: ``data_dir``, or a subdirectory of it.
 
-        Like Redis servers, nodes with different ``dbfilename`` may share a ``dir``. If ``data_dir``
-        is reserved for another ``dbfilename``, this node gets its own subdirectory, unless
-        ``may_be_shared`` is False. Once that subdirectory exists, it is always used.
+        The subdirectory is used in two cases:
+
+        - It exists already.
+        - ``data_dir`` belongs to a node with another ``dbfilename``, and ``may_be_shared`` is True.
         """
         if os.path.isdir(self.separate_store):
             return self.separate_store
@@ -81,10 +82,10 @@ class RedisDataFiles:
 
 
 def saves_in_data_dir(store: Path) -> bool:
-    """Return whether SAVE writes its RDB file into the data directory if no ``dir`` is set.
+    """Return whether SAVE defaults to the data directory ``store``, not the working directory.
 
-    Normally the file goes into the working directory, as in Redis. It goes into the data directory
-    ``store`` if that was created by version 0.9.0 or earlier, or without a Redis configuration.
+    This is so for directories from version 0.9.0 or earlier, and for directories that were created
+    without a Redis configuration.
     """
     is_unclaimed = os.path.exists(store / IDENTITY_NAME) and _owner(store) is None
     return is_unclaimed or os.path.exists(store / KEEPS_DUMP_FILE)

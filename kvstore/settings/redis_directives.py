@@ -1,4 +1,6 @@
-"""Translates Redis' directives into settings. ``TABLE`` drives this, and the manual's table too.
+"""Translates Redis' directives into settings.
+
+``TABLE`` has the handler for each directive. The list in the user manual is generated from it.
 
 Rule 1: a directive is either honored, or refused with an error that names its line and says what to
 do. It is ignored as "not needed" only if nothing outside the process could notice. For
@@ -192,8 +194,8 @@ def _not_honored(result: Translation, directive: Directive) -> None:
 def _or_warning(handler: Handler) -> Handler:
     """Wrap a handler so that an invalid value gives a warning instead of an error.
 
-    Version 0.9.0 accepts any value for these directives, and an upgrade must not keep a node from
-    starting.
+    The older version 0.9.0 accepted any value for these directives. A node must still start after
+    an upgrade from that version.
     """
 
     def handle(result: Translation, directive: Directive) -> None:
@@ -246,10 +248,10 @@ def _bind(result: Translation, directive: Directive) -> None:
     else:  # prefer a non-loopback address, which other nodes can reach, and then IPv4
         host = min(needed, key=lambda each: (bool(_LOOPBACK.fullmatch(each)), ":" in each))
     result.set("host", host, directive)
-    # A leading dash marks a ``bind`` address as optional: the node starts even if it can't listen
-    # there. Add the dash to each further address that is loopback, or is listed together with
-    # 0.0.0.0. The machine may lack such an address (::1, for example). Version 0.9.0 starts without
-    # it, so an upgrade must not fail on it.
+    # A leading dash makes a ``bind`` address optional: the node starts even if it can't listen
+    # there. Extra addresses are optional if they are loopback, or if ``bind`` also has 0.0.0.0. The
+    # machine may lack such an address (::1, for example). Version 0.9.0 tolerated that, so an
+    # upgraded node must too.
     result.more_hosts = tuple(
         each
         if each in needed and host != "0.0.0.0" and not _LOOPBACK.fullmatch(each)
@@ -389,7 +391,7 @@ class Row(NamedTuple):
 
     meaning: str
     shown: Mapping[str, Handler]  # the directives that the manual lists
-    others: Mapping[str, Handler] = {}  # the directives that the manual does not list
+    others: Mapping[str, Handler] = {}  # directives that the user documentation omits
 
 
 def _each(names: str | Iterable[str], handler: Handler) -> dict[str, Handler]:

@@ -26,8 +26,8 @@ class Scope(Enum):
 class Setting:
     """One setting, from which its flag, variable, TOML key, directive and CONFIG name are derived."""
 
-    # The name of the flag, the variable and the TOML key. For a setting without a flag, it is the
-    # name of the Redis directive.
+    # The name from which the command-line flag, environment variable and TOML key are derived. For
+    # a setting without a flag, it is the name of the Redis directive.
     name: str
     type: ValueType
     help: str = ""  # the text for --help; "" if the setting has no flag
@@ -68,7 +68,7 @@ class Setting:
 
 
 def flag(*args: Any, **keywords: Any) -> Any:
-    """Declare a dataclass field that has a flag. The arguments are those of ``Setting``."""
+    """Declare a setting that has a command-line flag. The arguments are those of ``Setting``."""
     return field(metadata={"row": Setting(*args, **keywords)})
 
 

@@ -32,8 +32,8 @@ _FIRST_START_FILES: Final = ("restore-from", "acl-file")
 
 _IN_BYTES: Final = " bytes. A size may have a unit, as in 64mb"
 _USEFUL_MEMORY_BYTES_MIN: Final = 100_000
-# For the hint about a forgotten unit: ``--max-memory 512`` probably means 512mb, but a number below
-# this probably means gigabytes.
+# When --max-memory lacks a unit, a warning suggests one: "mb" from this number on, and "gb" below
+# it.
 _LIKELY_MIB_MIN: Final = 64
 
 

@@ -153,7 +153,10 @@ _LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 
 
 def _parse_log_level(text: str) -> str:
-    """Parse a log level. Redis' ``verbose`` and ``nothing`` are kept, so CONFIG GET returns them."""
+    """Parse a log level. Redis' levels ``verbose`` and ``nothing`` are returned unchanged.
+
+    CONFIG GET then shows them as they were set.
+    """
     return text if text in ("verbose", "nothing") else _parse_choice(_LOG_LEVELS, text)
 
 
@@ -166,7 +169,7 @@ def _log_level_from_redis(text: bytes) -> str:
 
 
 def choice(*words: str, metavar: str = "") -> ValueType:
-    """The type whose values are these words, in any case."""
+    """Return the type of a setting whose value is one of ``words``, ignoring case."""
     parse = partial(_parse_choice, words)
     return ValueType(metavar or "|".join(words), parse, from_redis=enum_parser(*words))
 

@@ -7,7 +7,7 @@ After a lost connection, the client sends the batch again, to any node. That nod
 *fence*, which keeps delayed commands of the earlier attempts from executing. This module applies
 two log commands:
 
-    FENCE session batch attempt     end all earlier attempts at this batch
+    FENCE session batch attempt     from now on, refuse the batch's earlier attempts
     KEEP reply...                   store a script's replies for a retry. The log has only a
                                     script's writes, so the store does not know its replies.
                                     KEEP has no arguments if the replies were too large
@@ -25,8 +25,8 @@ wrong clock can cause an ``EXPIRED`` error, but never a duplicate.
 
 Rule 4: the replies that are kept for a retry are *not* part of the replicated state, because the
 reply to a read such as RANDOMKEY differs between nodes. They are saved with their session, but
-affect neither the state hash nor the choice of the session to drop. Each node discards replies by
-its own memory budget.
+must not affect the state hash, or which session is evicted. Each node discards replies by its own
+memory budget.
 
 Rule 5: after a client has acknowledged a blocking pop (ONCE ACK), it may still ask to put the
 element back (ONCE NACK). So the session keeps a copy of the element, the *undo record*. Unlike the
@@ -64,13 +64,14 @@ ALL_REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024
 # pop can be undone. A single record above the limit is still kept, but all others are then
 # discarded.
 UNDO_RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024
-# A reply up to this size is stored even if its batch has reached BATCH_REPLIES_BYTES_MAX.
+# A reply up to this size is always cached for a client's retry, even if the cached replies of its
+# batch exceed BATCH_REPLIES_BYTES_MAX.
 SHORT_REPLY_BYTES: Final = 64
-# An error reply up to this size is stored even if its batch has reached BATCH_REPLIES_BYTES_MAX. If
-# a reply was not stored, a retry is told "executed, but the reply was not kept", which is false for
-# a refused command. Only a script that did execute can produce a longer error.
+# An error reply up to this size is always cached for a client's retry. Without it, the retry would
+# be told that the failed command was executed. Longer errors come only from scripts that did
+# execute.
 SHORT_ERROR_BYTES: Final = 1024
-# The memory that a session and a kept reply use in addition to the reply's bytes.
+# The memory overhead of one session, and of one reply that is cached for a retry.
 SESSION_OVERHEAD_BYTES: Final = 500
 REPLY_OVERHEAD_BYTES: Final = 120
 
@@ -80,9 +81,8 @@ REPLY_OVERHEAD_BYTES: Final = 120
 FLOOR_ROW: Final = 1 << 62
 SESSION_ID_MAX: Final = FLOOR_ROW - 1
 
-# A reply that is stored in case the client retries, in encoded form. It has one item for a single
-# command, and one item per executed command for a transaction. None means that the reply was too
-# large to store.
+# An encoded reply, cached in case the client retries. It has one item per command, so a
+# transaction's reply has several. None means that the reply was too large to cache.
 KeptReply = Sequence[bytes] | None
 # This is stored as the reply of a transaction that was aborted because a watched key had changed.
 WATCH_FAILED: Final = (b"",)
@@ -91,14 +91,14 @@ _NEVER_MS: Final = 2**63
 _NS_PER_MS: Final = 10**6
 _FLOOR: Final = struct.Struct(">Q")
 _pack_for_hash = struct.Struct(">QQHHQ").pack
-# The header of a saved ``BatchSession``: six of its integer attributes (see ``to_row``), and a flag
-# for whether it still has its replies.
+# The header of a ``BatchSession`` on disk: six integer fields (see ``to_row``), and a flag that is
+# False if its cached replies were discarded.
 #
-# Each reply follows as an argument list. The list has the command's position in the batch, and then
-# either "+" and the reply, or "-" if the reply was too large.
+# The cached replies follow. Each is (position in the batch, "+", reply), or (position, "-") if the
+# reply was too large.
 _ROW: Final = struct.Struct(">QHHQQQ?")
-# A saved session is a list of (command's position, reply). The record for undoing the session's
-# last pop is saved in the same list, with -1 as its position.
+# On disk, each cached reply of a session is stored with its command's position in the batch. This
+# position marks an item that is not a reply, but the session's ``undo_record``.
 _UNDO_POSITION: Final = -1
 
 
@@ -136,15 +136,16 @@ class BatchSession:
         # The position in the batch of the next command that may execute. Each earlier command has
         # been executed, or never will be.
         self.done_count = 0
-        # The batch number of the client's latest *settled* blocking pop, or 0. A pop is settled
-        # once the cluster will not put the element back by itself. Either the client has
-        # acknowledged the element, or the cluster has tried to put it back and failed.
+        # The batch number of the client's last blocking pop that the cluster must not undo by
+        # itself, or 0. It is set when the client acknowledges the element, or when an attempt to
+        # put the element back has failed.
         self.settled_pop = 0
-        # The data needed to undo the client's latest acknowledged pop, in case the client asks for
-        # that with ONCE NACK.
+        # A copy of the last popped element that the client has acknowledged. The client can still
+        # ask to put the element back, with ONCE NACK.
         self.undo_record = b""
         self.used_ms = 0
-        self.used_order = 0  # higher means used more recently; restores the LRU order on load
+        # Higher means more recently used. It is saved so that the LRU order survives a restart.
+        self.used_order = 0
         self.hash = 0
         # The replies stored for a retry, by the command's position in the batch. A command whose
         # position is missing was not executed. None means that this node has discarded all replies
@@ -215,11 +216,10 @@ def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
 
 
 def is_always_kept(reply: Sequence[bytes]) -> bool:
-    """Return whether a reply is so short that it is always stored for a retry.
+    """Return whether a reply is so short that it is always cached for a retry.
 
-    Longer replies are dropped once a batch's replies exceed their size limit. A retry then reports
-    "executed, but the reply was not kept". That would be false for a command that failed, so error
-    replies may be longer than others.
+    Error replies have a higher limit. If one were dropped, the retry would be told that the failed
+    command was executed.
     """
     is_error = all(part[:1] == b"-" for part in reply)
     return sum(map(len, reply)) <= (SHORT_ERROR_BYTES if is_error else SHORT_REPLY_BYTES)
@@ -234,16 +234,17 @@ class BatchSessions:
 
     def __init__(self, dirty: DirtyTracker[int]) -> None:
         self.floor = 0
-        self.hash = 0  # this table's part of the state hash: ``floor`` plus each session's hash
+        self.hash = 0  # the contribution of all batch sessions to the state hash
         self.expires_ms = _NEVER_MS  # no session expires before this timestamp
         self._dirty = dirty
         self._sessions: OrderedDict[int, BatchSession] = OrderedDict()
         self._used_order = 0
-        # The sessions whose last blocking pop can still be undone, least recently used first.
+        # The sessions that hold a copy of a popped element (``undo_record``), least recently used
+        # first.
         self._with_undo_record: OrderedDict[int, BatchSession] = OrderedDict()
         self._undo_records_bytes = 0
-        # The sessions that hold replies for a retry, ordered by the age of those replies, oldest
-        # first. This may differ between nodes.
+        # The sessions that have cached replies, oldest replies first. Each node discards replies by
+        # itself, so the contents differ between nodes.
         self._with_replies: OrderedDict[int, BatchSession] = OrderedDict()
         self._replies_bytes = 0
 
@@ -260,17 +261,16 @@ class BatchSessions:
         return self._sessions.get(session_id)
 
     def refusal(self, tag: BatchTag, now_ms: int) -> BatchExpiredError | ResumeError | None:
-        """Return None if the command identified by ``tag`` may be executed, or else the error.
+        """Return an error if executing the command ``tag`` could execute it twice, or else None.
 
-        A command is refused if its session has already seen that command, a later one, or a newer
-        attempt. It is also refused if its session may have been dropped. So no command is executed
-        twice.
+        The command is refused if its session has moved past it, to a later command or a newer
+        attempt. It is also refused if it is so old that the cluster may have forgotten its session.
         """
         session_id, batch, attempt, position, _ = tag
         if batch > max(self.floor, now_ms * _NS_PER_MS) + BATCH_SESSION_TTL_MS * _NS_PER_MS:
-            # Batch numbers are timestamps, and this one is far in the future. When a session is
-            # dropped, its batch number becomes the minimum for all new sessions (``floor``). This
-            # number would make that minimum so high that no other client could start a session.
+            # Batch numbers are timestamps, and this one is far in the future. After a session is
+            # dropped, new sessions must use higher batch numbers than it did. So accepting this
+            # number would later lock out all new clients.
             return ResumeError("the batch number is far ahead of cluster time: see ONCE HELLO")
         session = self._sessions.get(session_id)
         if session is None:
@@ -282,21 +282,21 @@ class BatchSessions:
         return None
 
     def are_independent(self, session_ids: Sequence[int]) -> bool:
-        """Return True if commands of these sessions can't cause each other to be refused.
+        """Return True if executing one session's commands can't get another's refused.
 
-        They can if a session is listed twice. They also can if the new sessions would exceed
-        BATCH_SESSIONS_MAX. An old session is then dropped, after which new sessions with lower
-        batch numbers are refused.
+        Return False if a session is listed twice, or if the new sessions would exceed
+        BATCH_SESSIONS_MAX. Exceeding it evicts a session, which raises the lowest batch number that
+        a new session may use.
         """
         distinct = {*session_ids}
         new_count = sum(session_id not in self._sessions for session_id in distinct)
         return len(distinct) == len(session_ids) and len(self) + new_count <= BATCH_SESSIONS_MAX
 
     def fence(self, session_id: int, batch: int, attempt: int, now_ms: int) -> None:
-        """Record that the client is retrying a batch of requests, in attempt number ``attempt``.
+        """Record that the client has begun a retry, so that its earlier attempts can't execute.
 
-        From now on, delayed commands from its earlier attempts are refused. Raises
-        BatchExpiredError or ResumeError if this attempt is itself refused.
+        ``attempt`` is the retry's number. Raises BatchExpiredError or ResumeError if the retry is
+        refused, for example because a newer one has begun.
         """
         if refusal := self.refusal(BatchTag(session_id, batch, attempt, 2**16, 0), now_ms):
             raise refusal
@@ -311,11 +311,10 @@ class BatchSessions:
         *,
         bytes_max: float = math.inf,
     ) -> None:
-        """Record that a command was executed, and store its reply in case the client retries.
+        """Record that ``count`` consecutive commands were executed, and cache ``reply`` for each.
 
-        With ``count``, this covers that many consecutive commands, starting at ``tag``, which all
-        returned ``reply``. If the replies of all sessions then exceed ``bytes_max`` or
-        ALL_REPLIES_BYTES_MAX, the oldest are discarded.
+        ``tag`` identifies the first command. If the cached replies of all sessions exceed
+        ``bytes_max`` or ALL_REPLIES_BYTES_MAX, the oldest are discarded.
         """
         session_id, batch, attempt, position, _ = tag
         session = self._advance(session_id, batch, attempt, position + count, now_ms)
@@ -338,10 +337,10 @@ class BatchSessions:
             self._discard_replies(oldest)
 
     def keep_versions(self, tag: BatchTag, versions_digest: Callable[[], bytes | None]) -> None:
-        """If a read's reply was too large to store for a retry, store its keys' versions instead.
+        """If a read's reply was too large to cache, store a digest of its keys' versions.
 
-        A retry can then run the read again, provided that the keys have not changed. The read must
-        already have been recorded with the method ``keep``.
+        The digest shows whether the keys have changed. If they have not, a retry can run the read
+        again. Call ``keep`` for the read first.
         """
         session = self._sessions[tag.session]
         is_too_large = (session.replies or {}).get(tag.position, ()) is None
@@ -352,9 +351,10 @@ class BatchSessions:
     def _advance(
         self, session_id: int, batch: int, attempt: int, done_count: int, now_ms: int
     ) -> BatchSession:
-        """Set a session's batch, attempt and count of executed commands, and mark it as just used.
+        """Record how far a client has got in its session, and mark the session as just used.
 
-        Creates the session if it does not exist.
+        ``done_count`` is the position of the next command that may execute in ``batch``. Creates
+        the session if it does not exist.
         """
         self._touch(session_id)
         session = self._sessions.get(session_id)
@@ -367,9 +367,8 @@ class BatchSessions:
             self._sessions.move_to_end(session_id)
         if session.undo_record:
             self._with_undo_record.move_to_end(session_id)
-            # The client pops in batch A and acknowledges the element in batch B. It may ask to undo
-            # the pop only until it begins batch C. So when C begins, drop the saved copy of the
-            # element.
+            # A client can undo a blocking pop only until it sends another batch after acknowledging
+            # the pop. Once it does, drop the saved copy of the popped element.
             if session.batch not in (batch, session.settled_pop):
                 self._discard_undo_record(session)
         # A client begins a new batch only when it has all replies to the last one, so drop those.
@@ -385,25 +384,23 @@ class BatchSessions:
         return session
 
     def is_pop_settled(self, session_id: int, batch: int) -> bool:
-        """Whether the cluster must no longer put back the element that was popped in ``batch``.
+        """Whether the blocking pop in batch number ``batch`` is exempt from automatic undo.
 
-        That is so once the client has acknowledged the element, or putting it back has failed.
+        The cluster puts back popped elements that their client never acknowledges. A pop is exempt
+        once it is acknowledged, or once putting the element back has failed.
         """
         session = self._sessions.get(session_id)
         return session is not None and session.settled_pop == batch != 0
 
     def set_settled_pop(self, session_id: int, batch: int) -> None:
-        """Record that the cluster must no longer put back the element popped in ``batch``.
+        """Exempt the blocking pop in batch number ``batch`` from automatic undo. 0 means no pop.
 
-        That is so once the client has acknowledged the element, or putting it back has failed. Pass
-        0 to record that there is no such pop.
-
-        Either way, any element that the session has saved for ONCE NACK is discarded. Does nothing
-        if the session does not exist.
+        Call this when the client has acknowledged the element, or putting it back has failed. The
+        session's ``undo_record`` is discarded. Does nothing if the session does not exist.
         """
         if session := self._sessions.get(session_id):
-            # A save to disk may be in progress, and must copy the session before it changes.
-            # ``_discard_undo_record`` triggers that copy, so it must come before the assignment.
+            # Keep this call first. Besides discarding the record, it lets a running save to disk
+            # copy the session before the session is modified.
             self._discard_undo_record(session)
             session.settled_pop = batch
             self._update_hash(session)
@@ -411,13 +408,11 @@ class BatchSessions:
     def keep_undo_record(
         self, session_id: int, record: bytes, now_ms: int, *, bytes_max: int | None
     ) -> None:
-        """Save a just acknowledged pop's element, in case the client asks to put it back.
+        """Save a copy of a popped element, so that the client can put it back with ONCE NACK.
 
-        The client does that with ONCE NACK. The oldest records of other sessions are discarded to
-        make room.
-
-        ``bytes_max`` is a further limit on the size of all records, or None. All nodes must pass
-        the same value, because the records are replicated state.
+        Other clients' oldest copies are discarded to stay within UNDO_RECORDS_BYTES_MAX and
+        ``bytes_max``. All nodes must pass the same ``bytes_max``, because the copies are replicated
+        state.
         """
         session = self._sessions.get(session_id)
         if session is None or (bytes_max is not None and len(record) > bytes_max):
@@ -429,12 +424,12 @@ class BatchSessions:
         session.undo_record = record
         self._with_undo_record[session_id] = session
         self._undo_records_bytes += len(record)
-        # Mark the session as just used. All nodes must discard old undo records in the same order,
-        # and a restarted node rebuilds that order from each session's last use.
+        # Mark the session as just used. After a restart, ``_with_undo_record`` is rebuilt in order
+        # of last use, and that order must match the other nodes'.
         self._advance(session_id, session.batch, session.attempt, 0, now_ms)
 
     def undo_record(self, session_id: int, batch: int) -> bytes:
-        """Return the data needed to undo the blocking pop in ``batch``, or b"" if unavailable."""
+        """Return the saved copy of the element popped in batch number ``batch``, or b"" if none."""
         session = self._sessions.get(session_id)
         return session.undo_record if session and session.settled_pop == batch else b""
 
@@ -498,7 +493,8 @@ class BatchSessions:
     def row(self, row_id: int) -> SessionRow | None:
         """Return what to save to disk under ``row_id``, or None if there is nothing.
 
-        Row FLOOR_ROW holds ``self.floor``. Each higher row holds one session.
+        The id FLOOR_ROW holds the highest batch number of any dropped session. Each higher id holds
+        one session.
         """
         if row_id == FLOOR_ROW:
             return (row_id, _FLOOR.pack(self.floor)) if self.floor else None

@@ -61,11 +61,11 @@ def needs_dry_run(commands: Sequence[Argv], headroom_bytes: int) -> bool:
 
 
 def only_first_may_not_fit(keys: Keyspace, writes: Sequence[Write]) -> bool:
-    """Return whether only a transaction's first write could exceed the memory limit.
+    """Return True if the writes after a transaction's first one can't exceed the memory limit.
 
-    If so, the transaction needs no dry run: the first write checks the limit itself before it
-    changes anything. For example, ZUNIONSTORE followed by EXPIRE is then computed once, instead of
-    once in the dry run and again for real.
+    Such a transaction need not be tried out on a scratch copy, because the first write checks the
+    limit before it changes anything. For example, ZUNIONSTORE followed by EXPIRE is computed only
+    once.
     """
     headroom_bytes = keys.blocks.memory_guard.bytes_max - keys.data_bytes
     return not needs_dry_run([argv for _, argv in writes[1:]], headroom_bytes)
@@ -81,10 +81,7 @@ def check_transaction(keys: Keyspace, writes: Sequence[Write]) -> None:
 
 
 class _RequestGuard(MemoryGuard):
-    """Checks the memory limit for a whole transaction or script, not for each command alone.
-
-    Each command is charged for its own data plus all that the earlier commands have added.
-    """
+    """Checks the memory limit against the total that a transaction or script has added so far."""
 
     start_bytes = 0  # the size of the data before the request
 
@@ -94,10 +91,13 @@ class _RequestGuard(MemoryGuard):
 
 
 class DryRun:
-    """Executes requests on an overlay of the store, each after the previous ones."""
+    """Tries out writes on a scratch view of the store, to see whether they fit in memory.
+
+    Each call of ``run`` sees the writes of the earlier calls.
+    """
 
     def __init__(self, keys: Keyspace, now_ms: int) -> None:
-        """``keys`` is any database of the store."""
+        """``keys`` may be any one of the store's databases. The dry run covers all of them."""
         self._overlay = Overlay(keys)
         self._overlay.context.now_ms = now_ms
         self._store_guard = keys.blocks.memory_guard
@@ -108,18 +108,17 @@ class DryRun:
         return self
 
     def __exit__(self, *_: object) -> None:
-        # If the dry run hit the memory limit, pass the amount of memory that it needed on to the
-        # store. Eviction then frees that much, so that the client's retry succeeds.
+        # If the dry run ran out of memory, tell the store how much it needed. Eviction then frees
+        # that much, so that the client's retry succeeds.
         self._store_guard.copy_wanted_from(self._guard)
         self._overlay.close()
 
     def run(self, writes: Sequence[Write], bytes_max: int, admitted: Sequence[Argv]) -> None:
         """Try a transaction's or script's writes on a scratch view of the store.
 
-        Raises OutOfMemoryError if they grow the data beyond ``bytes_max``; 0 means no limit.
-
-        ``admitted`` are the commands as the client sent them. The node has already checked that it
-        has room for data of their size, so that size is allowed on top of ``bytes_max``.
+        Raises OutOfMemoryError if they grow the data beyond the limit. The limit is ``bytes_max``
+        plus the size of ``admitted``, the client's commands for which the node has already found
+        room. A ``bytes_max`` of 0 means no limit.
         """
         context, databases, guard = self._overlay.context, self._overlay.databases, self._guard
         context.next_revision = context.revision + 1

@@ -10,10 +10,8 @@ The *cluster level*, the feature version that all members support, decides which
 written. There are four formats:
 
 - Format 4 holds many commands. After the header comes one array (*column*) for each envelope field
-  that any command uses, and then the arguments. An entry with only plain SETs instead has their
-  BatchTags, if any, and then the SETs in RESP as the clients sent them. From level 9 on, the header
-  of client writes ends with the version of the ACL against which they were checked. From level 10
-  on, their user's name may follow.
+  in use, and then the arguments. An entry with only ``SET key value`` commands keeps them in RESP
+  instead. The flag constants below describe these variants, and the header's optional fields.
 - Format 3 holds many commands, without columns. Clusters below level 6 use it.
 - Format 2 holds one command of a client session. Clusters at level 1 use it.
 - Format 1 holds one command. The servers use it for their internal entries.
@@ -52,8 +50,8 @@ from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 SessionTag = tuple[int, int, int]
 
 
-# One log entry may hold plain SETs from several clients. This has an item (a *run*) for each
-# client's consecutive SETs: the ``BatchTag`` that identifies the first SET, and the number of SETs.
+# Says which client sent which SETs of a log entry. Each item describes one client's consecutive
+# SETs: (the id of the first SET, the number of SETs).
 TaggedRuns = Sequence[tuple[BatchTag, int]]
 
 
@@ -69,8 +67,7 @@ class Envelope(NamedTuple):
 
 Write = tuple[Envelope, Argv]
 
-# For each database, an ``Envelope`` that has only the database's number. All commands without retry
-# ids share these objects.
+# One shared ``Envelope`` per database, for commands that are not sent in an exactly-once session.
 IN_DATABASE: Final = tuple(map(Envelope, range(DATABASES_MAX)))
 NO_ENVELOPE: Final = IN_DATABASE[0]
 
@@ -88,32 +85,35 @@ _FORMAT_ENVELOPES: Final = 4
 # Formats 3 and 4: the format number, now_ms, the number of commands, and the total number of args.
 # Then come each command's argc, the length of each arg, and the args.
 _COMMANDS_HEADER = struct.Struct(">BQII")
-# In format 4, the header is followed by a byte of flags, which the code calls ``which``. Most flags
-# say that a certain array (a *column*) precedes the commands, with one value for each command. With
-# _DATABASES, there is an array of database numbers, one byte each. With _SESSIONS, there is an
-# array of SessionTags, with zeros for a command that has none.
+# In format 4, a byte of flags (``which``) follows the header. These two flags each announce an
+# array that precedes the commands, with one value per command:
+#
+# - _DATABASES: the database number, in one byte.
+# - _SESSIONS: the ``SessionTag``, or zeros if the command has none.
 _DATABASES, _SESSIONS = 1, 2
-# This flag says that the commands are preceded by an array of their ``BatchTag`` retry ids, with
-# zeros for a command that has none. All members must support level 8 (see ``kvstore/version.py``).
+# This flag announces an array with each command's ``BatchTag``, or zeros if it has none. It needs
+# cluster level 8 (see ``kvstore/version.py``).
 _BATCH_TAGS: Final = 8
-# This flag says that all commands are plain SETs in database 0, outside any session. The rest of
-# the payload is those SETs in RESP, as the clients sent them.
+# This flag says that every command is ``SET key value`` in database 0, without a session. The rest
+# of the payload is those commands in RESP, as the clients sent them.
 _SETS: Final = 4
-# Like _SETS, but the SETs have ids for exactly-once retries. The ids come first: the number of
-# client batches, and for each batch the ``BatchTag`` of its first SET and its number of SETs. The
-# SETs follow in RESP.
+# These flags say that the payload holds only ``SET key value`` commands from exactly-once sessions.
+# The layout is:
+#
+# 1. The number of runs. A run is one client's consecutive SETs.
+# 2. For each run, the ``BatchTag`` of its first SET, and its number of SETs.
+# 3. The SETs, in RESP.
 _TAGGED_SETS: Final = 12
-# This flag says that the byte of flags is followed by an *ACL revision*: the version of the ACL
-# against which the writes were checked. All members must support level 9.
+# This flag says that the next field is the version of the ACL that permitted the writes. It needs
+# cluster level 9 (see ``kvstore/version.py``).
 _HAS_ACL_REVISION: Final = 16
 _WITH_ACL_REVISION = struct.Struct(">BQ")
-# This flag says that the payload names the user who sent the writes. The name's length and the name
-# follow the field of _HAS_ACL_REVISION. All members must support level 10.
+# This flag says that the ACL version is followed by the name of the user who sent the writes, with
+# a length prefix. It needs cluster level 10 (see ``kvstore/version.py``).
 _HAS_USER: Final = 32
 _USER_LENGTH_BYTES: Final = 4
-# This flag says that the payload has a memory limit for its commands. The limit precedes the arrays
-# of _DATABASES, _SESSIONS and _BATCH_TAGS. All members must support level 9. The flag is never
-# combined with _SETS.
+# This flag says that a memory limit for the commands precedes the per-command arrays. Payloads that
+# hold only SETs in RESP never have it. It needs cluster level 9 (see ``kvstore/version.py``).
 _HAS_MEMORY_LIMIT: Final = 128
 _MEMORY_LIMIT_BYTES: Final = 8
 _WHICH_AT: Final = _COMMANDS_HEADER.size  # the offset of the byte of flags
@@ -136,10 +136,11 @@ ENVELOPE_PREFIXES: Final = frozenset((b"IN", b"TAG", b"SESSION"))
 
 
 def split_envelope(argv: Argv, database: int = 0) -> Write:
-    """Separate a logged command from the prefixes that give its database and retry ids.
+    """Split a logged command into its ``Envelope`` and the bare command.
 
-    For example, ``IN 3 SET k v`` becomes (Envelope(database=3), ``SET k v``). The other prefixes
-    are TAG and SESSION DO. Raises ValueError for a malformed prefix.
+    For example, ``IN 3 SET k v`` becomes (Envelope(database=3), ``SET k v``). The prefixes TAG and
+    SESSION DO become the envelope's ``batch_tag`` and ``session_tag``. Raises ValueError for a
+    malformed prefix.
     """
     if argv[0] == b"IN":
         database, argv = int(argv[1]), argv[2:]
@@ -169,7 +170,6 @@ def inline_envelope(write: Write) -> Argv:
 
 
 def with_batch_tag(write: Write, tag: BatchTag | None) -> Write:
-    """Return a copy of ``write`` whose ``batch_tag`` is ``tag``."""
     (database, session_tag, _), argv = write
     return Envelope(database, session_tag, tag), argv
 
@@ -241,10 +241,9 @@ def encode_batch(
 
 
 def _encode_which(which: int, acl_revision: int | None, user: bytes) -> bytes:
-    """Encode the fields after a payload's header: the flags, ``acl_revision`` and ``user``.
+    """Encode a payload's flag byte ``which``, followed by ``acl_revision`` and ``user`` if given.
 
-    The last two are optional. If they are given, the flags that announce them are added to
-    ``which``.
+    This sets the flags _HAS_ACL_REVISION and _HAS_USER as needed.
     """
     if acl_revision is None:
         return bytes((which,))
@@ -278,9 +277,8 @@ def pack_into_entries(
 ) -> Iterator[tuple[bytes, Sequence[Write]]]:
     """Encode ``writes`` into as few entries as possible, and yield each payload with its commands.
 
-    The commands of one entry take at most SHARED_ENTRY_BYTES_MAX, unless it has only one command.
-    If ``level`` is 1, some member supports only one command per entry, so each command gets its
-    own.
+    An entry with several commands holds at most SHARED_ENTRY_BYTES_MAX. At cluster level 1, the
+    oldest log format, each command gets an entry of its own.
     """
     if level == 1:
         yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
@@ -304,10 +302,10 @@ def pack_into_entries(
 
 
 def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
-    """Combine several clients' plain SETs into few log entries, and yield each entry's SETs.
+    """Combine several clients' SETs into few log entries, and yield each entry's SETs.
 
-    An entry gets at most SHARED_ENTRY_BYTES_MAX, except that an item of ``groups`` is never split.
-    Use this only if all members support ENVELOPES_LEVEL.
+    An entry holds at most SHARED_ENTRY_BYTES_MAX, unless a single item of ``groups`` is larger. The
+    cluster level must be at least ENVELOPES_LEVEL, because older members can't decode such entries.
     """
     begin = size_bytes = 0
     for end, group in enumerate(groups):
@@ -322,11 +320,10 @@ def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSet
 def merge_tagged_sets(
     groups: Sequence[tuple[BatchTag, FastPathSets]],
 ) -> Iterator[tuple[FastPathSets, TaggedRuns]]:
-    """Like ``merge_fast_path_sets``, for SETs that have ids for exactly-once retries.
+    """Combine SETs from several exactly-once sessions into few log entries.
 
-    Each item of ``groups`` is (the id of the first SET, one client's SETs). For each log entry,
-    this yields the combined SETs, and a list of (the id of the first SET, the number of SETs) for
-    each client in it.
+    Each item of ``groups`` is one client's SETs, with the ``BatchTag`` of the first. Yield each
+    entry's SETs, with the ``TaggedRuns`` that say which client sent which.
     """
     rest = iter(groups)
     for merged in merge_fast_path_sets([sets for _, sets in groups]):
@@ -347,8 +344,7 @@ def encode_set_commands(
 ) -> bytes:
     """Encode plain ``SET key value`` requests as ``Entry.data``, keeping their RESP bytes.
 
-    ``runs`` is given if the SETs have ids for exactly-once retries. For each client's consecutive
-    SETs, it has the id of the first SET and the number of SETs.
+    For SETs from exactly-once sessions, ``runs`` says which client sent which SETs.
     """
     count = len(sets.keys)
     header = _COMMANDS_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
@@ -362,13 +358,16 @@ def encode_set_commands(
 def with_timestamp(data: bytes, now_ms: int) -> bytes:
     """Replace a payload's timestamp.
 
-    This does not work for _FORMAT_SINGLE_IN_SESSION, which has its timestamp at another offset.
+    The payload must not be in format 2, which has its timestamp at another offset.
     """
     return b"".join((data[:1], _TIMESTAMP.pack(now_ms), data[1 + _TIMESTAMP.size :]))
 
 
 def without_timestamp(data: bytes) -> bytes:
-    """Return the payload with timestamp 0, which is how a secondary encodes a forwarded write."""
+    """Return the payload with its timestamp set to 0.
+
+    A secondary forwards writes in this form, and the primary fills in the time.
+    """
     return with_timestamp(data, 0) if data[:1] != b"\x02" else data
 
 
@@ -414,10 +413,10 @@ def payload_memory_limit(data: bytes) -> int:
 
 
 def _decode_which(data: bytes) -> tuple[int, int]:
-    """Return a payload's flags, and the offset after the optional ACL version and user name.
+    """Return the flags of a format 4 payload, and the offset at which its body starts.
 
-    The payload must have _FORMAT_ENVELOPES. The returned flags never include _HAS_ACL_REVISION or
-    _HAS_USER.
+    The body starts after the ACL version and user name, if the payload has them. The flags for
+    these two skipped fields are cleared in the result.
     """
     if not (which := data[_WHICH_AT]) & _HAS_ACL_REVISION:
         return which, _WHICH_AT + 1
@@ -432,8 +431,8 @@ def decode_set_commands(
 ) -> tuple[int, FastPathSets, TaggedRuns] | None:
     """Decode the output of ``encode_set_commands``. Returns None for any other payload.
 
-    ``known`` maps RESP bytes to their parsed SETs. If it has this payload's SETs, they are not
-    parsed again, and their entry is removed from ``known``.
+    ``known`` is a cache from RESP bytes to parsed SETs. A hit saves the parsing, and is removed
+    from the cache.
     """
     if len(data) <= _WHICH_AT or data[0] != _FORMAT_ENVELOPES or not data[_WHICH_AT] & _SETS:
         return None
@@ -456,9 +455,9 @@ def decode_set_commands(
 
 
 def _decode_runs(data: bytes, at: int) -> tuple[TaggedRuns, int]:
-    """Decode the ``TaggedRuns`` at offset ``at``. Return them, and the offset after them.
+    """Decode the (``BatchTag``, number of SETs) pairs at offset ``at``.
 
-    The list is empty if the data is truncated.
+    Return the pairs, and the offset after them. There are no pairs if the data is truncated.
     """
     begin = at + _RUNS_COUNT.size
     end = begin + _RUN.size * int.from_bytes(data[at:begin])
@@ -556,7 +555,7 @@ def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
 
 
 def _decode_column(data: bytes, at: int, count: int, field: struct.Struct) -> tuple[list[Any], int]:
-    """Decode ``count`` fields at offset ``at``, and return them with the offset of their end."""
+    """Unpack an array of ``count`` structs at offset ``at``. Return it, and its end offset."""
     end = at + field.size * count
     if len(data) < end:
         raise ValueError("a payload's columns are cut short")
@@ -564,7 +563,7 @@ def _decode_column(data: bytes, at: int, count: int, field: struct.Struct) -> tu
 
 
 def _decode_commands(data: bytes, at: int, count: int, args_count: int) -> list[list[bytes]]:
-    """Decode ``count`` commands, whose argument counts begin at ``at``."""
+    """Decode ``count`` commands that start at offset ``at``."""
     lengths_at = at + 4 * count
     if len(data) < lengths_at:
         raise ValueError("a payload's header is cut short")

@@ -15,9 +15,10 @@ logged twice. The primary must prevent that (``kvstore/scripts/forward_receiver.
 Alternatively the secondary writes the request to the log (``kvstore/scripts/forward_by_log.py``).
 That takes these commands:
 
-    JOB name text                            stores the request until a primary answers it
-    CALLED name text                         has the commands that its scripts called, for MONITOR
-    ANSWER name count reply* (EXEC's args)   removes the request, and has its replies and writes
+    JOB name request                         stores the request until a primary answers it
+    CALLED name calls                        lists the commands that the scripts called, for MONITOR
+    ANSWER name count reply* (EXEC's args)   delivers the replies, applies the writes, and removes
+                                             the stored request
 
 The secondary logs JOB. The primary logs CALLED, if needed, and then ANSWER in the same transaction.
 ``ForwardedScriptTable`` applies these commands, under the store lock.
@@ -42,14 +43,14 @@ from kvstore.state.transactions import encode_exec
 def encode_script_reply(
     name: bytes, replies: Sequence[bytes], calls: bytes, *, has_written: bool
 ) -> Argv:
-    """Build the REPLY command for a script request."""
+    """Build REPLY, the log command that carries a forwarded script's replies to its node."""
     return [b"REPLY", name, b"%d" % has_written, calls, *replies]
 
 
 def encode_script_result(
     name: bytes, replies: Sequence[bytes], writes: Sequence[Write] = ()
 ) -> Argv:
-    """Build the log command (ANSWER) with the replies and writes of a forwarded script."""
+    """Build ANSWER, which logs the replies and writes of a script that a secondary forwarded."""
     done = encode_exec(writes) if writes else ()
     return [b"ANSWER", name, b"%d" % len(replies), *replies, *done]
 
@@ -71,28 +72,28 @@ class _Store(Protocol):
 
 
 class ForwardedScriptTable:
-    """Applies the log commands for scripts that secondaries forward to the primary.
+    """Tracks the scripts that secondaries have forwarded to the primary through the Raft log.
 
-    It stores each request until the primary answers it, and passes the results on to this node.
+    A script stays in the table until its result is applied. Results are queued in
+    ``store.local.changes``, in case the script's client is connected to this node.
     """
 
     def __init__(self, store: _Store, system: SystemKeyspace) -> None:
         # A weak reference, because a cycle would keep a replaced store in memory.
         self._store: _Store = proxy(store)
         self._system = system
-        # The scripts that secondaries have forwarded through the log, and that the primary has not
-        # answered yet. The keys are the requests' unique names. The store shares this dict, so it
-        # must never be replaced by another one.
+        # The forwarded script requests that the primary has not answered yet, by request id. The
+        # store shares this dict, so it must never be replaced by another one.
         self.requests: dict[bytes, bytes] = {}
         # For MONITOR: the commands that each forwarded request's scripts have called. They arrive
         # in the log just before the request's result, and wait here to be reported with it.
         self._calls: dict[bytes, bytes] = {}
 
     def commands(self) -> dict[bytes, CommandFunction]:
-        """Return the functions that apply the log commands for forwarded scripts.
+        """Return the handlers for the log commands REPLY, JOB and CALLED.
 
-        The command with a script's result (ANSWER) is missing, because it contains writes. The
-        store executes those itself, and calls the method ``complete``.
+        ANSWER is handled by the store, because it contains a script's writes. The store calls
+        ``complete`` for it.
         """
         return {b"REPLY": self._apply_reply, b"JOB": self._apply_job, b"CALLED": self._apply_called}
 
@@ -110,9 +111,9 @@ class ForwardedScriptTable:
     def complete(self, answer: Argv) -> Argv:
         """Apply ANSWER, the log command with which the primary finishes a forwarded script.
 
-        Deletes the stored request, and reports the replies to this node, in case the client is
-        connected here. Returns an EXEC with the script's writes for the caller to execute, or an
-        empty list if there are none.
+        Delete the stored request, and queue its replies for the client if that is connected to this
+        node. Return the script's writes as an EXEC command, which the caller must execute. Return
+        an empty list if there are no writes.
         """
         name, store = answer[1], self._store
         replies, written = decode_script_result(answer)
@@ -123,7 +124,10 @@ class ForwardedScriptTable:
         return written
 
     def _apply_reply(self, keys: Keyspace, argv: Argv) -> Reply:
-        """REPLY: queue a forwarded script's replies, so that its client's node can send them."""
+        """Queue the replies of a script that the primary ran for a secondary's client.
+
+        Every node applies this REPLY command, but only the client's node sends the replies.
+        """
         _, name, has_written, calls, *replies = argv
         store = self._store
         result = ScriptResult(name, replies, store.applied_index + 1, has_written == b"1", calls)

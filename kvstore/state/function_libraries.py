@@ -46,7 +46,10 @@ class Library(NamedTuple):
 
 
 def encode_libraries(libraries: Iterable[Library]) -> bytes:
-    """Encode the value of the LIBRARIES system key; empty if none. Raises TooLargeError."""
+    """Encode all function libraries for the replicated state, or return b"" if there are none.
+
+    Raises TooLargeError.
+    """
     rows: list[Sequence[bytes]] = []
     for name, code, functions in libraries:
         rows.append((name, code, b"%d" % len(functions)))
@@ -66,7 +69,7 @@ def decode_libraries(text: bytes) -> list[Library]:
 
 
 def find_function(text: bytes, name: bytes) -> Function | None:
-    """Find a function by name, ignoring case. ``text`` is the value of the LIBRARIES system key."""
+    """Find a function by name, ignoring case. ``text`` is the output of ``encode_libraries``."""
     functions = (each for library in decode_libraries(text) for each in library.functions)
     return next((each for each in functions if each.name.lower() == name.lower()), None)
 

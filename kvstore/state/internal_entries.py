@@ -1,16 +1,16 @@
 """Log entries that the servers propose themselves, without a client.
 
-Ten times a second, the primary checks whether an entry is needed for any of these:
+Ten times a second, the primary checks whether it must propose an entry to:
 
-- expired keys, or data beyond --max-memory
-- a jump of the members' wall clocks
-- a higher cluster level that all members support
-- members without a node number
-- a new master to advertise to Redis clients
+- delete expired keys, or evict keys beyond --max-memory
+- record that the members' wall clocks were set forward or back
+- enable new features, once all members support them (the *cluster level*)
+- give a new member the small number that makes its client ids unique
+- change which node Redis clients see as the master
 
-If there is more to delete than fits into one batch, the primary checks again as soon as that batch
-is applied, unless clients are active. An idle primary skips the checks until a key is about to
-expire (``raft/driver/idleness.py``).
+One check deletes a limited number of keys. If more are due and no client is active, the next check
+follows as soon as those deletions are applied. An idle primary skips the checks until a key is
+about to expire (``raft/driver/idleness.py``).
 
 The first entries of a new cluster's log are built here too.
 """
@@ -75,13 +75,13 @@ def due_payloads(
 ) -> Sequence[bytes]:
     """Return the payloads of the housekeeping entries that the primary should propose now.
 
-    These entries delete expired keys, for example: roughly ``keys_max`` at most, divided evenly
-    among the databases. If ``new_master`` is given, one entry makes it the node that Redis clients
-    are told is the master. The caller holds the store lock.
+    The entries delete up to about ``keys_max`` expired keys, divided evenly among the databases. If
+    ``new_master`` is given, one entry announces that node to Redis clients as the master. The
+    caller holds the store lock.
     """
     if not node.cluster_clock.is_synchronized:
-        # Each entry needs a timestamp. A new primary continues the cluster's clock from the
-        # timestamps in its log, so it must apply that log first.
+        # Propose nothing yet. A new primary can't timestamp entries until it has applied its log,
+        # from which it learns the cluster's time.
         return ()
     now_ms = node.cluster_clock.now_ms()
     payloads = [
@@ -142,10 +142,10 @@ def due_level_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
 
 
 def due_clock_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
-    """Return an entry that updates the clock offset, if the members' wall clocks have shifted.
+    """Return a list with one CLOCK entry if the members' wall clocks have shifted, or else [].
 
-    TTLs count by *cluster time*, a steady clock that nobody can set. The offset is the difference
-    between Unix time and cluster time.
+    TTLs count by *cluster time*, a steady clock that nobody can set. The entry records the new
+    difference between Unix time and cluster time.
     """
     if store.cluster_level.level == 1:
         return []
@@ -188,13 +188,12 @@ def bootstrap_payloads(
 ) -> list[bytes]:
     """Return the first entries of a cluster that is bootstrapped at Unix time ``now_ns``.
 
-    A cluster that is restored from a backup must not reuse the old cluster's revisions (write
-    counter values). So revisions start at the Unix time in microseconds. If the clock is right,
-    that is higher than the old cluster can have counted. Such numbers are still small enough to be
-    exact in JavaScript.
+    One entry starts the store's write counter (the *revision*) at the Unix time in microseconds. So
+    if the clock is right, a cluster that is restored from a backup never repeats a revision of the
+    old cluster. Such numbers are still exact in JavaScript.
     """
-    # The state's clock never goes back, so a timestamp of 0 does not change it. Use 0 after a
-    # restore, to leave the clock at the time of the backup.
+    # After a restore, the store's time should stay at the time of the backup. The timestamp 0
+    # achieves that, because the store never moves its time back.
     timestamp_ms = 0 if is_restored else now_ns // 1_000_000
     level, version, _ = PROGRAM
     payloads = [
@@ -202,8 +201,8 @@ def bootstrap_payloads(
         encode_payload(timestamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),
         encode_payload(timestamp_ms, _PEER_AUTH_REQUEST),
     ]
-    # This is a compare-and-set that expects version 0, so it sets the number of databases only if
-    # none is stored yet. A state that was restored from a backup keeps its own number.
+    # The b"0" means "only if not set yet". So a state that was restored from a backup keeps its own
+    # number of databases.
     if databases > DATABASES:
         request = [b"SYSTEM", DATABASE_COUNT, b"0", b"%d" % databases]
         payloads.append(encode_payload(timestamp_ms, request))
@@ -213,10 +212,9 @@ def bootstrap_payloads(
 def empty_state_payloads(now_ns: int, databases: int) -> list[bytes]:
     """Return the entries that prepare an empty state, so that Redis' files can be loaded into it.
 
-    These are the entries of ``bootstrap_payloads``, without the one that marks the end of the
-    bootstrap (PEER_AUTH_REQUIRED). Only ACL users that are created before that mark count as the
-    cluster's initial users. So the mark is written later, by the real bootstrap that follows the
-    loading.
+    These are the entries of ``bootstrap_payloads``, except the one that sets PEER_AUTH_REQUIRED.
+    That entry must come after the loading, because only ACL users created before it count as the
+    cluster's initial users.
     """
     level, renew, _, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
     return [level, renew, *others]

@@ -40,26 +40,26 @@ _CACHES_COUNT: Final = 3
 # The history's real memory use is lower, because it shares most values with the keyspace.
 RECENT_BYTES_MAX: Final = 32 << 20
 _RECENT_SHARE: Final = 32
-# A --max-memory up to this size is too small for a whole process, so the data may use all of it,
-# and the process's overhead comes on top. Above this size, the data limit grows by only 1 MiB for
-# every 8 MiB of --max-memory. At 158 MiB, the difference has become large enough for all of the
-# overhead.
+# How much of --max-memory the data may use depends on its size:
+#
+# - Up to 82 MiB: all of it. The process's overhead is not counted, because it would not fit.
+# - Up to 158 MiB: 82 MiB, plus one eighth of the rest.
+# - Above that: all but the process's overhead.
 _DATA_ONLY_BYTES_MAX: Final = 82 << 20
 _TRANSITION_SHARE: Final = 8
 _MARGIN_SHARE: Final = 4  # under load, the process may exceed --max-memory by a quarter
 # The cache of Raft log entries gets 1/64 of --max-memory. While a node is slow to apply entries,
 # the cache may grow to ``raft.core.log.UNAPPLIED_FACTOR`` times that size.
 _LOG_SHARE: Final = 64
-# Requests in flight get 1/64 of --max-memory. That is little, because each request is in memory in
-# several copies.
+# Requests in flight get 1/64 of --max-memory. The share is kept small, since each request is held
+# in memory several times.
 _REQUESTS_SHARE: Final = 64
 _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
-# Job queue workers may add some data beyond the data limit, so that they can drain a full node.
-# That allowance is at most a quarter of --max-memory. The cap matters only for a tiny --max-memory,
-# because the allowance would otherwise be at least 8 MiB.
+# Job queue workers may write some data beyond the limit, so that they can drain a full node. This
+# caps that allowance at a quarter of --max-memory, which matters only below 32 MiB.
 _RESERVE_SHARE: Final = 4
 _BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
 
@@ -122,22 +122,25 @@ def _overhead_bytes(memory_bytes_max: int) -> int:
 
 
 def data_bytes_max(memory_bytes_max: int) -> int:
-    """Return how much of ``--max-memory`` is left for the data. It never falls as the limit rises."""
+    """Return how much of ``--max-memory`` is left for the data.
+
+    A higher ``--max-memory`` never gives a lower result.
+    """
     beyond_bytes = max(0, memory_bytes_max - _DATA_ONLY_BYTES_MAX)
     least_bytes = memory_bytes_max - beyond_bytes + beyond_bytes // _TRANSITION_SHARE
     return max(memory_bytes_max - _overhead_bytes(memory_bytes_max), least_bytes)
 
 
 def covers_process(memory_bytes_max: int) -> bool:
-    """Whether this ``--max-memory`` is large enough to cover the whole process.
+    """Whether this ``--max-memory`` limits the whole process, and not only the data.
 
-    A small value limits only the data, and the interpreter and caches come on top.
+    A small value does not count the memory of the interpreter and the caches.
     """
     return data_bytes_max(memory_bytes_max) + _overhead_bytes(memory_bytes_max) <= memory_bytes_max
 
 
 def command_margin_bytes(memory_bytes_max: int) -> int:
-    """Return how much memory beyond the data limit one write may use while it executes.
+    """Return how much extra memory one write may use while it executes, even on a full node.
 
     This includes the write's temporary copies of values.
     """
@@ -145,10 +148,9 @@ def command_margin_bytes(memory_bytes_max: int) -> int:
 
 
 def consumer_reserve_bytes(memory_bytes_max: int) -> int:
-    """Return how many bytes beyond the data limit a job queue's worker may write.
+    """Return how many extra bytes a job queue's worker may write, to requeue a job on a full node.
 
-    A worker needs that to requeue a job on a full node. These bytes are part of
-    ``command_margin_bytes``, and at most half of it.
+    The reserve is taken out of ``command_margin_bytes``, not added to it.
     """
     return min(memory_bytes_max // _RESERVE_SHARE, command_margin_bytes(memory_bytes_max) // 2)
 
@@ -234,7 +236,7 @@ def _libc() -> ctypes.CDLL:
 
 
 def _mallopt(parameter: int, value: int) -> None:
-    with suppress(OSError, AttributeError):  # other C libraries have no such call
+    with suppress(OSError, AttributeError):  # not every C library has ``mallopt``
         _libc().mallopt(parameter, value)
 
 

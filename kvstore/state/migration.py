@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from kvstore.errors import KVError, MovedAwayError, StaleAdmissionError
 from kvstore.protocol.slot_map import Shard, parse_shards
 
-MIGRATION_KEY: Final = b"handover"  # the name of the system key
+MIGRATION_KEY: Final = b"handover"  # the cluster metadata key that holds the ``MigrationState``
 
 
 class WritesPausedError(StaleAdmissionError):
@@ -35,7 +35,7 @@ class MigrationState(NamedTuple):
 
     # The cluster time at which the write pause ends. 0 means that the migration is complete.
     ends_ms: int = 0
-    shards: Sequence[Shard] = ()  # the other store's shards, once the migration is complete
+    shards: Sequence[Shard] = ()  # where the keys have moved to; empty until the move is done
 
     @classmethod
     def decode(cls, text: bytes | None) -> MigrationState | None:
@@ -47,7 +47,7 @@ class MigrationState(NamedTuple):
         return b"%d" % self.ends_ms if self.ends_ms else json.dumps(self.shards).encode()
 
     def is_pause_over(self, now_ms: int) -> bool:
-        """Return whether writes were paused for the migration, and that pause has timed out."""
+        """Return whether the write pause for moving the keys to another store has timed out."""
         return 0 < self.ends_ms <= now_ms
 
     @property

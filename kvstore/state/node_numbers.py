@@ -20,12 +20,12 @@ from raft.util.json_input import parse_json
 NODE_NUMBERS_MAX: Final = 256
 
 
-@lru_cache(maxsize=1)  # cached, because every new connection needs this node's number
+@lru_cache(maxsize=1)  # cached, because it is called for every new connection
 def decode_node_numbers(text: bytes | None) -> Mapping[MemberId, int]:
     """Decode the stored JSON that maps each member to a small number, used in client ids.
 
-    Keep the mapping's order. Removed members stay in it, and the first one listed is the first
-    whose number is reused.
+    The order matters: removed members stay in the mapping, and their numbers are reused in this
+    order.
     """
     numbers: Mapping[MemberId, int] = parse_json(text or b"{}")
     return numbers
@@ -45,8 +45,9 @@ def assign_node_numbers(
     newcomers = sorted(members - numbers.keys())
     if not newcomers:
         return numbers
-    # Sort removed members before current ones, because the loop below reuses the number of the
-    # first entry. The sort is stable, so removed members stay in the order in which they left.
+    # When all node numbers are taken, the loop below takes the number of the first member in
+    # ``changed``. So sort removed members first. The sort is stable, so they stay in the order in
+    # which they left.
     changed = dict(sorted(numbers.items(), key=lambda each: each[0] in members))
     for newcomer in newcomers:
         number = len(changed)

@@ -1,8 +1,8 @@
 """The replicated state of CLIENT PAUSE.
 
-A system key holds the pause, so it lasts through restarts, snapshot installs and failovers. The
-store refuses a client's write if the entry's timestamp is before the end of the pause.
-``kvstore/service/client_pause.py`` makes the clients wait.
+The pause is stored with the cluster's metadata, so it lasts through restarts, snapshot installs and
+failovers. The store refuses a client's write if the entry's timestamp is before the end of the
+pause. ``kvstore/service/client_pause.py`` makes the clients wait.
 """
 
 from __future__ import annotations

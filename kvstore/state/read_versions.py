@@ -1,9 +1,10 @@
-"""A digest of the versions of the keys that a read used.
+"""A digest that shows whether the keys of a read have changed.
 
-When a client retries a batch of requests, a read that was followed by a write must return its
-original reply. That reply is normally stored. If it was too large, this digest is stored instead,
-and the retry may run the read again as long as the digest is unchanged. This module does no I/O.
-Callers hold the store lock.
+Suppose that a client retries the pipeline GET k, SET k v. Running the GET again would return the
+new value, so its first reply is cached. If a reply is too large to cache, this digest is stored
+instead. The retry may run the read again only if the digest is unchanged.
+
+This module does no I/O. Callers hold the store lock.
 """
 
 from __future__ import annotations

@@ -22,12 +22,11 @@ from bisect import bisect_right
 from typing import Final, NamedTuple
 from zlib import crc32
 
-# The system key that controls the replication stream for Redis replicas. It holds the stream's id,
-# and exists only while the stream does.
+# The cluster metadata key that holds the id of the replication stream for Redis replicas. It exists
+# only while the stream does.
 #
 # Writing "id offset checksum" to this key makes every node append a PING to its copy of the stream.
-# The offset and checksum are the writer's at the previous PING, so that each node can verify its
-# copy.
+# Each node also checks that its copy had that offset and checksum at the previous PING.
 REPLICA_STREAM: Final = b"replica stream"
 
 PING: Final = b"*1\r\n$4\r\nPING\r\n"
@@ -120,8 +119,8 @@ class ReplicaStream:
     def mark_before_last_heartbeat(self) -> StreamOffsetChecksum:
         """The replication offset and checksum just before the latest heartbeat PING was appended.
 
-        To detect a new heartbeat, compare the result with an earlier one by ``is``: every heartbeat
-        yields a different object.
+        The result is a new object after each heartbeat, so ``is not`` detects that one has
+        happened.
         """
         return self._beat
 
@@ -139,8 +138,8 @@ class ReplicaStream:
     def append_heartbeat(self, mark: StreamOffsetChecksum | None) -> None:
         """Append a PING to the replication stream, and verify this node's copy of the stream.
 
-        Every node notes its offset and checksum at each PING. ``mark`` is what the proposing node
-        noted at the previous PING. If this node noted something else, ``is_invalid`` is set.
+        ``mark`` is the offset and checksum that the proposing node's copy had at the previous PING.
+        If this node's copy had different ones, ``is_invalid`` is set.
         """
         self.is_invalid |= mark is not None and mark != self._beat
         self._beat = self._end

@@ -72,16 +72,17 @@ SESSION_OVERHEAD_BYTES: Final = 440
 REPLY_OVERHEAD_BYTES: Final = 90
 
 _NEVER_MS: Final = 2**63
-# A cached reply (an *answer*) is one byte string, with these fields in order:
+# A reply that is cached for retries (an *answer*) is one byte string, with these fields in order:
 #
-# - the session id, and the write's sequence number in the session (its *serial*);
-# - the lowest serial whose reply the client still lacks (``first_unanswered``);
+# - the session id, and the write's sequence number in the session;
+# - the lowest sequence number whose reply the client still lacks (``first_unanswered``);
 # - the write's log position and timestamp;
-# - from cluster level 4 (version 0.4.0) on, the write's revision and a checksum of the command;
+# - from version 0.4.0 (cluster level 4) on, the store's write counter and a checksum of the
+#   command;
 # - the reply in RESP3, unless it is too large to keep.
 #
-# The CRC of this string is added to the state hash. A CRC is used because it is computed for every
-# write: it detects bugs and bad disks in a quarter of the time of a cryptographic hash.
+# The CRC of this string is added to the state hash on every write. A CRC is enough to detect bugs
+# and bad disks, and is four times as fast as a cryptographic hash.
 _REPLY_HEADER = struct.Struct(">QQQQQ")
 _REVISION_AND_DIGEST = struct.Struct(">QI")
 _pack_reply = _REPLY_HEADER.pack
@@ -101,8 +102,10 @@ class ClientSession:
     """One client's session: the cached replies to its writes, for answering retries.
 
     The client numbers its writes with *serials*. ``first_unanswered`` is the lowest serial whose
-    reply the client still lacks, and no reply below that serial is cached. Each cached reply
-    records ``used_ms`` and ``first_unanswered``, and the two fields always match the newest record.
+    reply the client still lacks. Replies below it are dropped.
+
+    Invariant: ``used_ms`` and ``first_unanswered`` equal the values stored in the newest cached
+    reply.
     """
 
     __slots__ = (
@@ -122,7 +125,7 @@ class ClientSession:
         self.hash = crc32(_pack_session(session_id, opened_ms))
         self.opened_position = opened_position  # the log position of the SESSION OPEN
         self.opened_ms = opened_ms
-        self.used_ms = opened_ms  # timestamp of the last answer
+        self.used_ms = opened_ms  # the timestamp of the session's last write
         self.first_unanswered = 1
         self.last_serial = 0  # the highest sequence number among the executed writes
         self.answers: dict[int, bytes] = {}  # a write's sequence number -> its reply; in log order
@@ -182,7 +185,10 @@ class ClientSession:
             self.last_serial = serial
 
     def drop_replies_before(self, first_unanswered: int) -> None:
-        """Drop the answers to serials below ``first_unanswered``, which the client has received."""
+        """Drop the cached replies that the client has already received.
+
+        These are the replies to writes with a sequence number below ``first_unanswered``.
+        """
         assert first_unanswered <= self.last_serial < self.first_unanswered + SERIALS_MAX
         for serial in range(self.first_unanswered, first_unanswered):
             answer = self.answers.pop(serial, None)
@@ -248,20 +254,21 @@ class ClientSessions:
 
     def __init__(self) -> None:
         # Whether new sessions store a checksum of each command, to detect two different commands
-        # sent under one sequence number. True from cluster level 4 (version 0.4.0) on. The flag
-        # changes only while there are no sessions.
+        # sent under one sequence number. It becomes True once all members run version 0.4.0 or
+        # later. That upgrade closes all sessions.
         self.keep_digests = False
-        # Whether a list reply is cached even if it exceeds ANSWERS_BYTES_MAX. Versions before 0.5.0
-        # (cluster level 6) cache such replies, and all nodes must cache the same ones. In those
-        # versions, only EXEC both writes and returns a list.
+        # Whether an EXEC's list of replies is cached even if it exceeds ANSWERS_BYTES_MAX. All
+        # nodes must cache the same replies, so this stays True while any member is older than
+        # version 0.5.0 (cluster level 6).
         self.keep_long_lists = True
         self.hash = 0  # the sum of all sessions' hashes, which is part of the state's hash
         self.memory_bytes = 0
         self.expires_ms = _NEVER_MS  # no session expires before this timestamp
         self.dirty: DirtyTracker[int] = DirtyTracker(Table.SESSION)
         self._sessions: OrderedDict[int, ClientSession] = OrderedDict()
-        # The sessions of ONCE BATCH. They have their own hash and limits, but on disk they share a
-        # table with the ordinary sessions.
+        # A second kind of session, which covers all requests of a connection
+        # (``batch_sessions.py``). Both kinds are saved in one table on disk, but are hashed and
+        # limited separately.
         self.batches = BatchSessions(self.dirty)
 
     def __len__(self) -> int:
@@ -330,7 +337,7 @@ class ClientSessions:
         revision: int,
         now_ms: int,
     ) -> None:
-        """Cache the reply to a write that was just executed at this log position."""
+        """Cache the reply to a write that was just executed, in case the client retries."""
         session_id, serial, first_unanswered = session_tag
         session = self._sessions[session_id]
         self._touch(session)
@@ -386,7 +393,7 @@ class ClientSessions:
 
     @property
     def rows_bytes(self) -> int:
-        """The memory used by the ordinary sessions and the ONCE BATCH sessions together."""
+        """The memory used by all client sessions, including those in ``self.batches``."""
         return self.memory_bytes + self.batches.memory_bytes
 
     def _touch(self, session: ClientSession) -> None:

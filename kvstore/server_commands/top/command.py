@@ -133,9 +133,8 @@ def _merge_commands(summaries: Sequence[Summary]) -> list[Command]:
             row = rows.setdefault(name, Command(name=name, calls=0, time_ms=0.0))
             row["calls"] += calls
             row["time_ms"] = round(row["time_ms"] + 1000 * took_s, 3)
-    # This project's own tools send commands such as SCAN. Their calls are not counted, but their
-    # time is. So hide such a command if its count is 0, which means that no application has called
-    # it.
+    # Leave out commands such as SCAN if only this project's own tools have sent them. Those tools
+    # add to a command's time, but not to its call count.
     called = (row for row in rows.values() if row["calls"] or row["name"] not in _TOOL_READS)
     return sorted(called, key=itemgetter("time_ms", "calls", "name"), reverse=True)
 

@@ -1,9 +1,10 @@
 """Summarizes one node's recent activity for the TOP command.
 
-The node that received TOP collects these summaries from all nodes. It also hides what the user's
-ACL forbids, so nothing is filtered here. The cost depends on the number of requests that were
-sampled in the last minute (a few thousand), and on the number of active or blocked clients. The
-store lock is not taken.
+The summaries are not filtered by ACL. The node that received TOP does that, after it has collected
+them from all nodes.
+
+The cost depends on the number of requests that were sampled in the last minute (a few thousand),
+and on the number of active or blocked clients. The store lock is not taken.
 """
 
 from __future__ import annotations
@@ -152,7 +153,8 @@ def _mean_phases(intervals: Sequence[Interval]) -> Writes | None:
 def mean_writes(count: int, totals_ms: Iterable[float]) -> Writes | None:
     """Return the mean time per phase of ``count`` writes, or None if there were none.
 
-    ``totals_ms`` has their total time in the phases queue, disk, majority and apply.
+    ``totals_ms`` holds four sums: the time spent in the queue, writing to disk, waiting for a
+    majority, and applying.
     """
     if not count:
         return None

@@ -18,7 +18,7 @@ from kvstore.state.local.slow_log import SLOW_ARG_BYTES_MAX
 
 
 class Visibility:
-    """One user's permissions, as they were when the report began."""
+    """Decides what a user may see of TOP's report, by the permissions at the start of TOP."""
 
     def __init__(self, client: Client) -> None:
         self._user = client.user or NO_PERMISSIONS_USER
@@ -27,7 +27,7 @@ class Visibility:
         self.has_clients = self._user.can_run([b"CLIENT", b"LIST"])
 
     def has_key(self, text: str, database: int | None = None) -> bool:
-        """Whether the user may read the key ``text``. Pass no ``database`` if it is unknown."""
+        """Whether the user may see the key named ``text``. ``database`` is None if unknown."""
         user, key = self._user, encode_arg(text)
         # Long keys are truncated in the report, and then can't be matched against the user's key
         # patterns. Show them only to a user who may read all keys.

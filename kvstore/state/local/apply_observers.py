@@ -4,14 +4,16 @@ Rule 1: a *write* is one command or a whole transaction. An observer is notified
 commands, and then once of its end. The start of a write is not announced, because an error could
 then leave an observer with a start but no end. Reads never reach an observer.
 
-Rule 2: an observer is *added* once, and can then *subscribe* and unsubscribe at any time. After
-each call of ``apply``, the subscribed observers get one ``AppliedChanges`` record, with keyspace
-events, script results and the like. An observer subscribes only while it has clients to serve, so
-that an idle one costs nothing. It subscribes before it reads the state or proposes a write, so that
-it misses no entry. An observer of writes is always subscribed.
+Rule 2: each call of ``apply`` produces an ``AppliedChanges`` record, with keyspace events, script
+results and the like. The record goes only to the observers that are *subscribed* at that time.
 
-Rule 3: after a rare event, such as a snapshot, a new term or a changed system key, that record goes
-to all observers, subscribed or not. The hooks for the changed system keys are called first.
+- An observer subscribes only while it has clients to serve, so that an idle one costs nothing.
+- It subscribes before it reads the state or proposes a write, so that it misses no entry.
+- An observer whose ``observes_writes`` returns True counts as subscribed.
+
+Rule 3: after a rare event, the record goes to all observers, subscribed or not. Examples are a
+snapshot, a new term, and a change to a *system key* (cluster metadata, such as an ACL user). The
+hooks for the changed system keys are called first.
 
 Rule 4: observers are notified in the order in which they were added. When they subscribed does not
 matter.
@@ -52,10 +54,10 @@ class ScriptResult(NamedTuple):
 
 
 class AppliedChanges:
-    """What happened while some log entries were applied or a snapshot was installed.
+    """The side effects of applying some log entries, or of installing a snapshot.
 
-    It has keyspace events, script results, changed system keys and the term. The writes themselves
-    are reported separately, through ``ApplyObserver.on_command``.
+    Examples are keyspace events, script results and changes to cluster metadata. The writes
+    themselves are reported through ``ApplyObserver.on_command``.
     """
 
     __slots__ = (
@@ -83,22 +85,25 @@ class AppliedChanges:
         self.event_classes = ""
         # For each entry, its log index and the position of its first event in ``events``.
         self._entry_starts: list[tuple[int, int]] = []
-        self.has_script_requests = False  # whether other nodes have forwarded new scripts
+        # Whether these entries hold forwarded scripts for the primary to run.
+        self.has_script_requests = False
         self.script_results: list[ScriptResult] = []
 
     @property
     def has_rare_news(self) -> bool:
         """Whether something infrequent has happened, such as a snapshot or a new term.
 
-        Observers without clients normally get no notifications, but they must be told of such
-        events.
+        If so, every ``ApplyObserver`` is notified, even one that has not subscribed.
         """
         return bool(
             self.is_snapshot or self.is_new_term or self.system_keys or self.has_script_requests
         )
 
     def track(self, entries: Iterable[Entry]) -> Iterator[Entry]:
-        """Yield the entries to apply, and note which keyspace events each of them causes."""
+        """Yield ``entries``, and record where each one's keyspace events begin in ``events``.
+
+        The caller must apply each entry before it takes the next.
+        """
         for entry in entries:
             self._entry_starts.append((entry.index, len(self.events)))
             yield entry
@@ -117,25 +122,25 @@ class ApplyObserver:
     arguments, except ``touched``, which is reused.
     """
 
-    # Whether this observer's ``on_applied`` sends the replies to writes. Such an observer is
-    # notified last, because blocked clients must be served and client-side caches invalidated
-    # before the writer gets its reply.
+    # True for an observer that replies to the clients whose writes were applied. It is notified
+    # last. Blocked clients must be served, and client-side caches invalidated, before a writer gets
+    # its reply.
     answers_writes: ClassVar[bool] = False
 
     def observes_writes(self) -> bool:
         """Return whether to call ``on_sets``, ``on_command`` and ``on_write_end`` from now on.
 
         The store asks when an observer is added or removed, and after installing a snapshot. It
-        also asks after each change to a *system key*, a replicated setting. So an observer that is
-        switched on by such a setting starts at the same command on all nodes.
+        also asks right after each change to a replicated setting. So the answer can depend on such
+        a setting, and change at the same log position on all nodes.
         """
         return False
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
-        """Handle log entry ``index``, which consists only of plain SETs in database 0.
+        """Handle log entry ``index``, which holds only ``SET key value`` commands in database 0.
 
-        ``revision`` is the store's revision after the last SET. ``on_command`` and ``on_write_end``
-        are not called for these SETs.
+        ``revision`` is the store's write counter after the last SET. ``on_command`` and
+        ``on_write_end`` are not called for these SETs.
         """
 
     def on_command(
@@ -147,14 +152,17 @@ class ApplyObserver:
         """
 
     def on_write_end(self) -> None:
-        """Handle the end of an atomic write, which consists of all commands since the last call."""
+        """Handle the end of a single write command, or of a whole transaction."""
 
     def on_state_replaced(self) -> None:
         """Discard all that was derived from earlier notifications, because changes were missed.
 
-        This is called in three cases: a snapshot from another node was installed, a backup was
-        restored, or this observer raised an exception. A restore also loses the writes after the
-        backup, and makes the revision jump ahead.
+        This is called in three cases:
+
+        - A snapshot from another node was installed.
+        - A backup was restored. Writes made after the backup are gone, and ``store.revision`` jumps
+          ahead.
+        - This observer raised an exception.
         """
 
     def on_applied(self, changes: AppliedChanges) -> None:
@@ -165,17 +173,20 @@ class ApplyObserver:
 
 
 class SystemKeyHooks:
-    """The functions to call when system keys have changed, by the prefixes of their names."""
+    """Callbacks for changes to system keys, which hold cluster metadata such as ACL users."""
 
     def __init__(self) -> None:
         self._hooks: list[tuple[Callable[[], object], tuple[bytes, ...]]] = []
 
     def add(self, hook: Callable[[], object], *prefixes: bytes) -> None:
-        """Register ``hook`` for changes to system keys with these prefixes, and for every snapshot."""
+        """Call ``hook`` whenever a cluster metadata key with one of these prefixes changes.
+
+        It is also called after a snapshot is installed, because any key may have changed.
+        """
         self._hooks.append((hook, prefixes))
 
     def dispatch(self, changes: AppliedChanges) -> None:
-        """Call each hook whose system keys have changed, or all hooks after a snapshot.
+        """Call each hook whose keys have changed. If a snapshot was installed, call all hooks.
 
         Each is called once, in the order of registration.
         """

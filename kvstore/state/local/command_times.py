@@ -13,8 +13,8 @@ MEAN_WEIGHT: Final = 1 / 32  # the weight of the newest call in a moving average
 # must not have that effect for long. So an average above LONG_MEAN_S adapts faster: the newest call
 # gets the weight LONG_MEAN_WEIGHT.
 LONG_MEAN_S, LONG_MEAN_WEIGHT = 0.002, 1 / 4
-# Forget a command's average time if the command has not been called for this long. For a very slow
-# command, wait for twice its average time instead.
+# A command's average execution time is forgotten after this long without a call. For a very slow
+# command, this period is extended to twice the average.
 MEAN_AGE_S: Final = 1.0
 
 
@@ -30,12 +30,11 @@ class CommandTimes:
         # Whether the times of applied log entries go into ``totals_s``. Every node applies the same
         # commands, so only the primary counts them.
         self.counts_applied = True
-        # The moving average time of each write command and script. Unlike ``totals_s``, it is
-        # updated on every node.
+        # The moving average of the execution time, for each write command and script. Secondaries
+        # update it too.
         self.means_s: dict[bytes, float] = {}
-        # Maps (command name, its average) to the time when that average was first seen. Each call
-        # changes the average, so this tells ``expire_means`` how long a command has not been
-        # called.
+        # For each item of ``means_s``, when ``expire_means`` first saw it. Every call of a command
+        # changes its mean, so an old item shows that the command has not been called.
         self._unchanged_since_s: dict[tuple[bytes, float], float] = {}
 
     def update_mean(self, name: bytes, took_s: float) -> None:
@@ -44,10 +43,10 @@ class CommandTimes:
         self.means_s[name] = mean_s + (took_s - mean_s) * weight
 
     def expire_means(self, now_s: float) -> None:
-        """Drop the average time of each command that has not been called for a while.
+        """Drop the average execution time of each command that has not been called for a while.
 
-        Such an average may be outdated. For example, it may date from when this node was the
-        primary, and ran all scripts.
+        Such an average may be outdated. For example, scripts cost a node far less once it stops
+        being the primary.
         """
         previous, self._unchanged_since_s = self._unchanged_since_s, {}
         for name, mean_s in self.means_s.copy().items():

@@ -29,7 +29,7 @@ from kvstore.state.local.slow_log import SlowLog
 
 
 class LocalState(LocalKeyState):
-    """A node's observers, slow log, caches and limits."""
+    """A node's unreplicated state: its slow log, caches, limits and ``ApplyObserver`` objects."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,9 +39,8 @@ class LocalState(LocalKeyState):
         self.write_observers: Sequence[ApplyObserver] = ()
         self._lock = threading.Lock()  # guards changes to _subscribed and subscribers
         self._subscribed: set[ApplyObserver] = set()
-        # Those of ``observers`` whose ``on_applied`` is called after every apply, in the same
-        # order. An observer is included if it has asked for that with ``set_subscribed``, or is in
-        # ``write_observers``.
+        # The observers whose ``on_applied`` is called after every apply: all ``write_observers``,
+        # and those that have asked with ``set_subscribed``. The order is that of ``observers``.
         self.subscribers: Sequence[ApplyObserver] = ()
         self.system_key_hooks = SystemKeyHooks()
         # The keys that the current command has modified. Filled only if there are write observers.
@@ -64,7 +63,7 @@ class LocalState(LocalKeyState):
 
     @property
     def modified_keys(self) -> ModifiedKeys | None:
-        """Where the databases record the keys that they modify; None if no observer needs that."""
+        """The collector for the keys that a command modifies, or None if nothing needs them."""
         return self.touched if self.write_observers else None
 
     def set_subscribed(self, observer: ApplyObserver, is_subscribed: bool) -> None:
@@ -90,8 +89,8 @@ class LocalState(LocalKeyState):
         The caller must not hold the store lock.
         """
         if changes.has_rare_news:
-            # Run the hooks first, because they put ACL changes into effect. Otherwise an observer
-            # could still send a notification to a client that has just lost its permission.
+            # Put ACL changes into effect before calling ``on_applied``. Otherwise a client that has
+            # just lost its permission could still get a notification.
             self.system_key_hooks.dispatch(changes)
             notify_observers(self.observers, methodcaller("on_applied", changes))
         elif self.subscribers:

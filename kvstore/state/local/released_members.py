@@ -61,9 +61,9 @@ class ReleasedMembers(ABC):
         self.set_observers([each for each in self.observers if each is not observer])
 
     def set_change_keeper(self, keeper: Any) -> None:
-        """Register an observer that records key changes, which the FOLLOW command streams.
+        """Register the object that records key changes for the FOLLOW command.
 
-        The observer gets no notifications until some client has used FOLLOW.
+        Recording starts only when some client first uses FOLLOW.
         """
         self.change_keeper = keeper
         self.set_observers(self.observers)
@@ -100,8 +100,7 @@ class ReleasedMembers(ABC):
     def take_script_results(self) -> Sequence[ScriptResult] | None:
         """Return the results of forwarded scripts that were applied since the last call.
 
-        The list is empty if only new script requests have arrived. Return None if neither results
-        nor requests have.
+        If there are none, return [] if a new script request was applied, and None otherwise.
         """
         changes = self.local.take_changes()
         has_news = changes.has_script_requests or changes.script_results
@@ -109,7 +108,7 @@ class ReleasedMembers(ABC):
 
 
 class _ObserverAdapter(ApplyObserver):
-    """Translates a store's notifications for observers that were written for version 0.7.0."""
+    """Adapts ``ApplyObserver`` calls to the callback interface of version 0.7.0."""
 
     def __init__(self, store: ReleasedMembers) -> None:
         self.observers: Sequence[Any] = ()

@@ -1,8 +1,7 @@
 """The slow log: commands that kept the store busy.
 
-If a log entry wraps a client's command in an internal one, only the client's command is shown.
-Every node applies the same writes and records the slow ones, so ``merge_slow_logs`` removes the
-duplicates.
+It shows the commands that clients sent, without internal wrappers such as SESSION DO. Every node
+applies the same writes and records the slow ones, so ``merge_slow_logs`` removes the duplicates.
 """
 
 from __future__ import annotations
@@ -25,18 +24,17 @@ from raft.util.clock import REAL_CLOCK
 # shown is replaced by a note of how many were left out.
 SLOW_ARGS_MAX: Final = 32
 SLOW_ARG_BYTES_MAX: Final = 128
-# A slow write is recorded when it is applied, at which point its client is unknown. The client's
-# address is added later, when the reply is sent. That is tried only for the last UNCLAIMED_MAX slow
-# writes, and only within the last UNCLAIMED_ENTRIES_MAX entries of the Raft log.
+# A slow write is recorded without its client's address, which is added when the reply is sent. At
+# most UNCLAIMED_MAX slow writes wait for an address. Each stops waiting after UNCLAIMED_ENTRIES_MAX
+# further Raft log entries.
 UNCLAIMED_MAX: Final = 32
 UNCLAIMED_ENTRIES_MAX: Final = 100
 
-# These commands of the Raft log never appear in the slow log, because something else is shown in
-# their place:
+# The slow log skips these commands of the Raft log:
 #
-# - EXEC: the commands of the transaction.
-# - ANSWER and REPLY, which carry a forwarded script's result: the commands that ran.
-# - VERSION, which implements WATCH: the client's WATCH.
+# - EXEC, because the transaction's commands are shown instead.
+# - ANSWER and REPLY, because they only carry the result of a forwarded script.
+# - VERSION, because the client's WATCH that caused it is shown instead.
 _RECORDED_ELSEWHERE: Final = frozenset((b"EXEC", b"ANSWER", b"REPLY", b"VERSION"))
 # For each of these internal commands, how many leading arguments the slow log shows. The remaining
 # arguments are redacted, because they hold password hashes or data in an internal format.
@@ -57,8 +55,8 @@ class SlowLogEntry:
     # The Unix time in microseconds. This makes ids unique in the cluster, and orders them by age.
     id: int
     duration_us: int
-    # The command's index in the Raft log, or 0. With an index, other nodes may have recorded it
-    # too.
+    # The command's index in the Raft log, or 0 if it is not logged. A logged command may be in
+    # other nodes' slow logs too.
     index: int
     address: str  # the client's address; "" if it is not known (yet)
     client_name: bytes
@@ -84,14 +82,14 @@ class SlowLog:
     """The most recent commands that kept the store busy for long. Waiting time does not count."""
 
     def __init__(self) -> None:
-        self.clock = REAL_CLOCK  # in a node, ``StoreMachine`` sets its own
+        self.clock = REAL_CLOCK  # ``StoreMachine`` replaces this with the node's clock
         self.entries: deque[SlowLogEntry] = deque(maxlen=128)  # the newest last
         self.slower_than_s = 0.01  # the threshold; infinity turns the slow log off
         # The latest slow writes from the Raft log. They are recorded without a client address,
         # which ``attribute_to_clients`` may add later. Most never get one, because they came from a
         # client of another node.
         self.unclaimed: deque[SlowLogEntry] = deque(maxlen=UNCLAIMED_MAX)
-        self._lock = threading.Lock()  # guards entries, unclaimed and _last_id
+        self._lock = threading.Lock()  # guards ``entries``, ``unclaimed`` and ``_last_id``
         self._last_id = 0
         self.command_times = CommandTimes()  # covers all commands, not only slow ones
 
@@ -138,19 +136,18 @@ class SlowLog:
     def attribute_to_clients(
         self, last_index: int, done: Iterable[tuple[Iterable[Argv], str, bytes]]
     ) -> None:
-        """Add the client's address and name to recent slow log entries for writes.
+        """Fill in the client's address and name in recent slow log entries for writes.
 
-        A write is recorded without its client. ``done`` lists the commands that were just answered,
-        as (commands, client address, client name). A slow log entry with the same arguments as one
-        of those commands gets that client. Only writes up to Raft log index ``last_index`` are
-        considered.
+        ``done`` has a (commands, address, name) tuple for each client that was just answered. Slow
+        log entries are matched to those commands by their arguments. Only writes up to Raft log
+        index ``last_index`` are considered.
         """
         with self._lock:
             while self.unclaimed and self.unclaimed[0].index <= last_index - UNCLAIMED_ENTRIES_MAX:
                 self.unclaimed.popleft()
             due = [e for e in self.unclaimed if e.index <= last_index and not e.address]
-        # Look for the slow writes in ``done`` without holding the lock. ``done`` may be very long,
-        # and the thread that applies the Raft log needs the lock too.
+        # Release the lock before this search. There may be very many commands to compare, and the
+        # thread that applies the Raft log needs the lock too.
         keys = {arg[:SLOW_ARG_BYTES_MAX] for entry in due for arg in entry.args[1:2]}
         for commands, address, client_name in done if due else ():
             for argv in map(unwrap_session, commands):
@@ -182,13 +179,13 @@ class SlowLog:
 def merge_slow_logs(
     logs: Sequence[Sequence[SlowLogEntry]], primary: Sequence[SlowLogEntry]
 ) -> list[SlowLogEntry]:
-    """Merge the slow logs of all nodes.
+    """Merge ``logs``, the slow logs of all nodes.
 
-    Every node records a slow write, so writes are taken only from ``primary``, which is one of
-    ``logs``.
+    Every node may record the same slow write. To avoid duplicates, writes are taken only from
+    ``primary``, the primary's slow log.
     """
-    # A write's client is recorded only on the node that the client is connected to, so look in all
-    # logs.
+    # Only the node that a client is connected to knows its address. So collect the addresses from
+    # all nodes' slow logs.
     known = {(e.index, *e.args): e for log in logs for e in log if e.index and e.address}
     merged = [entry for log in logs for entry in log if not entry.index]
     for entry in primary:
