@@ -67,9 +67,11 @@ class ClusterQuery(Generic[ContextT]):
     ) -> None:
         """Register a type of query that one node can send to all others.
 
-        ``answer`` computes one node's answer. If it is slow, it must yield its values one by one,
-        so that keepalives can be sent in between. Set ``reads`` if the query changes nothing. A
-        node that has several identical such queries waiting then computes the answer only once.
+        ``answer`` computes one node's answer, which is a sequence of byte strings. A slow
+        ``answer`` must be a generator, so that the node can send keepalives between the strings.
+
+        Set ``reads`` if the query changes nothing. A node may then reuse one answer for identical
+        queries that are waiting together.
         """
         self.name = name.encode()
         self.answer = answer
@@ -91,7 +93,7 @@ class QueryAnswers(NamedTuple):
 
 
 def unanswered_error(names: Iterable[str]) -> OutcomeUnknownError:
-    """Return the error for when something was not found, but the nodes ``names`` were silent."""
+    """Return the error for a search that found nothing, but got no answer from ``names``."""
     return OutcomeUnknownError(
         f"{', '.join(sorted(names))} did not answer, and may have what you look for"
     )
@@ -102,7 +104,7 @@ class _Chunk(NamedTuple):
 
     sender: MemberId
     number: bytes  # the query's id on the originating node
-    until_ms: int  # the query's deadline, in cluster time
+    until_ms: int  # the query's deadline, on the clock that all nodes share
     chunk_index: int
     chunk_count: int
     data: bytes
@@ -114,7 +116,7 @@ class _Chunk(NamedTuple):
 
     @classmethod
     def decode(cls, args: Argv) -> _Chunk:
-        """Decode a chunk from a message's arguments, not counting the leading ASK or TELL."""
+        """Decode a piece of a query or answer. ``args`` is the message without its type."""
         sender, number, until_ms, index, count, data = args
         return cls(sender.decode(), number, int(until_ms), int(index), int(count), data)
 
@@ -206,9 +208,11 @@ class ClusterQueries(Generic[ContextT]):
         return dict(sorted(absent.items()))
 
     def query_until_found(self, query: ClusterQuery[ContextT], *args: bytes) -> int:
-        """Run a query that at most one node can satisfy. Returns that node's count, or 0.
+        """Ask all nodes, and return the first nonzero answer, or else 0.
 
-        Raises OutcomeUnknownError if nothing was found and some node did not answer.
+        Each node answers with one integer, such as the number of clients that it has killed. At
+        most one node may have a nonzero answer. Raises OutcomeUnknownError if all answers were 0
+        and some node did not answer.
         """
         if count := int(next(iter(query.answer(self._context, args)))):
             return count
@@ -306,13 +310,14 @@ class ClusterQueries(Generic[ContextT]):
                 if (query := self._queries.get()) is None:
                     return
                 queries.append(query)
-            # Compute the answer to identical read-only queries only once. Every query in
-            # ``queries`` has arrived before that computation, so none gets a stale answer.
+            # Identical read-only queries share one answer. That answer is not stale for any of
+            # them, because it is computed after they have all arrived.
             shared: dict[bytes, bytes] = {}
             for chunk, text in queries:
                 now_ms = self._node.cluster_clock.now_ms()
-                # If the query has expired or is unknown, send an empty answer, which still shows
-                # that this node is alive.
+                # Answer even if the query's deadline has passed, or this node does not know the
+                # query's type. The answer is then empty, but it tells the sender that this node is
+                # alive.
                 answer = b""
                 if now_ms <= chunk.until_ms:
                     answer = shared.get(text) or self._execute_query(chunk, text, shared)

@@ -33,11 +33,11 @@ SECRET_CHARS_MIN: Final = 16  # the minimum length of a hand-written secret
 # A node without --cluster-secret-file keeps these two files in its data directory.
 PATH_FILE: Final = "cluster-secret-path"  # holds the path of the secret file
 COPY_FILE: Final = "cluster-secret"  # a copy, in case the secret file is lost
-# A tool authenticates with this caller id to repair an ACL user, and no other id may change users.
-# This limits a relay attack. Tools and nodes send a proof that they know the cluster secret to
-# whoever answers at a member's address. An impostor there could forward the proof to a real member.
-# But a proof is valid only for its caller id, so the proof of an ordinary request can't change
-# users.
+# The id that a tool must authenticate as, to repair an ACL user. No other id may change users.
+#
+# A separate id limits relay attacks. An impostor at a member's address could capture a caller's
+# proof of the cluster secret, and forward it to a real member. But a proof is valid for one id
+# only, so a proof captured from an ordinary request can't change users.
 REPAIR_CALLER_ID: Final = "f" * 16
 
 
@@ -99,9 +99,9 @@ class SecretFile:
         if content is None or content == self._recorded or self._is_given:
             return
         self._recorded = content
-        # If the original secret file is gone, ``path`` points to the node's own copy. Save ``path``
-        # even then, so that the old location is forgotten. A file that appears there later would be
-        # another cluster's secret.
+        # Always overwrite the recorded path, even if the original file is gone and ``path`` is the
+        # node's own copy. The node must forget the original location, because another cluster's
+        # secret may appear there later.
         records = {COPY_FILE: content, PATH_FILE: os.fsencode(path)}
         try:
             for name, text in records.items():
@@ -122,7 +122,8 @@ def check_secret_file(given: Path | None, data_dir: Path) -> None:
             _check_owner(path.parent)
             _check_owner(path)
         except OSError:
-            # No error: at its start, the node would create the file, or use another default path.
+            # A missing or inaccessible default file is not an error. A starting node would create
+            # the file, or try the next default path.
             return
     try:
         parse_secrets(path.read_bytes())
@@ -138,7 +139,10 @@ def _explain_unusable(path: Path, error: Exception) -> str:
 
 
 def parse_secrets(content: bytes) -> tuple[bytes, ...]:
-    """Parse a secret file. The node itself uses the first secret returned. Raises ValueError."""
+    """Return the secrets in a secret file. Raises ValueError.
+
+    The node authenticates itself with the first secret, and accepts any of them from others.
+    """
     found = tuple(filter(None, map(bytes.strip, strip_bom(content).splitlines())))
     if not found or min(map(len, found)) < SECRET_CHARS_MIN:
         raise ValueError(f"a secret needs at least {SECRET_CHARS_MIN} characters")
@@ -153,8 +157,10 @@ class PeerAuthPolicy:
     """Records whether peers must authenticate with the cluster secret.
 
     Authentication is optional only while a cluster from before 0.4.0 is being upgraded. A log entry
-    then makes it mandatory. After a crash, a node applies that entry again only once there is a
-    leader, and it must check its peers before that. So it also remembers the rule in a marker file.
+    then makes it mandatory.
+
+    The rule is also kept in a marker file, because a restarted node accepts peers' connections
+    before it has replayed that log entry.
     """
 
     def __init__(self, data_dir: Path) -> None:

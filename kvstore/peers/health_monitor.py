@@ -94,10 +94,10 @@ class HealthMonitor:
     def update(
         self, status: NodeStatus, own: Sequence[Problem], from_primary: Sequence[Problem]
     ) -> None:
-        """Log and report the problems that a health check has found.
+        """Log and report this node's health problems.
 
-        ``own`` are this node's findings. ``from_primary`` are the problems that the primary sees in
-        this node.
+        ``own`` has the problems that this node has found itself. ``from_primary`` has the problems
+        that the primary has found with this node.
         """
         lasting = [each for each in own if each.key in self._since]
         self._since = {each.key: each.since for each in own}

@@ -1,7 +1,7 @@
 """``StoppingNodes``: tracks which nodes are about to stop, so that no clients are sent to them.
 
-A node announces its stop in a message to its peers. If that message is lost, the only harm is that
-another stopping node takes longer to stop.
+A node announces its stop in a message to its peers. Losing that message does little harm. Another
+stopping node may then keep trying to hand its clients over, and so stop later.
 """
 
 from __future__ import annotations

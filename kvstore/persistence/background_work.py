@@ -43,9 +43,10 @@ class BackgroundWork:
         self._updated_s, self._busy_s = clock.now_s(), 0.0
 
     def update(self, busy_s: float) -> None:
-        """Recompute ``share`` from how idle the event loop has been since the last call.
+        """Recompute ``share``, the fraction of the time that background work may take.
 
-        ``busy_s`` is the total time for which the event loop has been busy since it started.
+        The more idle the event loop has been since the last call, the larger the fraction.
+        ``busy_s`` is the event loop's total busy time since it started.
         """
         now_s = self.clock.now_s()
         if now_s > self._updated_s:
@@ -82,7 +83,7 @@ class Compactions:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether ``cron`` has work: during a compaction, it keeps notifying the other nodes."""
+        """True during a compaction, which ``cron`` keeps announcing to the other nodes."""
         return self._is_running
 
     def cron(self) -> None:
@@ -98,11 +99,11 @@ class Compactions:
 
 
 class DutyCycle:
-    """Makes a thread sleep between steps of work, so that it keeps to ``BackgroundWork.share``."""
+    """Makes a background thread sleep regularly, so that it works only a fraction of the time."""
 
     def __init__(self, work: BackgroundWork, can_wait: Callable[[], bool]) -> None:
         self._work, self._can_wait = work, can_wait
-        self._began_s = work.clock.now_s()  # when the current step of work began
+        self._began_s = work.clock.now_s()  # when the thread last resumed work
 
     def pause_if_due(self) -> None:
         """Sleep, so that this thread's background work takes only its allowed fraction of time.

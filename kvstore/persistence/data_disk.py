@@ -33,7 +33,7 @@ CUT_FILE: Final = "archive.cut"
 class ArchiveCut(NamedTuple):
     """The part of the archived log that was deleted for lack of space."""
 
-    end_index: int  # the index of the first log entry after the deleted part
+    end_index: int  # the first log index after the deleted segments
     size_bytes: int
     since_ms: int  # when the oldest of the deleted log segments was written, in Unix time
 
@@ -56,10 +56,10 @@ class DataDisk:
     """Measures the disk of one data directory, and makes room on it for copies of the state."""
 
     def __init__(self, directory: Path, measure_state: Callable[[Disk], Disk]) -> None:
-        """Read the record of any archived log segments that were deleted for lack of space.
+        """Prepare to track the disk space of the data directory.
 
-        ``measure_state`` takes a ``Disk`` measurement, and returns a copy with the numbers that
-        only ``StateDb`` knows, such as the size of the state file.
+        ``measure_state`` is a callback that fills in the fields of a ``Disk`` that only ``StateDb``
+        knows, such as the size of the state file. It returns a new ``Disk``.
         """
         self.directory = directory
         self._measure_state = measure_state
@@ -71,15 +71,14 @@ class DataDisk:
         # The size of each archived log segment by file name, as of the last ``measure_archive``.
         self._segment_sizes: dict[str, int] = {}
         self._archive_bytes = 0  # the total size of the archived log segments
-        # Held from the decision that a copy fits, or that segments must be deleted, until it is
-        # carried out. Otherwise two threads could count on the same free space.
+        # Held while a thread checks the free space and then acts on it, by reserving space or
+        # deleting log segments. Otherwise two threads could count on the same free space.
         self._lock = threading.Lock()
         self._granted_bytes = 0
         self.archive_cut = _read_cut(directory / CUT_FILE)
         self.last = Disk(0, 0)  # the latest measurement
-        # Whether disk space is so short that the state may soon have to be saved ahead of time,
-        # while the changes still fit. This is cached, because it is read whenever log entries are
-        # applied.
+        # A cached copy of ``Disk.is_tight``: whether the disk is short of space. It is cached
+        # because it is read whenever log entries are applied.
         self.is_tight = self.last.is_tight
 
     def measure(self) -> Disk:
@@ -109,8 +108,7 @@ class DataDisk:
     def measure_archive(self) -> int:
         """Return the total size of the archived log segments. Raises OSError.
 
-        ``measure`` does not list the segments itself, but uses the size that this method last
-        found.
+        The result is also cached for ``measure``.
         """
         known, sizes = self._segment_sizes, {}
         # There may be thousands of segments, so remember their sizes and ``stat`` only new ones.
@@ -146,9 +144,9 @@ class DataDisk:
     def _excess_archive_bytes(self, copy_bytes: int = 0) -> int:
         if not self.measure_archive():
             return 0
-        # A running backup or snapshot has reserved disk space, and has already filled part of it.
-        # Subtracting the reservation from the free space would count that part twice, and too much
-        # of the log archive would be deleted. So ignore the reservations.
+        # Ignore the space that running backups and snapshots have reserved. What they have written
+        # so far is already missing from the free space. Subtracting their reservations too would
+        # understate the free space, and we would delete too many log segments.
         return self._measure_for_files()._replace(granted_bytes=0).excess_archive_bytes(copy_bytes)
 
     @contextmanager
@@ -173,10 +171,9 @@ class DataDisk:
                 self._granted_bytes -= copy_bytes
 
     def forget_cut(self, needed_index: int) -> None:
-        """Clear ``archive_cut``, the note of a gap in the log archive, once the gap is harmless.
+        """Forget that log segments were deleted for lack of space, if no restore needs them.
 
-        The gap comes from deleting segments for lack of space. It is harmless if it ends before
-        ``needed_index``, the first log entry that a restore may still need. Raises OSError.
+        ``needed_index`` is the first log entry that a restore may still need. Raises OSError.
         """
         with self._lock:
             if self.archive_cut is not None and self.archive_cut.end_index <= needed_index:
@@ -201,8 +198,8 @@ class DataDisk:
             cut = self.archive_cut or ArchiveCut(0, 0, segment.written_ms())
             segment.path.unlink()
             self.archive_cut = ArchiveCut(segment.end, cut.size_bytes + size_bytes, cut.since_ms)
-            # Ignore a failed write. The only harm is that after a restart, the node does not know
-            # that this segment was deleted for lack of space.
+            # Ignore a failed write. The file only lets a restarted node remember that its log
+            # archive was cut short for lack of space.
             with suppress(OSError):
                 (self.directory / CUT_FILE).write_text(" ".join(map(str, self.archive_cut)))
 

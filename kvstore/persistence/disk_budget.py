@@ -33,17 +33,16 @@ from raft.storage.disk_health import (
 # A save needs disk space for its rows twice: they are in sqlite's write-ahead log (the -wal file)
 # and in the state file at the same time.
 SAVE_COPIES: Final = 2
-# Once saving the changed data would take this fraction of the free disk space, the node saves it at
-# once. At twice this fraction, the node stops applying log entries until the save is done. Even
-# deletions wait then, because removing an element from a large collection also leaves changed data
-# to save.
+# The node saves at once when its unsaved changes would take this fraction of the free disk space.
+# At twice this fraction, it stops applying log entries until the save is done. That includes
+# deletions, because a command such as HDEL also leaves changed data to save.
 SAVE_FREE_SHARE_MAX: Final = 1 / 8
 # Apart from backups, the disk needs room for three times the data: the state file, a copy of that
 # file, and the changes that a save is writing.
 STATE_COPIES: Final = 3
-# Archived log segments are deleted when the free disk space falls below the archive's size plus
-# this margin. With that much room, even an archive that grows fast between two checks causes no
-# low-disk warning, and other programs have space too.
+# The log archive may take at most half of the disk space that is available to it, after this margin
+# is set aside. Beyond that, its oldest segments are deleted. So even a fast-growing archive causes
+# no low-disk warning, and leaves space for other programs.
 ARCHIVE_SPARE_BYTES: Final = 2 * DISK_WARNING_BYTES
 # A compaction needs free space for the state twice: for the new file, and for the temporary files
 # in which sqlite sorts that file's index.
@@ -104,15 +103,15 @@ class Disk(NamedTuple):
     def _log_growth_bytes(self, factor: int, total_share: float) -> int:
         """Return how many more bytes the Raft log may grow.
 
-        The log is assumed to reach ``factor`` times its size limit, but no more than the fraction
-        ``total_share`` of the disk. On a small disk, Raft keeps the log that short.
+        The log's maximum size is taken to be ``factor * log_bytes_max``. On a small disk it is
+        ``total_share * total_bytes`` instead, because Raft then shortens the log earlier.
         """
         size_bytes = min(factor * self.log_bytes_max, int(total_share * self.total_bytes))
         return max(0, size_bytes - self.log_bytes)
 
     @property
     def least_bytes(self) -> int:
-        """The free space needed to finish the next save, and to log commands that delete keys."""
+        """The free space needed to finish the next save, and still accept deletions like DEL."""
         return min(floor_bytes(self.total_bytes), self.free_bytes // 2) + self._claimed_bytes
 
     @property
@@ -124,7 +123,7 @@ class Disk(NamedTuple):
 
     @property
     def wanted_bytes(self) -> int:
-        """The free space that avoids a low-disk warning even if the log grows to its maximum."""
+        """The free space needed for the Raft log to reach its maximum with no low-disk warning."""
         if not self.log_bytes_max:
             return self.least_bytes
         growth_bytes = self._log_growth_bytes(PINNED_FACTOR, 1 / 2)
@@ -132,9 +131,9 @@ class Disk(NamedTuple):
 
     @property
     def spare_bytes(self) -> int:
-        """How much disk space should stay free. With less, the state file is shrunk.
+        """The free space to aim for: a little more than the threshold of the low-disk warning.
 
-        This is a little above the threshold of the low-disk warning.
+        If less is free, the node shrinks its state file.
         """
         return int(RECOVERY_FACTOR * warning_bytes(self.total_bytes))
 
@@ -181,18 +180,17 @@ class Disk(NamedTuple):
     def rewrite_bytes_max(self) -> int:
         """How many bytes of existing data one transaction, script or SWAPDB may change.
 
-        The next save has to rewrite that data. It must not leave the disk almost full, or the
-        writes of other clients would be refused during the save.
+        The next save has to write all that data again. Without this limit, the save could nearly
+        fill the disk, and other clients' writes would be refused.
         """
         kept_bytes = self._reserve_bytes + self._claimed_bytes
         return max(0, self.free_bytes + self.archive_bytes - kept_bytes) // SAVE_COPIES
 
     @property
     def is_tight(self) -> bool:
-        """Whether disk space is so short that the state may soon have to be saved ahead of time.
+        """Whether unsaved changes could soon outgrow the free disk space.
 
-        That is so if little space is free, or if the whole data set is larger than
-        ``unsaved_bytes_max``.
+        If so, the node may have to save its state earlier than usual.
         """
         size_bytes = self.state_bytes + self.unsaved_bytes
         return self.free_bytes < DISK_WARNING_BYTES or size_bytes > self.unsaved_bytes_max
@@ -208,10 +206,10 @@ class Disk(NamedTuple):
 
     @property
     def can_wait(self) -> bool:
-        """Whether the disk has enough room to let a save, or a copy of the state, run slowly.
+        """Whether the disk has enough room for a save, backup or snapshot to run slowly.
 
-        The log can't be shortened until the save is done, and no save can run during a copy. So the
-        log grows for as long as either takes.
+        The Raft log keeps growing while one of them runs. Only a finished save lets the node
+        shorten the log, and a backup or snapshot blocks all saves.
         """
         has_room = self.free_bytes >= self.spare_bytes + self.state_bytes + self._claimed_bytes
         return has_room and self.log_bytes <= PINNED_FACTOR * self.log_bytes_max

@@ -26,18 +26,18 @@ _FREE_SPACE_DIVISOR: Final = 4
 # A compaction runs as a series of small transactions, which each write at most about this much.
 # That limits memory use, because sqlite keeps a copy of each page that a statement overwrites.
 _STEP_BYTES_MAX: Final = 8 << 20
-# A compaction works through the rows in small transactions, each of which must fit on the disk. So
-# it estimates the disk space needed per row, within these bounds. The first transaction assumes the
-# maximum. Each later one uses the space per row that the previous one took.
+# The bounds on the estimated disk space that compacting one row takes. The estimate decides how
+# many rows go into one transaction, which must fit on the disk. It starts at the maximum, and is
+# corrected after each transaction.
 _ROW_COST_BYTES_MAX: Final = 32 << 10
 _ROW_COST_BYTES_MIN: Final = 512
 _STEP_GROWTH_MAX: Final = 4
 # The disk space that it takes to shorten the file by one page of 4 KiB. sqlite may have to write
 # two pages for that: the last page, which it moves, and the page that points to it.
 _PAGE_COST_BYTES: Final = 8 << 10
-# sqlite frees a page only when it is two thirds empty, so scattered deletions free little space.
-# Therefore the rows are rewritten into full pages once less than this share of the rowids is in
-# use.
+# The table is rewritten into full pages once less than this share of its rowids still has a row.
+# Unused rowids indicate deleted rows, and so partly empty pages. sqlite itself frees a page only
+# when it is two thirds empty.
 _PACKED_SHARE_MIN: Final = 0.75
 
 
@@ -52,12 +52,14 @@ class InPlaceCompaction:
         transaction: Callable[[], AbstractContextManager[None]],
         checkpoint: Callable[[], int],
     ) -> None:
-        """Prepare a compaction, which also shrinks the file if disk space is short.
+        """Prepare a compaction of the state file.
 
-        The file is shrunk until the disk has ``wanted_bytes`` free. ``transaction()`` returns a
-        context manager for one sqlite transaction, which raises OSError if the changes do not fit
-        on the disk. ``checkpoint()`` empties sqlite's write-ahead log (the -wal file), and returns
-        the size that the log had.
+        If the disk has less than ``wanted_bytes`` free, the compaction also shrinks the file.
+
+        ``transaction()`` returns a context manager for one sqlite transaction. It raises OSError if
+        the changes do not fit on the disk.
+
+        ``checkpoint()`` empties sqlite's -wal file, and returns that file's previous size.
         """
         self._connection = connection
         self._free_bytes = free_bytes

@@ -65,8 +65,8 @@ _URGENT: Final = "urgent"
 class Dialect(StrEnum):
     """The RDB variant to write. The variants differ only in how they store hash fields' expiry."""
 
-    # This format has no TTLs for hash fields. So we write them as AUX entries, which Redis and
-    # Valkey skip.
+    # Redis 7.0 has no TTLs for hash fields. In its format, we write such TTLs as AUX (metadata)
+    # entries, which Redis and Valkey skip.
     REDIS_7_0 = "redis-7.0"
     REDIS_7_4 = "redis-7.4"
     VALKEY_9 = "valkey-9"
@@ -211,7 +211,8 @@ class _SavedBlocks(Blocks):
 def _copy(source: int, path: Path) -> None:
     """Copy the open file ``source`` to ``path``.
 
-    A snapshot's file is already unlinked, and sqlite can open a database only by its name.
+    The copy gives a snapshot a file name. sqlite can open a database only by name, and the
+    snapshot's own file is already unlinked.
     """
     with create_owner_only_file(path) as file:
         at = 0
@@ -222,8 +223,8 @@ def _copy(source: int, path: Path) -> None:
 def main() -> None:
     """Convert the snapshot on stdin to an RDB file, whose path is the first argument."""
     path = Path(sys.argv[1])
-    # The dialect may be missing. After an upgrade, a node that still runs the old version starts
-    # this new module, and versions before 0.7.0 pass no dialect.
+    # Nodes before 0.7.0 do not pass the RDB variant. Such a node can still start this module, if
+    # the package was upgraded on disk while the node kept running.
     dialect = Dialect(sys.argv[3]) if len(sys.argv) > 3 else Dialect.REDIS_7_0
     state, partial = (path.with_name(f"{path.name}.{part}") for part in ("state", "partial"))
     try:

@@ -1,13 +1,14 @@
 """Refuses a transaction, script or SWAPDB that would change more data than the disk can save.
 
 A save writes each changed key with its whole value, even if only its expiry or its database has
-changed. So a short command can make the next save very large. Normally the node saves before the
-changes outgrow the disk. But it can't save in the middle of an atomic write, whose changes might
-then be too large to save at all. Even deleting keys would not help, because only a successful save
-frees their disk space.
+changed. So a short command can make the next save very large.
 
-The elements of large collections are not counted. A command that touches many of them usually
-deletes them, which leaves little to write.
+Normally the node saves before the changes outgrow the disk, but it can't save in the middle of an
+atomic write. If the changes became too large to save, the node would be stuck: deleting keys frees
+disk space only after a successful save.
+
+The size estimate leaves out the elements of large collections. A command that touches many of them
+usually deletes them, which leaves little to write.
 
 Any thread may call these functions. Without the store lock, the sizes are approximate.
 """
@@ -27,7 +28,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.store import KeyValueStore
 from kvstore.text.units import format_bytes
 
-# The commands that may swap databases. ``SESSION DO`` runs any other command, including SWAPDB.
+# The commands that may swap databases. SESSION is listed because ``SESSION DO`` can wrap a SWAPDB.
 SWAP_COMMANDS: Final = ("SWAPDB", "SESSION")
 _DELETIONS: Final = frozenset(("DEL", "DELETE", "UNLINK", "GETDEL", "DELEX", "DELIFEQ"))
 
@@ -41,7 +42,7 @@ def rewrite_error(
     write.
     """
     if disk.state_bytes + disk.unsaved_bytes <= disk.rewrite_bytes_max:
-        return None  # the common case: the disk has room to save every key again
+        return None  # the common case: even rewriting the whole data set would fit on the disk
     size_bytes = _rewritten_bytes({keys.number: keys for keys in store.databases}, commands)
     if size_bytes <= max(disk.rewrite_bytes_max, 2 * disk.unsaved_bytes_max):
         return None

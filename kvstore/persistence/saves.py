@@ -27,18 +27,20 @@ from raft.core.entries import Entry
 # The estimated memory for tracking one changed row until it is saved: its entry in the set of
 # changed rows and, if the row was deleted, its key.
 DIRTY_ROW_BYTES: Final = 100
-# During a save, the store keeps the old values of keys that change before they are saved. If those
-# take too much memory, log entries are applied at only this rate. The rate is not 0, because writes
-# would time out.
+# If a key changes before the running save has written it, the store keeps its old value in memory.
+# When those old values take too much memory, the node slows down writes to this rate, so that the
+# save can catch up. The rate is not 0, because writes would time out.
 THROTTLED_BYTES_PER_S: Final = 2 << 20
-# The longest that ``throttle`` waits for disk space, and then again for memory, during a save.
+# The longest that ``throttle`` pauses for a running save. It can pause twice: once if disk space is
+# short, and once if memory is short.
 THROTTLE_S_MAX: Final = 0.5
-# A save may pause in favor of clients only while it writes keys much faster than they change keys.
-# Since it began, it must have written this many keys or blocks for each one that was changed.
+# A save may sleep to leave time for clients, but only while it is well ahead of them. It must have
+# written at least this many times as many keys as clients have changed since the save began. Each
+# block of a large value counts as a key.
 LEAD_FACTOR: Final = 2
-# After a save has failed, it is retried as soon as deletions have shrunk the data to this fraction
-# of its former size. No log entries are applied during the retry. Only a save frees the disk space
-# of deleted keys, and new writes could make the save too large again.
+# A failed save is retried as soon as deletions have shrunk the data to this fraction of its former
+# size. The node applies no log entries during the retry, because new writes could make the save too
+# large again.
 RETRY_SHARE: Final = 7 / 8
 
 
@@ -50,16 +52,16 @@ class Saves:
     ) -> None:
         """``store`` is a function, because installing a snapshot replaces the node's store."""
         self._store, self._disk, self._background = store, disk, background
-        # One limit for each of two uses of memory. One is the list of keys changed since the last
-        # save. The other is the old values of keys that change while a save runs. See
+        # A memory limit that applies separately to two things: the list of keys changed since the
+        # last save, and the old values that are kept for a running save. See
         # ``memory_budget.save_bytes_max``.
         self.memory_bytes_max = sys.maxsize
-        self._flush: Flush | None = None  # the rows that the running save writes; None if none runs
+        # The data that the running save writes, or None if no save is running.
+        self._flush: Flush | None = None
         # The size of the data in memory when the last save began, if that save failed; otherwise
         # None.
         self._bytes_at_failure: int | None = None
-        # Notified whenever the running save has written more data, which frees memory, and when it
-        # ends.
+        # Notified whenever the running save makes progress, and when it ends.
         self._progress = threading.Condition()
 
     # ---- The thread that saves ----
@@ -68,9 +70,9 @@ class Saves:
         self._flush = flush
 
     def pace(self, slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
-        """Yield a save's ``slices`` of rows, and sleep between them to leave time for clients.
+        """Yield the pieces of data that a save writes, and sleep in between to favor clients.
 
-        The save sleeps only while it writes rows much faster than clients change them.
+        There is no sleep unless the save is well ahead of the clients' writes (see LEAD_FACTOR).
         """
         saved_count = 0
 
@@ -85,18 +87,19 @@ class Saves:
             cycle.pause_if_due()
 
     def pace_copy(self) -> Callable[[], None]:
-        """Return a function that slows down a copy of the state file, to leave time for clients.
+        """Return a function that sleeps briefly, for a thread that copies the state file.
 
-        The copying thread calls the function often, and it sleeps briefly. But the copy blocks all
-        saves. So if a save is urgent, the function does not sleep, and the copy ends sooner.
+        The thread should call the function often, to leave time for clients. The function does not
+        sleep while a save is urgent, because no save can run until the copy is done.
         """
         return DutyCycle(self._background, self._can_wait).pause_if_due
 
     def on_ended(self, bytes_at_failure: int | None = None) -> None:
         """Record that the save has ended, or that a snapshot has replaced the store.
 
-        Pass ``bytes_at_failure`` only if the save has failed. It is the store's memory use at the
-        start of that save.
+        After a failed save, pass the size of the data that it tried to save: the store's memory use
+        when the save began. The save is retried early once the data has shrunk well below that
+        size.
         """
         self._flush, self._bytes_at_failure = None, bytes_at_failure
         self._notify()
@@ -130,13 +133,16 @@ class Saves:
 
     @property
     def is_retry_due(self) -> bool:
-        """Whether the last save failed, and enough data was deleted since to try again."""
+        """Whether the last save failed, and the data has since shrunk so that a retry may fit."""
         size_bytes = self._bytes_at_failure
         return size_bytes is not None and self._store().memory_bytes < RETRY_SHARE * size_bytes
 
     @property
     def is_overdue(self) -> bool:
-        """Whether to stop applying log entries, so that the next save still fits on the disk."""
+        """Whether the node must finish a save before it applies more log entries.
+
+        More entries would add unsaved changes, until the save might not fit on the disk.
+        """
         if self._bytes_at_failure is not None:
             return self.is_retry_due
         return self._disk.is_tight and self._outgrows_disk(2)
@@ -145,7 +151,7 @@ class Saves:
         return self._store().unsaved_bytes > factor * self._disk.last.unsaved_bytes_max
 
     def until_overdue(self, entries: Sequence[Entry]) -> Iterator[Entry]:
-        """Yield ``entries`` to be applied, but stop once a save is needed first (``is_overdue``).
+        """Yield ``entries`` one by one, and stop early if the node must save before going on.
 
         At least one entry is yielded.
         """
@@ -155,7 +161,7 @@ class Saves:
                 return
 
     def throttle(self, entries: Sequence[Entry]) -> None:
-        """Wait briefly before applying these entries, if data changes faster than it is saved."""
+        """Wait briefly before applying these entries, if saving has fallen behind the writes."""
         if self.is_overdue:
             with self._progress:
                 self._progress.wait_for(lambda: not self.is_overdue, THROTTLE_S_MAX)

@@ -110,8 +110,8 @@ def read_system_version(path: Path, name: bytes) -> int:
     A system key is a replicated value outside all databases. Raises StateDbError.
     """
     with _open_read_only(path) as connection:
-        # A live state file also has recent updates in a second table, ``change``. In a backup that
-        # table is empty, so this query can ignore it.
+        # Reading the table ``key`` is enough. The table ``change``, which normally holds recent
+        # updates, is empty in a backup.
         query = "SELECT version FROM key WHERE database = ? AND key = ?"
         row = connection.execute(query, (SYSTEM_TABLE, name)).fetchone()
         return int(row[0]) if row else 0

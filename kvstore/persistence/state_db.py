@@ -51,8 +51,8 @@ from raft.util.libc import write_back
 # compaction, provided that it is larger than _COMPACT_BYTES_MIN.
 _COMPACT_FACTOR: Final = 1.5
 _COMPACT_BYTES_MIN: Final = 4 << 20
-# Nodes avoid compacting their state files at the same time. While another node compacts, this node
-# waits until its file has grown by this factor instead of _COMPACT_FACTOR.
+# Replaces _COMPACT_FACTOR while another node is compacting. The higher threshold postpones this
+# node's compaction, so that nodes seldom compact at the same time.
 _OVERDUE_FACTOR: Final = 2.0
 # The size of sqlite's page cache for work that rarely reads a page twice, such as appending rows. A
 # larger cache would not help there, and would cost page faults.
@@ -91,8 +91,8 @@ class StateDb:
         self._fsync = fsync
         self.cache_bytes = cache_bytes  # if it is changed, that takes effect at the next save
         self.used_bytes = 0  # the size of the state file without its free pages
-        # An estimate of ``used_bytes`` without the updates that were appended since the last
-        # compaction.
+        # An estimate of ``used_bytes`` that leaves out sqlite's table ``change``, where saves
+        # append updates until the next compaction.
         self._compacted_bytes = 0
         # The file's size before the current save's checkpoint, which moves the saved rows from
         # sqlite's -wal file into it. None at all other times.
@@ -176,12 +176,12 @@ class StateDb:
     def _add_to_measurement(self, disk: Disk) -> Disk:
         """Return a copy of ``disk`` with the size of the state, and with corrected free space.
 
-        Callers subtract the whole size of a running save from the free space. But the part that the
-        save has already written is missing from the free space too. So add that part back here.
+        Bytes that a running save has already written are counted as free. Callers subtract the
+        save's whole size themselves, and would otherwise count those bytes twice.
         """
         free_bytes = disk.free_bytes + self._wal_bytes()
         if (before_bytes := self._file_bytes_before_save) is not None:
-            with suppress(FileNotFoundError):  # ``missing_file`` reports a deleted file
+            with suppress(FileNotFoundError):  # ``missing_file()`` checks for that separately
                 free_bytes += max(0, self._path.stat().st_size - before_bytes)
         return disk._replace(free_bytes=free_bytes, state_bytes=self.used_bytes)
 
@@ -217,12 +217,14 @@ class StateDb:
         pause: Callable[[], None] | None = None,
         on_saved: Callable[[], None] = lambda: None,
     ) -> None:
-        """Save the changed rows and the state's metadata in one transaction. Then compact if due.
+        """Write the changed data and the metadata in one transaction. Then compact if due.
 
-        ``slices`` yields the changed rows, and ``header`` has the metadata. A very long command is
-        split over several log entries: ``chunks`` are the parts received so far of such unfinished
-        commands. ``on_saved`` is called once the state is durable, before any compaction. During a
-        compaction, ``pause`` is called often, and may sleep.
+        - ``header`` is the state's metadata.
+        - ``slices`` yields the changed keys and other records, in batches.
+        - ``chunks`` are pieces of very long commands, whose remaining pieces are in later log
+          entries.
+        - ``pause`` is called often during a compaction, and may sleep.
+        - ``on_saved`` is called once the state is durable, before any compaction.
 
         Raises OSError or StateDbError, and passes on any error from iterating ``slices``. After an
         error the file has either the old state, or the new one, which may not be synced. Either way
@@ -234,10 +236,10 @@ class StateDb:
             has_changes = state_schema.has_change_table(connection)
             in_place = not has_changes or self._is_short_of_space()
             self._limit_write_cache(_SMALL_CACHE_BYTES if has_changes else self.cache_bytes)
-            # sqlite keeps a copy of the pages that a statement overwrites. By default it uses a
-            # temporary file, whose disk space it does not free until the connection closes. So keep
-            # those pages in memory. Don't do that for a large file in the oldest format: one
-            # statement rewrites all its rows to upgrade it, which would take too much memory.
+            # Keep sqlite's temporary data in memory, because a temporary file would hold its disk
+            # space until the connection closes. The exception is a large file in the oldest format,
+            # which lacks the table ``change``. Upgrading that file rewrites all rows in one
+            # statement, which would take too much memory.
             fits_in_memory = has_changes or self.used_bytes <= _SMALL_CACHE_BYTES
             connection.execute(f"PRAGMA temp_store = {'MEMORY' if fits_in_memory else 'DEFAULT'}")
             snapshots.failpoint("save-begun")
@@ -301,8 +303,8 @@ class StateDb:
         """
         path = self._directory / "outgoing.db"
         with self._locked():
-            # The child process copies only ``state.db``, and not sqlite's -wal file. After a failed
-            # checkpoint, the -wal file still holds a part of the last save, so checkpoint again.
+            # Only ``state.db`` will be copied, so move everything from sqlite's -wal file into it.
+            # The -wal file holds a part of the last save if that save's checkpoint failed.
             self._checkpoint()
             try:
                 yield StateCopy(self._path, path, self._snapshot_cache_bytes())
@@ -438,7 +440,7 @@ class StateDb:
         try:
             compaction.run()
         except BaseException:
-            # Empty sqlite's -wal file, to free the space that the failed step took.
+            # Empty sqlite's -wal file, to free the space that the failed transaction took.
             with suppress(sqlite3.Error, OSError):
                 self._checkpoint()
             raise

@@ -60,12 +60,12 @@ from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
 
-# Matches a log entry that starts a migration, pauses clients or changes a user. Each of these can
-# cause later writes to be refused. Such an entry contains the command name SYSTEM, directly
-# followed by one of these three key names.
+# Matches a log entry that may cause later writes to be refused: one that starts a migration, pauses
+# clients or changes an ACL user. Each is logged as the internal command SYSTEM, directly followed
+# by the name of the value that it sets.
 _REFUSING_COMMAND: Final = re.compile(b"SYSTEM(?:%b|%b|%b)" % (MIGRATION_KEY, PAUSE_KEY, USER))
-# A write fails with StaleAdmissionError if users change or a pause begins while it is in flight.
-# The node then retries it, up to this many attempts in all, before the client gets that error.
+# A write in flight fails with StaleAdmissionError if an ACL user changes or a CLIENT PAUSE begins.
+# The node tries the write up to this many times before the client gets that error.
 STALE_ATTEMPTS_MAX: Final = 250
 LOADING_TEXT: Final = "this node is loading a snapshot: use another node, or try again"
 
@@ -200,15 +200,15 @@ class StoreMachine(StateMachine):
                     raise StateError(f"half of entry {index} was applied: {error}") from error
                 self._in_progress = None
                 if applied:
-                    # Don't lose the results of the earlier entries: return them. Raft's next call
-                    # begins with this entry, and raises the error then.
+                    # Return the results of the earlier entries first, so that they are not lost.
+                    # Raft's next call begins with this entry, and gets the NewerProgramNeededError.
                     break
                 raise
             applied.append(self._in_progress.results)
             self._in_progress = None
             if SETTINGS in self.local.changes.system_keys:
-                # The entry may have changed ``notify-keyspace-events``. ``apply`` reads that
-                # setting once for each call, so leave the remaining entries to the next call.
+                # The entry may have changed ``notify-keyspace-events``. Stop here, so that the next
+                # call of ``apply`` reads the new value before it applies the remaining entries.
                 break
         return applied
 
@@ -252,13 +252,14 @@ class StoreMachine(StateMachine):
     def replace_store(self, load: Callable[[], KeyValueStore]) -> None:
         """Free all keys, then call ``load`` and switch to the store that it returns.
 
-        The state file must hold the same state as the new store before the next save. If ``load``
-        raises, the store lock stays held: the node has no state, and must exit.
+        A save writes only changes, so the caller must make the state file match the new store
+        before the next save. If ``load`` raises, the store lock stays held: the node has no state,
+        and must exit.
         """
         assert self._in_progress is None, "the rest of an entry would be lost"
-        # The old store's databases refer to each other in a cycle. The garbage collector would
-        # never free them if they existed at the ``gc.freeze`` of the node's start. So break the
-        # cycle as soon as the last reader lets go of the old store.
+        # The old store's databases form a reference cycle. Break it by hand once the store is
+        # unused. The garbage collector can't be relied on: the node calls ``gc.freeze`` at startup,
+        # which exempts all objects that exist by then.
         finalize(self.store, self.store.databases.clear)
         with self._loading_lock:
             self.lock.acquire()
@@ -306,8 +307,8 @@ class StoreMachine(StateMachine):
         return with_timestamp(command, now_ms)
 
     def may_refuse_others(self, command: bytes) -> bool:
-        # The regex can also match by chance, inside a value. That is harmless: later writes are
-        # then acknowledged only after they are applied, instead of earlier.
+        # The regex can also match by chance, inside a value. A false match costs only latency: the
+        # replies to later writes then wait until those writes are applied.
         return _REFUSING_COMMAND.search(command) is not None
 
     def may_refuse(self, command: bytes) -> bool:
@@ -354,8 +355,8 @@ class StoreMachine(StateMachine):
     def add_observer(self, observer: ApplyObserver) -> None:
         """Register an observer of the changes that log entries make.
 
-        Observers are notified in the order of their registration, except that those which send the
-        replies to writes come last. See also ``LocalState.set_subscribed``.
+        Observers are notified in the order of registration, but those with ``answers_writes`` set
+        come last. See also ``LocalState.set_subscribed``.
         """
         with self.metadata_lock():
             observers = *self.local.observers, observer
@@ -384,9 +385,9 @@ class StoreMachine(StateMachine):
         self.drop_unwatched()
 
     def drop_unwatched(self) -> None:
-        """Unregister the WATCHes that ``unwatch`` has queued, unless the store lock is taken.
+        """Unregister the WATCHes that ``unwatch`` has queued for removal.
 
-        This is also called periodically, to catch up on calls that found the lock taken.
+        Does nothing if the store lock is busy. A periodic call then removes them later.
         """
         if not (self._unwatched and self.lock.acquire(blocking=False)):
             return
@@ -437,9 +438,8 @@ class StoreMachine(StateMachine):
     def bytes_free(self) -> int:
         """Return the free disk space, minus the space that the next save will need.
 
-        Raft refuses writes when the result is low. To avoid that, this method first deletes
-        archived log segments if the disk is almost full. Writes then wait for the deletion instead
-        of being refused.
+        If the disk is almost full, first delete archived log segments. That delays writes briefly,
+        but otherwise Raft would refuse them for lack of space.
         """
         disk = self.disk.measure()
         if disk.is_almost_full:
@@ -493,11 +493,12 @@ class _IncomingSnapshot:
         state.
         """
         machine = self._machine
-        # There are two ways to guard against a damaged snapshot. The fast one loads the snapshot
-        # unchecked, and reloads the old state from disk if that fails. It needs the old state to be
-        # fully saved, and a failure blocks clients for two loads. The slow one verifies the
-        # snapshot first. It is also used if the last snapshot was damaged, because the next
-        # probably comes from the same file.
+        # The snapshot may be damaged. If the old state is fully saved, just try to load the
+        # snapshot, and reload the old state if that fails. Otherwise verify the snapshot first,
+        # which is slower.
+        #
+        # Also verify first if the last snapshot was damaged. This one probably comes from the same
+        # file, and a failed load plus a reload would block clients twice as long.
         with ExitStack() as stack:
             reload = None if machine.has_refused_snapshot else self._prepare_reload(stack)
             if reload is not None:
@@ -507,9 +508,9 @@ class _IncomingSnapshot:
         machine.has_refused_snapshot = bool(self._damage)
         if self._damage:
             raise SnapshotRefusedError(self._damage)
-        # Replace the state file only now. That needs the file's lock, which must not be taken while
-        # the store lock is held. The node applies and saves nothing before this line, so a crash
-        # leaves its old state and log.
+        # Replace the state file last, after the store lock is released: taking the file's lock
+        # under the store lock could deadlock. A crash before this line is safe, because the old
+        # state and log are still unchanged on disk.
         self._file.install()
 
     def _prepare_reload(self, stack: ExitStack) -> Reload | None:
@@ -537,7 +538,7 @@ class _IncomingSnapshot:
             return self._file.load(self._begin_step(Step.LOADING))
         except (OSError, StateError) as error:
             self._damage = str(error)
-        gc.collect()  # This frees the keys that were loaded before the damage was found.
+        gc.collect()  # free the keys of the partly loaded snapshot
         return reload(self._begin_step(Step.LOADING))
 
     def _begin_step(self, step: Step) -> LoadProgress:
@@ -558,12 +559,12 @@ def write_results(pending: PendingRequest, count: int) -> Sequence[Result]:
     """The results of ``count`` writes that were proposed together."""
     if pending.error is not None:
         return [(from_raft(pending.error), 0)] * count
-    # The writes were acknowledged before they were applied. That is done only for writes whose
-    # reply is known to be OK.
+    # There are no results yet if the writes were acknowledged before being applied. Only writes
+    # that always reply OK are acknowledged so early.
     if not pending.results:
         return [(OK, 0)] * count
-    # ``pending.results`` has one list for each log entry. Only the first ``count`` results belong
-    # to the writes. Any others belong to EVICT commands that were proposed with them.
+    # ``pending.results`` has one list for each log entry. The node may have appended its own
+    # eviction commands to the writes, so keep only the first ``count`` results.
     return list(itertools.chain.from_iterable(pending.results))[:count]
 
 
@@ -594,9 +595,8 @@ def restore_backup(path: Path, file: StateDb, progress: LoadProgress | None = No
     # old cluster, which may have written more since the backup.
     header = header._replace(membership=b"", membership_index=0, stream=None)
     file.save(header, ())
-    # That save left two things out of the file: the stream for Redis replicas, and the parts of
-    # long commands that were not fully logged. Clear them in the store too, so that it matches the
-    # file.
+    # Make the store match the file that was just saved. The file has no replication stream, and no
+    # pieces of unfinished long commands.
     store.stream, store.parts = None, ChunkAssembler()
     file.restored_store = store
     return header

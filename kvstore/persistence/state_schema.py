@@ -59,9 +59,9 @@ _SORT_ROWS: Final = 10_000
 _SORT_BYTES: Final = 2 << 20
 # A value of this size or more counts as large: two of them do not fit into one of sqlite's pages.
 _LARGE_VALUE_BYTES: Final = 2000
-# Two estimates of what updating rows in place costs. The unit is the time to write one byte.
-# Updating or deleting one small row costs _SMALL_ROW_COST_BYTES. An update must also search the
-# whole table ``change`` for older versions of its keys, at _SEARCH_COST_BYTES per row.
+# The estimated costs of updating rows in place, as the number of bytes that could be written in the
+# same time. The first is the cost of updating or deleting one small row. The second is the cost for
+# each row of the table ``change``, which an update must scan for its keys.
 _SMALL_ROW_COST_BYTES: Final = 1000
 _SEARCH_COST_BYTES: Final = 16
 # How many prepared statements sqlite3 caches. Each keeps a copy of its last values, up to 1 MiB, so
@@ -73,7 +73,7 @@ _VERIFY_BYTES_MAX: Final = 1 << 20
 _VERIFY_CACHE_SIZE: Final = -2048  # a page cache of 2 MiB: sqlite reads a negative size as KiB
 # An integrity check can be cancelled after this many steps of sqlite's virtual machine.
 _CANCEL_CHECK_STEPS: Final = 1_000_000
-# Progress is reported after so many keys.
+# The number of keys to load between two progress reports.
 _PROGRESS_ROWS: Final = 10_000
 
 # A progress callback. Its arguments are the number of keys loaded so far, and the total number.
@@ -105,9 +105,11 @@ CREATE TABLE key(
     version INTEGER NOT NULL, deadline_ms INTEGER NOT NULL, value BLOB NOT NULL);
 CREATE TABLE session(id INTEGER PRIMARY KEY, data BLOB NOT NULL);
 """
-# The SQL that upgrades a file to each later format version. From format 5 on, a value may have the
-# type TEXT. Its data may then be in blocks (the pieces of a large value), which are stored as rows
-# under a reserved database number. See ``kvstore/data/engine/keyspace.py``.
+# For each later format version, the SQL that upgrades a file to that version.
+#
+# Format 5 also allows two things that need no SQL. A value may have the type TEXT. And a large
+# value may be split into several rows, which are stored under a reserved database number (see
+# ``kvstore/data/engine/keyspace.py``).
 _LATER_SCHEMA: Final = {
     4: """
 CREATE TABLE agreement(
@@ -133,8 +135,8 @@ CREATE TABLE stream(
     tail BLOB NOT NULL, digest BLOB NOT NULL)
 """,
     6: "CREATE TABLE part(name BLOB NOT NULL UNIQUE, digest BLOB NOT NULL, data BLOB NOT NULL)",
-    # Format 7 adds no table. It allows rows for ``ONCE BATCH`` sessions in the table ``session``,
-    # which older versions would report as damaged.
+    # Format 7 needs no SQL. It only allows a new kind of row in the table ``session``, for the
+    # command ``ONCE BATCH``. Older versions would report such a row as damaged.
     7: "",
 }
 # A row of the table ``change`` with this version marks its key as deleted. No real key has version
@@ -231,7 +233,7 @@ class StateHeader(NamedTuple):
     def of(
         cls, flush: Flush, applied_term: int, membership: bytes, membership_index: int
     ) -> StateHeader:
-        """Return the header for a save. ``flush`` describes the store at the start of that save."""
+        """Build the header for a save from ``flush``, the data that is about to be saved."""
         return cls(
             flush.applied_index,
             applied_term,
@@ -292,7 +294,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
 
 
 def common_format_version(header: StateHeader) -> int:
-    """Return the newest file format that all members can read, given the header's cluster level."""
+    """Return the newest file format that every member of the cluster can read."""
     level = header.cluster_level.level
     return max(version for version, first_level in _FIRST_LEVELS.items() if first_level <= level)
 
@@ -337,9 +339,10 @@ def read_header(connection: sqlite3.Connection, path: Path, advice: str) -> Stat
 
 
 def _read_cluster_level(connection: sqlite3.Connection) -> dict[str, Any]:
-    """Read the cluster level and the revision, as keyword arguments for ``StateHeader``.
+    """Read the cluster's feature level and its write counter (the *revision*).
 
-    Raises ValueError or TypeError if they are damaged.
+    Returns them as keyword arguments for ``StateHeader``. Raises ValueError or TypeError if they
+    are damaged.
     """
     found = connection.execute("SELECT * FROM agreement").fetchall()
     ((_only, level, version, clock_offset_ms, revision, checksum),) = found
@@ -555,9 +558,8 @@ def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[No
         raise StateDbError(path, f"sqlite finds {outcome[0]!r}", advice)
 
 
-# A sqlite3 ``text_factory`` that decodes TEXT columns as UTF-8. (Short strings are stored as BLOB,
-# and all other values as TEXT.) It differs from the default only for invalid UTF-8: it raises
-# ValueError instead of a sqlite3 error, and callers report a ValueError as a damaged row.
+# A sqlite3 ``text_factory`` that raises ValueError for invalid UTF-8, where the default raises a
+# sqlite3 error. Callers report a ValueError as a damaged row.
 VALUES_AS_TEXT: Final = partial(str, encoding="utf-8")
 
 
@@ -620,8 +622,8 @@ def _with_progress(
     def slices(rows: Iterator[KeyRow]) -> Iterator[Iterable[KeyRow]]:
         nonlocal loaded
         # Count the rows without collecting them in a list, because their values may be large.
-        # ``itertools.compress`` takes one number from ``counter`` for each row. All those numbers
-        # are true, so every row passes, and the counting is done in C.
+        # ``compress`` filters nothing out here. It only advances ``counter`` once for each row, at
+        # the speed of C.
         for first in rows:
             counter = itertools.count(1)
             yield compress(chain((first,), islice(rows, _PROGRESS_ROWS - 1)), counter)
@@ -681,10 +683,10 @@ def _rows_of(connection: sqlite3.Connection, database: int) -> Iterator[KeyRow]:
 def rows_between(
     connection: sqlite3.Connection, database: int, first: bytes, end: bytes
 ) -> Iterator[KeyRow]:
-    """Return the rows with ``first <= key < end``.
+    """Return the stored keys with ``first <= key < end``, with their values and metadata.
 
-    Use this only on a compacted file. It ignores the updates that saves have appended since the
-    last compaction.
+    Use this only on a compacted file. It ignores the table ``change``, which holds the updates
+    since the last compaction.
     """
     return connection.execute(
         "SELECT key, version, deadline_ms, value FROM key "
@@ -701,8 +703,8 @@ def verify(
 ) -> StateHeader:
     """Check the state as thoroughly as ``load`` does, but keep only a few keys in memory at a time.
 
-    Raises StateDbError if it is damaged. Each slice of keys is loaded into a temporary store. The
-    state's hash is the sum of its rows' hashes, so the hashes of the slices must add up to it.
+    The keys are loaded in small batches, each into a temporary store. The sum of the batches'
+    hashes must equal the hash in the header. Raises StateDbError if the state is damaged.
     """
     check_format(connection, path, advice)
     header = read_header(connection, path, advice)
@@ -719,8 +721,8 @@ def verify(
         state_hash = load_store(
             {SYSTEM_TABLE: system}, sessions, stream=header.stream, parts=_read_chunks(connection)
         ).state_hash
-        # Each temporary store needs the system key that holds the number of databases. Without it,
-        # the store would refuse the keys of higher databases.
+        # Below, each batch of keys is loaded into a temporary store. Give each of these stores the
+        # row that holds the number of databases, or it would refuse the keys of higher databases.
         base = {SYSTEM_TABLE: [row for row in system if row[0] == DATABASE_COUNT]}
         base_hash, key_count = load_store(base).state_hash, 0
         for number, rows in tables.items():
@@ -775,8 +777,9 @@ def coalesce_slices(slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
 class RowWriter:
     """Writes the rows of one save to sqlite.
 
-    A row is either updated in the main table, ``key``, or appended to the table ``change``, which a
-    compaction merges into the main table later.
+    There are two ways to write a row. One updates it in place, in the main table (named ``key``).
+    The other appends it to the table ``change``, which a later compaction merges into the main
+    table.
     """
 
     def __init__(self, connection: sqlite3.Connection, *, defers_clears: bool = False) -> None:
@@ -788,9 +791,9 @@ class RowWriter:
         self._connection = connection
         self._defers_clears = defers_clears
         self._cleared = {*cleared_databases(connection)}
-        # Updating a row in place costs more than appending it. This credit limits that extra cost
-        # to the time that the save spends on large values anyway. Each large value adds its size to
-        # the credit, and each update in place subtracts its estimated cost.
+        # A budget for updating rows in place, which is slower than appending them. Each large value
+        # that is saved adds its size to the budget. Each update in place subtracts its estimated
+        # cost. So these updates take no longer than writing the large values does.
         self._credit_bytes = 0
 
     def write(self, row_slice: RowSlice) -> None:
@@ -804,8 +807,9 @@ class RowWriter:
         _, rows, deleted, clear, database = row_slice
         if clear:
             self._clear(database)
-        # This database was flushed, and a tombstone hides all its rows in the main table. It would
-        # hide newly written rows too, so append them to the table ``change`` instead.
+        # After a FLUSHDB, all of this database's rows in the main table count as deleted until the
+        # next compaction. New rows there would count as deleted too, so put them in the table
+        # ``change``.
         if database in self._cleared:
             _append_changes(connection, database, rows, deleted)
             return
@@ -814,8 +818,8 @@ class RowWriter:
         search_bytes = _SEARCH_COST_BYTES * change_count(connection)
         small_bytes = _SMALL_ROW_COST_BYTES * (len(rows) - len(large) + len(deleted))
         if (rows or deleted) and self._credit_bytes >= search_bytes + small_bytes:
-            # There is enough credit to update all these rows in place, even the small ones. That is
-            # better than appending them, because appended rows need a compaction later.
+            # We can afford to update all these rows in place, even the small ones. That is slower
+            # than appending them, but saves a compaction later.
             self._credit_bytes -= search_bytes + small_bytes
             _update_in_place(connection, database, rows, deleted)
             return
@@ -872,8 +876,8 @@ def _update_in_place(
     for part in _rows_by_statement(sorted(rows, key=itemgetter(0))):
         values = [value for row in part for value in (database, *row)]
         connection.execute(_upsert_keys(len(part)), values)
-    # Delete after the inserts. Otherwise the inserts would reuse the freed pages, and sqlite has to
-    # read a page before it reuses it in the transaction that freed it.
+    # Delete after the inserts, which is faster. Otherwise the inserts would reuse pages that this
+    # transaction has just freed, and sqlite must read each such page first.
     _delete_keys(connection, "key", database, deleted)
 
 
@@ -938,9 +942,9 @@ def _delete(table: Table, count: int) -> str:
 
 
 def _merge_changes(connection: sqlite3.Connection, schema: str, first: int, last: int) -> None:
-    """Apply a range of the appended updates to the main table of the sqlite database ``schema``.
+    """Apply the rows of the table ``change`` with rowids ``first`` to ``last`` to table ``key``.
 
-    The updates are the rows of the table ``change`` with rowids from ``first`` to ``last``.
+    ``schema`` names the sqlite database whose table ``key`` is updated, such as "main" or "copy".
     """
     changes = f"main.change WHERE rowid BETWEEN {first} AND {last}"
     connection.execute(
@@ -953,26 +957,27 @@ def _merge_changes(connection: sqlite3.Connection, schema: str, first: int, last
 
 
 def merge_oldest_changes(connection: sqlite3.Connection, first: int, last: int) -> None:
-    """Move the appended updates with rowids from ``first`` to ``last`` into the main table.
+    """Move the rows with rowids ``first`` to ``last`` from table ``change`` into table ``key``.
 
-    The caller must first finish any deferred FLUSHDB, with ``delete_cleared_rows`` and
-    ``delete_range_tombstones``. A remaining tombstone would hide the moved rows of its database.
+    Call ``delete_cleared_rows`` and ``delete_range_tombstones`` first. Until then, a database that
+    was emptied by FLUSHDB is marked as deleted in ``key``, and rows moved there would count as
+    deleted too.
     """
     _merge_changes(connection, "main", first, last)
     connection.execute("DELETE FROM change WHERE rowid BETWEEN ? AND ?", (first, last))
 
 
 def cleared_databases(connection: sqlite3.Connection) -> list[int]:
-    """Return the numbers of the flushed databases whose old rows may still be in the file.
+    """Return the databases that FLUSHDB has emptied, but whose keys may still be in the file.
 
-    For each such database, one tombstone row marks all its old rows as deleted.
+    Those keys are only marked as deleted, by one tombstone row for each database.
     """
     rows = connection.execute(_CLEARED) if has_change_table(connection) else ()
     return [database for (database,) in rows]
 
 
 def delete_cleared_rows(connection: sqlite3.Connection, first: int, last: int) -> None:
-    """Delete the old rows that a deferred FLUSHDB has left, among rowids ``first`` to ``last``."""
+    """Delete the keys that FLUSHDB has only marked as deleted, in rowids ``first`` to ``last``."""
     connection.execute(
         f"DELETE FROM key NOT INDEXED WHERE rowid BETWEEN ? AND ? AND database IN ({_CLEARED})",
         (first, last),
@@ -980,7 +985,7 @@ def delete_cleared_rows(connection: sqlite3.Connection, first: int, last: int) -
 
 
 def delete_range_tombstones(connection: sqlite3.Connection) -> None:
-    """Delete the rows that mark databases as flushed, once those databases' old rows are gone."""
+    """Delete the markers that FLUSHDB has left. Call this only after ``delete_cleared_rows``."""
     connection.execute(f"DELETE FROM key WHERE database = {_RANGE_TOMBSTONES}")
 
 
@@ -1013,8 +1018,8 @@ def write_compacted_copy(connection: sqlite3.Connection, path: Path, cache_bytes
         # either: one large sync would hold up the Raft log's syncs.
         connection.execute("PRAGMA copy.journal_mode = OFF")
         connection.execute("PRAGMA copy.synchronous = OFF")
-        # Merging the changes deletes rows from the copy. Overwrite them, or a backup would still
-        # have deleted values in its free pages.
+        # Deleted keys are first copied, and then removed from the copy. Have sqlite overwrite them,
+        # or a backup would still contain their values in its free pages.
         connection.execute("PRAGMA copy.secure_delete = ON")
         connection.execute(f"PRAGMA copy.cache_size = -{cache_bytes >> 10}")
         connection.execute(f"PRAGMA copy.application_id = {_APPLICATION_ID}")

@@ -24,30 +24,36 @@ class BatchTag(NamedTuple):
     flags: int
 
 
-# The flags of a BatchTag follow. IS_RESP3: the command's reply is kept in RESP3, not RESP2.
+# The bits of ``BatchTag.flags`` follow.
+#
+# Set if the client uses RESP3. The reply that is cached for a retry is then in RESP3 too.
 IS_RESP3: Final = 1
-# Set if a write follows this command in its batch. On a retry, that write may already have
-# happened, and running this command again could give a different reply. So its reply is stored,
-# even if the command is a read-only script.
+# Set if the client has pipelined a write after this command. This command's reply is then cached,
+# even if the command is a read-only script. If a retry ran the command again, it could see the
+# effect of that later write.
 PRECEDES_WRITE: Final = 2
-# Set for a blocking command, such as BLPOP. Such a command runs again and again until it finds an
-# element. Only the run that pops an element counts as its one execution.
+# Set for a blocking command, such as BLPOP. Such a command is run repeatedly until it finds an
+# element. A run that finds nothing is not recorded as executed, so it does not stop the next run as
+# a duplicate.
 IS_BLOCKING: Final = 4
 
 
 class TaggedArgv(list[bytes]):
-    """A command's arguments together with its BatchTag. Copying the list loses the tag."""
+    """A command's arguments, plus the id (``tag``) that lets a node recognize a retry.
+
+    Copying the list loses the tag.
+    """
 
     __slots__ = ("tag",)
-    # The tag is None if a retry can safely run the command again. That is so for the EXEC of a
-    # read-only transaction, unless a write follows in the same batch.
+    # The command's unique id, or None if a retry may safely run the command again. An example of
+    # None is the EXEC of a read-only transaction with no write pipelined after it.
     tag: BatchTag | None
 
 
 def tagged(argv: Iterable[bytes], tag: BatchTag | None) -> TaggedArgv:
     """Return a copy of the command, with ``tag`` attached.
 
-    This function is twice as fast as giving ``TaggedArgv`` an ``__init__``.
+    This is not ``TaggedArgv.__init__``, because a plain function is twice as fast.
     """
     command = TaggedArgv(argv)
     command.tag = tag

@@ -25,13 +25,13 @@ _Options = TypeVar("_Options")
 
 
 class Command(list[bytes]):
-    """The arguments of a request that has passed all checks that don't depend on the data."""
+    """A command's arguments, after validation. Checks that depend on the data come later."""
 
     __slots__ = ("keys", "options", "spec", "tag")
     spec: CommandSpec  # the command's entry in the command table
     keys: list[bytes]
-    # The result of ``spec.parse``. For SESSION DO, which wraps another command, this is that
-    # Command.
+    # The parsed options, as returned by ``spec.parse``. For ``SESSION DO``, which wraps another
+    # command, this attribute holds the wrapped ``Command``.
     options: Any
     # The command's id for safe retries. The attribute is set only for a command in an ``ONCE
     # BATCH``.

@@ -43,8 +43,8 @@ class ErrorKind(Enum):
     # usage text, which contains these words.
     MEMBER_USAGE = r"MEMBER LIST"
 
-    # Errors from the operating system or OpenSSL, for reports and logs that have kept only the
-    # text.
+    # Errors from the operating system or OpenSSL. They are matched by text too, because a report or
+    # a log line has no exception object.
     CERTIFICATE_EXPIRED = r"certificate has expired"
     PORT_IN_USE = r"the port is in use"
     TIMED_OUT = r"timed out"

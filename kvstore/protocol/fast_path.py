@@ -68,8 +68,8 @@ class FastPathSets(FastPathCommands):
         self._names = names  # set here to save a call of ``super().__init__``
         self.keys = keys
         self.values = values
-        # If these SETs make up a whole ``ONCE BATCH``, this is the id by which a retry of the first
-        # SET is recognized. The ids of the other SETs differ only in ``position``.
+        # Set if the client sent these SETs as one retryable batch (``ONCE BATCH``). It is the
+        # unique id of the first SET. The ids of the others follow by counting up ``tag.position``.
         self.tag: BatchTag | None = None
 
     def __iter__(self) -> Iterator[list[bytes]]:

@@ -87,10 +87,11 @@ def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
 
         return find_literal
 
-    # ``segment`` is the part of a pattern between two stars. For each of its characters or
-    # ``[...]`` classes, build a ``bytes.translate`` table that maps matching bytes to 1 and others
-    # to 0. ``offsets`` lists where in the segment each table applies. The offsets are in bits,
-    # because ``find`` shifts by them.
+    # ``segment`` is the part of a pattern between two stars. Build a ``bytes.translate`` table for
+    # each character or ``[...]`` class in it. The table maps matching bytes to 1, and others to 0.
+    #
+    # ``offsets`` maps each table to its positions in the segment. The positions are multiplied by
+    # 8, so that ``find`` can use them as bit shifts.
     offsets: dict[bytes, list[int]] = {}
     for number, char in enumerate(segment):
         if char != b".":

@@ -36,8 +36,8 @@ class FloatWithSourceText(float):
 
     def __new__(cls, spelling: str | SupportsFloat) -> FloatWithSourceText:
         """Raise ValueError unless ``spelling`` is a JSON number within the range of a float."""
-        # Accept a number too, and return a plain float for it. ``statistics.mean`` and similar
-        # functions pass their result to the type of their input.
+        # ``spelling`` may also be a number, because ``statistics.mean`` and similar functions call
+        # ``type(value)(result)``. Return a plain float in that case.
         if not isinstance(spelling, str):
             return float(spelling)  # type: ignore[return-value]
         number = super().__new__(cls, spelling)
@@ -67,19 +67,19 @@ def json_or_text(value: bytes) -> object:
 def text_or_json_bytes(value: object) -> bytes:
     """Encode a value for storing, so that ``json_or_text`` returns the same value and type.
 
-    A string is stored as it is, unless it would be read back as JSON. Such a string, and any other
-    value, is stored as JSON. That includes strings such as "1e3", which other JSON readers would
-    take for a number.
+    Most strings are stored as they are. A string that is valid JSON, such as "12" or "1e3", is
+    stored with JSON quotes, so that no reader takes it for another type. All other values are
+    stored as JSON.
 
     Raises ValueError or TypeError if JSON can't represent the value.
     """
     if isinstance(value, str) and (data := _encode_unless_json(value)) is not None:
         return data
     if isinstance(value, FloatWithSourceText) and not _DECIMAL.fullmatch(str(value)):
-        # A value such as 1e3 counts as text when it is read back, so store it as 1000.0.
+        # ``json_or_text`` would read the spelling 1e3 back as a string, so store 1000.0.
         value = float(value)
-    # ``_has_float_with_source_text`` also rejects values that are nested too deeply. Call it before
-    # encoding, because encoding such a value can crash the process.
+    # Make this call before encoding, because it also raises for a value that is nested too deeply.
+    # Encoding such a value can crash the process.
     holds_spelling = _has_float_with_source_text(value)
     try:
         text = _dump_keeping_float_text(value) if holds_spelling else _COMPACT_JSON.encode(value)
@@ -122,9 +122,11 @@ def _encode_unless_json(text: str) -> bytes | None:
 
 
 def read_json(text: str) -> object:
-    """Parse ``text`` as strict JSON, or raise ValueError. NaN and a bare 1e3 are refused too.
+    """Parse ``text`` as strict JSON, or raise ValueError.
 
-    Duplicate keys are allowed here, because callers show ``text`` itself and so lose nothing.
+    NaN is refused. So is a text that is just a number in an unusual spelling, such as ``1e3``. An
+    object may have duplicate keys: the result lacks the duplicates, but callers output the original
+    text.
     """
     return _parse_strict(text, _JSON)
 

@@ -26,8 +26,9 @@ from kvstore.version import BATCH_SESSIONS_LEVEL, NACK_LEVEL
 SESSION_PREFIX_ARGS: Final = 5
 PROBE_TOKENS_MAX: Final = 10_000
 
-# Key length is limited because no other thread can run while KEYS matches its pattern against one
-# key. The limit applies only to new writes, since logs of older versions may hold longer keys.
+# The longest key that a new write may use. KEYS holds the GIL while it matches its pattern against
+# one key, so a huge key would stall all threads. Entries that are already in the log are not
+# checked, because older versions allowed longer keys.
 KEY_BYTES_MAX: Final = 64 * 1024
 # Channel names are limited because each message's channel is matched against every subscribed
 # pattern.
@@ -73,7 +74,10 @@ def validate_eval_numkeys(argv: Argv) -> int:
 
 
 def check_session(arities: Mapping[bytes, int], argv: Argv) -> None:
-    """Validate SESSION OPEN, CLOSE or DO. The command after DO is validated separately."""
+    """Validate the arguments of SESSION, the command that makes a client's retries safe.
+
+    ``SESSION DO`` wraps another command, which is validated separately.
+    """
     subcommand = argv[1].upper()
     if subcommand == b"DO":
         _check_session_do(argv)
@@ -88,7 +92,8 @@ def check_session(arities: Mapping[bytes, int], argv: Argv) -> None:
 def _check_session_do(argv: Argv) -> None:
     if len(argv) <= SESSION_PREFIX_ARGS:
         raise wrong_arity("session|do")
-    # Every write of the client library passes here, and ``parse_int`` would be three times as slow.
+    # Check the numbers with ``isdigit``, which is three times as fast as ``parse_int``. Speed
+    # matters, because this runs for every write of the client library.
     session_id, serial, first_unanswered = argv[2:SESSION_PREFIX_ARGS]
     if not (session_id.isdigit() and serial.isdigit() and first_unanswered.isdigit()) or (
         len(session_id) + len(serial) + len(first_unanswered) > 60

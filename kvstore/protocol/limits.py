@@ -16,6 +16,6 @@ SESSION_BATCH_REQUESTS_MAX: Final = 1000
 SESSION_BATCH_ATTEMPTS_MAX: Final = 999
 # A client adds no more requests to a batch once the batch has reached this size.
 SESSION_BATCH_FULL_BYTES: Final = 1024 * 1024
-# A node buffers a batch until its last request arrives, up to this many bytes. The limit is above
-# the size at which clients end a batch, because a node counts some overhead for each request.
+# The most bytes that a node buffers for one incomplete batch. It is more than
+# SESSION_BATCH_FULL_BYTES, because a node adds some overhead for each request when it counts.
 SESSION_BATCH_BYTES_MAX: Final = 2 * SESSION_BATCH_FULL_BYTES

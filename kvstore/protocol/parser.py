@@ -31,8 +31,8 @@ class Parser:
         # dropped.
         self.broken = False
         self._buffer = b""
-        # Input that has arrived but is not yet appended to ``_buffer``. While ``_buffer`` is empty,
-        # new input goes directly there, and this stays empty.
+        # New input that is not yet appended to ``_buffer``. ``_tail`` is used only while
+        # ``_buffer`` has data; otherwise new input goes straight into ``_buffer``.
         self._tail = bytearray()
         self._tail_has_newline = False
         # An incomplete request is parsed again once this many bytes are buffered. If this is 0, it

@@ -108,7 +108,7 @@ class ChunkedList:
     __slots__ = ("lists",)
 
     def __init__(self, lists: Iterator[Reply]) -> None:
-        # The parts of the reply. There is at least one part, and all parts are of the same class.
+        # Yields at least one list, and all the lists are of the same class.
         self.lists = lists
 
 
@@ -173,8 +173,8 @@ BULK_ITEMS_MIN: Final = 6
 def reply_size_bytes(reply: Reply) -> int:
     """Return the total size of the strings in a reply. Numbers and framing don't count.
 
-    This size decides whether a session caches the reply, which is replicated state. So all versions
-    must compute the same size.
+    All versions must compute the same size. The size decides whether a reply is cached for retries,
+    and that cache must be identical on every node.
     """
     if type(reply) in _WITHOUT_VALUE:
         return 0
@@ -201,8 +201,8 @@ def _items_size_bytes(items: Collection[Any]) -> int:
         return 0
     if types <= ARRAY_TYPES:
         flat = concatenated(items)
-        # For pairs such as (member, score), measure all first items together, and then all second
-        # items. Each of these lists has a single type, and so takes a fast path above.
+        # Split pairs such as (member, score) into a list of members and a list of scores. Each list
+        # has a single type, so one of the fast paths above can add up its sizes.
         if {*map(len, items)} == {2}:
             return _items_size_bytes(flat[::2]) + _items_size_bytes(flat[1::2])
         return _items_size_bytes(flat)
@@ -210,21 +210,22 @@ def _items_size_bytes(items: Collection[Any]) -> int:
 
 
 class SizedResult(tuple[Reply, int]):
-    """A command's reply and revision, with the size of the reply, so that it is computed once."""
+    """A command's result, (reply, revision), with the reply's size cached in ``size_bytes``."""
 
     size_bytes: int
 
 
 def result_size_bytes(result: tuple[Reply, int]) -> int:
-    """The ``reply_size_bytes`` of a command's reply."""
+    """Return the size of the reply in a (reply, revision) pair. Uses the cached size, if any."""
     return result.size_bytes if type(result) is SizedResult else reply_size_bytes(result[0])
 
 
 def without_traceback(error: _Error) -> _Error:
     """Remove the traceback from a caught error, so that it can be kept as a value such as a reply.
 
-    The traceback refers to the frames that hold the error. That reference cycle would keep their
-    requests in memory, beyond ``--max-memory``, until the garbage collector runs.
+    The error and the frames in its traceback form a reference cycle. The cycle would keep the
+    frames' local variables, such as large requests, alive until the garbage collector runs. That
+    could exceed ``--max-memory``.
     """
     error.__traceback__ = error.__context__ = error.__cause__ = None
     return error

@@ -117,8 +117,8 @@ class RequestScanner:
     def rewind(self) -> int:
         """Discard the request at which ``scan`` raised, and return its offset in the buffer.
 
-        Use this only if that call of ``scan`` had parsed at least one complete request before it
-        raised. Otherwise the failed request may have begun in an earlier buffer.
+        The failed request must have begun in the current buffer. That is certain only if the same
+        call of ``scan`` had already parsed a complete request.
         """
         self._argv, self._missing, self._bulk_bytes = [], 0, -1
         return self._request_start
@@ -140,9 +140,9 @@ class RequestScanner:
         """
         self.bytes_needed = 0
         at = 0
-        # ``_scan_short_requests`` is fast, but needs the rest of the buffer split at CRLF, and
-        # stops at any unusual request. Use it only once per call, because splitting again after
-        # each such request would take quadratic time.
+        # The fast path splits the rest of the buffer at CRLF, and parses until it meets an unusual
+        # request. Try it at most once for each buffer. Splitting again after every unusual request
+        # would take quadratic time.
         may_split = len(buffer) <= min(_SPLIT_BYTES_MAX, self._request_bytes_max)
         while at < len(buffer):
             start = at
@@ -334,8 +334,9 @@ def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) ->
             left_bytes -= len(reply.data)
             parts.append(reply.data)
         elif isinstance(reply, (list, dict)):
-            # Encoding an array or map is costly, and is wasted if the replies turn out to be too
-            # large. So at the first such reply, check the total size of all replies.
+            # This function returns b"" if the replies are long in total, and the costly encoding of
+            # an array or map would then be wasted. So check the total size before encoding the
+            # first array or map.
             if not is_measured and sum(map(result_size_bytes, results)) > _SHORT_BYTES_MAX:
                 return b""
             is_measured = True
@@ -509,10 +510,10 @@ def _encode_each(items: Sequence[Any], protocol: int, slot: int) -> list[bytes]:
 def _interleaved_columns(
     items: Sequence[Any], period: int, protocol: int, slot: int
 ) -> list[_Column]:
-    """Encode ``items`` in groups of ``period``, and return one column for each encoded part.
+    """Like ``_columns``, for a flat list of records that have ``period`` fields each.
 
-    For a map, ``period`` is 2. The columns for all keys then come first, and those for all values
-    follow.
+    For a map, ``period`` is 2, and ``items`` is [key, value, key, value, ...]. The result is the
+    keys' columns, followed by the values' columns.
     """
     columns = []
     for at in range(period):
@@ -578,7 +579,7 @@ def _utf8(text: str) -> bytes:
     return text.encode("utf-8", "backslashreplace")  # never fails, not even for lone surrogates
 
 
-# The code for NoPrimaryError that clients without cluster support understand.
+# The error code that replaces CLUSTERDOWN and MOVED for clients without cluster support.
 LOADING: Final = "LOADING"
 
 # The exception that the client library raises, by error code; BadRequestError for any other.
@@ -705,7 +706,8 @@ class ReplyParser(Parser):
         items, missing = replies, len(parts)
         if self._open:
             inner = self._open[-1]
-            # Leave the aggregate's last element to the general path, which closes the aggregate.
+            # If an array or map is being parsed, stop before its last element. Only the general
+            # parser can finish the array or map.
             items, missing = inner.items, inner.missing - 1
         full = len(items) + missing
         taken, last = 0, len(parts) - 1  # the last part has no CRLF

@@ -1,4 +1,4 @@
-"""The slot map of the store, such as a Redis Cluster, to which this cluster's keys were migrated."""
+"""After a migration to another store, such as a Redis Cluster: which node has which hash slots."""
 
 from __future__ import annotations
 

@@ -2,16 +2,20 @@
 
 Only FAILOVER_TIMEOUT_S and KEEPALIVE_S can be changed by settings.
 
-Most of these timeouts protect a *job*: an element that a worker has popped with a blocking command.
-``kv-proxy`` and ``kvstore.redis`` send their requests in a *batch session*, which makes retries
-safe. The cluster keeps a copy of a job until such a client confirms it with ONCE ACK. The client
-uses the job only after it gets the reply to that ACK.
+Most of these timeouts keep a blocking pop, such as BLPOP, from losing its element. For ``kv-proxy``
+and ``kvstore.redis``, a pop works like this:
 
-One case can still lose a job. The cluster applies the ACK, but an outage keeps the reply from the
-client until its session has expired (BATCH_SESSION_TTL_S).
+1. The client pops an element. The cluster keeps a copy in the client's *batch session*, the record
+   that makes the client's retries safe.
+2. The client confirms that it has the element, with the command ONCE ACK. If it does not, the
+   cluster requeues the element.
+3. The client uses the element only after it gets the reply to that ACK.
 
-The job of an ordinary Redis client has no timeout here. If it does not reach the client, it is put
-back when ``tcp-keepalive`` ends the connection.
+One case can still lose an element. The cluster applies the ACK, but an outage keeps the reply from
+the client until its session has expired (BATCH_SESSION_TTL_S).
+
+No timeout here applies to ordinary Redis clients. If an element does not reach such a client, the
+node requeues it when ``tcp-keepalive`` ends the connection.
 
 The assertions below check the order of these timeouts. ``tests/kvstore/protocol/test_timeouts.py``
 checks it for timeouts in modules that can't import each other.
@@ -21,16 +25,17 @@ from __future__ import annotations
 
 from typing import Final
 
-# A batch session, which lets a client retry its requests safely, is dropped this long after its
-# last command. The session has a copy of the element that the client last popped, so that element
-# can't be requeued later. All nodes must use the same value, so a change must be tied to a new
-# cluster level (``kvstore/version.py``).
+# The cluster drops a client's session this long after the client's last command. From then on, the
+# client can neither retry its earlier requests safely, nor requeue the element that it last popped.
+#
+# All nodes must use the same value. Changing it needs a new feature level in
+# ``kvstore/version.py``.
 BATCH_SESSION_TTL_S: Final = 600
-# How long a client retries ONCE NACK, which puts a popped element back into its queue. After this
-# time the cluster has dropped the client's session, and with it the copy of the element.
+# How long a client keeps trying to put a popped element back into its queue. Trying longer is
+# useless: the cluster's copy of the element expires with the client's session.
 REQUEUE_S_MAX: Final = BATCH_SESSION_TTL_S
-# How often the proxy renews a session while an element that the session has popped is still on its
-# way to a worker. If the session expired, the element could not be requeued.
+# How often the proxy renews a session while it is still delivering a popped element. If the
+# delivery fails, the proxy needs that session to requeue the element.
 SESSION_RENEWAL_S: Final = BATCH_SESSION_TTL_S // 10
 
 FAILOVER_TIMEOUT_S: Final = 30.0  # how long a client searches for a node by default
@@ -39,10 +44,11 @@ KEEPALIVE_S: Final = 300  # the default of ``tcp-keepalive``, as in Redis
 # How long a client may stall in the middle of sending a request or reading a reply.
 STALL_S: Final = 60
 
-# The manual promises that if a worker is lost, the element that it popped is back in its queue
-# within POP_RETURN_S. To keep that promise, a node waits only POP_TIMEOUT_S for a client's ONCE
-# ACK, and then requeues the element. For a large element, the timeout restarts whenever the client
-# reads more of it.
+# The manual promises that if a client dies during a blocking pop, the element is back in its queue
+# within this time.
+#
+# To keep that promise, a node requeues the element if the client has not confirmed it within
+# POP_TIMEOUT_S. For a large element, that timeout restarts whenever the client reads more of it.
 POP_RETURN_S: Final = 60
 POP_TIMEOUT_S: Final = POP_RETURN_S - 5
 CLIENT_CHECK_INTERVAL_S: Final = 1.0  # how often a node checks the timeouts of its clients
@@ -50,14 +56,14 @@ CLIENT_CHECK_INTERVAL_S: Final = 1.0  # how often a node checks the timeouts of 
 # This covers a round trip, a delayed ACK of up to 0.5 s (RFC 1122), and a retransmission.
 FINAL_ACK_WAIT_S: Final = 2.0
 
-# During a network outage, Linux retransmits a reply after about 26 s, and again after 52 s. Don't
-# requeue a popped element before that second attempt, which may still deliver it to the worker.
+# During a network outage, Linux retransmits the reply to a BLPOP after about 26 s, and again after
+# 52 s. The second attempt may still reach the client, so don't put the element back before it.
 assert POP_TIMEOUT_S > 52
 assert POP_TIMEOUT_S + 2 * CLIENT_CHECK_INTERVAL_S + FINAL_ACK_WAIT_S < POP_RETURN_S
-# If a client's node fails right after a pop, the client must find another node and send ONCE ACK
-# before the element is requeued.
+# A node may fail right after a client's blocking pop. The client needs time to find another node
+# and confirm the pop there, before the cluster puts the element back.
 assert FAILOVER_TIMEOUT_S < POP_TIMEOUT_S
-# After a blocking pop, the proxy must renew its batch session before the session expires, or the
-# element could not be requeued. In the worst case, the first renewal comes after three delays: a
-# failover during ONCE ACK, the renewal interval, and another failover.
+# The proxy can undo a blocking pop only while its session exists, so it must renew the session in
+# time. In the worst case, three delays come first: a failover while it confirms the pop, the
+# renewal interval, and another failover.
 assert FAILOVER_TIMEOUT_S + SESSION_RENEWAL_S + FAILOVER_TIMEOUT_S < BATCH_SESSION_TTL_S

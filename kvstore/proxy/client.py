@@ -13,18 +13,17 @@ the proxy notices that only if it reads on to the EOF.
 
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
 
-Rule 4: a client that has closed its side still gets the replies that are due. But it may have timed
-out, and sent its requests again on a new connection. So the proxy does not retry them on another
-node, and does not let a command such as BLPOP keep waiting. Other clients' requests wait for its
-writes: see ``write_barrier.py``.
+Rule 4: a client that has sent EOF still gets the replies that are due. But it may have timed out,
+and sent its requests again on a new connection. So the proxy does not retry them on another node,
+and does not let a command such as BLPOP keep waiting. To keep the requests of both connections in
+order, all other clients wait until this client's writes have ended (``write_barrier.py``).
 
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. If it closed in the middle,
 a library would send the whole pipeline again.
 
-Rule 6: ``kvstore/system/keepalive.py`` decides when a client's host is gone. A client that stops
-sending in the middle of a request, or stops reading a reply, is closed after STALL_S, as at a node.
-Exempt are a subscriber with unread messages, and a client that has yet to receive an element from a
-blocking pop.
+Rule 6: a client is closed after STALL_S if it stops in the middle of sending a request or reading a
+reply. This timeout does not apply to a subscriber with unread messages, or while the reply to a
+blocking pop is on its way. ``kvstore/system/keepalive.py`` decides when a client's host is gone.
 """
 
 from __future__ import annotations
@@ -70,16 +69,16 @@ from kvstore.system.keepalive import (
 # The proxy normally stops reading from a client that has this much unparsed input.
 INPUT_BYTES_MAX: Final = 128 * 1024
 # The most input that the proxy buffers for all clients together, while their requests cannot be
-# passed on. The proxy stops reading from a client whose buffer is as large as the unused rest of
-# this budget. So no client can take more than half.
+# passed on. One client can take at most half: the proxy stops reading from a client that has
+# buffered as much as is still free.
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024
-# How long a closing connection waits for the application to read its last replies. It waits equally
-# long for a connection to a node, if it still has requests to send.
+# When the proxy closes a client, it waits this long for the client to read its last replies. If the
+# client still has unsent requests, the proxy waits just as long to reach a node.
 LINGER_S: Final = 2.0
 # Before the proxy closes a connection in the middle of a pipeline that writes, it waits this long
 # for the rest of the pipeline.
 PIPELINE_END_S: Final = 5.0
-_CHUNK_BYTES: Final = 64  # the memory overhead of one chunk of input or one request
+_CHUNK_BYTES: Final = 64  # the estimated memory overhead of each buffered request or piece of input
 _POP_AT_EXIT: Final = "kv-proxy stops, and a popped element has not reached its host"
 _NAME: Final = itemgetter(0)  # gets the command name of a request
 
@@ -99,22 +98,22 @@ class ProxyClient(asyncio.Protocol):
         self._queued_bytes = 0
         self._deliveries = Deliveries()
         self._transit_watch = TransitWatch()
-        # True while the fast path applies: requests can go straight to the upstream, and replies
-        # straight to the application.
+        # True while nothing is queued or held back in the proxy. Requests can then go straight to
+        # the node, and replies straight to the application.
         self._is_ordinary = False
         self._is_output_full = False  # the socket has not accepted all that was written
         self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when the state changed from OPEN to ENDING
         self._is_at_eof = self._is_lost = False
-        # A client that still accepts output after its EOF has only half-closed.
-        # ``_check_is_reading`` detects that with this pair: the bytes written up to its last call,
-        # and how many of its calls have seen new output.
+        # Used by ``_check_is_reading`` to find out whether a client still reads after its EOF. The
+        # pair is (bytes written as of the last check, number of checks that found new bytes
+        # written).
         self._written_at_eof = 0, 0
         # When the proxy last checked that the client's host answers TCP keepalive probes. None
         # until the client sends a blocking command.
         self._host_checked_s: float | None = None
-        # Set when no node could be reached: the error reply for each remaining request of the
-        # pipeline, and the time at which to stop answering and close.
+        # None unless the proxy has given up on reaching a node. Then it is (error reply, deadline).
+        # Each further request gets that error reply, and at the deadline the connection is closed.
         self._refusal: tuple[bytes, float] | None = None
         # The number of bytes transferred so far, and when that number last changed.
         self._progress: tuple[int, float] | None = None
@@ -166,7 +165,7 @@ class ProxyClient(asyncio.Protocol):
         return self._writer.must_wait()
 
     def _advance(self) -> None:
-        """Send as many requests as possible, and close the connection if it has finished."""
+        """Send as many requests as possible. Finish a close if nothing is left to answer."""
         self._watch()
         while not (self._state is FINISHED or self._is_output_full) and self._step():
             pass
@@ -187,7 +186,10 @@ class ProxyClient(asyncio.Protocol):
             self._regulate_reading()
 
     def _step(self) -> bool:
-        """Send or parse some requests. Return False if nothing can be done now."""
+        """Pass on the next parsed requests, or parse more input if there are none.
+
+        Returns False if no progress is possible now.
+        """
         backlog = self._backlog
         if not backlog:
             return self._parse()
@@ -212,13 +214,13 @@ class ProxyClient(asyncio.Protocol):
         return True
 
     def _is_between_replies(self) -> bool:
-        """Whether the proxy may send a reply of its own, as none from the node must come first."""
+        """Whether the proxy may write its own reply now, without overtaking one from the node."""
         return not (self.upstream.session.awaits_reply or self.upstream.relay.long_frame_head)
 
     def _must_send_alone(self) -> bool:
         """Whether the next request must be sent by itself, and not in a pipeline.
 
-        That is so until the client has logged in, and after CLIENT REPLY SKIP, for example.
+        For example, requests are sent one by one until the client has logged in.
         """
         upstream = self.upstream
         return not upstream.session.is_logged_in or self._special.is_exclusive
@@ -252,7 +254,8 @@ class ProxyClient(asyncio.Protocol):
     def _protocol_error(self) -> str | None:
         """Return the error for a malformed or oversized request, if there is one.
 
-        It ends the connection once all earlier requests are answered.
+        The caller answers all earlier requests first, then sends this error and closes the
+        connection.
         """
         limit_bytes = self._request_limit_bytes()
         if self._scanner.announced_bytes > limit_bytes and self.upstream.is_ready:
@@ -287,8 +290,8 @@ class ProxyClient(asyncio.Protocol):
     def _waited_s(self, time_s: float) -> float:
         """Return how long the client's current request has been held up.
 
-        Either the node is silent, or the request waits until a disconnected client's last write is
-        settled.
+        The request waits either for a silent node, or for the unanswered write of another client
+        that has disconnected.
         """
         held_s = self._writer.held_s
         return self.upstream.silent_s(time_s) if held_s is None else time_s - held_s
@@ -312,9 +315,9 @@ class ProxyClient(asyncio.Protocol):
     def _write(self, data: bytes) -> None:
         if data:
             self._transport.write(data)
-            # A closing transport discards the data, so do not count it as written. If the data is
-            # the reply to a blocking pop, the element would seem delivered, and would not be
-            # requeued.
+            # A closing transport discards the data, so do not add it to ``written_bytes``.
+            # Otherwise a discarded reply to BLPOP would look delivered, and the proxy would not put
+            # the popped element back.
             if self._is_ordinary or not self._transport.is_closing():
                 self._deliveries.written_bytes += len(data)
 
@@ -343,7 +346,7 @@ class ProxyClient(asyncio.Protocol):
     # ---- The end ----
 
     def end_input(self) -> None:
-        """Accept no further pipeline, and close once the received requests are answered."""
+        """Begin to close: let the client finish its current pipeline, answer it, then close."""
         time_s = now_s()
         if self._state is OPEN:
             self._transition("end")
@@ -363,8 +366,8 @@ class ProxyClient(asyncio.Protocol):
     def stop(self) -> None:
         """Close for a shutdown, as soon as the client's requests are answered and delivered.
 
-        Do not wait for a subscriber that is behind with its messages, because it will miss the
-        later ones anyway.
+        A slow subscriber is closed without waiting for it to read its messages. The shutdown makes
+        it miss messages in any case.
         """
         is_behind = self._is_output_full or bool(self._undelivered_bytes())
         is_overdue = self._state is not OPEN and now_s() >= self._ending_s + PROMPT_S
@@ -383,16 +386,16 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _only_listens(self) -> bool:
-        """Whether the client only waits for pushed messages, such as those of pub/sub.
+        """Whether the client is a subscriber or similar listener, with no important reply due.
 
-        False if a write is unanswered, or the reply to a blocking pop has yet to arrive.
+        The important replies are those to a write or to a blocking pop.
         """
         is_owed = self.upstream.session.is_in_write or self._deliveries
         return self.upstream.relay.is_listening and not is_owed
 
     @property
     def is_slow_to_stop(self) -> bool:
-        """Whether stopping this client will take long, as it waits for a node or reads slowly."""
+        """Whether this client would delay a shutdown, by reading slowly or waiting for a node."""
         session = self.upstream.session
         is_waiting = session.awaits_reply and self._waited_s(now_s()) >= PROMPT_S
         if self._only_listens or (is_waiting and self._is_blocked()):
@@ -405,8 +408,8 @@ class ProxyClient(asyncio.Protocol):
     def eof_received(self) -> bool:
         self._is_at_eof = True
         self._watch()
-        # The client's FIN also acknowledges the data that it has received. So check again which
-        # replies to blocking pops have reached the client.
+        # The TCP packet that carries the EOF also acknowledges what the client has received. So
+        # check again whether our replies to BLPOP and the like have arrived.
         self._settle_pops()
         upstream = self.upstream
         upstream.may_resume = False
@@ -439,7 +442,7 @@ class ProxyClient(asyncio.Protocol):
     def _is_only_waiting(self) -> bool:
         """Whether the client is only waiting in a blocking pop, and so can be closed at once.
 
-        Nothing is lost by that, because the element goes to another client.
+        Closing loses no data: anything that is pushed to the queue goes to another client.
         """
         session = self.upstream.session
         return session.is_popping and (self._is_at_eof or session.is_blocked)
@@ -497,9 +500,9 @@ class ProxyClient(asyncio.Protocol):
     def close_at_exit(self) -> None:
         """Close at once, because the proxy exits.
 
-        The reply to a blocking pop may still be in the socket's send buffer. Normally a TCP reset
-        discards that reply, and the proxy requeues the element. If no node is available to requeue
-        it, close without a reset, so that the kernel keeps trying to deliver it.
+        The reply to a blocking pop may still be in the socket's send buffer. If a node is
+        available, discard the reply with a TCP reset, and requeue the element. Otherwise close
+        without a reset, so that the kernel keeps trying to deliver the reply.
         """
         if self._deliveries and not self._shared.is_ready:
             self._transport.abort()
@@ -521,13 +524,13 @@ class ProxyClient(asyncio.Protocol):
     # ---- For the watchdog ----
 
     def _watch(self) -> None:
-        """Have the watchdog, the proxy's periodic timer, check this client until it is idle."""
+        """Have the proxy's timer check this client for timeouts, until the client is idle."""
         if not self._is_lost:
             self._shared.watched.clients[self] = None
 
     @property
     def needs_checks(self) -> bool:
-        """Whether ``check`` may have work to do, now or later, even without further traffic."""
+        """Whether the proxy's timer must keep calling ``check``, since the client is not idle."""
         is_ending = self._state is not OPEN or self._refusal is not None
         has_output = self._is_output_full or self._deliveries or self._transit_watch.has_suspended
         return bool(is_ending or has_output or self._has_unsent_input() or self.upstream.is_waiting)
@@ -577,9 +580,9 @@ class ProxyClient(asyncio.Protocol):
             self.close_at_exit()
         else:
             deliveries.renew_sessions(shared, undelivered_bytes, time_s)
-            # A Unix socket has no acknowledgments. Whether the client has read a blocking pop's
-            # reply shows only when it closes the socket. So keep tracking the popped elements until
-            # then.
+            # Forget the popped elements that TCP has acknowledged. A Unix socket has no
+            # acknowledgments, so keep its elements until the client closes the socket. Only then
+            # can the proxy tell whether the client has read them.
             if self._socket.family != socket.AF_UNIX:
                 deliveries.settle(undelivered_bytes)
 
@@ -611,9 +614,9 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _may_stall(self) -> bool:
-        """Whether the client is exempt from the timeout for clients that stop sending or reading.
+        """Whether the client may stop sending or reading without being closed after STALL_S.
 
-        Exempt are a client that has yet to receive the reply to a blocking pop, and a subscriber
+        A client may do so while the reply to its blocking pop is on the way. So may a subscriber
         with unread messages.
         """
         if self._deliveries.is_in_transit(self._undelivered_bytes()):
@@ -628,17 +631,16 @@ class ProxyClient(asyncio.Protocol):
         """
         (last_bytes, count), written_bytes = self._written_at_eof, self._deliveries.written_bytes
         self._written_at_eof = written_bytes, count + (written_bytes > last_bytes)
-        # The client counts as reading once three calls have each seen new output. Two are not
-        # enough: both writes may have happened before a closed client's TCP reset could arrive.
+        # Require three checks that each found new output written. Two are not enough: both writes
+        # may have happened before a closed client's TCP reset could arrive.
         if self._written_at_eof[1] > 2:
             self._writer.on_reading()
 
     def _is_blocked(self) -> bool:
         """Whether the request in flight is a blocking command that may never be answered.
 
-        A closing connection waits only briefly for such a request. WAIT and WAITAOF normally end
-        without another client's help, so they are worth waiting for. They count here only if the
-        client has closed its side.
+        A closing connection waits only briefly for such a request. For WAIT and WAITAOF the result
+        is False unless the client has sent EOF, because they normally end by themselves.
         """
         session = self.upstream.session
         if not session.in_flight or session.state.transaction:
@@ -664,8 +666,8 @@ class ProxyClient(asyncio.Protocol):
 def _remote_address(transport: asyncio.BaseTransport) -> str:
     """Return the application's address if it is on another host, or else "".
 
-    As at a node, a client is local if it uses a Unix socket, a loopback address, or the same IP
-    address that it has connected to.
+    A client is local if it uses a Unix socket or a loopback address, or if both ends of the
+    connection have the same IP address. Nodes use the same rule.
     """
     there, here = (transport.get_extra_info(name) for name in ("peername", "sockname"))
     if not isinstance(here, tuple):  # a Unix socket

@@ -11,8 +11,9 @@ class ClientState(IntEnum):
     """The stages of closing a client's connection. A client only moves forward through them."""
 
     OPEN = auto()
-    # The connection is about to be closed: the client has sent EOF, it has missed a pushed message,
-    # or the proxy is stopping. The rest of the current pipeline is still accepted.
+    # The proxy has decided to close the connection, but still reads the rest of the client's
+    # pipeline. The reason is an EOF from the client, a lost Pub/Sub or other pushed message, or a
+    # shutdown.
     ENDING = auto()
     DRAINING = auto()  # no more input is accepted, but received requests are answered
     FINISHED = auto()  # all that is left is to close the socket

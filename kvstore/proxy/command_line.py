@@ -119,8 +119,9 @@ def _port(text: str) -> int:
 def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFiles | None]:
     """Return the cluster and its TLS files, if any. Flags override environment variables.
 
-    The proxy has no use for a login or a database in the endpoints. It refuses them in the flag,
-    but only warns about them in KV_ENDPOINTS, which other tools read too. Raises ValueError.
+    The proxy does not use a user, password or database in the nodes' URLs. In ``--endpoints`` they
+    are an error. In KV_ENDPOINTS, which other tools read too, they only cause a warning. Raises
+    ValueError.
     """
     is_flag = args.endpoints is not None
     name = "--endpoints" if is_flag else ENDPOINTS_VARIABLE
@@ -142,8 +143,9 @@ def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFile
         raise ValueError("--tls-key needs --tls-cert")
     has_tls = files.authority or args.tls_cert or "rediss://" in text.lower()
     nodes = dict.fromkeys(shared_node(each.address) for each in endpoints)
-    # If a client certificate is set but TLS is off, keep the certificate, and switch to TLS if a
-    # node demands it. Configurations written for 0.9.0 and earlier set only KV_TLS_CERT to get TLS.
+    # Return the TLS files even with TLS off, if they include a client certificate. The proxy then
+    # turns TLS on if a node demands it. This keeps configurations for 0.9.0 and earlier working,
+    # which set only KV_TLS_CERT to get TLS.
     files = replace(files, is_on=bool(has_tls))
     return DiscoveringCluster([*nodes]), files if has_tls or certificate else None
 
@@ -225,8 +227,8 @@ async def _run(
         text = "%s has no effect: the proxy loads changed TLS files by itself (SIGTERM stops it)"
         loop.add_signal_handler(number, log.info, text, number.name)
     with ExitStack() as stack:
-        # Block the signals again on exit, because closing the loop restores their default action,
-        # which kills the process.
+        # Unblock the signals now that they have handlers, and block them again on exit. Closing the
+        # loop removes the handlers, and an unblocked signal would then kill the process.
         mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, OTHER_SIGNALS)
         stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         stack.callback(proxy.close_listeners)

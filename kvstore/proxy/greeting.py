@@ -20,19 +20,22 @@ DEAD_HOST_S: Final = 2 * KEEPALIVE_S
 
 
 class Greeting(NamedTuple):
-    """A node's reply to ONCE PROXY, the first request on each connection."""
+    """A node's limits and status, as it reports them when the proxy connects (ONCE PROXY)."""
 
     token: bytes
     request_bytes_max: int
     is_logged_in: bool
     is_serving: bool
     dead_host_s: int  # a client whose host is silent this long is gone: twice ``tcp-keepalive``
-    # Whether the node would log in a new connection from this client without AUTH.
+    # Whether the node would accept a new connection from this client without a password.
     admits_newcomers: bool
 
 
 def greeting_request(remote_address: str = "") -> bytes:
-    """Return the request ONCE PROXY, with the application's address if it is on another host."""
+    """Return the first request that the proxy sends on a new connection to a node.
+
+    ``remote_address`` is the application's address, or "" if it runs on the proxy's host.
+    """
     if remote_address:
         return pack(b"ONCE", b"PROXY", remote_address.encode())
     return pack(b"ONCE", b"PROXY")
@@ -57,8 +60,8 @@ def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> G
             raise ReplyError(f"ERR kv-proxy: {node} speaks TLS: start kv-proxy with --tls-ca")
         case ReplyError() if error_kind(reply) is not ErrorKind.UNKNOWN_SUBCOMMAND:
             raise reply
-        # A node before 0.9.0 cannot be told that the client is on another host. The node would
-        # trust the client as much as the proxy's host, so refuse the client. Remote clients must
+        # Refuse a remote client if the node is older than 0.9.0. Such a node sees only the proxy's
+        # address, so it might admit the client without a password. Remote clients must
         # authenticate: see guarantee G10 in README.md.
         case ReplyError() if is_remote:
             raise ReplyError("DENIED kv-proxy serves other hosts only with nodes of 0.9.0 or newer")

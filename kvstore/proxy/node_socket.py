@@ -89,7 +89,7 @@ class NodeSocket(asyncio.Protocol):
         return failure_of_os_error(error)(f"{self.node}: {text or 'no answer'}")
 
     def write(self, data: bytes | memoryview) -> None:
-        """Send all of ``data``. After a failure, the next read fails."""
+        """Send all of ``data``. A connection error is raised by the next read, not here."""
         if self._transport is not None and self._failure is None:
             # If the socket takes only part of the data, asyncio slices off the rest. A memoryview
             # avoids a copy there.
@@ -99,8 +99,8 @@ class NodeSocket(asyncio.Protocol):
         """Return the next reply, decoded. Raises a LinkError on a failure or an error reply."""
         assert self._frames is not None
         loop = asyncio.get_running_loop()
-        # Do not use ``asyncio.timeout``. After this process has been suspended, that would raise a
-        # timeout even if the reply is already waiting in the socket.
+        # Use a timer instead of ``asyncio.timeout``. After the process has been suspended,
+        # ``asyncio.timeout`` would raise even if the reply is already waiting in the socket.
         if not self._frames and self._failure is None:
             self._waiter = loop.create_future()
             timer = loop.call_later(timeout_s, self._wake)
@@ -128,7 +128,7 @@ class NodeSocket(asyncio.Protocol):
         return await self.read(timeout_s)
 
     def hand_to(self, handler: FrameHandler) -> None:
-        """Give the handler all replies and messages that are queued, and all further ones."""
+        """Pass all replies and messages to ``handler.on_frames``, starting with queued ones."""
         frames = [*self._messages, *(self._frames or ())]
         self._messages, self._frames, self._handler = [], None, handler
         handler.on_frames(frames, self._scanner)
@@ -261,7 +261,7 @@ class Connector:
         except ValueError as error:
             log.warning("keeping the old TLS files: %s", error)
         except OSError:
-            return  # a file is being replaced, so try again next time
+            return  # a TLS file is probably being replaced, so try again next time
 
     async def connect(
         self, node: KnownNode, make: Callable[[], asyncio.Protocol]

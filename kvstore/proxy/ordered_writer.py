@@ -1,7 +1,7 @@
-"""``OrderedWriter``: delays a client's requests while another has left a write unanswered.
+"""``OrderedWriter``: delays a client's requests until disconnected clients' writes have ended.
 
-A library that times out reconnects and goes on. Its old write must not take effect after its later
-requests.
+When a write times out, a Redis library closes the connection and goes on with a new one. The
+timed-out write must not take effect after the requests on the new connection.
 """
 
 from __future__ import annotations
@@ -20,46 +20,45 @@ log = logging.getLogger(__name__)
 
 
 class OrderedWriter:
-    """One client's interface to the ``WriteBarrier``.
+    """Keeps one client's requests from overtaking the writes of disconnected clients.
 
-    A client may disconnect before its write is answered, and go on using a new connection. Its old
-    write must not take effect after its new requests. So all clients' reads and writes wait until
-    that write has finished or been cancelled. This class makes its own client wait, and tells the
-    barrier when its own client leaves a write behind.
+    An application may disconnect before its write is answered, and go on with a new connection. So
+    all clients' reads and writes wait until that write has finished or been cancelled.
+
+    The shared ``WriteBarrier`` tracks those writes. This class makes one client wait for them, and
+    reports when that client itself disconnects with a write unanswered.
     """
 
     __slots__ = ("_end", "_has_left", "_passed_at", "_shared", "_upstream", "held_s")
 
     def __init__(self, shared: Shared, upstream: Upstream, end: Callable[[], None]) -> None:
-        """``end`` closes the application's connection."""
         self._shared, self._upstream = shared, upstream
         # Closes the application's connection. None once that connection is closed.
         self._end: Callable[[], None] | None = end
         # When ``WriteBarrier`` began to hold back this client's requests, or None if it does not
         # hold them.
         self.held_s: float | None = None
-        # The session's ``sent_count`` when ``WriteBarrier`` last let this client through. While the
-        # count is still the same, the client has not sent its requests yet, and need not wait
-        # again.
+        # The session's ``sent_count`` when this client's held requests were last released. If the
+        # count is unchanged, those requests are not sent yet, and must not be held a second time.
         self._passed_at = -1
         self._has_left = False
 
     @property
     def is_at_barrier(self) -> bool:
-        """Whether ``WriteBarrier`` holds this client's requests, or has only just released them.
+        """Whether this client has requests that are held back, or released but not yet sent.
 
-        No further request may be queued until the released ones are sent. It would go out with
-        them, and so overtake the write of any client that has disconnected in the meantime.
+        The caller must not queue another request while this is True. The new request would be sent
+        along with the released ones, and skip its own wait for disconnected clients' writes.
         """
         session = self._upstream.session
         is_passing = self._passed_at == session.sent_count and bool(session.queued)
         return is_passing or self.held_s is not None
 
     def must_wait(self) -> bool:
-        """Whether the queued requests must wait until a disconnected client's write is settled.
+        """Whether the queued requests must wait for a disconnected client's unanswered write.
 
-        That client may be this one, on an earlier connection, so its write must come first. If the
-        requests must wait, ``pass_barrier`` sends them later.
+        That write must come first, because it may be from the same application, before a reconnect.
+        If the requests must wait, ``pass_barrier`` sends them later.
         """
         barrier, session = self._shared.barrier, self._upstream.session
         if self._passed_at == session.sent_count:
@@ -71,8 +70,8 @@ class OrderedWriter:
     def on_left(self, waited_s: float) -> None:
         """Record that this client has disconnected before its write was answered.
 
-        Other clients' requests then wait for that write, because the same application may have
-        reconnected and must not overtake it.
+        All other clients then wait for that write. Any of them may be the same application after a
+        reconnect, and its requests must stay in order.
         """
         if self._end is None:
             return
@@ -89,14 +88,14 @@ class OrderedWriter:
             )
 
     def on_reading(self) -> None:
-        """Undo ``on_left``, because the client turns out to be still reading its replies.
+        """Record that this client, which seemed to have disconnected, still reads its replies.
 
-        It has only half-closed the connection, so other clients need not wait for its writes.
+        It has only half-closed the connection. So other clients can stop waiting for its writes.
         """
         self._shared.barrier.remove_leaver(self)
 
     def close(self) -> None:
-        """Remove this client from ``WriteBarrier``, and have any unanswered write of it cancelled.
+        """Stop tracking this client, and arrange to cancel its unanswered write, if it has one.
 
         Otherwise that write could still execute after later requests. Call this just before closing
         the client's connection to the node.
@@ -108,7 +107,7 @@ class OrderedWriter:
             barrier.fence_soon(partial(own_requests.fence, self._shared, session.state.logins))
 
     def check(self, time_s: float) -> None:
-        """Answer this client's requests with errors if ``WriteBarrier`` has held them too long."""
+        """Fail this client's requests if they have waited too long for another client's write."""
         waited_s = time_s - (time_s if self.held_s is None else self.held_s)
         if waited_s:
             self._shared.barrier.end_first_leaver_if_silent()
@@ -119,10 +118,10 @@ class OrderedWriter:
     # ---- For the barrier ----
 
     def pass_barrier(self, *, is_fenced: bool) -> None:
-        """Send the requests that ``WriteBarrier`` has held back.
+        """Send this client's requests, which have waited for disconnected clients' writes.
 
-        ONCE FENCE is sent first, which cancels the unanswered writes of closed connections. Set
-        ``is_fenced`` to skip it if another client has already sent it.
+        Any of those writes that are still unanswered are cancelled first, with the command ONCE
+        FENCE. ``is_fenced`` means that another client has already cancelled them.
         """
         session = self._upstream.session
         self.held_s, self._passed_at, session.is_fenced = None, session.sent_count, is_fenced

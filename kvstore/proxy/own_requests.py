@@ -32,10 +32,10 @@ async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
 
 
 async def fence(shared: Shared, logins: list[bytes]) -> None:
-    """Keep the unanswered writes of closed connections from executing later.
+    """Cancel the unanswered writes of closed connections, so that they can't execute later.
 
-    The request ONCE FENCE does that. Every connection sends it automatically before its next
-    request, so this function only has to send a no-op.
+    The proxy's connections send the cancelling command (ONCE FENCE) automatically, in front of any
+    request. This function sends a no-op request to trigger that.
     """
     await ask(shared, logins, _NO_OPERATION)
 

@@ -47,9 +47,9 @@ from kvstore.failover.handshakes import HANDSHAKES_MAX
 from kvstore.proxy.pool_rules import KeepReason, Profile
 
 IDLE_S: Final = 10.0
-# The initial limit on how many connections a group opens at the same time. With more, their TLS
-# handshakes would compete and delay the first connection. With only one, an attempt that hangs
-# would stall the whole group.
+# How many connections the pool opens in parallel, at first, for clients with the same settings.
+# With more, their TLS handshakes would compete and delay the first connection. With only one, an
+# attempt that hangs would stall all those clients.
 DIALS_MIN: Final = 2
 # How long the pool waits before it tries to connect again after a failure. If the node refused the
 # password, the pool does not try again.
@@ -89,10 +89,11 @@ class Borrower(Protocol):
 
 
 class Anchor(Protocol):
-    """A connection that is never lent, and represents all clients with one login at the node.
+    """An idle connection that the proxy keeps for each login, to notice when the user is killed.
 
-    An idle client may have no connection that ACL DELUSER or CLIENT KILL USER could close. These
-    commands close the anchor instead, and the proxy then closes the clients with that login.
+    With a pool, an idle client has no connection to a node, so ACL DELUSER and CLIENT KILL USER
+    can't close it. These commands close the anchor instead, and the proxy then closes the clients
+    with that login. An anchor is never lent to a client.
     """
 
     @property
@@ -112,11 +113,11 @@ class Group:
     def __init__(self, profile: Profile, state: ConnectionState) -> None:
         self.profile, self.state = profile, state
         self.members: dict[Borrower, None] = {}  # all clients that share these connections
-        # Whoever holds one of the shared connections: a client, or a ``_Spare`` if no client has
-        # it.
+        # The current holder of each shared connection. It is a client, or a placeholder
+        # (``_Spare``) for a connection that no client has.
         self.holders: dict[Borrower, None] = {}
-        # The ``holders`` whose connection is idle, so that another client may take it. The one that
-        # has been idle longest comes first.
+        # The clients and placeholders that hold an idle connection, which another client may take.
+        # The one that has been idle longest comes first.
         self.offers = OrderedDict[Borrower, None]()
         self.waiters = OrderedDict[Borrower, None]()
         self.dialers: dict[Borrower, None] = {}
@@ -125,14 +126,14 @@ class Group:
         # connection is returned, as when many workers each begin a BLPOP and so each need their
         # own.
         self.dials_max = DIALS_MIN
-        # Whether a client has returned a connection since the pool last opened one. If so,
-        # connections are being reused, and the pool need not open them any faster.
+        # Whether a client has returned a connection since the pool last opened one. If so, the pool
+        # does not raise ``dials_max``, because waiting clients will get returned connections.
         self.has_got_one_back = False
         # The client that connects first, to test whether the nodes accept this login, database and
         # options. The other clients with the same settings wait for the result.
         self.pioneer: Borrower | None = None
-        # The earliest time at which the pool may open another connection with these settings. The
-        # value is infinite until a node has accepted the settings, including the login.
+        # The earliest time at which the pool may open another connection for these clients. It is
+        # infinite until a node has accepted their login, database and options.
         self.dial_after_s = math.inf
         # Whether the node said, on the last new connection, that it admits clients without a
         # password.
@@ -169,11 +170,12 @@ class _Account:
 
     def __init__(self) -> None:
         self.groups: dict[Group, None] = {}
-        # An extra connection that lets the proxy notice CLIENT KILL USER for clients without a
-        # connection. It is opened before any client with this login gives up its connection.
+        # An extra connection with this login, which is never lent. CLIENT KILL USER closes it,
+        # which tells the proxy to close the user's idle clients. It must be open before any of
+        # those clients returns its connection to the pool.
         self.anchor: Anchor | None = None
-        # True if the nodes have refused to log ``anchor`` in. Clients then share connections
-        # without an anchor.
+        # True if the nodes have refused the login of the extra connection, ``anchor``. Pooling then
+        # goes on without that connection.
         self.is_refused = False
         self.pinged_s = -math.inf
 
@@ -187,16 +189,19 @@ class Pool:
         self.make_spare, self._make_anchor = make_spare, make_anchor
         self._groups: dict[Profile, Group] = {}
         self._accounts: dict[Login, _Account] = {}
-        # The groups of clients that ``cron`` has to check. The value is True if the group has been
-        # used since its login's ``Anchor`` connection was last pinged. ``cron`` then pings the
-        # anchor again.
+        # The groups (clients with equal settings) that ``cron`` has to check. The value is True if
+        # the group has been used since the last keepalive ping for its login, so that another ping
+        # is due.
         self.active: dict[Group, bool] = {}
         # The number of clients that have left the pool and keep a connection of their own, by
         # reason.
         self.kept_counts = Counter[KeepReason]()
 
     def find_group(self, host: str, state: ConnectionState) -> Group:
-        """Return the group of clients with this host and these settings, creating it if needed."""
+        """Return the ``Group`` that a client shares connections with, creating it if needed.
+
+        ``host`` is the application's host, or "" if it is local. ``state`` has its settings.
+        """
         profile = Profile.of(host, state)
         if (group := self._groups.get(profile)) is None:
             group = self._groups[profile] = Group(profile, state.copy_settings())
@@ -211,14 +216,14 @@ class Pool:
     # ---- Lending ----
 
     def serve(self, group: Group) -> None:
-        """Give idle connections to the longest-waiting clients, and open new ones for the rest."""
+        """Give idle connections to the longest-waiting clients. Open more if any still wait."""
         if group.is_serving:
             return
         group.is_serving = True
         try:
             while group.waiters and group.offers:
-                # Reuse the connection that was used last. If there are too many connections, the
-                # others then stay idle long enough to be closed.
+                # Take the most recently used connection. Surplus connections then stay idle, and
+                # are closed after a while.
                 holder = next(reversed(group.offers))
                 if holder.is_outdated:
                     holder.drop_connection()
@@ -247,14 +252,16 @@ class Pool:
             group.pioneer.dial()
 
     def on_accepted(self, group: Group) -> None:
-        """Record that a node has accepted the login of ``group``, so the pool may use it."""
+        """Record that a node has accepted these clients' login.
+
+        The pool may now open more connections with that login.
+        """
         group.dial_after_s, self._accounts[group.login].is_refused = -math.inf, False
 
     def on_pioneer_done(self, group: Group) -> None:
-        """Serve the clients that waited while the first client of ``group`` tried its login.
+        """Serve the clients that waited while one client tested their common login and settings.
 
-        If the node refused that login or the other settings, each waiting client connects by
-        itself, and so gets its own error.
+        If the test failed, each waiting client connects by itself, and so gets its own error.
         """
         group.pioneer = None
         self.activate(group)
@@ -269,7 +276,7 @@ class Pool:
         group.has_got_one_back = False
 
     def on_dial_failed(self, group: Group, *, is_login_refused: bool) -> None:
-        """After a failed connection attempt, open no new connection for ``group`` for REDIAL_S.
+        """After a failed connection attempt, wait REDIAL_S before the next one for ``group``.
 
         Existing connections stay in use. A refused login is not retried at all, because nodes
         throttle failed logins.
@@ -280,12 +287,11 @@ class Pool:
     # ---- Anchors ----
 
     def ensure_anchor(self, group: Group) -> bool:
-        """Open an ``Anchor`` connection for this login, unless it exists or was refused.
+        """Open the extra connection (``Anchor``) that detects CLIENT KILL USER for this login.
 
-        A node can't see a client that has lent its connection out, so CLIENT KILL USER can't close
-        that client. It closes the anchor instead, and the proxy then closes the client. Returns
-        False while the anchor is still connecting, and clients must keep their connections until
-        then.
+        Does nothing if that connection exists or was refused. Returns False while it is still
+        connecting. Until then, clients must keep their own connections, or CLIENT KILL USER would
+        miss them.
         """
         account = self._accounts[group.login]
         if account.anchor is None and not account.is_refused:
@@ -298,8 +304,8 @@ class Pool:
     def on_anchor_settled(self, login: Login) -> None:
         """Let the clients with this login share connections again.
 
-        Sharing was on hold while the login's ``Anchor`` was connecting. That attempt has now
-        succeeded or failed.
+        Sharing was on hold while the proxy opened the connection that detects CLIENT KILL USER (the
+        ``Anchor``). That attempt has now succeeded or failed.
         """
         for group in [*self._accounts[login].groups]:
             self.serve(group)
@@ -310,9 +316,10 @@ class Pool:
         self.on_anchor_settled(login)
 
     def restart_anchor(self, login: Login) -> None:
-        """Open a new ``Anchor`` for this login after the last one could not reach any node.
+        """Try again to open the connection that detects CLIENT KILL USER for ``login``.
 
-        Does so only if some client still uses the login.
+        Call this after an attempt has reached no node. Nothing is opened unless some client still
+        uses the login.
         """
         account = self._accounts[login]
         account.anchor = None
@@ -326,9 +333,9 @@ class Pool:
         """Retry failed connection attempts, close idle connections, and delete empty ``Group``s."""
         for group, was_used in [*self.active.items()]:
             if group.pioneer is not None and group.waiters:
-                # The waiters depend on the first client (``pioneer``), which tests their login. Its
-                # attempt may hang on a dead network route. So at each tick, let one waiter open its
-                # own connection.
+                # Clients are waiting while one client (``pioneer``) tests their common login. That
+                # test may hang on a dead network route. So at each tick, let one waiting client
+                # open its own connection.
                 group.waiters.popitem(last=False)[0].dial()
             self.serve(group)
             self._close_idle(group, time_s)
@@ -372,7 +379,7 @@ class Pool:
         return sum(len(group.waiters) for group in self.active)
 
     def count_pooled(self) -> int:
-        """Count the pool's connections: lent, idle, and the ``Anchor`` of each login."""
+        """Count the pool's connections, including the extra one that it keeps for each login."""
         anchors = sum(each.anchor is not None for each in self._accounts.values())
         return anchors + sum(len(group.holders) for group in self._groups.values())
 

@@ -22,25 +22,25 @@ from kvstore.proxy.upstream_states import CLOSED
 
 log = logging.getLogger(__name__)
 
-# The request that keeps an idle connection open, as (name, bytes to send). The bytes are the
-# harmless ONCE ID, because an ACL may forbid PING. The name is still PING, so that ``Session``
-# treats the request as a read, and sends it without the header that makes writes retryable.
+# The request that keeps an idle connection open, as (name, bytes to send). An ACL may forbid PING,
+# so the bytes are another harmless command, ONCE ID. The name says PING only so that ``Session``
+# treats the request as a read.
 _PING: Final[Request] = b"PING", pack(b"ONCE", b"ID")
 _NEEDS_LOGIN: Final = "NOAUTH Authentication required."
 
 
 def make_pool(shared: Shared) -> Pool:
-    """Create the connection pool, and tell it how to create a ``_Spare`` and an ``_Anchor``."""
+    """Create the connection pool, with factories for the connections that no client owns."""
     return Pool(partial(_Spare, shared), partial(_Anchor, shared))
 
 
 def _address_of(group: Group) -> str:
-    """Return the client address that ONCE PROXY reports for a shared connection, or "" if local."""
+    """Return the client address to tell the node for a shared connection, or "" if local."""
     return group.profile.host and f"{group.profile.host}:0"
 
 
 class _Spare(PooledUpstream):
-    """A pooled connection to a node that belongs to no client, and waits to be borrowed."""
+    """Holds a pooled connection while no client is using it."""
 
     is_spare = True
 
@@ -59,7 +59,11 @@ class _Spare(PooledUpstream):
         Upstream.connect(self)
 
     def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
-        """Offer a new connection for borrowing. Close it if the node sends anything unrequested."""
+        """Handle the first call, which means that the connection is open: offer it to clients.
+
+        Any later call, or any frame, is unrequested output from the node, and closes the
+        connection.
+        """
         if self not in self._group.dialers or frames:
             self.drop_connection()
         # The node now demands a password, but the clients that wait for this connection have none.
@@ -111,9 +115,9 @@ class _Anchor(Upstream):
         self._pool, self._login = shared.pool, group.login
         self.session.state.logins = group.state.logins
         self.is_starting = True
-        # The clients that were using this login when the anchor lost its connection. If it turns
-        # out that the node killed the connection, only these clients are closed, and not those that
-        # came later.
+        # The clients that were using this login when this connection was lost. If the cause turns
+        # out to be a kill, such as CLIENT KILL USER, the proxy closes only these clients. Clients
+        # that logged in later stay open.
         self._members_at_loss: list[Borrower] | None = None
         self.connect()
 
@@ -136,9 +140,10 @@ class _Anchor(Upstream):
         super().on_link_lost(failure)
 
     def _end(self, reason: str) -> None:
-        """Close the clients with this login, because the node has killed their anchor.
+        """Close all clients with this login, because the node has killed this connection.
 
-        The kill, such as CLIENT KILL USER, was meant for them too, but the node can't see them.
+        A command such as CLIENT KILL USER is meant for those clients too. But the node can't close
+        an idle pooled client, which has no connection to the node.
         """
         members = self._members_at_loss
         for member in self._pool.list_members(self._login) if members is None else members:

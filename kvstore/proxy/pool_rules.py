@@ -1,7 +1,7 @@
-"""Which requests leave a connection fit for another client of ``kv-proxy --pool``. No I/O.
+"""Decides after which requests a client of ``kv-proxy --pool`` can still share connections.
 
-The rule is cautious: a command that is not listed here makes its client keep the connection. So a
-newer node's commands are safe with an older proxy.
+After a command that is not listed here, the client keeps its connection to the node for itself. So
+a newer node's commands are safe with an older proxy. No I/O.
 """
 
 from __future__ import annotations
@@ -40,15 +40,16 @@ STATELESS: Final = KEY_READS | parse_names(
     PUBSUB ROLE SAVE SCRIPT SLOWLOG SPUBLISH TIME
     """
 )
-# The commands, and the subcommands of CLIENT, that change a connection's login, database or
-# options. Only clients with equal settings share connections, so these commands move a client to
-# another ``Group``.
+# The next two sets are the commands, and the CLIENT subcommands, that change a connection's login,
+# database or options. After one of them, a client shares connections with the clients that have its
+# new settings.
 _SETTINGS: Final = parse_names("AUTH HELLO SELECT")
 _CLIENT_SETTINGS: Final = parse_names("setinfo no-evict no-touch")
 # The subcommands of CLIENT that leave no state on the connection. MAINT_NOTIFICATIONS, which
 # redis-py sends on each connection, is among them because the node refuses it.
 _STATELESS_CLIENT_SUBCOMMANDS: Final = parse_names("getname list maint_notifications")
-# These commands leave state on the connection, but the proxy tracks it and knows when it ends.
+# These commands leave state on the connection only for a while. The connection can be shared again
+# once the transaction or WATCH has ended.
 _TRANSACTIONS: Final = parse_names("WATCH UNWATCH MULTI EXEC DISCARD")
 WAITS: Final = parse_names("WAIT WAITAOF")
 _POPS: Final = parse_names("LPOP RPOP LMPOP LMOVE RPOPLPUSH SPOP ZPOPMIN ZPOPMAX ZMPOP")
@@ -57,11 +58,11 @@ _POPS: Final = parse_names("LPOP RPOP LMPOP LMOVE RPOPLPUSH SPOP ZPOPMIN ZPOPMAX
 class KeepReason(StrEnum):
     """Why a client can't share its connection to a node. The values are labels in /metrics."""
 
-    # The client keeps its connection only until its request or transaction ends.
+    # Temporary reasons: the connection returns to the pool when the request or transaction ends.
     REQUEST = auto()
     BLOCKED = auto()
     TRANSACTION = auto()
-    # The client keeps its connection until it disconnects.
+    # Permanent reasons: the connection never returns to the pool.
     SUBSCRIPTION = auto()  # pub/sub, MONITOR or FOLLOW
     TRACKING = auto()
     NAME = auto()
@@ -82,11 +83,10 @@ _CLIENT_KEEP_REASONS: Final = {
 
 
 def find_keep_reason(request: Request, *, may_be_in_transaction: bool) -> KeepReason | None:
-    """Return why, after this request, the client needs a connection of its own for good.
+    """Return why this request stops the client from sharing connections for good, or None.
 
-    Returns None if the client can go on sharing. That includes a blocking pop outside a
-    transaction, which may time out. Its client gets its own connection later, if it does receive an
-    element.
+    A blocking pop outside a transaction returns None, because it may time out. The client leaves
+    the pool later, if the pop does return an element.
     """
     name, data = request
     if name in BLOCKING_POPS:
@@ -106,9 +106,11 @@ def find_keep_reason(request: Request, *, may_be_in_transaction: bool) -> KeepRe
 
 
 class Profile(NamedTuple):
-    """What clients must have in common to share connections."""
+    """A client's host and connection settings. Clients with equal profiles share connections."""
 
-    host: str  # the application's host if it is remote, because nodes trust remote hosts less
+    # The application's host, or "" if it is local. Clients on different hosts can't share a
+    # connection, because a node trusts a remote client less than a local one.
+    host: str
     logins: tuple[bytes, ...]
     settings: tuple[bytes, ...]  # the setup requests, such as AUTH, HELLO and CLIENT NO-TOUCH
     database: int

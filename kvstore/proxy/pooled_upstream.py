@@ -5,14 +5,16 @@ stays with the client. If a borrowed connection fails, the client opens its own 
 requests, exactly as without the pool.
 
 Rule 1: a connection is lent only while no reply is due on it, and it has no WATCH or MULTI. If a
-client leaves sooner, its connection is closed. So a reply never reaches another client.
+client disconnects before that point, its connection is closed. So a reply never reaches another
+client.
 
 Rule 2: AUTH, HELLO and SELECT need no new connection. For SELECT 3, for example, the client borrows
-a connection that is already in database 3, and sends the request there. The request changes nothing
-on that connection, but the node still checks it, including any password. If the request fails, the
-client has no right to that connection, and returns it before it sends anything else.
+a connection that is already in database 3. The request is still sent, so that the node can check
+it, which matters for a password. If the request fails, the client returns the connection before it
+sends anything else.
 
-Rule 3: a new client without a login is admitted only if the node would admit a new connection now.
+Rule 3: the node may have begun to require a password since a pooled connection was opened. So the
+proxy asks the node before it lets a new client without a login use that connection.
 
 Rule 4: a borrowed connection may lead to a node that lacks the client's Lua scripts, so the proxy
 loads them first. Before a WAIT, it tells the node that the client has written on other connections.
@@ -56,27 +58,30 @@ class PooledUpstream(Upstream):
         # Why the client has left the pool and keeps its own connection, for example after
         # SUBSCRIBE. Once this is set, this object behaves like a plain ``Upstream``.
         self._keep_reason: KeepReason | None = None
-        # A ``Group`` is the pooled clients with the same login, database and options. Around AUTH
-        # or SELECT, a client can be involved with several groups. Each of these may be None:
-        # - ``_member_of`` matches the client's current settings.
-        # - ``_holder_in`` owns the connection that the client holds.
-        # - ``_waiter_in`` has the client in its queue for a connection.
-        # - ``_pioneer_of`` waits for the client to test its login.
+        # A ``Group`` is the pooled clients with the same login, database and options. The next four
+        # fields can differ while AUTH or SELECT changes this client's settings. Each is None, or:
+        #
+        # - ``_member_of``: the group with the client's current settings.
+        # - ``_holder_in``: the group whose connection the client holds.
+        # - ``_waiter_in``: the group from which the client is waiting to get a connection.
+        # - ``_pioneer_of``: the group whose login the client is the first to try.
         self._member_of: Group | None = None
         self._holder_in: Group | None = None
         self._waiter_in: Group | None = None
         self._pioneer_of: Group | None = None
-        self._wait: Outage | None = None  # times the client's wait for a pooled connection
-        # These three flags describe what the client has sent since it last offered its connection
-        # to others. In order: a request such as SELECT that may change its settings, a MULTI, and a
-        # WAIT.
+        self._wait: Outage | None = None  # set while the client waits for a pooled connection
+        # What the client has sent since its connection was last free for others to borrow:
+        #
+        # - ``_may_have_new_profile``: a request that may change its settings, such as SELECT.
+        # - ``_may_be_in_transaction``: a MULTI.
+        # - ``_may_wait_for_replicas``: a WAIT.
         self._may_have_new_profile, self._may_be_in_transaction = True, False
         self._may_wait_for_replicas = False
-        # When the connection that this client currently holds was opened.
+        # The time at which the current connection to the node was opened.
         self._opened_s = math.inf
-        # To send SELECT 3, the client borrows a connection that is already in database 3, and
-        # likewise for AUTH. This is that request, until it is answered. If it fails, the client
-        # must return the connection.
+        # An unanswered AUTH or SELECT that was sent on a connection that already has the requested
+        # login or database. If the request fails, the client must return that connection to the
+        # pool.
         self._predicted: Request | None = None
         # True if the connection's state at the node is uncertain, so that it must not be lent
         # again.
@@ -100,10 +105,10 @@ class PooledUpstream(Upstream):
         Upstream.send(self, requests)
 
     def _classify(self, requests: list[Request]) -> None:
-        """Note how these requests affect the pooling of the client's connection.
+        """Update the client's pooling state for requests that it is about to send.
 
-        They may change its settings, open a transaction, or need a connection of their own for
-        good.
+        For example, MULTI is noted as an open transaction, and SUBSCRIBE takes the client out of
+        the pool for good.
         """
         self._may_have_new_profile = True
         for request in requests:
@@ -115,17 +120,17 @@ class PooledUpstream(Upstream):
                 return
 
     def _keep(self, reason: KeepReason) -> None:
-        """Leave the pool for good, and keep the current connection if there is one."""
+        """Take this client out of the pool for good. It keeps its current connection, if any."""
         self._keep_reason, self.relay.hides_client_id = reason, False
         self._pool.kept_counts[reason] += 1
-        # The proxy inspects only the requests of pooled clients, so it would not see a later WAIT.
-        # Assume that one may come.
+        # From now on this client's requests are not inspected, so a WAIT would go unnoticed. Assume
+        # that one may come.
         self._may_wait_for_replicas = True
         self._stop_waiting()
         self._set_membership(None)
-        # Take the connection out of the pool. But wait if an AUTH or SELECT is unanswered: the
-        # connection already has the new settings, and must go back to the pool if the request
-        # fails.
+        # The connection becomes the client's own, unless an AUTH or SELECT is unanswered. If that
+        # request fails, the client has no right to this connection and must give it back.
+        # ``_settle_prediction`` decides once the reply has arrived.
         if self._predicted is None:
             self._stop_holding()
 
@@ -137,8 +142,8 @@ class PooledUpstream(Upstream):
     def _prepare_batch(self) -> None:
         """Make sure that the connection has the right settings and scripts for the queued requests.
 
-        This may return the connection to the pool, or start preparatory requests on it. So the
-        caller must check again whether it can send.
+        Afterwards the client may have no connection, or one that is busy loading scripts, for
+        example. So the caller must check again whether it can send.
         """
         queued = self.session.queued
         if self._predicted is not None:
@@ -154,7 +159,7 @@ class PooledUpstream(Upstream):
             self._check_connection()
 
     def _find_predicted_group(self) -> Group | None:
-        """Return the ``Group`` for the settings that the client's queued AUTH or SELECT asks for.
+        """Return the ``Group`` that the client will join if its queued AUTH or SELECT succeeds.
 
         Returns None unless exactly one request is queued, and that request changes a setting.
         """
@@ -164,10 +169,11 @@ class PooledUpstream(Upstream):
         return None
 
     def _settle_prediction(self) -> None:
-        """After AUTH or SELECT, return the borrowed connection to the pool if the request failed.
+        """After AUTH or SELECT, give the connection back to the pool if the request failed.
 
-        The client had borrowed a connection that already has the requested login or database. After
-        a failure, the client has no right to use those.
+        The request was sent on a borrowed connection that already has the requested login or
+        database. A client whose AUTH has failed, for example, must not stay on a logged-in
+        connection.
         """
         self._predicted = None
         if self._holder_in is not self._find_own_group():
@@ -188,15 +194,15 @@ class PooledUpstream(Upstream):
     # ---- What a borrowed connection has to learn first (rules 3 and 4) ----
 
     def _check_connection(self) -> None:
-        """Run ``_introduce_client`` if a newly borrowed connection is not ready for this client."""
+        """Set up a borrowed connection for this client if needed, as by loading its scripts."""
         session = self.session
         needs_admission = not (self._is_checked or session.is_logged_in or self._is_logging_in)
         needs_scripts = not (self._is_checked or self._predicted or self._has_scripts())
         needs_writes = self._may_wait_for_replicas and not (self._knows_writes or self._predicted)
         self._is_checked = self._predicted is None
-        # Before a WAIT, the proxy sends ONCE FROM, which tells the node of the client's writes on
-        # other connections. Inside MULTI, the node would queue ONCE FROM instead of running it. So
-        # reconnect, because a new connection's handshake tells the node the same.
+        # WAIT must also cover the client's writes on other connections, so the proxy first tells
+        # the node about them with the command ONCE FROM. Inside MULTI, that command would only be
+        # queued. So reconnect instead: the handshake includes the same information.
         if needs_writes and session.state.transaction:
             self._disconnect()
         elif needs_admission or needs_scripts or needs_writes:
@@ -213,11 +219,12 @@ class PooledUpstream(Upstream):
         return self.session.token.partition(b":")[2].partition(b":")[0]
 
     def _has_scripts(self) -> bool:
-        """Whether the node behind the borrowed connection is sure to have the client's scripts.
+        """Whether the connected node is known to have this client's Lua scripts.
 
-        A node loses its scripts when it restarts, but a restart also breaks its connections. So it
-        is enough that the node had the scripts at some time since this connection was opened. If
-        the node has evicted a script, it closes the connection when that script is called.
+        It is enough that the node had them at any time since this connection was opened. A restart
+        would have lost the scripts, but would also have broken the connection.
+
+        Eviction needs no check here: a node closes the connection if an evicted script is called.
         """
         member_id = self._member_id
         if self.session.scripts.is_empty:
@@ -227,12 +234,14 @@ class PooledUpstream(Upstream):
     async def _introduce_client(
         self, needs_admission: bool, needs_scripts: bool, needs_writes: bool
     ) -> None:
-        """Prepare a borrowed connection for this client. Each argument enables one step.
+        """Prepare a borrowed connection for this client.
 
-        ``needs_admission`` checks that the node still admits clients without a password, because
-        one may have been set since the connection was opened. ``needs_scripts`` loads the client's
-        scripts. ``needs_writes`` tells the node of the client's earlier writes, so that WAIT covers
-        them. If this raises a LinkError, the client opens a connection of its own.
+        - ``needs_admission``: check that the node has not begun to require a password since the
+          connection was opened.
+        - ``needs_scripts``: load the client's scripts.
+        - ``needs_writes``: tell the node of the client's earlier writes, so that WAIT covers them.
+
+        If this raises a LinkError, the client opens a connection of its own.
         """
         session, deadline = self.session, NO_DEADLINE
         if needs_admission:
@@ -288,7 +297,7 @@ class PooledUpstream(Upstream):
     def _offer(self) -> None:
         """Let other clients borrow the connection, unless it has a WATCH or an open transaction.
 
-        Call this when the client has all its replies.
+        Call this only when no reply is due on the connection.
         """
         if self._predicted is not None:
             self._settle_prediction()
@@ -329,9 +338,9 @@ class PooledUpstream(Upstream):
             self._member_of = group
 
     def _file_connection(self) -> Group:
-        """Add the connection to the ``Group`` with this client's login, database and options.
+        """Register the connection in the pool under the client's current settings.
 
-        Returns that group.
+        Returns the ``Group`` of clients that have those settings, and so can share the connection.
         """
         group = self._find_own_group()
         if self._holder_in is not group:
@@ -381,8 +390,8 @@ class PooledUpstream(Upstream):
             return
         if self._keep_reason or self._outage or not self._is_connection_clean():
             super().connect()
-        # Don't borrow a connection while ``WriteBarrier`` holds the client's requests back, because
-        # nothing could be sent on it yet.
+        # Don't borrow a connection while the client's requests must wait for a disconnected
+        # client's write. Nothing could be sent on it yet.
         elif not (session.queued and self._caller.must_wait()):
             group = self._find_predicted_group() if self._may_have_new_profile else None
             group = group or self._find_own_group()
@@ -405,9 +414,9 @@ class PooledUpstream(Upstream):
     async def _handshake(self, outage: Outage, deadline: Deadline) -> None:
         await super()._handshake(outage, deadline)
         self._is_checked = self._knows_writes = True
-        # Do not share a connection to a node before 0.9.0. After such a node has closed a
-        # connection, the proxy cannot ask it whether CLIENT KILL was the reason. So the proxy would
-        # not know whether to close the clients that share the connection.
+        # If the node is older than 0.9.0, never share this connection. When CLIENT KILL closes a
+        # shared connection, the proxy must close the clients too. But such an old node can't tell
+        # the proxy why it has closed a connection.
         self._is_spoiled = self._greeting is None
 
     async def _begin_session(
@@ -431,8 +440,8 @@ class PooledUpstream(Upstream):
         self._is_checked, self._knows_writes = False, not session.writer_token
         if session.queued or not session.is_logged_in:
             self._send_batch()
-        # There is nothing to send. ``ProxyClient`` asked for a connection only to learn the node's
-        # limit on request size.
+        # No request is queued: the connection was needed only to learn the node's limit on request
+        # size.
         else:
             asyncio.get_running_loop().call_soon(self._report_ready)
 
@@ -495,13 +504,13 @@ class PooledUpstream(Upstream):
         super().give_up(error)
 
     def end_as_killed(self) -> None:
-        """Close this pooled client, because a node has killed its user's connections.
+        """Close this client, because a command such as CLIENT KILL USER has targeted its user.
 
-        The proxy learns of that when the node closes the ``Anchor``, an idle connection with the
-        same login.
+        The node can't close an idle pooled client itself, since that client has no connection to
+        it.
         """
-        # Skip a client with a request in flight or an open transaction. The node can see such a
-        # client's connection, and so has decided for itself whether to kill it.
+        # Do not close a client with a request in flight or an open transaction. It has its own
+        # connection to the node, so the node closes it directly if the kill applies to it.
         is_in_transaction = self._is_ready and not self._is_connection_clean()
         if self._member_of is not None and not (self.session.in_flight or is_in_transaction):
             self._end(CLOSED_BY_NODE)
@@ -529,8 +538,8 @@ class PooledUpstream(Upstream):
     @property
     def needs_move(self) -> bool:
         if self._state is DISCONNECTED and self._member_of is not None:
-            # An idle client need not reconnect, because it will borrow a connection for its next
-            # request. Only one with a WATCH or MULTI has state to restore.
+            # An idle client normally need not reconnect, because it borrows a connection for its
+            # next request. It must reconnect only if it has a WATCH or MULTI to restore.
             return not self._is_connection_clean()
         return super().needs_move
 

@@ -9,9 +9,10 @@ that, because some libraries close every connection with a reset.
 Rule 2: the proxy confirms each element with ONCE ACK before passing it on. Until then, the node
 puts it back by itself after a failure. From then on, the proxy has to send ONCE NACK for that.
 
-Rule 3: the proxy never postpones ONCE NACK, because it may exit first and lose the element. So if
-ONCE ACK gets no answer, the application gets the element, although it may then be delivered twice.
-And a stopping proxy puts back the elements that have not reached their clients.
+Rule 3: the proxy never keeps an element to put it back later, because an exit would lose it. If the
+node does not answer ONCE ACK, the proxy can't send ONCE NACK either. It then gives the element to
+the application, at the risk of a second delivery. A stopping proxy puts back the elements that have
+not reached their clients.
 
 Rule 4: ONCE NACK works only while the session that popped the element exists. That session would
 expire before an unresponsive client is declared gone (``kvstore/system/keepalive.py``). So the
@@ -41,8 +42,8 @@ from kvstore.system.keepalive import unanswered_count
 
 log = logging.getLogger(__name__)
 
-# This long before it exits, a stopping proxy requeues the popped elements that have not reached
-# their clients.
+# A stopping proxy reserves this much time at the end, to requeue the popped elements that have not
+# reached their clients.
 RETURN_S: Final = 2.0
 _ARRIVAL_S: Final = 0.5  # a host may delay its TCP acknowledgment for this long (RFC 1122)
 _RETRY_S: Final = 1.0
@@ -56,7 +57,7 @@ class _Delivery:
     pop: Pop
     end_bytes: int  # where the pop's reply ends, as an offset in all output to the client
     sent_s: float
-    renewed_s: float  # When the proxy last renewed the session that can requeue this element.
+    renewed_s: float  # when the pop's session was last renewed, to keep a requeue possible
 
 
 class Deliveries:
@@ -74,7 +75,7 @@ class Deliveries:
     def add(self, pop: Pop, end_bytes: int) -> None:
         """Track a popped element whose reply is about to be written to the client.
 
-        The reply ends ``end_bytes`` into the data of the next socket write.
+        ``end_bytes`` is the offset of the reply's end within the data that will be written next.
         """
         time_s = now_s()
         self._pops.append(_Delivery(pop, self.written_bytes + end_bytes, time_s, time_s))
@@ -91,7 +92,7 @@ class Deliveries:
         return [each for each in self._pops if each.end_bytes > delivered_bytes]
 
     def is_in_transit(self, undelivered_bytes: int) -> bool:
-        """Whether some popped element has not yet reached the client's host."""
+        """Whether the reply to some blocking pop is still on its way to the client's host."""
         return bool(self._in_transit(undelivered_bytes))
 
     def is_too_late(self, undelivered_bytes: int, time_s: float, exit_s: float) -> bool:
@@ -104,9 +105,10 @@ class Deliveries:
         )
 
     def renew_sessions(self, shared: Shared, undelivered_bytes: int, time_s: float) -> None:
-        """Renew the session of each popped element that has not reached the client yet.
+        """Keep it possible to requeue the popped elements that have not reached the client yet.
 
-        If the session expired, the element could not be requeued.
+        Requeuing needs the session in which the pop ran, so this renews each such session before it
+        expires.
         """
         for each in self._in_transit(undelivered_bytes):
             if time_s >= each.renewed_s + SESSION_RENEWAL_S:
@@ -127,8 +129,8 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
     if sock.family == socket.AF_UNIX:
         return int(isinstance(error, ConnectionResetError))
     if isinstance(error, ConnectionResetError) and not unanswered_count(sock):
-        # The peer has reset the connection, but TCP had not retransmitted anything. So the data may
-        # have arrived, with only its acknowledgment delayed. No byte is certainly lost.
+        # The peer has reset the connection, but TCP had not retransmitted anything. So all the data
+        # may have arrived, with only its acknowledgment delayed.
         return 0
     with suppress(OSError, ValueError, struct.error):
         if sys.platform == "darwin":
@@ -138,16 +140,16 @@ def unacknowledged_bytes(sock: Any, error: BaseException | None = None) -> int:
 
 
 async def _renew(shared: Shared, pop: Pop) -> None:
-    """Renew the session in which ``pop`` ran, so that its element can still be requeued.
+    """Keep the cluster from expiring its record of ``pop``, which is needed to undo the pop.
 
-    A failure is ignored, because this function is called several more times before the session
-    would expire.
+    A failure is ignored, because this function is called several more times before the record would
+    expire.
     """
     await ask(shared, pop.logins, pop.renewal)
 
 
 def requeue(shared: Shared, pops: Sequence[Pop]) -> None:
-    """Return these elements to the cluster, in the background."""
+    """Put the popped elements back into their queues, in a background task."""
     if pops:
         shared.start_cleanup(_requeue(shared, pops))
 

@@ -1,12 +1,15 @@
 """``Relay``: matches a node's replies to requests, and decides what the application gets. No I/O.
 
-A *frame* is one reply or pushed message. It is normally passed on only when it is complete, so that
-after a failure another node can send it again. To bound memory, a frame of more than
-WHOLE_FRAME_BYTES_MAX is passed on in parts.
+A *frame* is one reply or pushed message. The proxy normally buffers a frame until it is complete.
+If the node fails halfway, the application has seen nothing, and the request can be retried on
+another node.
 
-If the node fails in the middle of such a frame, the proxy has to close the application's
-connection. Libraries then send their whole pipeline again, which would execute its writes twice. So
-if a pipeline contains a write, even its long frames are passed on only when complete.
+To bound memory, a frame of more than WHOLE_FRAME_BYTES_MAX is passed on in parts. If the node fails
+in the middle of such a frame, the proxy has to close the application's connection.
+
+A Redis library reacts to a closed connection by resending its whole pipeline, which would execute
+any writes twice. So in a pipeline with a write, even long frames are buffered until they are
+complete.
 """
 
 from __future__ import annotations
@@ -45,12 +48,13 @@ class Relay:
         self.hides_client_id = False
         self.is_redirect_target = False  # the target of another client's CLIENT TRACKING REDIRECT
         self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
-        # Set when ``take`` returns the element of a blocking pop. The caller clears it.
+        # Set when the reply that is being passed on has a blocking pop's element. The caller must
+        # clear it.
         self.pop: Pop | None = None
         self.long_frame_head = b""  # the first bytes of a frame that is being passed on in parts
-        # The value of ``session.batch_count`` when the current pipeline began. Each batch with a
-        # write raises that count, so comparing the two tells whether the pipeline has sent a write.
-        # A pipeline begins when the application sends while no reply is due.
+        # The value of ``session.batch_count`` when the current pipeline began. That counter rises
+        # whenever writes are sent, so a higher value means that this pipeline has sent a write. A
+        # pipeline begins when the application sends while no reply is due.
         self.pipeline_start = 0
         self._edit_reply: ReplyEditor | None = None
 
@@ -100,17 +104,18 @@ class Relay:
             self._edit_reply = self._keep_confirmation
 
     def _keep_confirmation(self, reply: bytes) -> bytes:
-        """Return what the application gets of the reply to SUBSCRIBE or a similar command.
+        """Return the reply to SUBSCRIBE or a similar command, or b"" if it must be suppressed.
 
-        CLIENT REPLY OFF drops an error, but not the confirmation, which counts as a pushed message.
+        Under CLIENT REPLY OFF, only an error is suppressed. A confirmation still goes out, because
+        it counts as a pushed message.
         """
         return b"" if self.drops_replies and reply[0] == ERROR else reply
 
     def takes_unchanged(self, frames: list[bytes]) -> bool:
-        """Return True if ``frames`` answer all requests in flight, and need no changes.
+        """The fast path: try to accept ``frames`` as the replies to all requests in flight.
 
-        The requests then count as answered. On False nothing has changed, and the caller must call
-        ``take`` for each frame.
+        On True, the requests are marked as answered, and the caller can forward the frames as they
+        are. On False, the caller must pass each frame to ``take``.
         """
         if self.subscriptions or self.drops_replies or self._edit_reply or self.long_frame_head:
             return False
@@ -147,11 +152,10 @@ class Relay:
         return b"" if self.drops_replies else frame
 
     def _take_decoded(self, frame: bytes) -> bytes:
-        """Handle a reply that can affect the session, such as an error or the reply to EXEC.
+        """Handle a reply that the proxy must inspect, such as an error or the reply to EXEC.
 
-        Returns the bytes for the application, or b"" if it must not get the reply yet. For example,
-        a blocking pop's reply is held back until the proxy has confirmed its receipt to the node
-        (ONCE ACK).
+        Returns the bytes for the application, or b"" if the reply is held back. For example, a
+        blocking pop's reply is held back until the proxy has confirmed the pop to the node.
         """
         session = self._session
         name, value = session.in_flight[0][0], frame
@@ -171,7 +175,7 @@ class Relay:
         return value if reply is decoded else b"+%b\r\n" % reply
 
     def _needs_value(self) -> bool:
-        """Whether ``Session`` needs the content of the next reply, so that it must be decoded.
+        """Whether the proxy must decode the next reply, to track the connection's state.
 
         Errors are always decoded, whatever this returns.
         """
@@ -181,9 +185,9 @@ class Relay:
         return name in (ACK, b"WATCH")
 
     def take_part(self, scanner: ReplyScanner) -> bytes:
-        """Return the received part of a very long reply or message, to pass it on early.
+        """Return what has arrived so far of a very long reply or message, to pass it on early.
 
-        Returns b"" if it has to be buffered until it is complete.
+        Returns b"" if the reply or message must be buffered until it is complete.
         """
         if not self.long_frame_head and len(scanner.begun) < WHOLE_FRAME_BYTES_MAX:
             return b""
@@ -211,12 +215,12 @@ class Relay:
         subscriptions, session = self.subscriptions, self._session
         session.state.is_tracking = self.is_redirect_target = False
         if subscriptions is None or not subscriptions.is_listening:
-            # No subscription was lost, so any request can be retried, even a SUBSCRIBE. The
-            # exception is one whose long reply was already passed on in part.
+            # The client had no active subscription, so another node will give the same replies. A
+            # retry is impossible only if the application already has part of a long reply.
             return not self.long_frame_head
         self.subscriptions = None
-        # The next node won't have this client's subscriptions, so some retried requests would get
-        # the wrong reply. In RESP2, PING has a special reply while subscribed. And the reply to
-        # SUBSCRIBE or UNSUBSCRIBE counts the subscriptions.
+        # Refuse to retry requests whose replies depend on the lost subscriptions. In RESP2, PING
+        # has a special reply while subscribed. And the reply to SUBSCRIBE or UNSUBSCRIBE counts the
+        # subscriptions.
         has_own_replies = subscriptions.is_resp2 and not session.is_in_write
         return not (self.long_frame_head or has_own_replies or subscriptions.is_changing)

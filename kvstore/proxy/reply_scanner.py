@@ -37,8 +37,8 @@ class ReplyScanner:
     __slots__ = ("_bulk_left_bytes", "_header", "_is_in_line", "_missing", "begun")
 
     def __init__(self) -> None:
-        # The received part of the incomplete frame. If the caller empties this, ``feed`` returns
-        # only the rest of that frame.
+        # The bytes received so far of an incomplete reply or push. The caller may remove them to
+        # forward them early. ``feed`` later returns that reply without the removed bytes.
         self.begun = bytearray()
         self._header = b""  # a header line such as "$12" whose end has not arrived yet
         # How many more values the current reply needs, not counting the one being read. Nested
@@ -51,7 +51,7 @@ class ReplyScanner:
     def has_rest(self) -> bool:
         """Whether the input so far ends in the middle of a reply or push.
 
-        This stays True even if the caller has taken the received part out of ``begun``.
+        Emptying the buffer ``begun`` does not affect the result.
         """
         return bool(self._missing or self._bulk_left_bytes)
 
@@ -98,8 +98,8 @@ class ReplyScanner:
                 count, size_bytes, is_regular = _short_strings(
                     data[at : at + _SPLIT_BYTES], missing
                 )
-                # The fast scan has met something other than a short string. Scan these bytes one
-                # value at a time.
+                # ``_short_strings`` has met another kind of value. Do not try it again for the next
+                # _SPLIT_BYTES, and scan those one value at a time.
                 if not is_regular:
                     next_split = at + _SPLIT_BYTES
                 at, missing = at + size_bytes, missing - count

@@ -37,9 +37,9 @@ class _MalformedError(Exception):
 def short_requests(data: bytes) -> list[Request] | None:
     """The fast path: return the requests in ``data``, or None unless all are short and complete."""
     parts = data.split(b"\r\n")
-    # An argument may contain CRLF itself, so each must have the length that its header says.
     # The common case: ``data`` is exactly one request, with a header line and two lines per
-    # argument.
+    # argument. Check each argument's length against its header, because the split also cuts any
+    # argument that contains CRLF.
     if len(parts) == 2 * _COUNTS.get(parts[0], -1) + 2 and not parts[-1]:
         for at in range(2, len(parts), 2):
             if parts[at - 1] != _HEADERS.get(len(parts[at])):
@@ -65,7 +65,7 @@ class RequestScanner:
     def __init__(self) -> None:
         # Set after a protocol error: the text of the error reply, or "" to close without a reply.
         self.error: str | None = None
-        self._begun = bytearray()  # the received part of an incomplete request, before ``_line``
+        self._begun = bytearray()  # an incomplete request so far, except for its unfinished line
         self._line = b""  # an incomplete header or inline request
         self._missing = 0  # how many arguments of the current request are yet to begin
         self._bulk_left_bytes = 0  # the missing bytes of the current argument, with its CRLF

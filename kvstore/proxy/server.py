@@ -1,8 +1,9 @@
 """``Proxy``: accepts applications' connections, and stops without dropping a request in flight.
 
-If systemd owns the listening socket, new connections queue there during a restart, and the next
-proxy serves them. But that proxy starts only after this one has exited, which a slow client can
-delay. So a stopping proxy goes on accepting connections until its slow clients are done.
+If systemd owns the listening socket, new connections queue there during a restart, until the next
+proxy starts. The next proxy can't start while this one is still waiting for a slow client. To keep
+new clients from waiting that long, a stopping proxy serves them itself until the slow clients are
+closed.
 """
 
 from __future__ import annotations
@@ -31,22 +32,22 @@ from kvstore.system.keepalive import has_timed_out, seconds_since_close
 
 log = logging.getLogger(__name__)
 
-SOCKET_MODE: Final = 0o660  # as at a node; the directory's group decides who may connect
+SOCKET_MODE: Final = 0o660  # for the Unix socket: its owner and group may connect, as with a node's
 DRAIN_S: Final = 10.0
-# A stopping proxy keeps a new connection open until it is this old, so that a client that connects
-# for a single request can log in and send it. The time is short because the next proxy process
-# cannot start meanwhile, and some libraries wait only 1 s for it.
+# A stopping proxy gives a new connection this long to log in and send a request. The time is short
+# because it delays the restart, and some libraries time out after waiting 1 s for the next proxy.
 NEW_CLIENT_S: Final = 0.5
 _FIRST_FD: Final = 3  # the first file descriptor that systemd passes
 _RESERVED_FILES: Final = 64  # for listeners, probes, HTTP and the resolver
 _FILES_MAX: Final = 65_536
-# The last part of DRAIN_S is reserved for sending errors to the requests that are still unanswered.
+# A stopping proxy reserves this much time at the end, to send errors for the requests that are
+# still unanswered.
 _LAST_REPLIES_S: Final = 0.5
 _DRAIN_POLL_S: Final = 0.02
 
-# When the proxy stops, three deadlines must come in this order. First, clients finish their
-# pipelines. Then popped elements that have not reached their clients are requeued. Last, unanswered
-# requests get errors.
+# The three terms are times since the proxy began to stop. By the first, clients have finished their
+# pipelines. At the second, the proxy requeues undelivered popped elements. At the third, it sends
+# errors for unanswered requests.
 assert NEW_CLIENT_S + PIPELINE_END_S < DRAIN_S - RETURN_S < DRAIN_S - _LAST_REPLIES_S
 
 
@@ -131,7 +132,8 @@ class Proxy:
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, and the requests in flight are answered."""
-        async with asyncio.TaskGroup() as group:  # an exception in either task ends the process
+        # If the monitor or the watchdog raises an exception, the process ends.
+        async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(each.run()) for each in (self.monitor, self.watchdog)]
             await stop.wait()
             await self._drain()
@@ -142,9 +144,9 @@ class Proxy:
         self.shared.exit_s = now_s() + DRAIN_S
         until_s = self.shared.exit_s - _LAST_REPLIES_S
         log.info("stopping clients=%d", len(self.clients))
-        # With systemd's socket, new clients would wait in its queue until this process has exited.
-        # So close the slow clients first, and keep accepting new ones during that time. Don't do
-        # that if no node serves, because the new clients would then delay the exit too.
+        # If systemd owns the socket, a new client waits from the moment we stop accepting until the
+        # next proxy starts. To keep that gap short, close the slow clients while still accepting.
+        # Skip this if no node is serving, because new clients would then be slow too.
         if self._has_successor and self.shared.is_ready:
             await self._stop_slow_clients(until_s - 2 * NEW_CLIENT_S)
         await self._stop_accepting()
@@ -167,16 +169,15 @@ class Proxy:
     def hand_out_elements(self) -> None:
         """Before an immediate exit, send out any replies to blocking pops that we still hold.
 
-        Such a reply normally waits until the node has answered ONCE ACK, the proxy's receipt for
-        the element. But the node may already have applied the ACK, and would then never requeue the
-        element. Exiting without sending the reply would lose it.
+        The proxy holds such a reply while it confirms the pop to the node (ONCE ACK). A node never
+        requeues a confirmed element, so exiting without sending the reply could lose the element.
         """
         for client in [*self.clients]:
             if client.upstream.session.is_acknowledging:
                 client.upstream.give_up(GaveUpError("kv-proxy is stopping"))
 
     async def _stop_slow_clients(self, until_s: float) -> None:
-        """Close the clients that read slowly or wait for a node, while still serving all others."""
+        """Close the clients that would delay the shutdown, while still serving all others."""
         slow = [each for each in self.clients if each.is_slow_to_stop]
         while now_s() < until_s and (slow := [each for each in slow if each in self.clients]):
             for client in slow:
@@ -198,9 +199,9 @@ class Proxy:
         for server in self._servers:
             for sock in server.sockets:
                 asyncio.get_running_loop().remove_reader(sock.fileno())
-        # Wait for two iterations of the loop. asyncio creates the transport one iteration after
-        # ``accept``, and drops the connection if the server is closed by then. It calls
-        # ``connection_made`` one iteration later.
+        # Wait for two iterations of the event loop. After ``accept``, asyncio needs one iteration
+        # to create the transport, and a second to call ``connection_made``. Closing the server
+        # before the transport exists would drop the connection.
         for _ in range(2):
             await asyncio.sleep(0)
         self.close_listeners()
@@ -269,7 +270,7 @@ def inherited_sockets() -> list[socket.socket]:
     """The listening sockets that systemd holds for this process. Raises ListenError."""
     count = os.environ.get("LISTEN_FDS", "")
     if os.environ.get("LISTEN_PID") != str(os.getpid()) or not count.isdecimal():
-        # The variables are unset, or were inherited from a parent process that they were meant for.
+        # systemd has passed no sockets, or has passed them to a parent process and not to us.
         return []
     sockets = []
     for fd in range(_FIRST_FD, _FIRST_FD + int(count)):

@@ -44,9 +44,9 @@ class Counters:
 
 
 class NamedUpstream(Protocol):
-    """What the proxy needs of another client's ``Upstream`` when a request gives that client's id.
+    """The connection of a client that another client's request refers to by id.
 
-    Examples are CLIENT KILL ID and CLIENT TRACKING REDIRECT.
+    Examples of such requests are CLIENT KILL ID and CLIENT TRACKING REDIRECT.
     """
 
     @property
@@ -76,8 +76,9 @@ class Shared:
     watched: WatchList = field(default_factory=WatchList)
     # The sessions of all clients that are connected to a node. The dict is used as an ordered set.
     ready_sessions: dict[Session, None] = field(default_factory=dict)
-    # Maps each id that CLIENT ID has returned to that client's ``Upstream``. A failover changes the
-    # real id, so commands such as CLIENT KILL ID are translated with this.
+    # Maps each id that CLIENT ID has returned to that client's connection. After a failover the
+    # connection has a new id at the node. The proxy uses this map to replace the old id in commands
+    # such as CLIENT KILL ID.
     client_ids: dict[bytes, NamedUpstream] = field(default_factory=dict)
     servers: list[asyncio.Server] = field(default_factory=list)  # the listeners for applications
     watchdog_is_due: asyncio.Event = field(default_factory=asyncio.Event)
@@ -99,7 +100,10 @@ class Shared:
                     yield sock
 
     def borrowed_login(self) -> list[bytes]:
-        """The login of some connected client, if there is one. The proxy has none of its own."""
+        """Return some client's login requests, for use on the proxy's own connections.
+
+        The proxy has no credentials of its own. The list is empty if no client has sent a login.
+        """
         logins = (each.state.logins for each in self.ready_sessions)
         return next(filter(None, logins), [])
 
@@ -136,8 +140,8 @@ class Shared:
         if self.node is None or (self.node in self.cluster.balancers and node is not self.node):
             log.info("using node=%s", node)
         elif node is not self.cluster.node_in_use:
-            # The proxy as a whole has not moved to ``node``, so log nothing. Either ``node`` has
-            # already failed again, or only this one connection uses it.
+            # ``node`` is not the node that the proxy currently prefers, so do not log a move.
+            # Either ``node`` has already failed again, or only this one connection uses it.
             return
         elif node is not self.node:
             self.counters.moves += 1
@@ -147,7 +151,7 @@ class Shared:
 
 
 class TaskProber:
-    """Gives the failure detector its connections and tasks, on the proxy's event loop."""
+    """Does the I/O for the failure detector's probes, on the proxy's asyncio event loop."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared

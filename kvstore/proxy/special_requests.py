@@ -60,8 +60,8 @@ class SpecialRequests:
         self._shared, self._upstream = shared, upstream
         self._replies_to_drop: float = 0
         self._known_ids: list[bytes] = []  # the ids that CLIENT ID has returned to this client
-        # Whether the next request must be sent alone, by ``execute``, even if it needs no special
-        # handling itself. That is so after CLIENT REPLY SKIP, for example.
+        # Whether even an ordinary next request must go through ``execute``, and not be pipelined.
+        # For example, after CLIENT REPLY SKIP, ``execute`` must arrange to drop the next reply.
         self.is_exclusive = False
 
     def execute(self, request: Request) -> bytes:
@@ -73,9 +73,9 @@ class SpecialRequests:
         name, relay = request[0], self._upstream.relay
         relay.drops_replies = bool(self._replies_to_drop)
         self._replies_to_drop = max(self._replies_to_drop - 1, 0)
-        # ``execute`` sets ``drops_replies``, so it must also see the next request if that flag may
-        # have to change. One case is that this request may be CLIENT REPLY. The other is that this
-        # is the one request whose reply CLIENT REPLY SKIP drops.
+        # Route the next request through this method too, if ``drops_replies`` may have to change
+        # for it. That can happen after CLIENT REPLY, and after the request that CLIENT REPLY SKIP
+        # has silenced.
         self.is_exclusive = is_special(request) or (
             relay.drops_replies and not self._replies_to_drop
         )
@@ -163,7 +163,7 @@ class SpecialRequests:
 
 
 def new_entry_streams(request: Request) -> list[tuple[bytes, int]]:
-    """Return the streams that a blocking XREAD reads from ``$``, with each ``$``'s position."""
+    """For a blocking XREAD, return (stream key, argument index) for each id that is ``$``."""
     if request[0] != b"XREAD" or b"\n$\r" not in request[1] or not may_block(request):
         return []
     arguments = unpack(request[1])

@@ -1,4 +1,4 @@
-"""``Subscriptions``: tells the pushed messages on a connection from its replies. No I/O.
+"""``Subscriptions``: decides whether a node's output is a pushed message or a reply. No I/O.
 
 This is hard because SUBSCRIBE gets one confirmation for each channel, and in RESP2 a message looks
 like any array reply. The proxy still has to match replies to requests, because the same connection

@@ -8,12 +8,12 @@ from typing import Final
 
 
 class UpstreamState(IntEnum):
-    """The state of an upstream, which says whether it has a socket and a connecting task."""
+    """The state of the proxy's connection to a node, for one client."""
 
     DISCONNECTED = auto()  # no socket or task; a request or the watchdog makes it connect
-    CONNECTING = auto()  # a task is connecting or sending internal requests, and reads the replies
+    CONNECTING = auto()  # an asyncio task is connecting, or running setup commands
     READY = auto()  # connected; the node's replies go to the application
-    BROKEN = auto()  # the connection has failed; nothing is sent until the reason is known
+    BROKEN = auto()  # the connection was lost; the proxy is asking the node why
     CLOSED = auto()  # the application's connection has ended
 
 
@@ -22,10 +22,10 @@ DISCONNECTED, CONNECTING, READY, BROKEN, CLOSED = UpstreamState
 # For each event, a map from the current state to the next. An event in an unlisted state is a bug.
 TRANSITIONS: Final[Mapping[str, Mapping[UpstreamState, UpstreamState]]] = {
     "connect": {DISCONNECTED: CONNECTING},
-    # The socket stays open, but the client's requests must wait while the proxy sends setup
-    # commands. For example, the proxy sends ONCE HELLO after the application has logged in.
+    # The socket stays open, but the client's requests wait while the proxy sends setup commands.
+    # For example, after the application has logged in, the proxy opens a session for safe retries.
     "prepare": {READY: CONNECTING},
-    "borrow": {DISCONNECTED: READY},  # it takes over an open connection from the pool
+    "borrow": {DISCONNECTED: READY},  # the client gets an open connection from the pool
     "connected": {CONNECTING: READY},
     "break": {READY: BROKEN},
     "disconnect": dict.fromkeys((DISCONNECTED, CONNECTING, READY, BROKEN), DISCONNECTED),

@@ -53,9 +53,9 @@ class WatchedClient(Protocol):
 class _Resting(NamedTuple):
     """The idle connections to one node."""
 
-    # A copy of ``node.epoch``, a marker that is replaced whenever the node fails or is suspected to
-    # have failed. Once the copy differs from the node's marker, the connections in ``upstreams``
-    # must reconnect.
+    # The value of ``node.epoch`` when these connections became idle. The node gets a new epoch
+    # whenever it fails or is suspected to have failed. So if the two differ, these connections must
+    # reconnect.
     epoch: object
     upstreams: dict[WatchedUpstream, None]
 
@@ -77,7 +77,7 @@ class WatchList:
             resting.upstreams.pop(upstream, None)
 
     def update(self) -> None:
-        """Take idle connections off the list, and queue those of failed nodes to reconnect."""
+        """Stop checking idle connections. If their node has failed, queue them to reconnect."""
         for node, resting in [*self._resting.items()]:
             if node.epoch is not resting.epoch:
                 self.to_move.update(self._resting.pop(node).upstreams)

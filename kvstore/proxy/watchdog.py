@@ -16,12 +16,12 @@ from kvstore.proxy.shared import Shared
 
 TICK_S_MAX: Final = 0.1
 IDLE_MOVES_MAX: Final = 16  # how many idle connections may reconnect at the same time
-# The proxy counts as busy while it runs this many background tasks, which are mostly reconnects. A
-# busy proxy reconnects only one idle connection per tick, so that connections with a waiting
-# request are not delayed.
+# With at least this many background tasks running (mostly reconnects), the proxy reconnects only
+# one idle connection per tick. That leaves capacity for connections that have a request waiting.
 BUSY_MOVES_MAX: Final = 4
-# While a node shuts down, the proxy buffers the Pub/Sub messages that slow subscribers have not
-# read yet. This limits the total size of those buffers.
+# The most bytes of Pub/Sub messages that the proxy buffers for slow subscribers while a node shuts
+# down. The proxy must read all those messages before the node exits, to resume the subscriptions
+# elsewhere without a gap.
 EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024
 _TICKS_PER_SILENCE: Final = 5
 

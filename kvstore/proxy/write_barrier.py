@@ -8,8 +8,8 @@ execute the write. Reads wait too, because they may be checking whether the writ
 In the code, a *leaver* is a client that has disconnected with a write unanswered. ``Writer`` stands
 for any client that uses keys, even one that only reads.
 
-Rule 1: a leaver's writes are still executed, because it may have closed only its sending side. The
-proxy gives up on a leaver only if the node is silent for --silence-timeout while another client
+Rule 1: the proxy normally lets a leaver's writes finish, because the leaver may have closed only
+its sending side. It cancels them if the node is silent for --silence-timeout while another client
 waits.
 Rule 2: leavers write one after the other, in the order in which they disconnected. If there are
 more than ORDERED_LEAVERS_MAX, they write concurrently, because so long a queue would hold up all
@@ -62,8 +62,8 @@ class WriteBarrier:
         self._waiting: dict[Writer, None] = {}
         self._is_running = self._is_pass_due = False
         self._has_changed = asyncio.Event()
-        # The callback that ``fence_soon`` has scheduled, or None. It cancels the unanswered writes
-        # of closed connections.
+        # The callback that ``fence_soon`` has scheduled, or None. Calling it *fences* closed
+        # connections: their unanswered writes can't execute afterwards.
         self._fence: Callable[[], Awaitable[None]] | None = None
 
     @property
@@ -71,10 +71,10 @@ class WriteBarrier:
         return bool(self._leavers or self._cluster.abandoned)
 
     def hold(self, writer: Writer) -> bool:
-        """Return whether ``writer`` must wait, so as not to overtake a disconnected client.
+        """Return whether ``writer`` must wait for a disconnected client's unanswered write.
 
-        A disconnected client's unanswered write must not take effect after later requests. If
-        ``writer`` must wait, ``writer.pass_barrier`` is called once it may send.
+        That write must not take effect after later requests. If ``writer`` must wait,
+        ``writer.pass_barrier`` is called once it may send.
         """
         if writer in self._leavers:
             return not self._may_write(writer)
@@ -96,7 +96,10 @@ class WriteBarrier:
     # ---- Leavers ----
 
     def add_leaver(self, writer: Writer) -> None:
-        """Make later requests wait for this client, which has left with a write unanswered."""
+        """Record that ``writer`` has disconnected with a write unanswered.
+
+        Other clients' requests then wait until that write is answered or cancelled.
+        """
         self._waiting.pop(writer, None)
         self._leavers[writer] = None
         self._pass_leavers_soon()
@@ -110,9 +113,10 @@ class WriteBarrier:
                 self.hold(writer)
 
     def end_first_leaver_if_silent(self) -> None:
-        """Give up on the oldest unanswered write of a disconnected client, if its node hangs.
+        """Stop waiting for the write of the client that disconnected first, if its node hangs.
 
-        Giving up closes that client. Call this only while another client is waiting for the write.
+        The proxy then closes that client's connection to the node, and cancels the write. Call this
+        only while the write is holding up another client.
         """
         if self._leavers:
             next(iter(self._leavers)).end_if_silent()
@@ -123,9 +127,8 @@ class WriteBarrier:
     def _pass_leavers_soon(self) -> None:
         """In the next loop iteration, let the next disconnected client send its queued writes.
 
-        Now would be too early, because the previous client may be in the middle of closing. Closing
-        records that client's unanswered write, so that the write is cancelled before the next one
-        is sent.
+        The delay lets the previous client finish closing. Until it has, its unanswered write is not
+        marked for cancellation, and could take effect after the next client's writes.
         """
         if not self._is_pass_due:
             self._is_pass_due = True
@@ -142,9 +145,9 @@ class WriteBarrier:
     def fence_soon(self, fence: Callable[[], Awaitable[None]]) -> None:
         """Schedule the callback ``fence``, which cancels closed connections' unanswered writes.
 
-        This proxy would cancel those writes anyway before its next request, and the callback is
-        skipped if that has happened. But no next request may come: the application may go on
-        through another proxy, and the old writes could then take effect after its new ones.
+        Any request through this proxy cancels those writes too, and the callback is then skipped.
+        The callback is for an application that has switched to another proxy. Its old writes must
+        not take effect after its new ones.
         """
         if self._fence is None:
             self._start(self._fence_for_others())
@@ -153,7 +156,7 @@ class WriteBarrier:
     async def _fence_for_others(self) -> None:
         fence = None
         try:
-            # Repeat if another client has closed with an unanswered write meanwhile.
+            # Loop again if ``fence_soon`` has set a new callback while this one was running.
             while fence is not self._fence:
                 await asyncio.sleep(_CHECK_S)
                 if (fence := self._fence) is not None and self._cluster.abandoned:
@@ -171,10 +174,10 @@ class WriteBarrier:
             self._is_running = False
 
     async def _run_round(self, writers: deque[Writer]) -> None:
-        """Wait for the pending writes of disconnected clients, and then let ``writers`` send.
+        """Let ``writers`` send once each disconnected client's write is answered or cancelled.
 
-        The wait ends when each of those writes has been answered or cancelled. Clients that
-        disconnect during the wait are not waited for.
+        A writer may be the same application after a reconnect, so its old write must come first.
+        Clients that disconnect during the wait are not waited for.
         """
         leavers = {*self._leavers}
         while leavers := leavers & self._leavers.keys():
@@ -184,9 +187,9 @@ class WriteBarrier:
                 await self._await_change()
         due = {*self._cluster.abandoned}
         while writers:
-            # If old writes remain to be cancelled (``due``), one client cancels them on behalf of
-            # all. Choose the newest client, because it is the least likely to time out while it
-            # does so.
+            # ``due`` has the closed connections' writes that must still be cancelled. The first
+            # client to be released cancels them all. Choose the newest client for that, because it
+            # is the least likely to time out.
             writer = writers.pop() if due else writers.popleft()
             if writer in self._waiting:
                 del self._waiting[writer]

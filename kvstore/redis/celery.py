@@ -94,7 +94,7 @@ class _Channel(redis_transport.Channel):
     connection_class = Connection
     connection_class_ssl = SSLConnection
     _in_poll: Any  # the connection with a BRPOP in flight
-    _in_listen: Any  # the connection that has subscribed
+    _in_listen: Any  # the Pub/Sub connection, while it is subscribed
     keyprefix_fanout: str
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -137,8 +137,8 @@ class _Channel(redis_transport.Channel):
         return PolledConnection
 
     def _subscribe(self) -> None:
-        # Register the callback that subscribes again after a failover. redis-py's PubSub does that
-        # only for a connection that it takes from the pool itself, but kombu hands it a connection.
+        # Make the connection subscribe again after a failover. redis-py normally registers this
+        # callback itself, but not when kombu supplies the connection.
         self.subclient.connection.register_connect_callback(self.subclient.on_connect)
         super()._subscribe()
 

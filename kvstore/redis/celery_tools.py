@@ -72,9 +72,10 @@ def _hook_sanitize_url(module: Any, default_mask: str) -> None:
 
 
 class BrokerUrl(str):
-    """A broker URL with a connection attached, which Flower uses instead of opening its own.
+    """A broker URL that also carries a kombu connection for Flower to use.
 
-    The URL names only the first node, whereas the connection can fail over to the others.
+    If Flower connected to the URL itself, it would reach only the first node. The attached
+    connection can fail over to the others.
     """
 
     connection: Any  # a kombu connection
@@ -95,7 +96,7 @@ class _FlowerBroker:
 
 
 def url_for_flower(url: str, connection: Any) -> BrokerUrl:
-    """Attach ``connection`` to the URL, and patch Flower to use such attached connections."""
+    """Return ``url`` as a ``BrokerUrl`` that carries ``connection``, and patch Flower to use it."""
     module = sys.modules.get("flower.utils.broker")
     if module is not None and module.Broker.__new__.__module__ != __name__:
         flower_broker = module.Broker.__new__

@@ -163,8 +163,8 @@ class Connection(RedisPyConnection, redis.Connection):
 
     async def _io_read(self, timeout_s: float, **options: Any) -> Any:
         sock = self._open_socket()
-        # If the previous read timed out, call redis-py only once new bytes have arrived. redis-py
-        # parses an incomplete reply from its start at every call, which would be wasted work.
+        # After a timed-out read, wait for new bytes before calling redis-py again. Each call makes
+        # redis-py parse the incomplete reply from its start, which is wasted without new bytes.
         if self._silence is not None:
             if not _is_readable(sock, timeout_s):
                 raise redis.TimeoutError("no data")

@@ -73,13 +73,13 @@ from kvstore.redis.requests import PackedRequests, command_name
 log = logging.getLogger(__name__)
 
 _CONNECT_POLL_S: Final = 0.01
-# When the application gives up waiting for a reply, the node gets a health check, but only if the
-# wait has lasted this long. Even a healthy node causes shorter waits.
+# If the application gives up on a reply after waiting at least this long, the client probes the
+# node. A shorter wait is normal for a healthy node.
 _ABANDONED_S_MIN: Final = 0.02
 # The handshake's timeout is multiplied by this in a failover, when many clients connect at once.
 _BUSY_FACTOR: Final = 4
-# The first attempt to connect may take three times the node's adaptive timeout. That is two times
-# as for any silent node in the failure detector, plus one more for the TLS handshake.
+# The timeout of the first connection attempt, as a multiple of the node's adaptive timeout. The
+# failure detector allows any silent node a multiple of 2, and the TLS handshake gets 1 more.
 _HANDSHAKE_FACTOR: Final = 3
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
@@ -92,7 +92,7 @@ def _blocking_connection(class_name: str, **options: Any) -> Any:
 class RedisPyConnection(FailoverConnection):
     """A mixin that adds failover to a redis-py connection class, which follows it in the MRO."""
 
-    # Set by the subclass.
+    # Classes and objects that depend on whether the subclass is blocking or uses asyncio.
     _no_retry: ClassVar[Any]
     _retry_class: ClassVar[Any]
     _probe_class: ClassVar[Any] = redis.Connection
@@ -129,7 +129,7 @@ class RedisPyConnection(FailoverConnection):
         # How often the application has closed this connection. A change during a read shows that
         # another thread or task has closed it.
         self._closes = 0
-        self._closed_in_write = False  # whether the last close interrupted a write
+        self._closed_in_write = False  # whether a write command was unanswered at the last close
         self._checked_closes = -1  # the value of ``_closes`` at the pool's last ``can_read`` check
         self._callbacks: list[Any] = []
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
@@ -190,10 +190,9 @@ class RedisPyConnection(FailoverConnection):
     def _skips_check(self) -> bool:
         """Whether to skip the pool's ``can_read`` check, because the connection is new.
 
-        A stopping node may close a new connection at once. If the check noticed that, the pool
-        would reconnect only once, and raise an error if the second connection were closed too. It
-        is better that the first request notices the close, because a request can fail over to
-        another node.
+        A stopping node may close a new connection at once. redis-py's pool handles that badly: it
+        reconnects only once, and then raises. So leave it to the first request to notice the close,
+        because a request can fail over to another node.
         """
         is_first, self._checked_closes = self._checked_closes != self._closes, self._closes
         is_idle = not (self.awaits_reply or self._session.is_streaming)
@@ -254,8 +253,10 @@ class RedisPyConnection(FailoverConnection):
         """Raise DataError if ``request`` would break the rule of one reply for each request.
 
         The client relies on that rule to know which writes were answered. So CLIENT REPLY OFF and
-        SKIP are always refused. SUBSCRIBE and the like are refused in a pipeline with writes.
-        Otherwise they are allowed, and the connection stops counting replies from then on.
+        SKIP are always refused.
+
+        SUBSCRIBE and the like are refused only in a pipeline with writes. Once one of them is
+        accepted, the connection stops matching replies to requests.
         """
         (name, data), session = request, self._session
         if name == b"CLIENT":
@@ -277,17 +278,17 @@ class RedisPyConnection(FailoverConnection):
             count = self._io_write(data)
         except OSError as error:
             raise_interruption(error)
-            # A timeout means that nothing was sent, so keep the data. Any other error means that
-            # the socket is broken, so treat the data as sent. The next read will fail too, and
+            # After a timeout nothing was sent, so keep the data for another try. After any other
+            # error the socket is broken, so drop the data. The next read will then fail too, and
             # start the failover.
             count = 0 if isinstance(error, TimeoutError) and not error.errno else len(data)
         self._unsent = b"" if count == len(data) else memoryview(data)[count:]
         return not self._unsent
 
     async def _send_rest(self) -> None:
-        # If the node has failed, reconnect before sending. But stay if replies are still due, or if
-        # CLIENT TRACKING is on, whose state a reconnect would lose. ``_is_outdated`` is always
-        # False for a subscriber, which reconnects when it reads, perhaps in another thread.
+        # If the node has failed, reconnect before sending. Keep the old connection if replies are
+        # still due, or if CLIENT TRACKING is on, whose state a reconnect would lose. A subscriber
+        # never reconnects here, but only when it reads, perhaps in another thread.
         if self._is_outdated() and not (self._session.in_flight or self._session.state.is_tracking):
             self._is_ready = False
         await self._run(None, Deadline.after(self._reply_timeout_s))
@@ -297,9 +298,9 @@ class RedisPyConnection(FailoverConnection):
     async def _read_pop(self, read: Reader, deadline: Deadline, *, closes: bool) -> Any:
         """Read the reply to a blocking pop, acknowledge it to the node, and only then decode it.
 
-        The node puts an unacknowledged element back into its list. An element that is not valid
-        text must stay popped, or it would make every later pop fail. So such an element is
-        consumed, and UnicodeDecodeError is raised.
+        If the element is not valid text, it is consumed, and UnicodeDecodeError is raised. Decoding
+        first would leave it unacknowledged. The node would put it back, and every later pop would
+        fail on the same element.
         """
         reply = await self._read(partial(read, disable_decoding=True), deadline, closes=closes)  # type: ignore[call-arg]
         try:
@@ -325,9 +326,9 @@ class RedisPyConnection(FailoverConnection):
     ) -> Any:
         """Return the caller's next reply, or PENDING if the caller only polls and the time is up.
 
-        ``read_response`` may have tried a read before calling this method. ``failure`` is the
-        exception that this read raised, if any. ``reply`` is the reply that it got, if queued
-        requests must be sent before the reply is returned.
+        ``read_response`` may already have tried one read. If that read raised, ``failure`` is the
+        exception. If it succeeded, ``reply`` is its result, which is returned after the queued
+        requests have been sent.
         """
 
         close_count = self._closes
@@ -340,8 +341,8 @@ class RedisPyConnection(FailoverConnection):
             except exceptions.ResponseError as error:
                 self._on_heard()
                 received = self._error_reply(error)
-            # If another thread closed the connection during the read, the request is forgotten, so
-            # raise.
+            # Raise if another thread closed the connection during the read. Closing discards the
+            # record of the request that this reply belongs to.
             self._check_not_closed(close_count)
             self._outage = None
             return self._session.on_reply(received)
@@ -411,10 +412,11 @@ class RedisPyConnection(FailoverConnection):
     def _must_hand_out(self, error: BaseException) -> bool:
         """Whether to return a popped element to the caller instead of raising ``error``.
 
-        The client acknowledges each blocking pop (ONCE ACK), after which the cluster never puts the
-        element back. If the failover gives up during that acknowledgement, the cluster may have
-        applied it, and raising would lose the element. The element is returned only if no further
-        requests are queued behind the pop.
+        The client confirms each blocking pop to the cluster, which then never puts the element
+        back. If no node answers the confirmation, it may still have arrived, and raising would lose
+        the element.
+
+        Returns False if other requests are queued behind the pop.
         """
         session = self._session
         gives_up = isinstance(error, GaveUpError | UnresumableError)
@@ -422,19 +424,20 @@ class RedisPyConnection(FailoverConnection):
         return gives_up and is_last and self._can_move() and find_interruption(error) is None
 
     def _hand_out_element(self) -> Any:
-        """Return a popped element to the caller, although no node confirmed our receipt of it.
+        """Return a popped element to the caller, although we could not confirm the pop to a node.
 
-        The receipt is the command ONCE ACK. The connection keeps its login and other state, and its
-        next request reconnects.
+        No node was reachable, so the next request reconnects. The connection keeps its login and
+        other state.
         """
         log.warning(UNCONFIRMED_POP)
         self._is_ready, self._outage = False, None
         return self._session.on_reply(1)
 
     def _on_abandoned(self) -> None:
-        """Have the node probed, because a cancellation or a signal has interrupted a wait for it.
+        """Probe the node, because the application has stopped waiting for its reply.
 
-        The cause may be the application's own timeout, which would suggest that the node hangs.
+        A cancellation or a signal may come from the application's own timeout, so the node may be
+        hanging.
         """
         detector, silence_s = self._node.detector, self._options.silence_s
         is_due = not (self._is_ready and self._session.is_blocked)
@@ -448,9 +451,9 @@ class RedisPyConnection(FailoverConnection):
     def _may_read_on(self, error: BaseException) -> bool:
         """Whether the connection is still usable after ``error`` has interrupted a read.
 
-        There are two such cases. A subscriber does not pair replies with requests, so it can't get
-        out of step. And an asyncio task is cancelled only at an ``await``, where the connection's
-        state is consistent.
+        A subscriber's connection is usable, because it does not match replies to requests. Any
+        connection is usable after an asyncio cancellation, which happens only at an ``await``,
+        where the state is consistent.
         """
         if isinstance(error, exceptions.RedisError):
             return False
@@ -474,10 +477,9 @@ class RedisPyConnection(FailoverConnection):
                 if (result := await read()) is not PENDING:
                     return result
             except (exceptions.AuthenticationError, exceptions.BusyLoadingError):
-                # redis-py counts AuthenticationError and BusyLoadingError as connection errors.
-                # Here they are replies to the caller's request, so do not fail over. A node never
-                # sends LOADING to this client of its own accord, so that error must have come from
-                # a script.
+                # Do not fail over, although redis-py counts these two as connection errors. Here
+                # they are ordinary replies to the caller's request. Even LOADING is: nodes use
+                # other error codes with this client, so only a Lua script can have returned it.
                 raise
             except Exception as error:
                 raise_interruption(error)
@@ -533,8 +535,9 @@ class RedisPyConnection(FailoverConnection):
             await self._io_connect()
         else:
             timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
-            # If the node hangs during redis-py's handshake, only this timeout can end the wait: the
-            # failure detector can't interrupt it. So keep the timeout of the first attempt short.
+            # The failure detector can't interrupt redis-py's handshake, so a hung node blocks us
+            # for the whole socket timeout. Use a short timeout at first, to move on to another node
+            # quickly. Later attempts get the full timeout, in case nodes are just slow.
             if self._may_fail_over_early and outage.last_failure is None:
                 timeout_s = min(timeout_s, _HANDSHAKE_FACTOR * self._node.detector.delays.timeout_s)
             await self._connect_within(max(deadline.limit(timeout_s), TIMEOUT_MIN_S))
@@ -579,8 +582,9 @@ class RedisPyConnection(FailoverConnection):
         session, cluster = self._session, self._cluster
         if is_login_error(refusal):
             raise refusal
-        # The user did not configure this address: the cluster reported it as one of its nodes. Our
-        # nodes accept ONCE HELLO, so an unrelated server must have taken over the address.
+        # This server has refused ONCE HELLO, although the cluster reported its address as one of
+        # its nodes. A real node would accept, so an unrelated server must have taken over the
+        # address.
         if self._node not in cluster.given:
             raise LinkError(f"{self._node} has no sessions: {refusal}")
         # The server may be plain Redis, or an old version of our witness (a node without data).

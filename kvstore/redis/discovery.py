@@ -1,7 +1,7 @@
-"""The option ``discover``: a background thread for each cluster keeps its list of nodes current.
+"""Implements ``discover=True``: a background thread keeps a cluster's list of nodes up to date.
 
-Connections share a list only if they have the same configured nodes, login and TLS options. Nothing
-here reads a clock, because the application's tests may have frozen it.
+Connections with the same configured nodes, login and TLS options share one thread and one list.
+Nothing here reads a clock, because the application's tests may have frozen it.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from kvstore.redis.failures import failure_of
 from kvstore.redis.options import comparable, failover_options, login_options
 from kvstore.redis.tls import SharingConnection
 
-CLUSTERS_MAX: Final = 100  # above this, clusters without connections are forgotten
-# A subclass that overrides one of these methods connects in its own way, which the discovery thread
-# could not reproduce from the options.
+CLUSTERS_MAX: Final = 100  # at this size, the cache ``_clusters`` drops its unused entries
+# ``discover=True`` is refused for a connection class that overrides one of these methods. The
+# discovery thread uses plain redis-py connections, and would bypass the override.
 _TRANSPORT_METHODS: Final = {"_connect", "_wrap_socket_with_ssl", "_connection_arguments"}
 
 
@@ -61,7 +61,10 @@ class RefreshedCluster(DiscoveringCluster):
         return super().on_connect(node, reply)
 
     def start_refresher(self, *, waits: bool = False) -> None:
-        """Start the thread, unless it is running or not needed."""
+        """Start the thread that refreshes the list of nodes, if the cluster is in use.
+
+        Does nothing if that thread is already running.
+        """
         if self.has_connected and self.connections and os.getpid() not in self.refreshers:
             # Avoid ``Thread.start``, which waits for the new thread. That would block an event
             # loop, or run gevent's loop inside a fork handler.
@@ -88,7 +91,8 @@ class _RefresherThread(Refresher):
         finally:
             cluster.refreshers.pop(self._pid, None)
             self.close()
-        # A connection may have been created while this thread was ending, and needs a new thread.
+        # A connection that was created just now may have seen this thread as still running, and so
+        # started no new one. Start one for it if needed.
         cluster.start_refresher()
 
     def _is_needed(self) -> bool:
@@ -121,11 +125,11 @@ _clusters: Final[dict[object, RefreshedCluster]] = {}
 def refreshed_cluster(
     cluster: KnownCluster, connection: object, options: dict[str, Any]
 ) -> RefreshedCluster:
-    """Return the shared ``RefreshedCluster`` for a new connection, and add the connection to it.
+    """Return the auto-updated list of nodes for a new connection, and register the connection.
 
-    A ``RefreshedCluster`` is kept even when it has no connections. After an outage, libraries
-    reconnect with the original URL, whose nodes may all be gone. Only the nodes discovered earlier
-    can then be reached.
+    Connections with the same options share one list. The list is kept even after its last
+    connection is gone. After an outage, libraries reconnect with the original URL, and only the
+    nodes discovered since may still exist.
     """
     _refuse_own_transport(type(connection))
     has_tls = isinstance(connection, redis.SSLConnection | redis.asyncio.SSLConnection)
@@ -160,15 +164,16 @@ def _refuse_own_transport(connection_class: type) -> None:
 
 
 def _after_fork() -> None:
-    """Restart the refresher threads in a forked child.
+    """In a forked child, restart the threads that keep the lists of nodes up to date.
 
-    The child needs them even while it is idle, because all nodes may be replaced meanwhile.
+    Even an idle child needs them. Otherwise all the nodes that it knows could be gone by its next
+    request.
     """
     for cluster in _clusters.values():
         cluster.idle_sessions.clear()
         cluster.refreshers.clear()
-        # Let the thread pause before it connects. A process that daemonizes closes all its file
-        # descriptors right after the fork, and would close the thread's socket.
+        # A process that daemonizes closes all its file descriptors right after the fork. So make
+        # the new thread wait, and open its socket only after that.
         cluster.start_refresher(waits=True)
 
 

@@ -32,9 +32,8 @@ def find_interruption(error: BaseException) -> BaseException | None:
     each: BaseException | None = error
     while each is not None and (traceback := each.__traceback__) is not None:
         if each is not error and not _module_of(traceback).startswith(_CLIENT_MODULES):
-            # ``each`` was caught outside the client's modules. So the application was handling
-            # ``each`` before it made this call, and neither ``each`` nor its causes interrupted the
-            # call.
+            # The application itself caught ``each``, and made this call from its ``except`` block.
+            # So ``each`` and its causes are older than the call, and did not interrupt it.
             break
         if _is_from_application(each, traceback):
             return each
@@ -43,7 +42,11 @@ def find_interruption(error: BaseException) -> BaseException | None:
 
 
 def raise_interruption(error: BaseException) -> None:
-    """If ``error`` is or wraps an exception from the application, raise that exception."""
+    """Re-raise the application's own exception, if ``error`` is one or was caused by one.
+
+    An example is an exception from a signal handler, which must not be mistaken for a network
+    error.
+    """
     if (interruption := find_interruption(error)) is not None:
         raise interruption
 
@@ -83,8 +86,9 @@ def _is_from_application(error: BaseException, traceback: TracebackType) -> bool
     # apart.
     if module.startswith(_GREENLET_MODULES):
         return not _SOCKET_TIMEOUT.fullmatch(str(error))
-    # An exception that was injected into this thread, as by PyThreadState_SetAsyncExc, has no
-    # arguments. asyncio's own timeouts have none either, so exclude those.
+    # An OSError without arguments was probably injected by the application, as with
+    # PyThreadState_SetAsyncExc. The exception is asyncio's own TimeoutError, which has no arguments
+    # either.
     return not (error.args or module.startswith(("asyncio.", "async_timeout.")))
 
 

@@ -25,8 +25,8 @@ OWN_OPTIONS: Final[tuple[str, ...]] = (
     "keep_watches",
 )
 SILENCE_TIMEOUT_S: Final = 1.0
-# ``redis.Redis`` passes its own defaults for these options to the pool. Those values are removed,
-# so that this package's defaults apply unless the caller has set the option.
+# For these options, this package's defaults replace those of ``redis.Redis``. Unless the caller has
+# passed the option, redis-py's value is removed from the pool's arguments.
 _ONLY_IF_GIVEN: Final = ("socket_timeout", "socket_connect_timeout", "ssl_check_hostname")
 _BOOLEANS: Final = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
@@ -73,8 +73,8 @@ def with_hostname_check(options: dict[str, Any]) -> dict[str, Any]:
 def comparable(value: object) -> object:
     """Return a hashable form of an option's value, for use in a cache key.
 
-    Other objects than simple values are represented by their ``id``. So the cache must also keep
-    the object alive, or the id could be reused.
+    An arbitrary object is represented by its ``id``. So the cache must also keep the object alive,
+    or the id could be reused.
     """
     # ``login_options`` may have wrapped a credential provider. Compare the provider itself.
     value = getattr(value, "provider", value)
@@ -120,7 +120,10 @@ class ConnectionClasses:
         self._tcp, self._tls = tcp, tls
 
     def pool_options(self, options: dict[str, Any]) -> dict[str, Any]:
-        """Return the arguments for a pool with failover. Raises if the options rule that out."""
+        """Return the arguments for a pool with failover.
+
+        Raises if an option is invalid, or can't be combined with failover.
+        """
         if "path" in options:
             raise ValueError("a Unix socket reaches one node only: give the nodes' TCP addresses")
         _refuse_cache(

@@ -46,17 +46,18 @@ class CallerPop(Pop):
     ) -> None:
         super().__init__(logins, nack)
         self.make_connection = make_connection  # creates a blocking connection with failover
-        # True once the pop has been undone, or if the element must stay popped.
+        # True if ``requeue`` must skip this element: it is already being put back, or it is meant
+        # to stay popped.
         self.is_settled = False
         if (reference := _current_call.get()) and (call := reference()) is not None:
             call.append(self)
 
 
 class CallPops(list[Pop]):
-    """The elements that one client call or pipeline has popped.
+    """The elements that one client call or pipeline has popped, to requeue if the call raises.
 
-    The call may still raise after it has returned its connection to the pool. The elements must
-    then be put back, so they are recorded here and not only on the connection.
+    Recording them on the connection is not enough, because the call may raise after it has returned
+    its connection to the pool.
     """
 
     def __init__(self) -> None:
@@ -75,12 +76,12 @@ def keep_popped(pop: Pop) -> None:
 def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
     """Put these popped elements back, in a thread so that the caller's exception is not delayed.
 
-    The thread is not a daemon. So if the exception ends the program, Python waits for the thread to
-    finish its current try.
+    The thread is not a daemon. So even if the exception ends the program, each element gets one
+    attempt to be put back.
     """
     if isinstance(error, ResponseError):
-        # The server answered one command of a pipeline with an error. As in redis-py, the
-        # pipeline's other commands remain in effect, so do not undo their pops.
+        # One command of a pipeline got an error reply. As in redis-py, the other commands remain in
+        # effect, so any elements that they have popped stay popped.
         return
     if due := [pop for pop in pops if isinstance(pop, CallerPop) and not pop.is_settled]:
         with suppress(RuntimeError):  # the interpreter is shutting down
@@ -92,7 +93,10 @@ def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
 
 
 def _send(pops: list[CallerPop]) -> None:
-    """Undo each pop with the command ONCE NACK. Retry in an outage, unless the process exits."""
+    """Ask the cluster to put each popped element back into its queue.
+
+    During an outage, keep retrying for up to REQUEUE_S_MAX, or until the main thread has ended.
+    """
     until_s = now_s() + REQUEUE_S_MAX
     # Each element is pushed onto the front of its list, so go backwards to restore the original
     # order.

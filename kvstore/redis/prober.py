@@ -39,7 +39,10 @@ def _as_link_errors() -> Iterator[None]:
 
 
 class _Probe:
-    """The detector's connection to a node. It skips redis-py's handshake, and logs in on demand."""
+    """A connection that the failure detector uses to check whether a node is alive.
+
+    It skips redis-py's handshake, and logs in only when ``log_in`` is called.
+    """
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection

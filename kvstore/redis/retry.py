@@ -1,7 +1,8 @@
 """Wraps redis-py's retry policy, to clean up after a failed call and never repeat a write.
 
-redis-py runs each command, or whole pipeline, inside ``connection.retry.call_with_retry``, and
-calls ``fail`` before each retry. An error from ``fail`` ends the retries.
+redis-py runs each command, or whole pipeline, as ``connection.retry.call_with_retry(do, fail)``.
+``do`` makes one attempt, and ``fail`` is called after each failed attempt. If ``fail`` raises,
+there are no more retries.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from kvstore.redis.pops import requeue
 
 
 class GuardedRetry:
-    """Stands in for the caller's ``Retry``, and lets it repeat only calls that sent no write."""
+    """Wraps a redis-py ``Retry`` object, so that a call that has sent a write is never retried."""
 
     def __init__(self, policy: Any, connection: Any, session: Session) -> None:
         self.policy: Any = policy.policy if isinstance(policy, GuardedRetry) else policy
@@ -32,7 +33,10 @@ class GuardedRetry:
         return getattr(object.__getattribute__(self, "policy"), name)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        """Copy only the wrapped policy. redis-py deep-copies the policy for each new connection."""
+        """Return a copy of the plain ``Retry`` object, without this wrapper.
+
+        redis-py makes such a copy for each new connection.
+        """
         return deepcopy(self.policy, memo)
 
     def call_with_retry(self, do: Any, fail: Any, *args: Any, **options: Any) -> Any:
@@ -64,7 +68,10 @@ class GuardedRetry:
         )
 
     def _abandon(self, error: BaseException, batch_count: int) -> Any:
-        """Clean up after a call that has raised. Return the connection if it must be closed."""
+        """Clean up after a call that has raised.
+
+        Returns the connection if the caller has to disconnect it, and otherwise None.
+        """
         session, connection = self._session, self._connection()
         if session.batch_count != batch_count:
             requeue(session.pops, error)

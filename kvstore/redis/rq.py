@@ -22,7 +22,8 @@ __all__ = ["SpawnWorker"]
 
 _VARIABLE: Final = "RQ_KVSTORE_OPTIONS"
 
-# Before RQ 3.1, the process that runs a job would not load the ``SpawnWorker`` below.
+# We need RQ 3.1. In older versions, a job's process would not use our ``SpawnWorker`` class, which
+# gives that process a client with failover.
 if not hasattr(rq.SpawnWorker, "_dump_worker_config"):
     raise ImportError("kvstore.redis.rq needs RQ 3.1 or later: pip install --upgrade rq")
 

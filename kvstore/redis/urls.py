@@ -44,7 +44,8 @@ def is_redis_url(urls: object) -> bool:
 def join_urls(urls: str | Iterable[str]) -> str:
     """Turn ``redis://a/0;redis://b/0``, or a list of URLs, into ``redis://a,b/0``.
 
-    A part that some URLs leave out is taken from the others. Raises ValueError if they disagree.
+    The scheme, login, database and each option need to appear in only one of the URLs. Raises
+    ValueError if two URLs give different values.
     """
     schemes, logins, nodes, databases, queries = zip(*map(_parts, _split_list(urls)), strict=True)
     scheme = _common("scheme", map(str.lower, schemes)) or "redis"

@@ -5,8 +5,8 @@ scripts' results, it sends the server a report. The report consists of these row
 ones are omitted:
 
     CALLS "hits misses [name count]*"   keyspace hits and misses, and the calls of each command
-    ERROR name code refused count       calls that failed; refused is 1 if they never ran
-    PASSED code count                   errors of calls that the script returned as its reply
+    ERROR name code refused count       failed calls; refused is 1 if rejected before running
+    PASSED code count                   errors that a script passed on to its client
     KEYS database key*                  the keys that were accessed
     CALL request database arg*          one executed call; sent only while a client runs MONITOR
 
@@ -52,7 +52,8 @@ class CallReport(NamedTuple):
     misses: int = 0
     counts: Sequence[tuple[str, int]] = ()  # (command name, count)
     errors: Sequence[tuple[str, str, bool, int]] = ()  # (name, error code, was refused, count)
-    # (error code, count) of the failed calls whose error the script returned as its own reply.
+    # (error code, count) of the errors that a script got from ``redis.call`` and passed on to its
+    # client.
     propagated: Sequence[tuple[str, int]] = ()
     keys: Sequence[tuple[int, Sequence[bytes]]] = ()  # accessed keys, by database
     # The calls to show to MONITOR clients, by the index of their request in the batch.
@@ -64,7 +65,7 @@ class ScriptObserver(Protocol):
 
     @property
     def wants_argv(self) -> bool:
-        """Whether this node has a MONITOR client."""
+        """Whether scripts must report each call's arguments, because a client here runs MONITOR."""
 
     def record_calls(self, calls: CallReport) -> None:
         """Count the calls of scripts that ran on this node."""
@@ -135,7 +136,7 @@ class CallRecorder:
             self._monitored.append([b"CALL", b"%d" % self.request_index, b"%d" % database, *argv])
 
     def end_script(self, reply: bytes) -> None:
-        """Note whether a finished script's reply is the error of its last failed ``redis.call``.
+        """Record whether the script has passed an error from ``redis.call`` on to its client.
 
         The error statistics then count that error once, as in Redis, and not once for the call and
         again for the script.
@@ -147,7 +148,10 @@ class CallRecorder:
             self._propagated[error.resp_code] += 1
 
     def encode_rows(self, hits: int, misses: int) -> Iterator[Argv]:
-        """Yield the recorded calls as rows for the server. The module docstring has the format."""
+        """Yield the report of the recorded calls, which the worker sends to the server process.
+
+        The module docstring has the format.
+        """
         # The CALLS row is sent after every batch of scripts, so it must be cheap. One long argument
         # is faster to encode than many short ones, so join all counts.
         counts = " ".join([f"{name} {count}" for name, count in self.counts.items()])

@@ -9,8 +9,8 @@ primary. It uses the log only if the cluster has members of version 0.8.0, if a 
 for a message, or if too many bytes of requests are in flight already.
 
 Rule 1: two primaries may safely run the same request. The second ANSWER finds the request gone from
-the state, and is a no-op on every node. Scripts that ran in the same batch may have seen the
-discarded writes, so they run again.
+the state, so every node ignores that entry's writes. Other scripts that ran in the same batch may
+have read those ignored writes, so they run again.
 Rule 2: a client is told that its request failed only if the request was never stored.
 Rule 3: no request starts after its deadline, because its client has by then been told that the
 outcome is unknown.
@@ -54,15 +54,16 @@ class _LoggedRequest:
     """
 
     request: ScriptRequest
-    until_s: float  # when the client is told that the outcome is unknown
+    until_s: float  # the deadline, after which the client gets the error "outcome unknown"
     # True once the log entry that stores the request in the replicated state is committed.
     is_in_state: bool = False
 
 
 class LogForwarder:
-    """Forwards script requests to the primary by storing them in the replicated state.
+    """Forwards script requests to the primary through the Raft log.
 
-    While this node is the primary, it also runs the requests that it finds there.
+    A log entry stores each request in the replicated state. On the primary, this class also runs
+    the stored requests.
     """
 
     def __init__(
@@ -91,14 +92,14 @@ class LogForwarder:
 
     @property
     def has_waiting(self) -> bool:
-        """Whether a local client waits for a script that was forwarded through the log."""
+        """Whether a client of this node awaits a script that it sent to the primary via the log."""
         return bool(self._logged)
 
     @property
     def has_requests(self) -> bool:
-        """Whether any script request that was forwarded through the Raft log is unfinished.
+        """Whether any script that was sent to the primary via the Raft log is still unfinished.
 
-        Requests from all nodes count, not only those of this node's clients.
+        Scripts from all nodes count, not only those of this node's clients.
         """
         return bool(self._machine.store.forwarded_scripts or self._logged or self._started)
 
@@ -200,8 +201,8 @@ class LogForwarder:
     def _start(self, texts: Iterable[tuple[bytes, bytes]]) -> None:
         """Decode script requests from the replicated state, and submit them to the scheduler.
 
-        ``texts`` has (name, encoded request) pairs. If a request has no script to run, for example
-        because its deadline has passed, its answer is proposed at once.
+        ``texts`` has (request id, encoded request) pairs. Some requests are answered at once
+        instead of being submitted. An example is a request whose deadline has passed.
         """
         requests: list[ScriptRequest] = []
         for name, text in texts:
@@ -215,9 +216,10 @@ class LogForwarder:
     def _on_done(self, name: bytes, outcome: Outcome, index: int) -> None:
         """On the primary, handle the failure of a script request that a secondary has forwarded.
 
-        A script's error is logged as the request's result. After a Raft error, such as lost
-        leadership, the request stays stored and is started again. On success there is nothing to
-        do, because the replies were logged with the script's writes.
+        If the request itself failed, send the error to the secondary through the Raft log. After a
+        Raft error, such as lost leadership, leave the request unanswered, so that it is run again.
+        On success there is nothing to do, because the replies are in the same log entry as the
+        writes.
         """
         if isinstance(outcome, KVError | OutdatedError):
             self._propose_result(name, encode_outcome(outcome))
@@ -225,7 +227,7 @@ class LogForwarder:
             self._release(name)
 
     def _propose_result(self, name: bytes, replies: Sequence[bytes]) -> None:
-        """Log the replies of a forwarded script request that wrote nothing."""
+        """Propose a Raft entry that answers a secondary's script request, and has no writes."""
 
         def end(pending: PendingRequest) -> None:
             if pending.error is not None:
@@ -238,6 +240,6 @@ class LogForwarder:
             self._release(name)
 
     def _release(self, name: bytes) -> None:
-        """Mark a forwarded request as not running, so that ``cron`` restarts it if unanswered."""
+        """Forget that this request was started. ``cron`` starts it again if it has no answer."""
         with self._lock:
             self._started.discard(name)

@@ -8,14 +8,22 @@ Nodes exchange three messages outside the log:
     PUBLISHED index                                tells all nodes that the Pub/Sub messages of the
                                                    scripts up to this entry have been sent
 
-A request's name consists of the boot id of the sending process and a serial number. ``floor`` is
-the lowest serial number for which the sender still awaits an answer. In OUTCOME, ``index`` is the
-last entry that the primary had applied. The answers that go through the log are in
-``kvstore/state/forwarded_script_entries.py``.
+The fields are:
 
-An outcome is a list of encoded replies. It is empty if a watched key has changed, and begins with
-an empty string if the whole request was refused. From cluster level 11 on, it ends with
-HAS_PUBLISHED if the request has published messages.
+- ``member`` and ``boot`` identify the sending node, and its current process.
+- ``serial`` is a request's number, and ``text`` is the encoded request.
+- ``floor`` is the lowest serial for which the sender still awaits an answer.
+- ``name`` is a request's unique id: ``boot`` and ``serial`` together.
+- ``index``, in OUTCOME, is the last entry that the primary had applied.
+
+An outcome is a list of encoded replies, with three special cases:
+
+- It is empty if a watched key has changed.
+- It begins with an empty string if the whole request was refused.
+- It ends with HAS_PUBLISHED if the request has published messages. This needs feature level 11 on
+  all members (``kvstore/version.py``).
+
+The answers that go through the log are in ``kvstore/state/forwarded_script_entries.py``.
 """
 
 from __future__ import annotations
@@ -41,8 +49,8 @@ PUBLISHED_MESSAGE: Final = b"PUBLISHED"
 # Appended to a request's replies if its scripts have published Pub/Sub messages. It can't be
 # mistaken for a reply, because no RESP reply begins with a letter.
 HAS_PUBLISHED: Final = b"published"
-# The primary's answer to a request that had no effect and never will. The client's node may safely
-# forward the request again.
+# The primary's answer that means: "This request has changed nothing, and I will not run it now."
+# The client's node may safely send it again, as a new request.
 ASK_AGAIN: Final = [b""]
 # The longest request that is sent to the primary as a direct message. A longer one goes through the
 # log, which sends it in chunks so that it does not delay heartbeats.
@@ -51,8 +59,8 @@ MESSAGE_BYTES_MAX: Final = APPEND_BYTES_MAX
 # script. Longer replies are put in the Raft log instead. The limit is far below MESSAGE_BYTES_MAX,
 # because one batch of scripts may produce hundreds of such messages at once.
 OUTCOME_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 16
-# Replaces OUTCOME_BYTES_MAX while the disk is full, because long replies can't be put in the Raft
-# log then.
+# The most bytes of replies that the primary sends straight back while its disk is full. It is
+# higher than OUTCOME_BYTES_MAX, because long replies can't go through the Raft log then.
 FULL_DISK_OUTCOME_BYTES_MAX: Final = APP_MESSAGES_BYTES_MAX // 2
 # How long a forwarded request may wait before the primary starts it. This is enough for a wait in
 # the primary's queue and for a failover.
@@ -64,16 +72,17 @@ TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
 BY_HASH: Final = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
 WITH_CODE: Final = frozenset(BY_HASH.values())
 
-# An encoded request may have the next four flags in front of its commands. This flag says that a
-# client of the sending node runs MONITOR, so the primary must report the commands that the scripts
-# call.
+# The next four constants are optional markers in an encoded request.
+#
+# A client of the sending node runs MONITOR, so the primary must report the commands that the
+# scripts call.
 _WANTS_ARGV: Final = b"WORDS"
 # The client has set CLIENT NO-TOUCH.
 _NO_TOUCH: Final = b"NO-TOUCH"
 # Some clients of the sending node are waiting in a blocking command such as BLPOP.
 _BLOCKED: Final = b"BLOCKED"
-# The request is a pipeline of several scripts, commands or transactions. The number of commands in
-# each of them follows.
+# Marks a pipeline of several scripts, commands or transactions, and gives the number of commands in
+# each. For example, ``STEPS 1 4`` is one command followed by a transaction of four.
 _STEPS: Final = b"STEPS "
 # The primary's answer to a request that tried to write during CLIENT PAUSE.
 _REFUSED_FOR_PAUSE: Final = [b"", encode_reply(StaleAdmissionError())[1:-2]]
@@ -89,13 +98,13 @@ class ForwardedScriptError(KVError):
 
 
 class Origin(NamedTuple):
-    """What the primary must know about the node that forwards a request."""
+    """What a secondary tells the primary about itself when it forwards a script request."""
 
-    deadline_ms: int  # in cluster time: the request must not start later
+    deadline_ms: int  # the latest time to start the request, on the clock that all nodes share
     # whether the node has a MONITOR client
     wants_argv: bool
     has_blocked_clients: bool
-    # Whether all members are new enough to be told that a client has set CLIENT NO-TOUCH.
+    # Whether the request may carry the marker for CLIENT NO-TOUCH. Older members don't know it.
     may_name_touch: bool
 
 
@@ -109,10 +118,11 @@ def encode_request(
     commands: Sequence[Write],
     codes: Mapping[bytes, bytes | None],
 ) -> bytes:
-    """Encode a request for the primary, with ``commands`` in place of the request's own.
+    """Encode a script request for the primary.
 
-    ``codes`` maps the SHA-1 of each script to its code, or to None if the primary has the code
-    already.
+    ``commands`` is encoded instead of ``request.commands``, so that the caller can replace each
+    script's code by its SHA-1. ``codes`` maps each SHA-1 to the code, or to None if the primary has
+    the code already.
     """
     markers = [_WANTS_ARGV] * origin.wants_argv
     markers += [_NO_TOUCH] * (origin.may_name_touch and not request.touches)
@@ -137,7 +147,11 @@ def decode_request(
     now_ms: int,
     began_s: float,
 ) -> tuple[ScriptRequest, Mapping[bytes, bytes | None]]:
-    """Decode a request and its scripts by SHA-1. Raises BusyError if its deadline has passed."""
+    """Decode a forwarded request. Return it with a map from SHA-1 to script code.
+
+    The code is None if the sender has left it out. Raises BusyError if the request's deadline has
+    passed.
+    """
     _, [args, *scripts] = decode_argvs(text)
     deadline_ms, protocol, user_name, address, client_name, *rest = args
     if int(deadline_ms) < now_ms:
@@ -173,7 +187,7 @@ def kill_kind(request: ScriptRequest) -> str:
 
 
 def encode_outcome(outcome: Sequence[Reply] | KVError | OutdatedError | None) -> list[bytes]:
-    """Encode a request's replies, or the reason why it had no effect."""
+    """Encode the result of a forwarded script request: its replies, or why it was refused."""
     # OutdatedError means that the request tried to write during CLIENT PAUSE. _REFUSED_FOR_PAUSE
     # tells the client's node to retry when the pause has ended.
     if isinstance(outcome, OutdatedError):
@@ -224,9 +238,9 @@ def result_commands(
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
         return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
     size_bytes = sum(map(len, encoded))
-    # MONITOR on the secondary learns of a script's calls only through the log. But a read-only
-    # script must work even if a full disk prevents logging. In that case, send the replies as a
-    # message, and let MONITOR miss the calls.
+    # Decide whether the replies can go to the secondary in a direct message, without a log entry.
+    # Normally they can't if there are calls for MONITOR, which travel only through the log. But a
+    # read-only script must work on a full disk too, so MONITOR misses its calls then.
     if is_disk_full:
         fits_in_message = size_bytes <= FULL_DISK_OUTCOME_BYTES_MAX
     else:

@@ -41,11 +41,12 @@ class RequestPreparer:
     ) -> ScriptRequest | list[bytes]:
         """Decode a forwarded script request, and return it ready to run.
 
-        If there is nothing to run, return the encoded answer instead. That happens if the request
-        is refused, or if it is SCRIPT KILL or FUNCTION KILL, which is executed right here.
+        If there is nothing to run, return the encoded replies for the sender instead. That happens
+        if the request is refused, or if it is SCRIPT KILL or FUNCTION KILL, which is executed right
+        here.
 
-        The sender may name a script only by its SHA-1. ``restore_codes`` attaches each script's
-        code to the request, and returns False if this node does not know one of the scripts.
+        The sender may have left out a script's code, and sent just its SHA-1. ``restore_codes``
+        fills in the code, and returns False if this node does not have it.
         """
         try:
             request, codes = decode_request(
@@ -62,6 +63,7 @@ class RequestPreparer:
             if restore_codes is not None and not restore_codes(request, codes):
                 return ASK_AGAIN
         except Exception as error:  # noqa: BLE001
-            # Catch everything: a bad request in the log would crash each new primary in turn.
+            # Catch everything. An unanswered request stays in the replicated state. If it crashed
+            # this primary, the next primary would decode it and crash too.
             return encode_outcome(error if isinstance(error, KVError) else internal_error(error))
         return request

@@ -33,7 +33,7 @@ def announce_published(node: RaftNode, index: int) -> None:
 
 
 class _HeldReply(NamedTuple):
-    """A forwarded script's reply that waits until the script's Pub/Sub messages have arrived."""
+    """A script's reply, held on a secondary until that node has the script's Pub/Sub messages."""
 
     entry_index: int
     until_s: float
@@ -55,10 +55,11 @@ class PublishBarrier:
         self._held: list[_HeldReply] = []
 
     def call_after(self, index: int, send: Callable[[], None]) -> None:
-        """Call ``send`` once this node has the Pub/Sub messages of the scripts in entry ``index``.
+        """Delay a script's reply until the script's Pub/Sub messages have reached this node.
 
-        The primary announces when it has sent those messages. If the announcement does not come
-        within PUBLISHED_WAIT_S, ``send`` is called anyway.
+        ``index`` is the script's log entry, and ``send`` sends the reply to the client. The primary
+        announces when it has sent the messages. Without that announcement, ``send`` is called after
+        PUBLISHED_WAIT_S.
         """
         with self._lock:
             self._held.append(_HeldReply(index, self._clock.now_s() + PUBLISHED_WAIT_S, send))
@@ -69,10 +70,10 @@ class PublishBarrier:
         self.release(int(index))
 
     def release(self, through_index: int = 0) -> None:
-        """Send each delayed script reply whose Pub/Sub messages have arrived, or that timed out.
+        """Send the script replies that need not wait for their Pub/Sub messages any longer.
 
-        ``through_index`` tells this method to stop waiting for the messages of log entries up to
-        that index.
+        A reply is sent if its wait has timed out, or if its log entry's index is at most
+        ``through_index``. The highest ``through_index`` is remembered for later calls.
         """
         with self._lock:
             self._published_index = published = max(self._published_index, through_index)

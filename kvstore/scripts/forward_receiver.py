@@ -7,10 +7,10 @@ silent, because it can't know whether the request has run.
 Rule 2: a sender numbers its requests (*serials*). The primary remembers which numbers it has
 started, so a resent request does not run twice. The sender also reports its *floor*, the lowest
 number that it still waits for. The primary forgets all lower numbers.
-Rule 3: the primary never keeps a reply. If a request had an effect, its replies are in its log
-entry, and can't get lost. Otherwise the replies are sent as a message, which can. The sender then
-resends the request, and is told to submit it as a new one (ASK_AGAIN). That is safe, because the
-first run had no effect.
+Rule 3: the primary does not cache replies. If a request had an effect, its replies are in its log
+entry, and can't get lost. Otherwise the replies are sent as a message. If that message is lost, the
+sender resends the request, and is told to submit it as a new one (ASK_AGAIN). That is safe, because
+the first run had no effect.
 """
 
 from __future__ import annotations
@@ -56,15 +56,16 @@ class _Sender:
     boot_id: bytes
     floor: int = 0  # The lowest request number for which the sender still awaits an answer.
     started: set[int] = field(default_factory=set)
-    # The numbers of the requests that have ended without any effect. If the sender resends one of
-    # them, the answer was lost, and the sender is told to submit the request as a new one.
+    # The numbers of the requests that have ended without any effect. Their replies are not kept. So
+    # if a reply is lost and the sender asks again, it is told to submit a new request, which is
+    # safe.
     without_effect: set[int] = field(default_factory=set)
 
     def raise_floor(self, floor: int) -> None:
         """Forget the requests numbered below ``floor``, which the sender no longer waits for."""
-        # ``self.floor`` restarts at 0 in each term, but the sender's request numbers do not. So the
-        # range from the old floor to the new one can be huge. Iterate over that range or over
-        # ``started``, whichever is shorter.
+        # Find the numbers to forget by scanning whichever is shorter: ``started``, or the numbers
+        # from ``self.floor`` up to ``floor``. That range can be huge, because ``self.floor``
+        # restarts at 0 in each term and the sender's numbers do not.
         passed = range(self.floor, floor)
         settled = (
             passed if len(passed) < len(self.started) else [s for s in self.started if s < floor]
@@ -102,7 +103,7 @@ class ScriptReceiver:
     def on_message(
         self, member_id: bytes, boot_id: bytes, term: bytes, floor: bytes, *requests: bytes
     ) -> None:
-        """Start the script requests in another node's RUN message, except those seen before.
+        """Start the script requests that a secondary has sent, and skip any duplicates.
 
         ``_on_done`` handles each request's outcome.
         """
@@ -165,21 +166,22 @@ class ScriptReceiver:
         return True
 
     def _on_done(self, sender: _Sender, serial: int, outcome: Outcome, index: int) -> None:
-        """Answer, by a message, a forwarded script request that has ended without any effect.
+        """Send a secondary the result of its script request, if the request has changed nothing.
 
-        This is not called for a request whose writes were committed. Its sender reads the replies
-        from the log entry.
+        This is not called for a request whose writes were committed. The secondary reads those
+        replies from the log entry.
         """
         if isinstance(outcome, OutcomeUnknownError):
-            # The request's entry may still be committed, so send no answer. The sender will see the
-            # outcome in the log.
+            # The script's writes may still be committed, so send nothing. The secondary will learn
+            # the outcome from the log.
             return
         if isinstance(outcome, AskAgainError):
             replies = ASK_AGAIN
         elif isinstance(outcome, NoLeaderError | NotLeaderError):
-            # This node can't act as the leader now. Do not answer: the sender would retry here at
-            # once, and fail again. Without an answer, the sender resends the request after a delay.
-            # Or it sees a new term begin, which proves that the request was not executed.
+            # This node can't act as the leader now. Do not answer, or the secondary would retry
+            # here at once and fail again. Without an answer, it resends after a delay. If a new
+            # term begins first, the secondary sees that the old term has no entry for the request,
+            # and so knows that it was not executed.
             self._record_no_effect(sender, serial)
             return
         elif isinstance(outcome, RaftError) and not isinstance(outcome, OutdatedError):

@@ -156,7 +156,7 @@ class _StructFormat:
         self._align = 1
 
     def _parse_count(self, default: int) -> int:
-        """Parse the number that may follow an option."""
+        """Parse the optional number after a format letter, such as the 4 in ``i4``."""
         start = self._at
         while self._text[self._at : self._at + 1] in set("0123456789"):
             self._at += 1

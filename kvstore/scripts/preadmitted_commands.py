@@ -64,7 +64,7 @@ ELIGIBLE: Final[PreadmittedCommands] = {
 }
 
 
-@cache  # There are only a few combinations of conditions.
+@cache  # The cache stays small, because callers pass only a few different sets of predicates.
 def preadmitted_commands(*needs_check: Callable[[CommandSpec], bool]) -> PreadmittedCommands:
     """Return the commands that scripts may call without the full checks.
 

@@ -25,31 +25,34 @@ from typing import Final
 
 from kvstore.protocol.replies import ChunkedBytes
 
-_WINDOW_MAX: Final = 256  # the most keys to prefetch at once from one series, such as ``job:<id>``
+# The most keys to prefetch at once for one key template, such as ``job:<id>``.
+_WINDOW_MAX: Final = 256
 # How many keys to prefetch when a script first needs an uncached key of a series, such as
 # ``job:<id>``.
 _INITIAL_WINDOW: Final = 4
-# To find N uncached keys to prefetch, look at no more than this many times N elements.
+# Predicted keys may be cached already. To find N that are not, try at most N times this many ids.
 _SCAN_FACTOR: Final = 10
 
 # A script often builds key names from ids that an earlier command returned. This many of its recent
 # replies are remembered, to predict such names.
 _REPLIES_MAX: Final = 4
-# A script's replies are at first only appended to a list. They are processed once the list is this
-# long, or when the script needs an uncached key. Most scripts never do, and so pay almost nothing
-# for prefetching.
+# The replies that a script receives are a source of ids for prefetching. Most scripts never miss
+# the cache, so a reply is at first only appended to a list. The list is examined at a cache miss,
+# or when it reaches this length.
 _PENDING_MAX: Final = 12
-# The strings in a reply are indexed in steps, so that a long reply causes no long delay. Each cache
-# miss indexes this many more strings of each remembered reply.
+# To find a key's id in a recent reply, the prefetcher builds a dict of the reply's strings. It adds
+# only this many strings each time a script needs an uncached key, so that a long reply causes no
+# long delay.
 _INDEX_STEP: Final = 500
 _PATTERNS_MAX: Final = 100
 _RECENT_TEMPLATES_MAX: Final = 10
 
-# To predict key names, the prefetcher must guess which part of a name is an id, such as ``7`` in
-# ``job:7:lock``. These patterns find the possible starts and ends of that part: next to
-# punctuation, or between digits and letters. A UUID contains many such boundaries, but the text
-# around it has few. So only the first _BOUNDARIES_MAX starts and the last _BOUNDARIES_MAX ends are
-# tried.
+# The prefetcher must guess which part of a key name is an id, such as ``7`` in ``job:7:lock``.
+# These patterns find where an id may start and end: next to punctuation, or between digits and
+# letters.
+#
+# Only the first _BOUNDARIES_MAX starts and the last _BOUNDARIES_MAX ends are tried. The ones in
+# between are probably inside a long id, such as a UUID.
 _START: Final = re.compile(rb"(?<![0-9A-Za-z\x80-\xff])|(?<=[A-Za-z\x80-\xff])(?=[0-9])")
 _END: Final = re.compile(rb"(?![0-9A-Za-z\x80-\xff])|(?<=[0-9])(?=[A-Za-z\x80-\xff])")
 _BOUNDARIES_MAX: Final = 8
@@ -69,10 +72,12 @@ class AccessPattern:
     """
 
     def __init__(self, index: int, step: int, window: int) -> None:
-        # How far the script had got in the list of ids at its last cache miss. If the script
-        # counts, this is the id itself.
+        # The position of the id at the script's last cache miss, within the reply that lists the
+        # ids. For numbered keys (``job:7``, ``job:8``, ...), it is the number itself.
         self.index = index
-        self.step = step  # 1 if the script uses every id, 2 if every second, -1 if backwards
+        # The stride through the ids: 1 if the script uses each id, 2 if it skips every other, and
+        # -1 if it goes backwards.
+        self.step = step
         self.window = window  # how many keys to prefetch
         self.prefetched = 0  # how many keys were prefetched at the last cache miss
         self.used = 0  # how many of the prefetched keys the script has used
@@ -80,7 +85,7 @@ class AccessPattern:
 
     @property
     def next_window(self) -> int:
-        """How many keys to prefetch next: twice as many as were used of the last prefetch."""
+        """How many keys to prefetch next. If the script used N of the last ones, it is 2 * N."""
         return min(2 * self.used, _WINDOW_MAX) if self.prefetched else self.window
 
     def record_miss(self, index: int) -> None:
@@ -95,10 +100,11 @@ class AccessPattern:
             self.step = distance or self.step
         elif 0 < distance / (self.step * (self.prefetched + 1)) < 2:
             self.window = self.next_window
-            # The script may use only every second or third id. Estimate its stride from how far it
-            # has advanced, and how many keys it used on the way.
+            # The script may be skipping ids, as in ``job:2``, ``job:4``. Estimate the stride as the
+            # distance since the last miss, divided by the number of keys used.
             self.step = round(distance / (self.used + 1)) or self.step
-        # The script has gone far past the prefetched keys, or has turned back. Stop prefetching.
+        # The prediction was wrong: the script has jumped far ahead, or changed direction. Stop
+        # prefetching.
         else:
             self.window = 0
         self.index, self.prefetched, self.used = index, 0, 0
@@ -119,15 +125,16 @@ class _NumberSequence:
 
 
 class _ReplyElements:
-    """The strings in a reply that a script has received. It may use them as ids in key names.
+    """The strings in one command's reply, which a script may use as ids in key names.
 
-    An index from string to position is built lazily: each cache miss adds some more strings.
+    For example, after LRANGE returns [7, 9], the script may read ``job:7`` and ``job:9``. The dict
+    from string to position is built a little at a time, by ``index_more``.
     """
 
     def __init__(self, reply: Iterable[object], size: int) -> None:
         self.size = size
-        # When this reply last helped to predict a key, as the number of that cache miss. 0 means
-        # never. The reply with the lowest number is forgotten first.
+        # The value of the cache miss counter when a missed key's id was last found in this reply,
+        # or 0 if never. The reply with the lowest value is forgotten first.
         self.found_at = 0
         self.patterns: dict[KeyTemplate, AccessPattern] = {}
         self._rest = _flatten_strings(reply)
@@ -145,7 +152,7 @@ class _ReplyElements:
         return self._indexes.get(element)
 
     def template_spans(self, name: bytes) -> Iterator[tuple[int, int]]:
-        """Yield the (start, end) of the id in ``name``, for each recently seen key form that fits.
+        """Match ``name`` against recent key templates, and yield the id's (start, end) for each.
 
         For example, if ``job:<id>:lock`` was seen, then ``job:42:lock`` yields (4, 6).
         """
@@ -154,11 +161,11 @@ class _ReplyElements:
                 yield len(before), len(name) - len(after)
 
     def start_pattern(self, index: int, last: AccessPattern | None) -> AccessPattern:
-        """Start tracking a script that uses this reply's strings as ids, beginning at ``index``.
+        """Return a first prediction of how a script will go through the ids in this reply.
 
-        ``last`` is the tracker from the previous time that a script read such keys (``job:<id>``,
-        for example), or None. The better its predictions were, the more keys are prefetched at
-        first.
+        The script has just used the id at ``index``. ``last`` is the previous prediction for the
+        same key template (``job:<id>``, for example), or None. The more accurate ``last`` was, the
+        more keys are prefetched at first.
         """
         is_end = next(self.elements_after(index, 1), None) is None
         if last is None:
@@ -180,13 +187,13 @@ class Prefetcher:
 
     def __init__(self) -> None:
         self._replies: list[_ReplyElements] = []  # the running script's replies, newest last
-        # The newest replies that the script has received, each with its length. They are not
-        # processed yet, because a script without cache misses needs no prefetching. A cache miss,
-        # or a list of _PENDING_MAX items, moves them to ``_replies``.
+        # The script's newest replies, each with its length. Appending here is cheap, and most
+        # scripts never need a prefetch. A cache miss moves them to ``_replies``, and so does
+        # reaching _PENDING_MAX items.
         self._pending: list[tuple[Iterable[object], int]] = []
         self._numbers = _NumberSequence()
-        # For each key template, such as ``job:<id>``: how the last script went through those keys.
-        # The next script starts its prefetching from that.
+        # The latest prediction for each key template, such as ``job:<id>``. Its accuracy decides
+        # how many keys are prefetched at first for the next script.
         self._last_patterns: dict[KeyTemplate, AccessPattern] = {}
         self._miss_count = 0
 
@@ -203,10 +210,11 @@ class Prefetcher:
             self._hold(reply, len(reply))
 
     def observe_pop(self, reply: object, others: Iterator[object]) -> None:
-        """Remember a popped element and the elements behind it, to predict the script's next keys.
+        """Note a popped element and the rest of its queue, to predict the script's next keys.
 
         For example, a script that pops 7 and reads ``job:7`` will probably do the same for the next
-        id in the queue. ``others`` yields those next elements, and is read only on a cache miss.
+        id in the queue. ``others`` lazily yields the rest of the queue. It is read only if the
+        script needs an uncached key.
         """
         self._hold(chain((reply,), others), 1)
 
@@ -222,9 +230,9 @@ class Prefetcher:
 
     def _add_reply(self, elements: _ReplyElements) -> None:
         read = self._replies
-        # If the list is full, drop one reply. Drop the newest if it has not helped to predict any
-        # key, unless it is longer than the reply being added. Otherwise drop the reply that has
-        # gone longest without helping.
+        # Keep at most _REPLIES_MAX replies. Normally, drop the one that has gone longest without
+        # supplying an id for a key. But prefer to drop the newest, if it has never supplied an id
+        # and is at most as long as the reply being added.
         if len(read) == _REPLIES_MAX:
             last = read[-1]
             if last.found_at or last.size > elements.size:
@@ -256,9 +264,9 @@ class Prefetcher:
                     elements.elements_after(index, pattern.step), _SCAN_FACTOR * pattern.window
                 )
                 names = (b"%b%b%b" % (before, each, after) for each in near)
-                # If this guess yields no uncached key, try the next guess. For example, a script
-                # has popped 7 and read ``job:7``. The queue is empty now and predicts nothing, but
-                # counting up predicts ``job:8``.
+                # If these ids give no uncached key, try the next source of ids. For example, after
+                # ``job:7`` the script's queue may have no more ids, but counting up still gives
+                # ``job:8``.
                 if ahead := dict.fromkeys(islice(filter(is_new, names), pattern.window), pattern):
                     return ahead
         return {}
@@ -268,8 +276,9 @@ class Prefetcher:
     ) -> Iterator[tuple[_ReplyElements | _NumberSequence, KeyTemplate, int]]:
         """Yield each guess at which part of a key name is an id, best guess first.
 
-        A guess is (the list of ids, the text around the id, the id's position in the list). The
-        order is:
+        A guess is (source, template, position). The source is a recent reply that contains the id,
+        or the sequence of all numbers. The template is the text before and after the id. The
+        position is the id's index in the source. The order is:
 
         1. parts that occur in a recent reply, and fit a known template such as ``job:<id>``;
         2. other parts that occur in a recent reply, from longest to shortest;
@@ -293,10 +302,10 @@ class Prefetcher:
     def _advance_pattern(
         self, elements: _ReplyElements | _NumberSequence, template: KeyTemplate, index: int
     ) -> AccessPattern:
-        """Record a cache miss for a key that fits ``template``, such as ``job:<id>``.
+        """Record a cache miss for a key that fits ``template``, and return the new prediction.
 
-        The key's id is at position ``index`` in ``elements``. Return the template's
-        ``AccessPattern``, which the first miss creates.
+        ``elements`` is the sequence of ids that the script is going through, and ``index`` is the
+        position of this key's id in it.
         """
         pattern = elements.patterns.get(template)
         if pattern is None:
@@ -313,7 +322,7 @@ class Prefetcher:
 def _remember_pattern(
     patterns: dict[KeyTemplate, AccessPattern], template: KeyTemplate, pattern: AccessPattern
 ) -> None:
-    """Store a pattern, evicting the least recently used one if there are too many."""
+    """Store the prediction for a key template. If ``patterns`` is full, evict the oldest."""
     patterns.pop(template, None)
     patterns[template] = pattern
     if len(patterns) > _PATTERNS_MAX:
