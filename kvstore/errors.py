@@ -53,7 +53,8 @@ class NotYetKnownError(BadRequestError):
 
     def __init__(self, message: str, needed: int = 0) -> None:
         super().__init__(message)
-        self.needed = needed  # the cluster level that the command or option needs
+        # The feature level that all members must support before the command or option can be used.
+        self.needed = needed
 
     @classmethod
     def at(cls, level: int, needed: int) -> Self:
@@ -125,7 +126,7 @@ class MovedAwayError(NotPrimaryError):
     retryable = False
 
     def __init__(self, places: list[tuple[int, str]]) -> None:
-        """``places`` lists (last slot, HOST:PORT) for each shard, in order."""
+        """``places`` lists the new store's shards in order, as (last hash slot, HOST:PORT)."""
         self.places = places
         host, _, port = places[0][1].rpartition(":")
         super().__init__("", host, int(port))
@@ -205,9 +206,8 @@ class AccessError(KVError):
 
     code = "AUTH"
     resp_code = "NOAUTH"
-    # This node's peer port, or 0. Another node may connect to the client port by mistake, and get
-    # this error. The plain-text error then names the peer port, where that node can retry without a
-    # password.
+    # This node's peer port, or 0. The error message names it for the benefit of another node that
+    # has connected to the client port by mistake. The peer port needs no password.
     peer_port: int = 0
 
 
@@ -251,10 +251,10 @@ class OutcomeUnknownError(KVError):
 
 
 class AnswerForgottenError(OutcomeUnknownError):
-    """A retried command was not executed, and its session no longer has the original reply.
+    """A write was retried, but the reply to its first attempt is not stored.
 
-    Either the client has already confirmed that it received the reply, or an earlier attempt
-    executed the write and its reply was too large to keep.
+    The write was not executed again. Either the reply was too large to keep, or it was dropped
+    because the client had confirmed its receipt.
     """
 
     code = "FORGOTTEN"

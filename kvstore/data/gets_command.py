@@ -35,7 +35,7 @@ def _scores(keys: Keyspace, key: bytes) -> Reply:
     return {member: Double(score) for member, score in members.slice(0, len(members))}
 
 
-# The function that reads a whole collection, by the letter of the collection's type.
+# Maps a collection's one-letter type tag to the function that reads the whole collection.
 _READERS: Final[Mapping[str, Callable[[Keyspace, bytes], Reply]]] = {
     **dict.fromkeys((HASH.letter, EXPIRING_HASH.letter), hashes.hgetall),
     LIST.letter: lambda keys, key: lists.lrange(keys, key, (0, -1)),

@@ -58,8 +58,8 @@ def page_of_large_keys(
     This uses an index, and so does not have to visit the small keys.
     """
     assert large_bytes >= LARGE_BYTES_MIN
-    # A key's size includes overhead, so a key can reach ``large_bytes`` although its string is
-    # shorter. Fetch all strings of at least half that length, and then filter by the exact size.
+    # The index knows only a string's length, but a key's size also includes its name and overhead.
+    # So search with a generous margin, half of ``large_bytes``, and then filter by the exact size.
     names, position = keys.external_page(position, PAGE_KEYS, large_bytes // 2)
     return (size for size in _sizes(keys, names) if size.is_large(large_bytes)), position
 
@@ -86,6 +86,6 @@ def _length(keys: Keyspace, value: Value) -> int | None:
     """
     if isinstance(value, bytes) or (kind := type_of(value)) is LONG_STRING:
         return None
-    # A stored value consists of parts, and normally the first has all the elements. But a stream's
-    # first part is its header, and its entries are in the second.
+    # The elements are the first item that ``unpack`` returns, except that a stream has a header
+    # before them.
     return len(BlockCollection(keys.blocks, unpack(value)[1 if kind is STREAM else 0]))

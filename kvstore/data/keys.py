@@ -79,8 +79,8 @@ def keys_(keys: Keyspace, pattern: bytes) -> Reply:
 def _expired_matches(keys: Keyspace, matches: Matcher) -> set[bytes]:
     """Return the keys that match the pattern, but have expired and are not deleted yet.
 
-    Raises ExpiredKeysError if one has expired by this node's clock, but not yet by the time of the
-    last log entry.
+    Raises ExpiredKeysError if such a key expired after the last log entry, because a failover could
+    still bring it back.
     """
     return {key for key in keys.expiry_candidates() if matches(key) and keys.get(key) is None}
 
@@ -340,8 +340,8 @@ def _copy(
     if value is None or (target.get(new_key) is not None and not replace):
         return 0
     if event == "copy_to":
-        # A large value is copied without duplicating its bytes, so no temporary memory is needed.
-        # Only the difference to the value that the copy replaces must fit under the memory limit.
+        # COPY needs no temporary memory, because a large value shares its bytes with its copy. The
+        # growth to check is the new key's size, minus that of any key that it overwrites.
         replaced_bytes = target.memory_usage(new_key) if new_key in target else 0
         keys.require_memory(keys.memory_usage(key) - replaced_bytes)
         value = keys.copy_value(value)
@@ -436,10 +436,11 @@ PURGED_FIELDS_MAX: Final = 2000
 
 @internal.write("PURGE [key deadline ...]", "kv-0.1")
 def purge(keys: Keyspace, args: Argv) -> Reply:
-    """Deletes keys whose expiry is still the given one and has passed.
+    """Deletes expired keys. The arguments are pairs of a key and its expiry.
 
-    The primary appends this internal command to the log, to remove expired keys. The conditions
-    make it harmless if it is applied late or twice, or comes from a former primary.
+    The primary appends this internal command to the log. A key is deleted only if it still has that
+    expiry, and the expiry has passed. So the command is harmless if it is applied late or twice, or
+    comes from a former primary.
 
     If a key is a hash with expired fields, those fields are removed. If there are too many for one
     PURGE, later ones remove the rest.

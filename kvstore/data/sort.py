@@ -124,7 +124,7 @@ def _store_key(argv: Argv) -> Argv:
     "SORT_RO key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
     "7.0.0",
     parse_sort,
-    # SORT_RO has no further keys. This only makes COMMAND report movablekeys, as Redis does.
+    # Defining ``more_keys`` makes COMMAND report the flag movablekeys, as Redis does for SORT_RO.
     more_keys=lambda argv: (),
     extra_categories="dangerous list set sortedset",
 )
@@ -140,9 +140,9 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
             return _store_large(keys, key, options.destination, options)
         references_bytes = _REFERENCE_BYTES * limited * len(options.gets)
         keys.require_memory(0, read_bytes(count, size_bytes) + references_bytes)
-    # A read that is too long to run under the store lock is normally retried on a snapshot of the
-    # keys in its arguments. But BY and GET also read other keys. So if this SORT is long, take a
-    # snapshot here that includes those keys.
+    # A slow read runs on a snapshot, so that it does not hold the store lock. The usual snapshot
+    # has only the keys in the arguments, but BY and GET read other keys too. So a slow SORT takes
+    # its own snapshot here.
     if options.reads_other_keys:
         length = len(_open_collection(keys, key))
         count = length if options.is_sorting else len(range(length)[options.limit_slice(length)])

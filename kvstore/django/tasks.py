@@ -103,14 +103,15 @@ redis.call('ZADD', queue, ARGV[2], ARGV[3])
 redis.call('RPUSH', wake, '')
 redis.call('LTRIM', wake, 0, 0)
 """
-# Leases use the store's clock, because the workers' clocks may differ.
+# A worker holds a task for a limited time, its lease. Leases are timed by the store's clock,
+# because the workers' clocks may differ.
 _NOW: Final = """
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 """
-# The script that takes the next task, and leases it to a worker. KEYS has two sorted sets for each
-# queue: ``ready`` with the runnable tasks, and ``later`` with the delayed and leased ones. It first
-# moves due tasks from ``later`` to ``ready``, at most a hundred per queue, to stay short.
+# The Lua script that takes the next task, and leases it to a worker. Each queue has two sorted
+# sets: ``ready`` for runnable tasks, and ``later`` for delayed and leased ones. The script first
+# moves due tasks to ``ready``, at most a hundred per queue so that it finishes quickly.
 _CLAIM: Final = f"""{_NOW}
 local tasks, lease, worker, moment = unpack(ARGV)
 local first, place
@@ -327,8 +328,8 @@ class TaskBackend(BaseTaskBackend):
             with node.pipeline() as transaction:
                 transaction.hsetnx(task, "outcome", outcome)
                 transaction.expire(task, self.outcome_s)
-                # If the lease expired while the task ran, the task may be back in the ``ready``
-                # set. So remove it from both sets.
+                # A running task is in ``later``, but moves back to ``ready`` if its lease expires.
+                # So remove it from both.
                 transaction.zrem(claimed.ready, claimed.task_id)
                 transaction.zrem(claimed.later, claimed.task_id)
                 transaction.execute()
@@ -413,7 +414,7 @@ def _run(result: TaskResult) -> object:
 
 
 def _encode_success_outcome(value: object) -> str:
-    """The outcome as it is stored. Raises TypeError or ValueError if JSON can't hold the value."""
+    """Encode a task's return value. Raises TypeError or ValueError if JSON can't hold it."""
     outcome = _encode_outcome(TaskResultStatus.SUCCESSFUL, return_value=normalize_json(value))
     parse_json(outcome)
     return outcome

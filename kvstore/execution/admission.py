@@ -45,8 +45,8 @@ from kvstore.state.function_libraries import find_function, split_shebang
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import PROGRAM, USERS_LEVEL
 
-# Once all keys have migrated to another store, commands with any of these flags are redirected
-# there.
+# After the data has been migrated to another cluster, a command is redirected there if its spec has
+# any of these flags.
 _REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
 
 _Check = Callable[[Client, CommandSpec, Argv], KVError | None]
@@ -59,18 +59,16 @@ _ClientTest = Callable[[Client], bool]
 class Condition(NamedTuple):
     """One reason to reject a command.
 
-    For speed, common commands skip ``check`` while ``node_passes`` or ``client_passes`` shows that
-    it can't fail. If a condition defines neither, the commands that it applies to are always
-    checked.
+    ``check`` is the full test. ``node_passes`` and ``client_passes`` are optional quick tests: if
+    one returns True, common commands skip ``check``.
     """
 
     applies_to: Callable[[CommandSpec], bool]
     # Returns the error for a command to which the condition applies, or None to let it pass.
     check: _Check
-    # Returns True only if the check would now pass every command on this node.
+    # A quick test. True means that ``check`` can't fail in the node's current state.
     node_passes: Callable[[Service], bool] = lambda _: False
-    # A quick test that lets a client skip ``check``. It returns True only if ``check`` could not
-    # reject any command from that client at the moment.
+    # A quick test. True means that ``check`` can't fail for this client at the moment.
     client_passes: _ClientTest | None = None
 
 
@@ -102,11 +100,11 @@ def _check_witness(client: Client, spec: CommandSpec, argv: Argv) -> KVError | N
 
 
 def _check_script_evicted(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
-    """Return ResumeError if the script is missing, and this node may have evicted it.
+    """Return ResumeError if this node may have evicted a script that the connection has sent.
 
-    This applies only to clients that reconnect and retry by themselves. The error makes such a
-    client reconnect and send its scripts again. Eviction is ruled out if all evicted scripts were
-    last used before this connection began. A missing script then gets the usual NOSCRIPT later.
+    The error makes a failover client reconnect and send its scripts again. Other clients get the
+    usual NOSCRIPT later. So does a failover client, if no evicted script was in use since it
+    connected.
     """
     if (mode := client.session_mode) is None:
         return None
@@ -158,8 +156,8 @@ def _takes_writes_of(client: Client) -> bool:
 def _is_write(spec: CommandSpec) -> bool:
     """Whether a command changes data.
 
-    The flag "write" alone does not say so. A read goes through the Raft log if its reply must be
-    saved for a retry, and then has both the flags "write" and "logged".
+    A read that goes through the Raft log also has the flag "write". The flag "logged" marks those
+    reads.
     """
     return "write" in spec.flags and "logged" not in spec.flags
 
@@ -178,7 +176,7 @@ _AVAILABILITY_CONDITIONS: Final = (
     Condition(
         lambda spec: "write" in spec.flags,
         _check_migrated,
-        # As soon as a migration to another store has begun, each write must be checked.
+        # A migration may complete at any moment, so writes skip this check only if none has begun.
         lambda service: service.machine.store.migration is None,
     ),
     Condition(
@@ -187,8 +185,8 @@ _AVAILABILITY_CONDITIONS: Final = (
         lambda service: service.machine.store.migrated_error is None,
     ),
     Condition(
-        # Check that all members know the command. That includes reads that a later version added: a
-        # read inside a writing transaction enters the log, and an older member could not apply it.
+        # Check that no member is too old to know the command. New read commands need this check
+        # too, because a read inside a transaction may enter the log.
         lambda spec: "write" in spec.flags or "script" in spec.flags or spec.level > 1,
         _check_cluster_level,
         lambda service: service.machine.store.cluster_level.level >= registry.COMMANDS_LEVEL,
@@ -227,9 +225,8 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
     for check in _request_checks(spec):
         if refusal := check(client, spec, item):
             return refusal
-    # A command can have several specs, and this call's arguments decide which one applies. For
-    # example, the last ``return`` treats a write command as a read if these arguments change
-    # nothing.
+    # Choose the variant of the spec that fits these arguments. For example, a write command whose
+    # arguments change nothing gets ``read_only_spec``.
     if spec.node_subcommands and item[1].upper() in spec.node_subcommands:
         return spec.node_spec
     if "write" in spec.flags and not registry.only_reads(spec, item):
@@ -264,9 +261,9 @@ def _availability_checks(spec: CommandSpec) -> Sequence[_Check]:
 def check_queued(client: Client, commands: Sequence[tuple[CommandSpec, Argv]]) -> KVError | None:
     """Return why the commands of a transaction can't run now, or None if they can.
 
-    Each command must pass ``check_availability``. A node that is out of memory or disk space still
-    allows a job queue's workers to add a little data, so that they can finish their jobs. The sum
-    of what the commands add must fit into that allowance.
+    Each command must pass ``check_availability``. On a node that is out of memory or disk space, a
+    client that has popped a job may still write a few bytes to finish it. That byte limit applies
+    to the transaction as a whole.
     """
     for spec, argv in commands:
         if error := check_availability(client, spec, argv):
@@ -302,13 +299,13 @@ def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:
 
 
 class Shortcut:
-    """Says whether common commands may skip the checks of ``admit``, because none could fail now.
+    """Says whether common commands may skip checks such as the ACL and the memory limit.
 
-    This applies to writes and quick reads whose checks do not depend on their arguments: see
-    ``simple_request_kind``. Only the event loop uses this class.
+    They may while none of those checks could fail. ``simple_request_kind`` defines the common
+    commands. Only the event loop uses this class.
 
-    ``is_open_for_client`` and ``is_open_for_kind`` are called for every request. They are
-    attributes that hold functions, because those are faster to call than methods.
+    The two ``is_open_for_*`` functions run for every request. They are attributes rather than
+    methods, for speed.
     """
 
     def __init__(self, service: Service, conditions: Sequence[Condition] = CONDITIONS) -> None:
@@ -330,10 +327,10 @@ class Shortcut:
         self.is_open_for_kind = cache(lambda kind: _passes_all(node_tests[kind], service))
 
     def expire(self) -> None:
-        """Clear the cache of ``is_open_for_kind``.
+        """Forget the cached answers of ``is_open_for_kind``.
 
-        The event loop must call this in each iteration that has used the cache, or it would get
-        stale.
+        The answers are valid for only one iteration of the event loop, so the loop must call this
+        in each iteration that has asked for one.
         """
         self.is_open_for_kind.cache_clear()
 
@@ -388,7 +385,7 @@ def paused_kind(client: Client, item: ParsedRequest) -> Literal["write", "read"]
 
 
 def is_paused(client: Client, item: ParsedRequest) -> bool:
-    """Whether CLIENT PAUSE holds the request."""
+    """Whether the command has to wait because of CLIENT PAUSE."""
     pause = client.service.pause
     if not (pause.is_active and (kind := paused_kind(client, item))):
         return False
@@ -440,7 +437,7 @@ def permission_error(
 
 
 def recheck_local_command(client: Client, argv: Argv) -> None:
-    """Raise an error if the user has lost a running command's permission, or a pause has begun."""
+    """Raise an error if an ACL change or CLIENT PAUSE now forbids this running command."""
     if error := recheck_permissions(client, [(registry.lookup(argv), argv)]):
         raise error
     if client.command_state is not IN_EXEC and is_paused(client, [*argv]):

@@ -60,12 +60,11 @@ class Attempt(ABC):
     ) -> None:
         """Prepare to execute the requests, without starting yet.
 
-        At the end, ``on_done`` gets the requests and the log index of their last entry. Each
-        request then has its results or a ``failure``.
+        ``on_done(requests, index)`` is called once each request has its results or a ``failure``.
+        ``index`` is that of the last log entry written for them.
 
-        Execution continues in callbacks, for example after a commit. Each is invoked as
-        ``run(callback, *args)``, so the caller can choose its thread. The default calls it
-        directly.
+        Later steps, as after a commit, are started with ``run(callback, *args)``. So the caller can
+        choose the thread on which they run.
         """
         self._requests, self._on_done, self._run = requests, on_done, run
         self._service = requests[0].client.service
@@ -141,7 +140,7 @@ class Attempt(ABC):
             self._fail(error)
 
     def _distribute_results(self, pending: PendingRequest) -> None:
-        """Give each request its share of the proposal's results."""
+        """Split the results of one Raft proposal among the requests that it contained."""
         results = write_results(pending, sum(map(_size_of, self._requests)))
         are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
         begin = 0
@@ -271,15 +270,15 @@ class BatchAttempt(Attempt):
         self._propose(must_check_role=False)
 
     def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        # These writes may come from many ACL users, so the log entry can't name one. If any user
-        # changes before the entry is applied, the store refuses all the writes. Each client then
-        # retries on its own thread.
+        # The writes may belong to many ACL users, so the log entry names no user. Any ACL change
+        # before the entry is applied then makes the store refuse all of them. Each client's thread
+        # retries its own write.
         return min(map(_acl_revision_of, self._requests)), b""
 
     def _on_applied(self, pending: PendingRequest) -> None:
-        # After these two errors nothing was executed, and a retry may succeed. Any other error
-        # becomes the reply: Raft has already waited for a primary, so there is no point in waiting
-        # again.
+        # These two errors mean that nothing was executed, and that a retry may succeed. Any other
+        # error is sent to the clients. Even a missing primary is not worth a retry, because Raft
+        # has already waited for one.
         if isinstance(pending.error, (AskAgainError, OutdatedError)):
             self._fail(pending.error)
         else:
@@ -307,9 +306,9 @@ class ThreadAttempt(Attempt):
             # Ignore an error here. Proposing the write will raise the same error, and report it.
             with suppress(RaftError):
                 self._service.node.propose_later(clock, lambda _: None)
-        # A client must be able to confirm a pop (ONCE ACK) even if CLIENT PAUSE has begun since the
-        # pop. During a pause, the store refuses every entry that carries an ACL revision. So the
-        # confirmation carries none.
+        # A client must be able to confirm a popped element (``PopAck``) even during CLIENT PAUSE.
+        # But during a pause the store refuses any entry whose ``acl_revision`` is set, so pass
+        # None.
         acl_revision = None if type(request) is PopAck else request.acl_revision
         return acl_revision, request.client.user_name
 
@@ -393,9 +392,8 @@ def track_reads(request: Request) -> None:
         return
     is_read = request.kind != "write" and type(request) is not Watch
     reads: Sequence[Argv] = request.argvs if is_read else ()
-    # A transaction can mix reads and writes, and so can a request with retry ids (``tags``). Track
-    # the keys of each command in it that does not write. OPTIN and OPTOUT are ignored for these
-    # requests, because an extra invalidation is harmless.
+    # A transaction, or a request from a failover client (``tags``), can mix reads and writes. Track
+    # all of its reads, even under OPTIN or OPTOUT: an extra invalidation is harmless.
     if isinstance(request, Transaction) or request.tags:
         reads = [argv for argv in request.argvs if "write" not in registry.lookup(argv).flags]
     elif cache.mode.opts_in:

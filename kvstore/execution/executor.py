@@ -58,9 +58,8 @@ from raft.core.errors import NoLeaderError
 from raft.transport.listener import ADMIN_CALLER
 
 _MULTI: Final = registry.COMMANDS["MULTI"]
-# These commands never appear in the slow log. The commands inside an EXEC are logged one by one.
-# Monitoring tools repeat the other three, which would push out the entries that an operator is
-# looking for.
+# These commands never appear in the slow log. EXEC is left out because its commands are logged one
+# by one. The others are sent so often by monitoring that they would push out the useful entries.
 _UNLOGGED: Final = frozenset(("EXEC", "TOP", "MEMORY|SCAN", "ONCE|PROBE"))
 
 
@@ -84,10 +83,10 @@ class Executor:
         return self._execute_all(items)
 
     def execute_on_loop(self, items: Sequence[ParsedRequest]) -> list[bytes]:
-        """Execute the leading items that can't block, and return one encoded reply for each.
+        """Execute commands until one would block, and return the encoded replies so far.
 
-        Raises BarrierNeededError if the first item must wait for a barrier. The client must have no
-        output buffer.
+        Raises BarrierNeededError if the first command must wait for a read barrier. The client must
+        have no output buffer.
         """
         client = self._client
         replies: list[bytes] = []
@@ -98,9 +97,8 @@ class Executor:
                 if admission.is_paused(client, item):
                     break
                 spec = self._admit(item)
-                # Leave a MULTI that follows other commands for the next call. If its EXEC has
-                # arrived too, the whole transaction can then run as one request, which is cheaper
-                # than queuing each command.
+                # Stop before a MULTI, so that the next call begins with it. That call may be able
+                # to run the whole transaction at once, which is cheaper than queuing each command.
                 if replies and (client.is_closing or spec is _MULTI):
                     break
                 replies.append(join_encoded(self._execute_admitted([item], 0, spec)[1]))
@@ -112,9 +110,9 @@ class Executor:
         return replies
 
     def exec_request(self, argv: Argv) -> Request | None:
-        """Return the queued transaction as one request, or None if it needs the client's thread."""
-        # An earlier command may have timed out waiting for a primary. Forget that, or a PUBLISH in
-        # this transaction would get the same error without being tried.
+        """Return the queued transaction as one request, or None if the event loop can't run it."""
+        # Clear any "no primary" error that an earlier command has saved. Otherwise a PUBLISH in
+        # this transaction would fail with that error, without being tried.
         self.runner.reset_pipeline_timeout()
         return self._transactions.exec_request(argv, self)
 
@@ -188,9 +186,8 @@ class Executor:
             return start + 1, [encode(client, [], reply)]
         if isinstance(spec, KVError):
             if type(first) is ResumeRequest:
-                # This node has refused the client's ONCE RESUME, which was meant to cancel the
-                # client's earlier attempt at the commands that follow. Those commands could now
-                # take effect twice, so close the connection instead of running them.
+                # The commands that follow are a retry, and the refused ONCE RESUME was to keep them
+                # from taking effect twice. So close the connection instead of running them.
                 client.close_after_reply()
             return start + 1, self._reject([first], self._transactions.on_rejected(first, spec))
         assert not isinstance(first, KVError)
@@ -239,18 +236,18 @@ class Executor:
     def _resume(
         self, resume: ResumeRequest, items: Sequence[ParsedRequest], start: int
     ) -> tuple[int, Iterable[Encoded]]:
-        """Answer ONCE RESUME, with which a client retries commands after a lost connection.
+        """Answer ONCE RESUME, which announces that the next commands in ``items`` are a retry.
 
-        The retried commands follow in ``items``. Those that were processed before the connection
-        was lost get their saved replies. Returns the index of the first command that still has to
-        execute, and the replies up to there.
+        Commands that were processed on the client's previous connection get their saved replies.
+        Returns (index of the first command that still has to execute, replies to the commands
+        before it).
         """
         client, header = self._client, resume.header
-        # The retried commands may already have written over the previous connection. A later WAIT
-        # must cover those writes too.
+        # The first attempt at these commands may have made writes. A later WAIT must cover those
+        # writes too.
         client.writes.has_inherited = True
-        # Default for a retry that has no writes: treat all commands as not yet executed, because
-        # repeating reads is harmless.
+        # A retry that has only reads is simply executed again. So start with "no command is done
+        # yet".
         found = [Replay(0, {})]
         if resume.has_writes and (
             error := self.runner.run_with_retry(
@@ -283,8 +280,8 @@ class Executor:
     def _execute_long_reads(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
         """Execute reads that may be slow, and measure their processor time for the fair queue.
 
-        The first reply is encoded here as well, because a lazy reply does its work only when it is
-        encoded.
+        This also encodes the first reply, because some reads do their real work only during
+        encoding (``LazyReply``).
         """
         read_cpu_s = self._service.clock.thread_cpu_s
         began_s = read_cpu_s()
@@ -300,7 +297,7 @@ class Executor:
         return end, measure()
 
     def _replies_to(self, request: Request, start: int) -> tuple[int, Iterable[Encoded]]:
-        """Return the pipeline index after the request's last executed command, and the replies."""
+        """Return (the index at which the pipeline continues, the request's encoded replies)."""
         results = request_stats.replies_of(request)
         count = len(results)
         is_resp = self._client.wire_protocol == "resp"
@@ -319,7 +316,7 @@ class Executor:
     def encode_results(
         self, commands: Iterable[Argv], results: Sequence[Result]
     ) -> Iterator[Encoded]:
-        """Yield the encoded replies. Commands without a result are executed now."""
+        """Yield each command's encoded reply. A command that has not run yet is executed first."""
         pairs = zip(commands, chain(results, repeat(NOT_DONE)), strict=False)
         for is_done, group in groupby(pairs, lambda pair: pair[1] is not NOT_DONE):
             if is_done:
@@ -330,8 +327,8 @@ class Executor:
     def _finish(self, item: ParsedRequest) -> Iterator[bytes]:
         """Flush the reply to the command ``item``, and then do what must wait until it is sent.
 
-        Invalidation messages for CLIENT TRACKING are held back until then. And only then does a
-        popped element count as sent.
+        That is to release the CLIENT TRACKING invalidations that were held back, and to record that
+        any popped element has been sent.
         """
         if (cache := self._client.cache) is not None:
             name = "" if isinstance(item, KVError) else registry.command_name(item[0])
@@ -368,11 +365,12 @@ class Executor:
         """Run a local command's handler. Returns the reply and the CPU time spent."""
         self._client.is_cluster_aware |= name == "CLUSTER"
         if discovery_commands.depends_on_primary(name, argv):
-            # Wait for a primary. If none appears in time, the command's reply says so.
+            # Wait for a primary. Ignore a timeout, because the handler itself reports a missing
+            # primary.
             self.runner.run_with_retry(self._require_known_primary)
         replies: list[Reply] = []
-        # Measure the handler's time without any waits. On the client's thread that needs the
-        # thread's CPU clock, which costs a system call. The event loop never waits, so it can use
+        # Measure only the time that the handler works. A client's thread may also wait, so it needs
+        # the thread's CPU clock, which costs a system call. The event loop never waits, and can use
         # the ordinary clock.
         clock = self._service.clock
         read_s = clock.now_s if self._client.is_on_loop else clock.thread_cpu_s
@@ -392,9 +390,8 @@ class Executor:
     def _dispatch(self, name: str, argv: Argv) -> Reply:
         if name in TRANSACTION_COMMANDS:
             return self._transactions.execute(name, argv, self)
-        # A handler that waits for the log must check its permissions again afterwards, because the
-        # ACL may have changed meanwhile. A handler on the event loop never waits, so it needs no
-        # such check.
+        # The ACL may change while a handler waits for Raft, so give the handler a way to check its
+        # permissions again. On the event loop, handlers never wait.
         if self._client.is_on_loop:
             return FUNCTIONS[name](self._client, argv)
         token = RECHECK_ADMISSION.set(partial(admission.recheck_local_command, self._client, argv))
@@ -404,17 +401,16 @@ class Executor:
             RECHECK_ADMISSION.reset(token)
 
     def _require_known_primary(self) -> None:
-        """Raise NoLeaderError unless a primary is known for certain.
+        """Raise NoLeaderError unless a primary is known for certain, so that the caller waits.
 
-        The caller waits and retries on that error. Waiting is pointless if a fatal error has halted
-        this node, so nothing is raised in that case.
+        A node that a fatal error has halted returns at once, because waiting would not help.
         """
         if self._node.halt_reason:
             return
         if self._node.is_leader:
-            # This node may only believe that it leads, for example after its process was suspended.
-            # So confirm the leadership as for a linearizable read. Like any read, this may have to
-            # wait for the previous primary's lease to end.
+            # This node might have been deposed without knowing it, for example while its process
+            # was suspended. So confirm its leadership with a read barrier, which may have to wait
+            # for the previous primary's lease to end.
             has_leases = self._service.settings.read_mode == "lease"
             self._node.read_barrier(
                 forward_to_leader=has_leases and self._client.is_served_by_any_node
@@ -430,7 +426,7 @@ class Executor:
     # ---- Commands that turn the connection into a stream ----
 
     def _subscribe(self, handler: Callable[[Client, Argv], Reply], argv: Argv) -> Iterable[Encoded]:
-        """Run a subscribing command. Its replies are pushes, like the messages that follow."""
+        """Run a command such as SUBSCRIBE. Its replies are sent as push messages."""
         if (
             self._client.wire_protocol == "lines"
             and "resp" in (spec := registry.lookup(argv)).flags
@@ -453,13 +449,12 @@ class Executor:
     def _prepare_for_pushes(self) -> None:
         """Open the output buffer, through which a subscribing client gets its messages.
 
-        This node may be about to close the connection. If so, a client that fails over by itself
-        gets NoPrimaryError, which makes it subscribe at another node.
+        Raises NoPrimaryError if this node is closing a failover client's connection. That client
+        then subscribes at another node.
         """
         client = self._client
-        # A stopping node takes the same lock to close a client (``ClientMover._try_end``). So
-        # either the subscription is refused here, or the node sees it and does not close the
-        # client.
+        # A stopping node must not close a client that has just subscribed. It checks for
+        # subscriptions under this same lock (``ClientMover._try_end``), so the two can't race.
         with self._service.feeds.tracking.lock:
             if client.state is not OPEN and client.session_mode and not client.is_listening:
                 raise NoPrimaryError("this node is closing its connections")
@@ -522,7 +517,8 @@ def answer_admin_request(service: Service, line: bytes) -> bytes:
     with socket.socket() as unused:
         client = Client(service, unused, "a node")
         client.wire_protocol = "lines"
-        # The caller has proved the cluster secret, so it has all permissions whatever the ACL says.
+        # The caller has authenticated with the cluster secret, which grants all permissions
+        # regardless of the ACL.
         client.user, client.acl_revision = default_user(), sys.maxsize
         executor = Executor(client)
         host, caller_id = ADMIN_CALLER.get()

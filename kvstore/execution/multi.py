@@ -96,7 +96,7 @@ class TransactionHandler:
     ) -> Reply:
         """Queue a command, or mark the transaction as failed. Returns the reply.
 
-        ``spec`` is the result of admission: the command's spec, or the error.
+        ``spec`` is the command's spec, or the error if the command has failed its checks.
         """
         if isinstance(spec, KVError):
             has_no_database = isinstance(spec, NoDatabaseError)
@@ -120,8 +120,7 @@ class TransactionHandler:
     def on_rejected(self, item: ParsedRequest, error: KVError) -> KVError:
         """Abort any open transaction after a command was rejected, and return the error to send.
 
-        A few commands, such as EXEC, are never queued after MULTI. This method handles only their
-        rejections, and those outside a transaction.
+        Commands that MULTI would queue don't come here: ``enqueue`` handles their errors.
         """
         if self._client.queue is not None:
             self._client.queue.abort()
@@ -139,7 +138,7 @@ class TransactionHandler:
             return None
         if self._client.is_readonly and "read" in spec.flags:
             return None
-        # A secondary does not serve this command for this client. If another node is the primary,
+        # Only the primary may run this command for this client. If another node is the primary,
         # redirect the client now, rather than at EXEC.
         primary = None if self._node.is_leader else self._node.status().leader
         if primary is None:
@@ -152,10 +151,9 @@ class TransactionHandler:
         client, watched = self._client, self._client.watched
         if client.queue is None:
             raise BadRequestError("EXEC without MULTI")
-        # This method never executes a transaction on the event loop, which uses ``exec_request``
-        # for that. So on the loop it always raises. BarrierNeededError, from ``_catch_up``, makes
-        # the loop catch up with the log and try again. WouldBlockError hands the EXEC to the
-        # client's thread.
+        # The event loop can't execute the transaction here, so one of two exceptions is raised.
+        # BarrierNeededError, from ``_catch_up``, makes the loop catch up with the log and try
+        # again. WouldBlockError hands the EXEC to the client's thread.
         if client.is_on_loop:
             self._catch_up()
             raise WouldBlockError
@@ -234,9 +232,10 @@ class TransactionHandler:
         return request
 
     def _reply(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
-        """Finish a transaction that the event loop has run, and return the reply to its EXEC.
+        """Finish a transaction from ``exec_request``, and return the reply to its EXEC.
 
-        Such an EXEC bypasses the usual command dispatch, so it is counted in the statistics here.
+        This also counts the EXEC in the statistics, because it has bypassed the usual command
+        dispatch.
         """
         reply = self._finish(caller, request)
         if request.error is None:
@@ -260,10 +259,9 @@ class TransactionHandler:
         return self._run_queue(queue, (reply for reply, _ in request.results), caller)
 
     def replay(self, kept: KeptReply, caller: TransactionExecutor, *, if_lost: KVError) -> Reply:
-        """Return the reply to an EXEC that was executed before the client lost its previous
-        connection.
+        """Answer a resent EXEC whose transaction has already run.
 
-        ``kept`` holds the replies that the client's session has stored. If they are missing or
+        ``kept`` holds the saved replies to the transaction's commands. If they are missing or
         incomplete, the reply is ``if_lost``.
         """
         queue = self._end_transaction()
@@ -271,9 +269,8 @@ class TransactionHandler:
             return if_lost
         if tuple(kept) == WATCH_FAILED:
             return NULL_ARRAY
-        # The client has sent the transaction again. This node may have rejected a command that was
-        # queued in the first attempt. The saved replies then can't be matched to the queued
-        # commands.
+        # The saved replies can't be matched to the commands if their numbers differ. That happens
+        # if this node rejects a resent command that was accepted the first time.
         if len(kept) != len(queue.store_commands()):
             return if_lost
         return self._run_queue(queue, map(EncodedReply, kept), caller)
@@ -316,9 +313,9 @@ class TransactionHandler:
         if client.cache not in (cache, None):
             self._service.feeds.tracking.invalidate_cache(client.cache)
         if client.session_mode is not None:
-            # This client retries by itself. If a queued command such as PUBLISH got a temporary
-            # error, make that error the whole reply, so that the client resends the transaction.
-            # That is safe, because the writes get their saved replies instead of executing again.
+            # If a command such as PUBLISH got a temporary error, return only that error, so that
+            # this failover client resends the transaction. That is safe, because the cluster does
+            # not execute resent writes again.
             return next(filter(is_resumable, exec_replies), exec_replies)
         return exec_replies
 
@@ -340,7 +337,7 @@ class TransactionHandler:
     ) -> Reply:
         """Return the reply to one queued command.
 
-        A command that uses keys has already run, and takes the next of ``replies``. Any other
+        Commands that use keys have already run, so their replies come from ``replies``. Any other
         command runs now.
         """
         if isinstance(queued, KVError):

@@ -42,12 +42,12 @@ from kvstore.version import STEPS_LEVEL
 
 # A longer pipeline is split into several proposals.
 REQUEST_COMMANDS_MAX: Final = 1024
-# How far to look ahead in a pipeline. MULTI, command, EXEC are three inputs, but count as one
-# command for REQUEST_COMMANDS_MAX.
+# How many pipelined commands to examine when building one request. The factor is 3 because MULTI
+# and EXEC don't count toward REQUEST_COMMANDS_MAX, and may surround every command.
 _ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX
 PIPELINE_REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
-# Pipelined writes execute as one group even if reads, or commands such as PING, come between them.
-# More than this many of those in a row end the group.
+# Pipelined writes execute as one request, even with up to this many reads or PINGs between two of
+# them.
 READS_BETWEEN_WRITES_MAX: Final = 10
 # Ordinary commands between two scripts are sent to the script worker together with those scripts,
 # but only up to this many. More become a separate request, because the store executes them faster.
@@ -111,7 +111,7 @@ class _GroupingTraits(NamedTuple):
 
     kind: RequestKind | None  # None if the command must execute alone.
     is_long: bool  # It is a read that may be too slow to run between other commands.
-    excludes_scripts: bool  # The command can't be grouped with scripts.
+    excludes_scripts: bool  # It can't be in the same request as a script.
 
 
 @cache  # There are only a few hundred specs.
@@ -121,13 +121,12 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
         (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
         "call" if "in_batch" in flags else None,
     )
-    # DBSIZE has the flag "fast", but mark it as slow, because slow reads are not grouped with
-    # scripts. In such a group it would run in the script worker, which would have to fetch all key
-    # names to count them.
+    # Treat DBSIZE as slow, to keep it out of requests that contain scripts. Those run in the script
+    # worker, which would have to fetch all key names to count them.
     is_slow = "fast" not in flags or name == "DBSIZE"
-    # Commands that are grouped with scripts run in the script worker, which can't execute SESSION.
-    # PUBLISH (flag "primary") is not grouped with scripts either, because its message would be sent
-    # after those that later scripts publish.
+    # A request that contains a script runs entirely in the script worker. The worker can't execute
+    # the SESSION commands. It would also send a PUBLISH (flag "primary") out of order with the
+    # scripts' own messages.
     excludes_scripts = spec.group == "session" or "primary" in flags
     excludes_scripts |= is_slow and "logged" in flags
     return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
@@ -147,9 +146,9 @@ class _RequestBuilder:
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
         self._next_spec: CommandSpec | KVError = first
         self._count = 0  # The number of items consumed so far.
-        # On a node that is out of memory or disk space, a worker that has popped a job still gets a
-        # few writes to finish the job. Each write must be deducted from that allowance before the
-        # next is checked. So don't group such writes.
+        # A node that is out of memory or disk space still allows a few writes from a client that
+        # has popped a job. Those writes must be counted one at a time, so put only one into the
+        # request.
         uses_reserve = client.reserve_claim.writes_left and client.service.write_rejection()
         self._commands_left = 1 if uses_reserve else REQUEST_COMMANDS_MAX
         self._size_bytes = 0
@@ -161,35 +160,36 @@ class _RequestBuilder:
         self._segments: list[
             PipelinedTransaction | tuple[Sequence[Argv], Sequence[RequestKind]]
         ] = []
-        # The current run of commands outside MULTI. It is moved to ``_segments`` when it ends.
+        # The latest commands outside MULTI, which are not in ``_segments`` yet.
         self._commands: list[Argv] = []
         self._kinds: list[RequestKind] = []
         # "read" if all commands so far are reads, "write" if all are writes, and so on. None for a
         # mixture, and for scripts.
         self._uniform_kind: RequestKind | None = None
-        # The length of ``_commands`` up to and including its last write or script. Those commands
-        # will be part of the result. Any reads after them may still be split off.
+        # How many of ``_commands`` are sure to be in the request: all up to the last write or
+        # script. The reads after that may be left for the next request.
         self._included_count = 0
         self._has_long = False  # The commands so far include a read that may be slow.
         self._has_script = self._excludes_scripts = False
         self._since_script_count = 0  # The number of commands since the last script.
 
     def build(self, *, is_last: bool) -> Request | None:
-        """Return the first request, or None for a transaction that must be queued command by command.
+        """Combine as many of the pipeline's next commands as possible into one request.
 
-        ``is_last`` means that no input is known to follow these items.
+        Returns None if they begin with a transaction that must be queued command by command.
+        ``is_last`` means that the pipeline ends with these commands, as far as we know.
         """
         while self._consume_next():
             if self._count < len(self._items):
                 self._next_spec = self._check(self._client, self._items[self._count])
         is_end = is_last and self._count == len(self._items)
         if not (self._segments or self._included_count):
-            # There is no write or script. So the request consists of the leading reads, up to the
-            # first command that uses no keys, such as PING.
+            # There is no write or script, only reads. Take them up to the first command without
+            # keys (kind "call"), such as PING.
             self._included_count = (*self._kinds, "call").index("call")
         elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
-            # The pipeline ends with reads. Run them together with the writes, so that they need no
-            # round trip between nodes of their own.
+            # The pipeline ends with reads. Run them together with the writes, which saves a
+            # separate read barrier.
             self._included_count = len(self._commands)
         self._close_segment()
         members = [
@@ -223,10 +223,10 @@ class _RequestBuilder:
         self._commands, self._kinds, self._included_count = [], [], 0
 
     def _consume_next(self) -> bool:
-        """Add the next command or transaction to the request. Return False if it can't be added.
+        """Add the pipeline's next command or transaction to the group that executes together.
 
-        For example, take LPUSH followed by LLEN while another client is blocked on that list. The
-        blocked client must get the element before LLEN runs, so LLEN can't join the LPUSH.
+        Return False if it can't be added. For example, LLEN can't join an LPUSH while another
+        client is blocked on that list. The blocked client must get the element before LLEN runs.
         """
         is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
         if is_full or self._cost_s >= self._quantum_s or self._count == len(self._items):
@@ -237,8 +237,8 @@ class _RequestBuilder:
         if spec.name == "MULTI":
             return self._consume_transaction()
         if self._count and is_swap(spec, item):
-            # SWAPDB always needs a check for disk space, but only the first command of a group is
-            # sure to get that check. So end the group here, and let SWAPDB begin the next one.
+            # SWAPDB must be checked for disk space, and only a request's first command is sure to
+            # be checked. So leave SWAPDB for the next request.
             return False
         traits = _grouping_traits_of(spec)
         if (
@@ -261,7 +261,7 @@ class _RequestBuilder:
         return True
 
     def _consume_transaction(self) -> bool:
-        """Consume MULTI ... EXEC if it holds only store commands.
+        """Add a whole MULTI ... EXEC to the request, if all its commands work on keys.
 
         Otherwise return False, and ``multi.py`` queues the commands one by one.
         """
@@ -288,8 +288,8 @@ class _RequestBuilder:
             traits = _grouping_traits_of(spec)
             is_long |= traits.is_long
             excludes_scripts |= traits.excludes_scripts
-            # Don't skip this call when ``is_cut`` is already true. ``must_split_before`` remembers
-            # the keys that each command pushes to, and needs them to judge later commands.
+            # Call ``must_split_before`` for every command, even after it has returned True. It also
+            # records which keys are pushed to.
             is_cut |= self._split_points.must_split_before(item)
         else:
             return False
@@ -313,7 +313,7 @@ class _RequestBuilder:
         return True
 
     def _fits(self, traits: _GroupingTraits, count: int) -> bool:
-        """Whether ``count`` commands with these traits can join the request that is being built."""
+        """Whether the next ``count`` commands can execute together with those taken so far."""
         if traits.kind == self._uniform_kind or not self._count:
             return True
         between = len(self._commands) - self._included_count
@@ -370,9 +370,8 @@ def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
 
 def _may_inline_transactions(client: Client) -> bool:
     """Whether a pipelined MULTI ... EXEC can become a request directly, without being queued first."""
-    # Three cases need the usual queuing of each command after MULTI: the client watches keys, a
-    # MULTI is already open, or this node must redirect the client to the primary. The redirect is
-    # the reply to the first queued command.
+    # It can't if the client watches keys, or already has a MULTI open. Nor can it if the client
+    # must be redirected to the primary, because the redirect is sent when a command is queued.
     is_free = not client.watched.versions and client.queue is None
     is_here = client.service.node.is_leader or client.is_served_by_any_node
     return client.wire_protocol == "resp" and is_free and is_here

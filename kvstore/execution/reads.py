@@ -1,4 +1,7 @@
-"""Executes read requests under the store lock, after their read barrier. Any thread."""
+"""Executes read requests under the store lock, after their read barrier.
+
+Any thread may call this module.
+"""
 
 from __future__ import annotations
 
@@ -46,15 +49,14 @@ def execute_reads(
     machine, clock = service.machine, service.clock
     now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
     if requests[0].has_expired_key:
-        # The previous attempt met a key that had expired by this node's clock, but not by the
-        # timestamps in the log. If the read reported that key as gone, a later primary with a
-        # slower clock could bring it back. So ignore the clock in this retry, and use only the
-        # log's timestamps.
+        # The previous attempt found a key that expired after the last log entry. Reporting that key
+        # as gone would be unsafe, because a new primary with a slower clock could bring it back.
+        # With 0, this retry takes its time from the log instead.
         now_ms = 0
     may_wait = not (is_on_loop or machine.is_loading)
     if not (machine.lock.acquire() if may_wait else machine.try_lock(STEP_S_MAX)):
-        # While the store is loading, a linearizable read fails as if there were no primary. A stale
-        # read needs no primary, so it gets LOADING instead.
+        # While the store is loading, a stale read gets LOADING. A linearizable read gets the same
+        # error as during a failover.
         loading = LoadingError if barrier is None else NoPrimaryError
         return loading(LOADING_TEXT) if machine.is_loading else ReadAgainError("the store is busy")
     try:
@@ -82,7 +84,7 @@ def execute_reads(
 
 
 def _is_admission_stale(requests: Sequence[Request]) -> bool:
-    """Whether a user changed, or CLIENT PAUSE ALL began, after these requests were authorized."""
+    """Whether CLIENT PAUSE ALL began, or a request's ACL user changed, since authorization."""
     service = requests[0].client.service
     store = service.machine.store
     return service.pause.pauses_all or (
@@ -96,8 +98,8 @@ def _read(
 ) -> bool:
     """Execute and time a request's commands, and stop when ``until_s`` has passed.
 
-    Returns False if the first command met a key that has expired by this node's clock, but not yet
-    by the time of the last log entry. That command then has no result, and must be retried.
+    Returns False if the first command must be retried, because it found a key that expired after
+    the last log entry.
     """
     machine, clock = request.client.service.machine, request.client.service.clock
     results: list[Result] = []

@@ -36,8 +36,8 @@ _REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 _QUEUED: Final = SimpleString("QUEUED")
-# The placeholder result of a command that has not run yet, and must run on the client's thread. It
-# is a ``LazyReply``, because the event loop hands every such reply to the client's thread.
+# The placeholder result of a command that the client's thread has yet to run. Its type is
+# ``LazyReply`` only so that the event loop passes it on to that thread.
 NOT_DONE: Final[Result] = LazyReply(lambda: None), 0
 
 
@@ -54,7 +54,7 @@ class ReplyTarget(Protocol):
         """
 
     def retry_on_client_thread(self, argvs: Sequence[Argv]) -> None:
-        """Have the client's own thread execute these commands, which have not run."""
+        """Hand these unexecuted commands from the event loop to the connection's thread."""
 
 
 class Request:
@@ -110,7 +110,7 @@ class Request:
         # True if the request has only plain SETs or only GETs, and one bulk operation has executed
         # them all without error.
         self.is_fast_path = False
-        # If the request's GETs were looked up in bulk, their values are here instead of in
+        # For a pipeline of plain GETs on the fast path, the values are stored here instead of in
         # ``results``.
         self.strings: Sequence[bytes | None] = ()
         self.was_monitored = False  # The commands have already been sent to MONITOR clients.
@@ -133,32 +133,32 @@ class Request:
         return (
             self.kind == "write"
             and type(self) is Request
-            # A tag is an id that detects retries. A tagged write may still be refused as an
-            # outdated retry when it is applied, so it can't be answered earlier.
+            # A failover client's write (``tags``) may turn out to be an outdated retry. That is not
+            # known until the write is applied.
             and not self.tags
             # In the plain-text protocol, the reply includes the write's revision number. That
             # number is unknown until the write is applied.
             and self.client.wire_protocol != "lines"
-            # ``cache`` is set if CLIENT TRACKING is on. That client must get the write's
-            # invalidations together with the reply, and they exist only once the write is applied.
+            # With CLIENT TRACKING (``cache``), the reply must come together with the write's
+            # invalidations. Those exist only once the write is applied.
             and self.client.cache is None
             and all(map(can_ack_before_apply, self.argvs))
         )
 
     def enveloped_commands(self) -> list[Write]:
-        """Return an (envelope, command) pair for each command, for the log or the script worker.
+        """Return the commands as (metadata, command) pairs, the form that the Raft log stores.
 
-        The envelope is the command's metadata: its database number, and any ids that keep a retried
-        command from executing twice.
+        The metadata, or *envelope*, has the database number and any ids that identify a retry. The
+        script worker takes commands in this form too.
         """
         writes = self.client.service.proposer.with_envelopes(self.argvs, self.database)
         return [*map(with_batch_tag, writes, self.tags)] if self.tags else writes
 
     @property
     def steps(self) -> Sequence[int]:
-        """Return the sizes of the groups of commands that the script worker runs atomically.
+        """Return how many commands are in each atomic step of the script worker.
 
-        Outside a transaction, each command is its own group.
+        A transaction is one step, and any other command is a step by itself.
         """
         return [1] * len(self.argvs)
 
@@ -180,17 +180,17 @@ class Request:
         self.results = results
 
     def set_script_replies(self, replies: Sequence[Reply] | None) -> None:
-        """Record the script worker's replies. Later commands have none if it stopped early.
+        """Record the script worker's replies. There may be fewer replies than commands.
 
-        ``replies`` is None if a watched key has changed, so only a transaction has to handle None.
+        None means that a watched key has changed, which can happen only to a transaction.
         """
         assert replies is not None
         self.results = [(reply, 0) for reply in replies]
 
     def fail_step(self, step: int, error: KVError) -> None:
-        """Make ``error`` the reply to the command at index ``step`` of a pipeline with scripts.
+        """Fail only command number ``step`` with ``error``, and leave the others to run later.
 
-        None of this request's commands has taken effect, so all the others can still be run.
+        No command of this request has taken effect yet.
         """
         self.results = [*repeat(NOT_DONE, step), (error, 0)]
 
@@ -216,11 +216,11 @@ class Request:
         return self.argvs
 
     def failed_commands(self) -> Sequence[Argv]:
-        """Return the sent commands that ``error`` applies to."""
+        """Return the commands that count as failed when ``self.error`` is set."""
         return self.argvs
 
     def replies(self) -> Sequence[Result]:
-        """Return the replies so far. They belong to the first commands of ``sent_commands``."""
+        """Return the replies so far, in the order of ``sent_commands``."""
         return self.results if self.error is None else [(self.error, 0)] * len(self.argvs)
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
@@ -230,8 +230,8 @@ class Request:
         """
         if self.kind == "script":
             return ()
-        # Slice only if some commands have not run. A slice of fast-path SETs or GETs is an ordinary
-        # list, which is slower to process.
+        # Slice only if necessary. ``argvs`` may be a compact ``FastPathCommands``, and slicing
+        # turns that into a list, which is slower to process.
         done = self.argvs if len(self.results) == self.size else self.argvs[: len(self.results)]
         if not self.client.touches_keys:
             done = _commands_exempt_from_no_touch(done)
@@ -289,7 +289,8 @@ class MixedPipeline(Request):
                 yield [(reply, 0) for reply in found]
             elif isinstance(found, KVError) and not found.definite:
                 yield [(found, 0)] * len(group)
-            else:  # Still to run: commands without keys, such as PING, or reads that failed.
+            # Commands without keys, such as PING, have yet to run. Reads that failed are run again.
+            else:
                 yield [NOT_DONE] * len(group)
 
     def enveloped_commands(self) -> list[Write]:
@@ -322,9 +323,9 @@ class MixedPipeline(Request):
         return [(self.error, 0) if has_failed else NOT_DONE for has_failed in self._failed_flags()]
 
     def _failed_flags(self) -> Iterator[bool]:
-        """After the request has failed, yield True for each command that gets ``self.error``.
+        """Yield, for each command of a failed request, whether ``self.error`` is its reply.
 
-        False means that the command can still be executed.
+        The other commands can still be executed.
         """
         is_unknown = self.error is not None and not self.error.definite
         return (kind in _WRITING_KINDS or (is_unknown and kind == "read") for kind in self._kinds)
@@ -358,7 +359,7 @@ class TransactionPipeline(Request):
         self.size = sum(member.size for member in members)
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
-        return ()  # The combined requests in ``self.members`` carry the retry ids themselves.
+        return ()  # Each request in ``self.members`` has its own tags.
 
     def enveloped_commands(self) -> list[Write]:
         return [each for member in self.members for each in member.enveloped_commands()]
@@ -394,8 +395,7 @@ class TransactionPipeline(Request):
             step -= len(member.steps)
 
     def fail_scripts(self, error: KVError) -> None:
-        # Of the combined requests, fail only those that have scripts. The others have not run, and
-        # still can.
+        # Fail only the members that contain scripts. The other members can still be executed later.
         for member in self.members:
             if member.kind == "script":
                 member.fail_scripts(error)
@@ -434,9 +434,8 @@ class Transaction(Request):
     ) -> None:
         """Build the request from the queued commands.
 
-        ``exec_argv`` is the EXEC command as it was received. If the client uses exactly-once
-        retries, ``exec_argv`` carries the id by which the store recognizes a retry of this
-        transaction.
+        ``exec_argv`` is the EXEC command itself. For a failover client, it carries the id that
+        identifies a retry of this transaction.
         """
         self._exec_argv = exec_argv
         is_kept = client.session_mode is not None and precedes_write(exec_argv)
@@ -459,8 +458,7 @@ class Transaction(Request):
 
     def enveloped_commands(self) -> list[Write]:
         writes = [each.write for each in self.queued]
-        # A transaction has one tag, the id that identifies a retry. The script worker looks for
-        # that tag on the transaction's first command.
+        # The script worker expects a transaction's retry id (its tag) on the first command.
         if self.tags and writes:
             writes[0] = with_batch_tag(writes[0], self.tags[0])
         return writes
@@ -534,8 +532,8 @@ class PipelinedTransaction(Transaction):
         self._sent_argvs = sent_argvs
 
     def sent_commands(self) -> Sequence[Argv]:
-        # A retry must use the commands as they were sent. Their SESSION prefix keeps them from
-        # executing twice, and ``argvs`` lacks that prefix.
+        # A client may wrap a command in SESSION, so that a retry is not executed twice. ``argvs``
+        # has the unwrapped commands, so a retry must use these originals.
         return self._sent_argvs
 
     def failed_commands(self) -> Sequence[Argv]:
@@ -543,7 +541,7 @@ class PipelinedTransaction(Transaction):
 
     def replies(self) -> Sequence[Result]:
         if not (self.results or self.error):
-            return ()  # The client's thread has yet to run the transaction.
+            return ()  # There are no replies yet, because the transaction has not run.
         reply = self.error or [each for each, _ in self.results]
         return [(OK, 0), *[(_QUEUED, 0)] * len(self.argvs), (reply, 0)]
 
@@ -567,7 +565,9 @@ class QueuedTransaction(Transaction):
     ) -> None:
         super().__init__(client, queued, client.watched.versions, exec_argv)
         self._finish = finish
-        self.was_monitored = True  # ``finish`` sends the commands to MONITOR, in order.
+        # Skip the usual report to MONITOR, because ``finish`` reports the commands itself, in
+        # order.
+        self.was_monitored = True
 
     def sent_commands(self) -> Sequence[Argv]:
         return [self._exec_argv]
@@ -577,7 +577,7 @@ class QueuedTransaction(Transaction):
 
     def replies(self) -> Sequence[Result]:
         if not (self.results or self.error or self.watch_failed):
-            return ()  # The client's thread has yet to run the transaction.
+            return ()  # There is no reply yet, because the transaction has not run.
         return [(self._finish(self), 0)]
 
 
@@ -611,9 +611,9 @@ class Watch(Request):
         return [encode_exec((envelope, [b"VERSION", key]) for key in self.argvs[0][1:])]
 
     def set_results(self, results: Sequence[Result]) -> None:
-        """Register the keys as watched, given the result of reading their versions.
+        """Start watching the keys. ``results`` holds their current versions, or an error.
 
-        Unless that result is an error, the caller must still hold the store lock.
+        If it holds versions, the caller must have held the store lock since they were read.
         """
         ((versions, _),) = self.results = results
         if isinstance(versions, list):
@@ -622,9 +622,8 @@ class Watch(Request):
                 assert isinstance(version, int)
                 machine.watch_locked(watched, self.database, key, version)
             reply = OK
-            # A client that fails over by itself also gets the keys' versions. After a failover it
-            # repeats the WATCH at another node, and compares the versions to see whether the keys
-            # have changed.
+            # Tell a failover client the keys' versions. It can then repeat the WATCH at another
+            # node, and compare the versions to see whether the keys have changed.
             if self.client.session_mode is not None:
                 reply = SimpleString("OK " + ",".join(map(str, versions)))
             self.results = [(reply, 0)]

@@ -21,24 +21,24 @@ from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 
-# The fixed cost of a command: to parse, admit, log, count and answer it.
+# The processor time, in seconds, to parse, check, log, count and answer any command.
 COMMAND_S: Final = 45e-6
-# The fixed cost of a command that can skip the admission checks (see ``Shortcut``).
+# The fixed processor time of a command that skips checks such as the ACL (see ``Shortcut``).
 SIMPLE_COMMAND_S: Final = 12e-6
-COLUMNAR_COMMAND_S: Final = 5e-6  # The whole cost of a SET or GET on the fast path.
+# The total processor time of a plain SET or GET that is executed in bulk.
+COLUMNAR_COMMAND_S: Final = 5e-6
 ARGUMENT_S: Final = 1e-6
 BYTE_S: Final = 2e-9
 # The time that is assumed for a script without a measurement. A secondary does not run scripts that
 # write, so it never learns their time.
 UNMEASURED_SCRIPT_S: Final = 500e-6
-# A request's estimated processor time limits how many commands are grouped into it. Only this
-# fraction of a script's time counts toward that estimate, for two reasons. Scripts run in a
-# separate process, so they don't delay reads. And each message to that process takes as long as
-# several commits, so it pays to send many scripts at once.
+# A script's time is multiplied by this factor when a request's cost is estimated, so that more
+# scripts fit into one request. Scripts run in a separate process, and don't delay reads. And a
+# message to that process takes as long as several commits, so it should carry many scripts.
 SCRIPT_WEIGHT: Final = 0.4
-# A request whose estimated time is at most SHORT_S runs at once, without waiting for other clients'
-# requests. A single write or script gets the higher limit SHORT_WRITE_S. Its time is estimated from
-# the mean of all clients' calls, which other clients' expensive calls may have inflated.
+# A request that is estimated to take at most SHORT_S runs at once, without waiting for other
+# clients. A single write or script gets the higher limit SHORT_WRITE_S, because its estimate may be
+# too high. That estimate is a mean, which includes other clients' expensive calls.
 SHORT_S: Final = 0.0003
 SHORT_WRITE_S: Final = 0.002
 # An input of at most this size is cheap to parse whatever it holds, so it needs no estimate.
@@ -48,7 +48,7 @@ SHORT_INPUT_BYTES: Final = int(SHORT_S / ARGUMENT_S)
 def parse_cost_s(client: Client, data: bytes) -> float:
     """Estimate the time to parse received bytes, from their number of lines.
 
-    In the plain-text protocol a line is a whole command. In RESP it is part of one argument.
+    A line costs more in the plain-text protocol than in RESP, because it is a whole command.
     """
     return data.count(b"\n") * (SIMPLE_COMMAND_S if client.wire_protocol == "lines" else ARGUMENT_S)
 

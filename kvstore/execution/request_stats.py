@@ -1,11 +1,11 @@
 """Request accounting: statistics, samples for TOP, MONITOR, and key accesses for LRU and LFU.
 
-This module also notes which clients have taken jobs from a queue. Those clients may still write
-when the node is out of memory or disk space (``kvstore/memory/consumer_reserve.py``). Any thread
-may call this module.
+This module also notes which clients have taken a job from a work queue, as with BLPOP. Those
+clients may finish their jobs even when the node is out of memory or disk space
+(``kvstore/memory/consumer_reserve.py``). Any thread may call this module.
 
-Rule 1: each request is recorded here exactly once, whichever route it took. So it appears in the
-counters, in MONITOR and in the key accesses, or in none of them.
+Rule 1: each request is recorded here exactly once, whether the event loop or a client's thread ran
+it. So the counters, MONITOR and the key accesses all see the same requests.
 
 Rule 2: requests that finish together are recorded together. Recording a pipeline of plain SETs or
 GETs takes no longer than recording one command.
@@ -71,7 +71,7 @@ def record_completion(
 ) -> None:
     """Record requests that began at ``began_s`` and have finished together.
 
-    ``last_index`` is the log index of their last entry, or 0 if they have none.
+    ``last_index`` is the index of the last log entry written for them, or 0 if there was none.
     """
     if not requests:
         return
@@ -163,8 +163,8 @@ def _record_fast_path(
         else:
             writes_count += request.size
             if not key_access.is_lfu:
-                # LRU needs no record of a write, because a key's version gives the time of its last
-                # write.
+                # LRU need not record writes, because ``RevisionTimes`` can tell when any key was
+                # last written.
                 continue
         if request.client.touches_keys:
             used[request.database] += request.argvs.keys  # type: ignore[attr-defined]
@@ -214,7 +214,7 @@ def _feed_monitors(requests: Iterable[Request]) -> None:
 
 
 def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:
-    """Yield the requests, replacing each ``TransactionPipeline`` with its members."""
+    """Yield the requests, but split a combined request into the requests that it consists of."""
     for request in requests:
         for member in request.members or (request,):
             # One request of a group can fail while the others succeed.
@@ -236,9 +236,8 @@ def _count_results(request: Request, names: list[str]) -> None:
         if type(reply) is EncodedReply:
             is_success = not reply.data.startswith(b"-")
         if is_success:
-            # For speed, take the name from the spec if the command has keys and no subcommands.
-            # ``_stats_name`` handles the rest. For example, ``SESSION ... SET k v``, a SET that is
-            # safe to retry, must be counted as SET.
+            # In the common case, the name is simply that of the spec. The slower ``_stats_name``
+            # also handles subcommands, and commands that are wrapped in SESSION.
             if type(argv) is Command and argv.keys and not argv.spec.subcommands:
                 names.append(argv.spec.name)
             else:
@@ -295,7 +294,7 @@ def _count_reply(client: Client, name: str, reply: Reply) -> None:
 
 
 def _stats_name(item: ParsedRequest | Argv) -> str:
-    """Return the name under which a command is counted, ignoring any SESSION wrapper."""
+    """Return a command's name in the statistics. ``SESSION ... SET k v`` counts as SET."""
     if isinstance(item, KVError):
         return registry.command_name(b"")
     return registry.full_command_name(registry.unwrap_session(item))

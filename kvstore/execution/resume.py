@@ -5,9 +5,8 @@ execute anything more. The client's session in the store then says how many comm
 have processed (``done_count``). For those commands the stored replies are sent again, and the rest
 of the batch executes as usual.
 
-Rule 1: of the first ``done_count`` commands, none that uses keys is executed now. If one has no
-stored reply, it was refused or timed out. Later commands may have run since, so executing it now
-would reorder the batch.
+Rule 1: a processed command that uses keys is never executed now, even if it was refused or timed
+out the first time. Later commands may have run since, so executing it would reorder the batch.
 
 Rule 2: commands that only concern the connection, such as SELECT and MULTI, execute again.
 
@@ -46,17 +45,17 @@ class ReplyLostError(KVError):
     resp_code = "REPLYLOST"
 
 
-# Don't change the words "was executed once". Client libraries look for them to recognize the first
-# of these errors.
+# Don't change the words "was executed once" in _EXECUTED. Client libraries recognize the error by
+# them.
 _EXECUTED: Final = "the request was executed once, but its reply was not kept"
 _UNKNOWN: Final = "the reply was not kept: the request took effect once or not at all"
 _NOT_EXECUTED: Final = "not executed: it had failed before the connection was lost; send it again"
 
 
 class Replay:
-    """For commands that a client resends after a lost connection: what has already happened.
+    """Answers the commands that a client resends after a lost connection.
 
-    ``done_count`` of the commands were processed before, and their saved replies are sent again.
+    The first ``done_count`` commands were processed before, and get their saved replies.
     """
 
     def __init__(
@@ -73,10 +72,10 @@ class Replay:
 
     @classmethod
     def after_fence(cls, client: Client, header: BatchHeader) -> Replay:
-        """Cancel the unexecuted commands of a client's lost connection, and return its progress.
+        """Cancel a lost connection's outstanding commands, and load the replies to the others.
 
-        Those commands may still be on their way to the log. This method commits a FENCE entry,
-        after which the store refuses them. Raises KVError or RaftError.
+        The outstanding commands may still be on their way to the log. This method commits a FENCE
+        entry, after which the store refuses them. Raises KVError or RaftError.
         """
         service = client.service
         numbers = (b"%d" % number for number in (header.session, header.batch, header.attempt))
@@ -101,8 +100,7 @@ class Replay:
     ) -> Iterator[Encoded]:
         """Yield the replies to resent commands that were processed before the connection was lost.
 
-        ``items`` holds (index, command) pairs. The index counts from the first command that the
-        client originally sent with them.
+        ``items`` holds (position in the original batch, command) pairs.
         """
         for position, item in items:
             if client.is_closing:
@@ -145,19 +143,18 @@ class Replay:
         return [encode(client, [], ReplyLostError(_EXECUTED))]
 
     def _store_reply(self, client: Client, position: int, item: ParsedRequest) -> Reply:
-        """Return the reply for a resent command outside MULTI that was already processed once.
+        """Return the store's reply to a resent command that was already processed, outside MULTI.
 
-        Returns None for a command that uses no keys, such as SELECT. The caller executes that
-        again.
+        Returns None if the caller should execute the command again, because it uses no keys. SELECT
+        is an example.
         """
         if isinstance(item, KVError):
             return None
         spec = admission.check_request(client, item)
         is_ack = not isinstance(spec, KVError) and registry.full_command_name(item) == "ONCE|ACK"
         if is_ack and (self._replies is None or position in self._replies):
-            # The client confirms a blocking pop with ONCE ACK, and the reply says whether the
-            # element is still the client's. The element may have been put back since the reply was
-            # saved, so ask the store again.
+            # ONCE ACK confirms the receipt of a popped element. Its saved reply may be outdated,
+            # because the cluster may have put the element back since. So ask the store again.
             with client.service.machine.lock:
                 batches = client.service.store.sessions.batches
                 return int(batches.is_pop_settled(int(item[2]), int(item[3])))
@@ -171,9 +168,8 @@ class Replay:
         if isinstance(spec, KVError):
             return spec
         if may_block(spec, item):
-            # This blocking command has no saved reply. A pop that takes an element always saves its
-            # reply, so a pop must have found nothing. A blocking XREAD (flag "logged") never saves
-            # its reply, so its result is unknown.
+            # No reply was saved for this blocking command. For a pop, that means that it found
+            # nothing. For XREAD (flag "logged"), replies are never saved, so the result is unknown.
             return ReplyLostError(_UNKNOWN) if "logged" in spec.flags else NULL_ARRAY
         return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
 

@@ -1,14 +1,14 @@
 """The retry policy, and the runner that applies it on a thread that may block.
 
-Rule 1: a write gets a definite error, which means "not done", only if it was not proposed.
+Rule 1: an error says "not done" only if the write was never proposed to Raft.
 
 Rule 2: while no primary is known, a request is held briefly instead of refused. So a client sees a
 short failover as a pause.
 
 Rule 3: the event loop never waits to retry. It hands the request to its client's thread.
 
-Rule 4: if an ACL change or CLIENT PAUSE makes the store refuse a request, the request is authorized
-again and retried. The number of these retries is limited, so it can't loop for ever.
+Rule 4: the store refuses a request if the ACL has changed, or CLIENT PAUSE has begun, since the
+request was authorized. The request is then authorized again and retried, a limited number of times.
 """
 
 from __future__ import annotations
@@ -89,11 +89,10 @@ class RequestRunner:
         self._is_mid_pipeline = False
 
     def reset_pipeline_timeout(self) -> None:
-        """Start a new pipeline: reset the time limit for finding a primary, and the saved error.
+        """Start a new pipeline: forget that an earlier command gave up waiting for a primary.
 
-        Once a command is refused, the rest of its pipeline fails with the same error. On a closing
-        connection that error is not reset. Otherwise a later command could execute before the
-        client has retried the refused one.
+        Such a failure is passed on to the rest of its pipeline. A closing connection keeps the
+        failure, so that no later command can overtake the failed one before the client retries.
         """
         if self._is_mid_pipeline:
             self._is_mid_pipeline = False
@@ -148,9 +147,8 @@ class RequestRunner:
                 error = None
             else:
                 break
-        # The first command found an expired key. It was then retried, to record the expiry in the
-        # log first, and that retry has failed. Only the first command gets the error. The commands
-        # after it can still run.
+        # If ``has_expired_key`` is set, the error came from logging the expiry of a key that the
+        # first command read. So only that command fails, and the later ones can still run.
         if error is not None and request.has_expired_key:
             request.set_results([(error, 0)])
         elif error is not None:
@@ -233,9 +231,8 @@ class RequestRunner:
             return error
         error = admission.recheck_permissions(client, request.commands_with_specs())
         if request.acl_revision == client.acl_revision:
-            # The client's ACL revision is unchanged, so an immediate retry would probably be
-            # refused again. Give this node time to apply the ACL change or the pause, or for its
-            # clock to catch up.
+            # This node has not seen the change that caused the refusal, so an immediate retry would
+            # probably fail too. Give the node's log and clock time to catch up.
             time.sleep(STALE_ADMISSION_RETRY_S)
         request.acl_revision = client.acl_revision
         return error
@@ -251,7 +248,7 @@ class RequestRunner:
         return error
 
     def wait_out_pause(self, *, writes: bool) -> KVError | None:
-        """Wait while a pause holds this kind of request. Returns an error if the connection ends first."""
+        """Wait while CLIENT PAUSE applies. Returns an error if the connection ends first."""
         client, pause = self._client, self._service.pause
         if not pause.wait_if_paused(writes=writes, wait_s=0.0):
             return None
@@ -291,14 +288,14 @@ class RequestRunner:
         has timed out, the rest of the pipeline fails too, even if a primary has appeared. That
         keeps a client's commands in order.
 
-        With ``needs_primary=False``, ``attempt`` is called even after such a timeout. For example,
-        skipping a SELECT would send later writes to the wrong database.
+        ``needs_primary=False`` exempts a command from that failure. SELECT needs this: if it
+        failed, later writes would go to the wrong database.
         """
         while True:
             has_waited = (self._held_until_s or math.inf) < self._service.clock.now_s()
             if has_waited and needs_primary and not self._node.has_leader:
-                # This pipeline has already waited its full time for a primary. Refuse without an
-                # attempt, because the attempt itself could wait that long again.
+                # This pipeline has already waited its full time for a primary. Don't call
+                # ``attempt``, which could wait that long again.
                 self._refusal = NoPrimaryError()
             if needs_primary and self._refusal is not None:
                 return self._refusal
@@ -320,11 +317,10 @@ class RequestRunner:
                 return None
 
     def _wait_for_primary(self, error: RaftError) -> bool:
-        """Wait until another attempt makes sense. Returns False if the pipeline's time is up."""
+        """Wait for a primary, up to PRIMARY_WAIT_S per pipeline. Return whether to retry."""
         self._client.require_thread()
         if isinstance(error, AskAgainError):
-            # This error means that Raft has already waited for a primary, and one has appeared.
-            # There is nothing more to wait for.
+            # AskAgainError means that a primary has just appeared, so retry at once.
             return True
         if self._node.stall_reason:
             # There is a primary, but this node can't keep up with it. The client should use another
@@ -336,9 +332,8 @@ class RequestRunner:
         if left_s <= 0:
             return False
         if self._node.wait_for_leader(left_s) is None:
-            # No primary is serving yet. But this node may have been elected, and only be waiting
-            # for the previous primary's lease to end. Retry in that case, because not every command
-            # has to wait for the lease.
+            # This node may be a new primary that is still waiting for the old primary's lease to
+            # end. Some commands can run during that wait, so retry.
             has_leases = self._service.settings.read_mode == "lease"
             return has_leases and self._node.is_leader and not self._node.internal.is_stopping
         time.sleep(min(0.01, left_s))
@@ -348,7 +343,8 @@ class RequestRunner:
         """Whether retrying on this node is useless for this client."""
         client = self._client
         if client.is_served_by_any_node:
-            # A client that has closed its connection may have retried on another node by now.
+            # Give up if the client has disconnected, because it may have resent the command to
+            # another node by now.
             return client.socket.has_peer_closed() or self._node.internal.is_stopping
         return isinstance(error, NotLeaderError) and not client.may_be_served_by_any_node
 

@@ -35,17 +35,17 @@ from raft.core.limits import STEP_ITEM_BYTES_MAX
 class Route(Enum):
     """The ways to execute a request, from the cheapest to the most general.
 
-    With FAST_PATH, SIMPLE and ADMITTED, the event loop executes the request together with those of
-    other clients (``kvstore/connections/batch.py``).
+    On the first three routes, the event loop executes many clients' requests together
+    (``kvstore/connections/batch.py``).
     """
 
     # All commands are ``SET key value``, or all are ``GET key``. They are executed in bulk, without
     # the checks of ``admit`` (permissions, free memory and so on).
     FAST_PATH = auto()
-    # Writes or quick reads that are not plain SET or GET. They skip the checks of ``admit`` if the
-    # state of the client and the node shows that all checks would pass.
+    # Other writes and quick reads, at a time when no check (permissions, free memory and so on)
+    # could fail. They skip the checks too.
     SIMPLE = auto()
-    # Commands that use keys and need the checks of ``admit``, but are quick enough for the event
+    # Commands on keys that are checked one by one (``admit``), but are quick enough for the event
     # loop.
     ADMITTED = auto()
     # The event loop answers at once: a command such as PING, a command queued by MULTI, or an error.
@@ -74,26 +74,26 @@ def choose_route(
 ) -> tuple[Route, Request | None]:
     """Decide how to execute the connection's next commands. Return (route, request).
 
-    The request holds those commands if the event loop can execute them together with other clients'
-    commands. Otherwise it is None.
+    The request is None for the routes LOCAL and THREAD.
 
-    ``received`` holds the commands that have just arrived. If it is empty, the next commands are
-    those in ``connection.items``. Afterwards ``connection.items`` holds all commands that are not
-    in the returned request.
+    The next commands are ``received``, which have just arrived, or else ``connection.items``. Any
+    that don't go into the request are left in ``connection.items``.
     """
     client = connection.client
     client.refresh_user()
 
-    # Three kinds of client can't share a batch with others. A closing client's last requests must
-    # run in order, on its thread. During CLIENT PAUSE, a client may have to wait, which also needs
-    # its thread. And CLIENT TRACKING NOLOOP needs separate log entries, to recognize the client's
-    # own writes.
+    # The client's commands can't execute together with other clients' commands in three cases:
+    #
+    # - The connection is closing, so its own thread must run its last requests in order.
+    # - CLIENT PAUSE is active, and the event loop can't wait.
+    # - The client uses CLIENT TRACKING NOLOOP, so its writes need log entries of their own.
     may_batch = (
         client.state is OPEN
         and not client.service.pause.is_active
         and (client.cache is None or not client.cache.mode.no_loop)
     )
-    # Between MULTI and EXEC, commands are queued instead of executed.
+    # The two routes that skip the checks execute commands at once, so they can't be used inside
+    # MULTI (``client.queue``).
     may_skip_admission = may_batch and client.queue is None and shortcut.is_open_for_client(client)
 
     if (
@@ -128,12 +128,12 @@ def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Req
     if len(commands.keys) > REQUEST_COMMANDS_MAX or not shortcut.is_open_for_kind(kind):
         return None
     if client.is_readonly and kind == "read" and client.allows_stale_reads:
-        # This client allows stale reads. Leave them to its thread, because the event loop executes
-        # only linearizable reads.
+        # The client's thread must execute stale reads, because the event loop executes only
+        # linearizable ones.
         return None
     if client.database and kind == "write":
-        # A pipeline of plain SETs is copied into the log as raw bytes, without a database number.
-        # That works only for database 0, so convert the SETs to ordinary commands here.
+        # Plain SETs are normally copied into the log as raw bytes, which implies database 0. This
+        # client has selected another database, so convert its SETs to ordinary commands.
         commands = parse_commands([*commands])
     return Request(client, commands, kind, connection)
 
@@ -141,11 +141,11 @@ def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Req
 def _take_simple(
     connection: Connection, received: Sequence[list[bytes]], shortcut: Shortcut
 ) -> Request | None:
-    """Take a request from ``connection.items``, if all its commands can skip the admission checks.
+    """Move the first commands of ``connection.items`` into a request, if they need no checks.
 
-    The request holds at most a few milliseconds of work, and its size in bytes is limited too. The
-    size is not checked if ``received`` is non-empty: the commands then came from a single ``recv``
-    call, so they are small enough.
+    The request is limited to a few milliseconds of work, and to STEP_ITEM_BYTES_MAX. Commands that
+    have just arrived (``received``) are known to be small enough, because they came from one
+    ``recv`` call.
     """
     items: list[Any] = connection.items  # ``Any``, because an item may also be an error.
     kind: Any = simple_request_kind(items[:1])
@@ -164,9 +164,8 @@ def _take_simple(
     size_bytes = 0 if received else queued_commands_size_bound(commands)
     if size_bytes > STEP_ITEM_BYTES_MAX:
         return None
-    # This client retries after a failover, and a repeated read could see a write that was pipelined
-    # after it. So such a read must go through the log, which saves its reply. Only ``admit``
-    # arranges that, so don't skip it.
+    # If this read were simply repeated after a failover, it could see a write that follows it in
+    # the pipeline. So its reply must be saved through the log, which this route can't do.
     if client.session_mode and kind == "read" and any(map(precedes_write, commands)):
         return None
     if count > 1 and not simple_request_kind(commands):
@@ -187,9 +186,9 @@ def _take_simple(
 
 
 def _take_admitted(connection: Connection) -> Request | None:
-    """Check the next commands in ``connection.items``, and remove them as one request.
+    """Move the first commands of ``connection.items`` into a request, after checking them.
 
-    Returns None, and removes nothing, if they fail the checks or the event loop can't run them.
+    Returns None, and moves nothing, if they fail the checks or the event loop can't run them.
     """
     client, items = connection.client, connection.items
     if not _may_begin_store_request(client, items):
@@ -250,8 +249,8 @@ def _fits_in_batch(request: Request) -> bool:
             return False
     match request.kind:
         case "wait":
-            # A blocking command needs the client's own thread if it has many arguments. So does a
-            # client with CLIENT TRACKING (``cache``), which must get its invalidations even while
+            # The event loop does not take a blocking command with many arguments. Nor does it take
+            # one from a client with CLIENT TRACKING (``cache``), which must get invalidations while
             # it is blocked.
             is_short = len(request.argvs[0]) <= BLOCKING_ARGS_MAX
             return is_short and client.wire_protocol == "resp" and client.cache is None
@@ -282,7 +281,7 @@ def _can_answer_at_once(connection: Connection) -> bool:
         return False
     if client.queue is not None or type(first) is not Command or first.spec.runs_on_loop(first):
         return True
-    # Executing this command would need the client's own thread. But it may fail a check such as the
-    # ACL, and the event loop can send that error by itself.
+    # The event loop can't execute this command. But if the command fails a check such as the ACL,
+    # the loop can still answer with the error.
     spec = admit(client, first)
     return isinstance(spec, KVError) or spec.runs_on_loop(first)

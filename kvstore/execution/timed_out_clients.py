@@ -27,10 +27,9 @@ PEEK_BYTES_MAX: Final = 1024
 
 
 def refuse_if_abandoned(request: Request) -> bool:
-    """Set a request's error if its client has left while it waited. Returns whether it has an
-    error.
+    """Fail a waiting request if its client has left. Return whether ``request.error`` is set.
 
-    The request may have waited in the fair queue, or for a new primary.
+    The wait may have been for other clients' requests, or for a new primary.
     """
     if request.client.disconnected_while_waiting:
         request.error = NoPrimaryError()
@@ -45,7 +44,7 @@ def is_abandoned_handshake(sock: socket.socket, unanswered: Sequence[ParsedReque
 
 
 def has_sent_only_a_handshake(sock: socket.socket) -> bool:
-    """Whether a client that left before it was accepted sent only setup commands, such as HELLO.
+    """Whether a client that closed before ``accept`` sent only setup commands, such as HELLO.
 
     This only peeks at the socket, so the data can still be read afterwards.
     """

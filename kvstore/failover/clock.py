@@ -1,8 +1,9 @@
 """The client's clock, which an application's tests can't freeze or mock by accident.
 
-freezegun and ``mock.patch`` replace ``time.monotonic``, also where it was imported by name. A
-mocked clock would make writes fail: the client numbers its batches of requests by this clock, and
-the cluster refuses a number that is far ahead of its own time.
+The client derives the sequence numbers of its writes from this clock. The cluster refuses a number
+that is far ahead of its own time, so a mocked clock would make writes fail.
+
+Importing ``time.monotonic`` by name is not enough, because freezegun replaces such imports too.
 """
 
 from __future__ import annotations

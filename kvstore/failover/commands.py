@@ -42,12 +42,11 @@ REPEATABLE: Final = (
 )
 # Commands that change no key.
 NON_WRITING: Final = REPEATABLE | parse_names("ACL COMMAND CONFIG FUNCTION PUBSUB QUIT SCRIPT")
-# Commands that neither read nor write keys. A write that was unanswered when its connection closed
-# may still execute later. Other commands wait until that write is cancelled, but it can't affect
-# these, so they are sent at once.
+# Commands that neither read nor write keys. Unlike other commands, they need not wait until the
+# unanswered writes of closed connections have been cancelled.
 KEYLESS: Final = NON_WRITING - KEY_READS
-# Commands for which the cluster does not detect a retry. If one is sent again after a failover, it
-# may be executed twice.
+# Commands without exactly-once protection. If one is resent after a failover, it may be executed
+# twice.
 _UNPROTECTED: Final = parse_names(
     """
     PUBLISH SPUBLISH ACL CONFIG FUNCTION BGREWRITEAOF BGSAVE SAVE CLUSTER FAILOVER HANDOVER MEMBER
@@ -61,7 +60,8 @@ _UNPROTECTED_SUBCOMMANDS: Final = parse_names("flush kill pause unblock")
 BLOCKING_POPS: Final = parse_names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
 _STREAM_READS: Final = parse_names("XREAD XREADGROUP")
 BLOCKING: Final = BLOCKING_POPS | _STREAM_READS | parse_names("WAIT WAITAOF")
-# A timeout above this is sent unchanged after a failover, because the node may refuse it as out of
+# When a blocking command is resent, its timeout is reduced by the time that it has waited. A
+# timeout of this size or more is left as it is, because the node may have to refuse it as out of
 # range.
 _TIMEOUT_S_MAX: Final = 1e9
 

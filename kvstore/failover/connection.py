@@ -7,8 +7,8 @@ write as a retry, so that the cluster does not execute it twice.
 
 Rule 2: no request of the caller goes to a node before the node's cluster id is checked.
 
-Rule 3: if one node refuses the connection, the others are still tried. The refusing node may be
-behind with the log, or be the only one with a wrong certificate.
+Rule 3: if one node refuses the connection, the others are still tried. The problem may be local to
+that node, such as a lagging log or a wrong certificate.
 
 Rule 4: a broken connection does not show that its node has failed, so the same node is tried again.
 """
@@ -85,8 +85,8 @@ class FailoverConnection(Link):
         )
         outage.add(self._node, failure, is_refusal=is_refusal)
         if isinstance(failure, VerdictError) and self._own_address is not self._node:
-            # The failed node was reached through a load balancer. Mark its direct address as failed
-            # too, so that the failover does not pick the same node.
+            # We reached the failed node through a load balancer. Mark the node's own address as
+            # failed, so that the failover does not go straight back to that node.
             self._own_address.detector.on_refusal()
         if isinstance(failure, SilenceError):
             detector.on_timeout(self._io_prober(), self._heard_s)
@@ -108,7 +108,7 @@ class FailoverConnection(Link):
     async def _find_node(
         self, deadline: Deadline, check_open: Callable[[], None] = lambda: None
     ) -> None:
-        """Try the nodes until one takes over the connection.
+        """Try the nodes in turn, until this connection is restored on one of them.
 
         ``check_open`` is called after each attempt, and may raise to end the search. Raises
         GaveUpError, UnresumableError, DeadlineError, or a LinkError that no retry can cure.
@@ -119,22 +119,22 @@ class FailoverConnection(Link):
             self._check_gives_up(outage)
             deadline.check()
         check_open()
-        # If a request is still unanswered, the failover is not over, because the new node may fail
-        # too. So keep ``_outage``, with its failure counts and its timer, until the reply arrives.
+        # The new node may fail too before it answers a pending request. So don't reset the
+        # failover's timer and failure counts (``_outage``) until the reply arrives.
         if not (self._session.awaits_reply or self._session.is_streaming):
             self._outage = None
 
     async def _try_node(self, outage: Outage, deadline: Deadline) -> bool:
         await self._io_disconnect()
         if outage.pause_s:
-            # Check the time limit here too. Otherwise a node that accepts every connection and then
-            # fails its request would be retried forever.
+            # Check the failover timeout before each retry. Otherwise a node that always accepts the
+            # connection, but then fails, would be retried forever.
             if self._cluster.has_sessions:
                 self._check_gives_up(outage)
             await self._io_sleep(self._begin_wait(deadline.limit(outage.pause_s)))
             for node in self._cluster.nodes:
-                # A node that has stopped answering is tried last until it answers again. Probe it,
-                # so that its recovery is noticed.
+                # Silent nodes come last in the failover order. Probe them, to notice when they
+                # recover.
                 if node.detector.is_silent:
                     node.detector.ask(self._io_prober())
         try:
@@ -235,8 +235,8 @@ class FailoverConnection(Link):
             if session.ticket_request:
                 self._on_ticket_refused(refusal)
             return
-        # Only a few connections may be in their handshakes at once. Give up this connection's slot
-        # now, because the steps below may have to wait for an election.
+        # Only a few connections may be connecting at once. Let the next one start now, because our
+        # remaining steps may have to wait for an election.
         self._end_turn()
         outage.has_logged_in = self._cluster.has_sessions = True
         await self._restore_scripts(deadline)
@@ -256,10 +256,10 @@ class FailoverConnection(Link):
         self._is_ready, session.ticket_request = True, b""
 
     async def _redeem_ticket(self, outage: Outage, deadline: Deadline) -> None:
-        """Continue the subscriptions of a stopping node on this node, without losing a message.
+        """Move our subscriptions to the newly connected node, without losing a message.
 
-        The stopping node has issued a ticket for this. If this node refuses the ticket and other
-        nodes are untried, raise a LinkError to try the next one.
+        The previous node gave us a ticket for this when it began to stop. If the new node refuses
+        the ticket, raise a LinkError to try another node, unless all have been tried.
         """
         (reply,) = await self._ask(self._session.ticket_request, deadline)
         if isinstance(reply, ReplyError):
@@ -268,7 +268,7 @@ class FailoverConnection(Link):
             self._on_ticket_refused(reply)
 
     def _on_ticket_refused(self, refusal: ReplyError) -> None:
-        """Handle subscriptions that could not be moved from a stopping node to another node.
+        """Give up on moving our subscriptions from a stopping node, because no node accepts them.
 
         The subscriber may have missed messages. By default the connection goes on without its
         subscriptions. A subclass may raise an error instead.
@@ -343,10 +343,9 @@ class FailoverConnection(Link):
             pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
         ]
         replies = await self._ask(b"".join(loads), deadline, len(loads))
-        # The client may have forgotten some scripts to save memory, and can't load those again. If
-        # the node lacked any script that the client remembers, assume that it lacks the forgotten
-        # ones too. If it lacked none, it is probably the node that we used before, and has them
-        # all.
+        # The client may have forgotten some scripts to save memory, and can't tell whether the node
+        # has those. So guess. If nothing had to be loaded, this is probably the same node as
+        # before, and has all scripts.
         scripts.is_incomplete |= scripts.has_forgotten and bool(loads)
         scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
 
@@ -384,7 +383,7 @@ class FailoverConnection(Link):
         raise NotImplementedError
 
     async def _io_disconnect(self) -> None:
-        """Close the connection, and call ``_forget_link``."""
+        """Close the socket. An implementation must also call ``_forget_link``."""
         raise NotImplementedError
 
     async def _io_sleep(self, duration_s: float) -> None:

@@ -15,9 +15,8 @@ _CLIENT_SETTINGS: Final = (
     *((b"SETINFO", b"LIB-NAME"), (b"SETINFO", b"LIB-VER")),
 )
 _RESET: Final = pack(b"RESET")
-# If a command is refused inside MULTI, EXEC must fail, even after a failover. But the next node
-# might accept that command. So the failover replays this malformed GET in its place, which every
-# node refuses.
+# A command that every node refuses: GET without a key. When a MULTI is replayed after a failover,
+# this stands in for any command that the old node refused. That ensures that EXEC still fails.
 ABORTS_TRANSACTION: Final[Request] = (b"GET", pack(b"GET"))
 
 
@@ -62,8 +61,8 @@ class ConnectionState:
     def record(self, request: Request, reply: Any) -> Any:
         """Update the state after a command such as SELECT, WATCH or MULTI has been answered.
 
-        Returns the reply to pass on to the application. That is ``reply``, except that WATCH's
-        reply is cut down to "OK".
+        Returns the reply to pass on to the application. The node answers WATCH with "OK" and the
+        keys' versions, but the application gets only "OK".
         """
         name, has_failed = request[0], isinstance(reply, Exception)
         if self.transaction and name != b"RESET":

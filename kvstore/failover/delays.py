@@ -17,9 +17,8 @@ from kvstore.failover.clock import now_s
 # A node is probed only after it has been silent for at least this long. The probe then gets the
 # same time to be answered.
 SILENCE_S_MIN: Final = 0.15
-# A node that has been slow recently may stay silent for longer before it is suspected of having
-# failed. This caps that time. Many clients time out after a second and send their write again, so
-# the failover has to come sooner.
+# The longest silence before a node is suspected, however slow it has been recently. Many clients
+# resend a write after a one-second timeout, so the failover must happen before that.
 PATIENCE_S_MAX: Final = 0.6
 # A probe that takes longer than this indicates a hang, not a normal delay. So it is ignored when
 # the probe timeout is adapted to the node's delays.
@@ -27,9 +26,8 @@ HANG_S: Final = 1.0
 NOISE_HALF_LIFE_S: Final = 120.0
 # A probe may take this many round trips, because it may have to connect first, with TLS.
 _ROUND_TRIPS: Final = 4
-# The timeout is this multiple of the longest recent probe. A node's stalls last longer than probes
-# measure, because a probe is sent only after SILENCE_S_MIN of silence. This factor leaves a margin
-# for that.
+# The timeout is this multiple of the longest recent wait for a probe's answer. The margin is needed
+# because a probe misses the start of a stall: it is sent only after SILENCE_S_MIN.
 _NOISE_FACTOR: Final = 3
 
 
@@ -45,7 +43,7 @@ class Delays:
         self._round_trip_s = min(self._round_trip_s, took_s)
 
     def record_probe(self, took_s: float) -> None:
-        """Record a probe's duration if it is the slowest recent one. Ignore any above HANG_S."""
+        """Update the longest recent probe time. A probe that took over HANG_S is ignored."""
         if self._noise_s < took_s <= HANG_S:
             self._noise = took_s, now_s()
 
@@ -66,8 +64,5 @@ class Delays:
 
     @property
     def suspect_after_s(self) -> float:
-        """How long the node may be silent before it is suspected of having failed.
-
-        This covers both the silence before a probe is sent, and the wait for the probe's answer.
-        """
+        """How long the node may be silent in total, including a probe, before it is suspected."""
         return max(2 * self.probe_after_s, min(2 * self.timeout_s, PATIENCE_S_MAX))

@@ -1,10 +1,14 @@
 """``Detector``: the failure detector, which decides for a whole process whether a node has failed.
 
-When a connection hears nothing from its node, it asks the detector to probe the node. The code
-calls such a request a *question*, and represents it as a ``Silence``. The detector probes over a
-connection that it keeps open for that purpose, the *standing connection*. One probe answers all
-open questions, and the detector runs only while there are some. If the node has failed, the
-detector announces that in a *verdict*.
+When a connection hears nothing from its node, it asks the detector to *probe* the node, that is, to
+send it a health check. One probe serves all connections that have asked. The detector runs only
+while a connection is waiting for a probe.
+
+The code uses three terms:
+
+- A *question* is one connection's request for a probe. Its class is ``Silence``.
+- The *standing connection* is the detector's own connection, which it keeps open for probes.
+- A *verdict* is the detector's announcement that the node has failed.
 
 Rule 1: a busy node is not a dead one. Any byte from it, on any connection, shows that it is alive.
 
@@ -47,18 +51,18 @@ from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 T = TypeVar("T")
 
-# A probe (ONCE PROBE) lists the ids of silent connections, and the node reports on each. One probe
-# lists at most this many. It is sent without a login, and a node limits such requests to 16 KiB.
+# One probe (ONCE PROBE) asks the node about at most this many connections. A probe is sent without
+# a login, so it must fit into the node's limit of 16 KiB for such requests.
 TOKENS_MAX: Final = 128
-# At most this many probes are sent per silence timeout. Urgent probes are exempt.
+# The rate limit for probes: at most this many every ``silence_s`` seconds, except for those marked
+# ``is_urgent``.
 PROBES_PER_TIMEOUT: Final = 5
 # A probe connection that was idle for this long is replaced, because a NAT may have dropped it.
 IDLE_S_MAX: Final = 10.0
 # A node that has failed to answer is avoided for this long, unless it is heard from sooner.
 SILENT_S_MAX: Final = 10.0
-# Two limits, both as a multiple of a timeout. A probe is abandoned after waiting this many times
-# its timeout. And for a node that keeps answering late, the timeout grows to at most this many
-# times its configured value.
+# A probe is abandoned after this many times its timeout. The same factor limits how far the timeout
+# can grow for a node that keeps answering late.
 _TIMEOUTS_MAX: Final = 4
 _PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
 
@@ -95,7 +99,7 @@ class Prober(Protocol):
     def is_adaptive(self) -> bool:
         """Whether timeouts adapt to a node's measured delays.
 
-        If not, a silent node always gets ``2 * silence_s`` before connections fail over.
+        If not, connections fail over after a fixed silence of ``2 * silence_s``.
         """
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -105,16 +109,16 @@ class Prober(Protocol):
         """Connect, without a login. Raises a LinkError."""
 
     async def log_in(self, connection: Any) -> None:
-        """Log in, because nodes before 0.9.0 require that for a probe. Raises a LinkError."""
+        """Log in, as nodes before 0.9.0 require for health probes. Raises a LinkError."""
 
     async def sleep(self, duration_s: float) -> None: ...
 
     def on_verdict(self, node: Any, failure: LinkError) -> None:
-        """Report that the node has failed, has probably failed, or is stopping."""
+        """Called when the detector finds that the node has failed, is suspect, or is stopping."""
 
 
 class _NoAnswerError(Exception):
-    """The probe's own connection is dead, although the node answers on other connections."""
+    """The detector's connection to the node is dead, although other connections still work."""
 
 
 class Detector:
@@ -123,30 +127,30 @@ class Detector:
     def __init__(self, node: ProbedNode) -> None:
         self._node = node
         self.heard_s = -math.inf  # when any connection last received a byte from the node
-        # The error with which the detector last told the connections to leave this node.
+        # The error that the detector gave as its reason for the latest failover from this node.
         self.verdict: LinkError | None = None
-        self.has_restarted = False  # the node serves again after a planned stop
+        self.has_restarted = False  # the node was stopped gracefully, and is serving again
         self.has_stopped = False  # the node has announced a stop, and has not served since
         self.served_s = -math.inf  # when the node last reported SERVING
         self.unavailable_s = math.inf  # since when the node has only reported UNAVAILABLE
         self.delays = Delays()
-        # The latest probe that ``ask_early`` requested, before the full timeout had passed.
+        # The latest request for a probe that ``ask_early`` has made.
         self._early_question: Silence | None = None
         self._silent_s = -math.inf  # when the node last failed to answer in time
         # How many probes have timed out since the node last answered one in time. The higher this
         # count, the longer the next probe's timeout.
         self._silent_verdicts = 0
         self._questions: dict[Silence, Prober] = {}
-        # Several users (``Prober`` objects) share this detector. This is the one that requested a
-        # probe last. ``release`` closes the probe connection only if that user calls it.
+        # The ``Prober`` that most recently requested a probe. Only that one can close the
+        # detector's connection, by calling ``release``.
         self._owner: Prober | None = None
         self._probed_s = self._start_after_s = -math.inf
-        # An argument of the probe command. With STATE, the reply also says whether the node can
-        # serve. Nodes before 0.10.0 refuse STATE, so they get LOCAL, which omits that.
+        # The probe command's mode. STATE also asks whether the node can serve. For nodes before
+        # 0.10.0, which refuse STATE, this becomes LOCAL.
         self._mode = b"STATE"
-        # The running probe loop, and the connection that is kept open for probes. Both are keyed by
-        # process id, so that a forked child ignores its parent's. A fork handler would not be
-        # enough, because uWSGI forks without running them.
+        # The running probe loop, and the open connection for probes. Both are stored by process id,
+        # so that a forked child does not use its parent's. ``os.register_at_fork`` would not work
+        # under uWSGI.
         self._runs: dict[int, object] = {}
         self._standing: dict[int, ProbeConnection] = {}
 
@@ -169,9 +173,9 @@ class Detector:
     def ask(self, prober: Prober, silence: Silence | None = None) -> None:
         """Request a probe of the node.
 
-        A connection that hears nothing from the node passes its ``silence``. The probe then also
-        asks whether the node is working on that connection's request, and records the answer in
-        ``silence``.
+        A connection that is waiting for the node passes a ``Silence`` object. The probe then also
+        asks whether the node is working on that connection's request, and stores the answer in the
+        object.
         """
         silence = silence or Silence(now_s(), prober.silence_s)
         silence.on_asked()
@@ -207,14 +211,11 @@ class Detector:
         self.ask(prober, Silence(started_s, prober.silence_s, needs_majority=True, is_urgent=True))
 
     def on_refusal(self) -> None:
-        """Mark the node as failed for new connections. Existing connections may stay."""
+        """Make new connections avoid the node, as when it refuses one. Existing ones may stay."""
         self._node.failed_s, self.has_restarted = now_s(), False
 
     def release(self, prober: Prober) -> None:
-        """Stop using the detector on behalf of ``prober``.
-
-        This closes the probe connection, unless the latest probe was requested by someone else.
-        """
+        """Close the detector's connection, if ``prober`` was the last to request a probe."""
         if self._owner is prober:
             self._owner = None
             if os.getpid() not in self._runs:
@@ -229,8 +230,8 @@ class Detector:
 
     def _start(self, prober: Prober) -> None:
         if os.getpid() not in self._runs and now_s() >= self._start_after_s:
-            # The probe loop takes a moment to appear in ``_runs``. Keep other connections from
-            # starting a second loop during that time.
+            # ``_run`` starts in the background, and adds itself to ``_runs`` only a moment later.
+            # Block further starts for a while, so that it is not started twice.
             self._start_after_s = now_s() + prober.silence_s
             prober.start(self._run)
 
@@ -253,8 +254,8 @@ class Detector:
                 self._close()
             self._start_after_s = -math.inf
             self._runs.pop(pid, None)
-        # Another thread may have requested a probe just as the ``while`` loop above ended. If so,
-        # start probing again.
+        # Another thread may have called ``ask`` just as this method was finishing. If so, start
+        # again.
         for prober in [*self._questions.copy().values()][:1]:
             self._start(prober)
 
@@ -284,7 +285,8 @@ class Detector:
     async def _probe(self, prober: Prober, questions: list[Silence]) -> None:
         """Ask the node whether it can serve, and whether it is working on each waiting request.
 
-        ``questions`` has a ``Silence`` for each connection that waits. Raises a LinkError.
+        The answers are stored in ``questions``, which has one item per waiting connection. Raises a
+        LinkError.
         """
         named = [silence for silence in questions if silence.token]
         state = b""
@@ -303,8 +305,8 @@ class Detector:
     async def _reports(self, prober: Prober, tokens: list[bytes]) -> Any:
         """Ask the node for the status of some of its connections, and return its reply.
 
-        ``tokens`` are the node's ids for those connections. The argument STATE also asks whether
-        the node can serve. Nodes before 0.10.0 refuse STATE, so they are asked again with LOCAL.
+        ``tokens`` are the node's ids for those connections. From version 0.10.0 on, the reply also
+        says whether the node can serve.
         """
         reply = await self._request(prober, pack(b"ONCE", b"PROBE", self._mode, *tokens))
         if isinstance(reply, ReplyError) and self._mode == b"STATE":
@@ -313,7 +315,7 @@ class Detector:
         return reply
 
     async def _state_of_older_node(self, prober: Prober, *, has_probe: bool) -> bytes:
-        """Test with a read whether the node can serve. Nodes before 0.10.0 report no state."""
+        """Test with a read whether a node can serve. Nodes before 0.10.0 don't report that."""
         connection = await self._connection(prober)
         connection.write(_PROBE_READ if has_probe else READ)
         try:
@@ -341,9 +343,9 @@ class Detector:
             self.has_stopped = True
             self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
         elif state == b"UNAVAILABLE":
-            # Make the connections fail over only if one of them needs a prompt reply. Subscribers
-            # can stay, because the node will close them itself. A client blocked in BLPOP or the
-            # like can stay too, until another node is known to serve.
+            # Force a failover only if a request needs a prompt reply. Subscribers can stay until
+            # the node closes them. A client blocked in BLPOP can stay until we find a node that
+            # works.
             failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
             self._fail(prober, failure, drops=needs_majority)
         elif self.has_stopped:
@@ -352,9 +354,9 @@ class Detector:
     def _on_unreachable(self, prober: Prober, failure: LinkError, questions: list[Silence]) -> None:
         """Declare the node failed, because a probe could not reach it.
 
-        Existing connections fail over if the probe timed out, or if any of them is waiting for the
-        node. Otherwise they stay, because they may still work: the probe's error may come from DNS
-        or from this host.
+        Existing connections fail over too, with one exception: none of them is waiting, and the
+        probe's error was not a timeout. Such an error may come from DNS or from this host, so the
+        connections may still work.
         """
         if is_silent := isinstance(failure, SilenceError):
             self._silent_s, self._silent_verdicts = now_s(), self._timeout_factor
@@ -366,8 +368,8 @@ class Detector:
     def _suspect_if_due(self, prober: Prober) -> None:
         """Treat the node as probably failed if it has been silent too long while a request waits.
 
-        Only the connections whose requests are safe to resend leave the node at this point. The
-        others wait for the full timeout.
+        Connections whose requests are safe to resend fail over at once. The others wait until the
+        failure is certain.
         """
         question = self._early_question
         if question is None or question not in self._questions:
@@ -434,9 +436,8 @@ class Detector:
     ) -> T:
         """Await one step of a probe: connecting, or reading the reply.
 
-        Raises SilenceError if the step times out, and the node has sent nothing on any connection
-        for twice the timeout. ``can_go_on`` is True for a read, which can continue after a timeout.
-        It is False for a connect, which has to start over.
+        Raises SilenceError once the node has been silent on all connections for twice the timeout.
+        Pass ``can_go_on=False`` for a connect, which can't be continued after a timeout.
         """
         started_s, timeout_s = now_s(), self._timeout_s(prober)
         wait_s = timeout_s if can_go_on else max(timeout_s, self._rest_s(timeout_s))
@@ -455,10 +456,9 @@ class Detector:
                 else:
                     wait_s = min(rest_s, timeout_s) if can_go_on else max(rest_s, timeout_s)
             else:
-                # Adapt the timeouts to how long this connect or read took, with two exceptions. If
-                # the node was declared failed, we have measured a hang rather than a normal delay.
-                # And a slow connect is ignored while the node still answers on its other
-                # connections.
+                # Adapt the timeouts to this delay, unless it is a hang for which the node was
+                # declared failed. The delay of a connect counts only if the node is silent on its
+                # other connections too.
                 if not self._silent_verdicts and (can_go_on or self.is_silent):
                     self.delays.record_probe(now_s() - started_s)
                 # Only a reply shows that the node is alive. A successful connect does not, because
@@ -479,13 +479,13 @@ class Detector:
     ) -> T:
         """Await a probe's connect or read for up to ``wait_s``.
 
-        With adaptive timeouts, the wait is split into shorter ones. After each, ``_suspect_if_due``
-        may suspect the node, so that connections can fail over before ``wait_s`` is up.
+        With adaptive timeouts, this calls ``_suspect_if_due`` during the wait, so that connections
+        can fail over early.
         """
         until_s, short_s = now_s() + wait_s, self.delays.probe_after_s
-        # A read can be split into many short waits. A connect can't, because it starts from scratch
-        # after each timeout. So a connect is interrupted only once, at the time when the node
-        # becomes suspect.
+        # A read can be interrupted often to check on the node, but an interrupted connect must
+        # start over. So interrupt a connect only once, after the node has been silent for
+        # ``suspect_after_s``.
         if not can_go_on and short_s < math.inf:
             short_s = self.delays.suspect_after_s - short_s
         is_due = prober.is_adaptive and (can_go_on or self._early_question in self._questions)
@@ -501,8 +501,8 @@ class Detector:
     def _rest_s(self, timeout_s: float) -> float:
         """Return the time left until the node is declared failed for not answering.
 
-        The node may be silent for ``2 * timeout_s``. The silence counts from the last byte received
-        from the node, but not from before any connection began to wait for it.
+        The node gets ``2 * timeout_s``. That time counts from the node's last byte, or from when
+        the first connection began to wait, whichever is later.
         """
         waits_s = [silence.started_s for silence in self._questions.copy()]
         return max(self.heard_s, min(waits_s, default=now_s())) + 2 * timeout_s - now_s()

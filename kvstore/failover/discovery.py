@@ -6,9 +6,9 @@ Rule 1: a list is accepted only from a node that has accepted the login and can 
 
 Rule 2: a learned address is not used if it is unreachable from here, or leads to another cluster.
 
-Rule 3: a given address that leads to several nodes belongs to a load balancer. Probing a node
-through that address is unreliable, because the probe may reach a different node. So once any node
-proves reachable directly, the load balancer is tried last.
+Rule 3: a given address that leads to several nodes belongs to a load balancer. A health probe
+through that address may reach the wrong node, so direct addresses are better. Once one of them is
+known to work, the load balancer is tried last.
 
 Each connection asks for the list when it connects, but can't ask again while it is idle, blocked or
 subscribed. So the class ``Refresher`` also fetches the list every second, in the background. There
@@ -45,18 +45,18 @@ class DiscoveringCluster(KnownCluster):
         # For each configured address, the address that the node behind it advertises.
         self._leads_to: dict[KnownNode, KnownNode] = {}
         self._misrouting: frozenset[KnownNode] = frozenset()
-        # The last reply to ONCE NODES, and the node that gave it. Most new connections get the same
-        # reply, which is then not parsed again.
+        # The last list of nodes that we received, and the node that sent it. Most new connections
+        # get the same list, which is then not parsed again.
         self._last_learned: tuple[KnownNode, Any] | None = None
 
     def is_known(self, node: KnownNode) -> bool:
         return node in self.given or self.is_reachable.get(node, False)
 
     def on_connect(self, node: KnownNode, reply: Any) -> KnownNode:
-        """Update the list of nodes from a new connection's reply to ONCE NODES.
+        """Update the known nodes from ``reply``, the list of nodes that a new connection got.
 
         Returns the address that the connected node advertises, which differs from ``node`` behind a
-        load balancer. A node before 0.8.0 answers with an error, which is ignored.
+        load balancer. Versions before 0.8.0 send an error instead of a list, which is ignored.
         """
         if not isinstance(reply, Exception) and (node, reply) != self._last_learned:
             self.learn(node, reply)
@@ -69,17 +69,16 @@ class DiscoveringCluster(KnownCluster):
             self._update_nodes()
 
     def learn(self, source: KnownNode, reply: Any) -> None:
-        """Replace the discovered nodes by those in a reply to ONCE NODES."""
+        """Replace the discovered nodes with the list that ``source`` has sent in ``reply``."""
         named = self.parse(source, reply)
         self._last_learned = source, reply
         if named and source in self.given and source not in named:
             previous, self._leads_to[source] = self._leads_to.get(source, named[0]), named[0]
             if previous is not named[0] and previous in named:
                 self.on_misrouted(source)
-        # ``named`` becomes the order in which a failover tries the nodes, and its first item is the
-        # node that answered. If we reached that node at a configured address, put its advertised
-        # address last, because failing over to the same node is useless. If we reached it at a
-        # discovered address, the nodes already have an order, so keep it.
+        # Decide the order in which a failover tries the nodes. ``named[0]`` is ``source`` itself,
+        # under the address that it advertises. If ``source`` is configured, put that second address
+        # last, because failing over to the same node is useless. Otherwise keep the existing order.
         if source in self.given:
             named = named[1:] + named[:1]
         else:
@@ -91,7 +90,7 @@ class DiscoveringCluster(KnownCluster):
         self._update_nodes()
 
     def parse(self, source: KnownNode, reply: Any) -> list[KnownNode]:
-        """Return the usable nodes in a reply to ``NODES``.
+        """Parse the list of nodes that ``source`` has sent, without those that we may not dial.
 
         Raises a LinkError if the reply comes from another cluster.
         """
@@ -171,7 +170,7 @@ class Refresher:
         return False
 
     async def _check_learned(self, *, retries: bool) -> None:
-        """Test each discovered address that has never answered, before a failover depends on it."""
+        """Test whether newly discovered addresses are reachable, before a failover needs them."""
         cluster = self._cluster
         for node in cluster.learned:
             state = cluster.is_reachable.get(node)
@@ -209,10 +208,11 @@ class Refresher:
         raise NotImplementedError
 
     async def _io_ask_nodes(self, connection: Any) -> Any:
-        """Ask the node for the cluster's list of nodes. Return None if it works but gives no list.
+        """Fetch the list of nodes. Return None if the node works, but gives no list.
 
-        A node that is cut off from the majority may have a stale list. So an implementation must
-        first send ONCE HELLO, which such a node refuses. Raises a LinkError.
+        A node that is cut off from the majority may have a stale list. An implementation must
+        detect such a node by first sending the handshake ONCE HELLO, which it refuses. Raises a
+        LinkError.
         """
         raise NotImplementedError
 

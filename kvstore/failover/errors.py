@@ -87,7 +87,7 @@ def failure_of_os_error(error: BaseException) -> type[LinkError]:
 
 
 def is_expired_batch(text: str) -> bool:
-    """Whether this is EXPIRED: the node executed neither this request nor the later ones."""
+    """Whether an error says that a batch has expired, so that the rest of it did not run."""
     return text.startswith("EXPIRED ") and error_kind(text) is ErrorKind.EXPIRED_BATCH
 
 
@@ -97,7 +97,7 @@ def is_interrupted_batch(text: str) -> bool:
 
 
 def is_unknown_subcommand(text: str) -> bool:
-    """Whether an error reply to ONCE says that the node is too old for the request."""
+    """Whether an error says that the node is too old to know one of our subcommands."""
     return error_kind(text) is ErrorKind.UNKNOWN_SUBCOMMAND
 
 

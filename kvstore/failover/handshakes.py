@@ -1,8 +1,8 @@
 """``Handshakes``: limits how many connections of a process connect at the same time.
 
-After a node fails, all connections need the next node at once. If they dialled together, each
-handshake would take as long as all of them, and time out. So they queue for a *turn*, which is the
-right to perform a handshake.
+After a node fails, all connections need the next node at once. If they all connected together,
+their handshakes would slow each other down until all timed out. So they queue for a *turn*, which
+is the right to perform a handshake.
 
 Rule 1: only a few handshakes run at first, and each one that ends raises the limit by one, as in
 TCP's slow start. So a busy node is not flooded, and a distant node is soon dialled at full speed.
@@ -12,8 +12,8 @@ Rule 2: connections that have a request go before idle ones.
 
 Rule 3: the queue is normally FIFO. But if the wait grows longer than the callers' timeout, every
 caller would time out just before its turn, and queue again. So once a caller times out, the queue
-is LIFO until it is empty. The exception is a caller with a longer timeout, which still goes first.
-It is recognized by having waited longer than the callers that timed out.
+is LIFO until it is empty. A caller that has outlasted those that timed out must have a longer
+timeout, and still goes first.
 
 Rule 4: a thread must never block while waiting for a handshake that the same thread runs, because
 that would deadlock. So each event loop has its own queue (``KnownCluster.handshakes``). And a
@@ -36,22 +36,21 @@ from kvstore.failover.clock import now_s
 
 HANDSHAKES_MIN: Final = 4
 HANDSHAKES_MAX: Final = 32
-# After this long, a handshake no longer counts against the limit of concurrent handshakes. An
-# exception may have kept it from releasing its slot.
+# After this long, a handshake stops counting against the limit of concurrent handshakes. Otherwise
+# a handshake that an exception has interrupted could take up a slot forever.
 TURN_S_MAX: Final = 5.0
-# Once callers have timed out in the handshake queue, the newest caller is served first. But a
-# caller may still be waiting after this multiple of their timeout. Its own timeout must be longer,
-# so it keeps its position at the front.
+# A caller that has waited this many times longer than those that timed out evidently has a longer
+# timeout. It stays first in the handshake queue, even when the queue switches to LIFO.
 _PATIENT_FACTOR: Final = 1.2
 
 
 class Turn:
-    """One connection's entry in the handshake queue."""
+    """One connection's place in the queue of connections that are waiting to connect."""
 
     def __init__(self, queue: Handshakes) -> None:
         self.queue, self.thread = queue, threading.get_ident()
         self.joined_s, self.has_request = now_s(), False
-        self.began_s: float | None = None  # when the handshake could start; None while queued
+        self.began_s: float | None = None  # when it was allowed to connect; None while queued
         self.wake: Callable[[], None] = lambda: None
 
 
@@ -62,24 +61,23 @@ class Handshakes:
         self._begun: list[Turn] = []
         self._with_request, self._idle = deque[Turn](), deque[Turn]()
         self._limit = HANDSHAKES_MIN
-        # The longest time after which a caller gave up waiting for its handshake, or 0. Once
-        # callers give up, the newest is served first, because the oldest would probably time out
-        # too.
+        # The longest that a caller has waited in the queue before giving up, or 0. While this is
+        # not 0, the queue is LIFO, because the oldest waiters would probably give up too.
         self._timeout_s = 0.0
 
     def join(self, turn: Turn, *, has_request: bool, is_blocking: bool = False) -> None:
         turn.has_request = has_request
         if is_blocking and any(each.thread == turn.thread for each in self._begun.copy()):
-            # This thread is already in another handshake, which can happen in a finalizer or with
-            # greenlets. Waiting for a free slot would block that handshake too, and could deadlock.
-            # So start at once.
+            # This thread is in the middle of another connection's handshake, as can happen in a
+            # finalizer or with greenlets. Waiting in the queue would block that handshake, and
+            # could deadlock. So skip the queue.
             turn.began_s = now_s()
         else:
             (self._with_request if has_request else self._idle).append(turn)
             self._admit()
 
     def on_request(self, turn: Turn) -> None:
-        """Let a connection that now has a request start its handshake before the idle ones."""
+        """Move a queued connection ahead of the idle ones, because it now has a request."""
         with suppress(ValueError):
             self._idle.remove(turn)
             turn.joined_s, turn.has_request = now_s(), True
@@ -125,9 +123,9 @@ class Handshakes:
                     turn = waiting[0]
                     if now_s() - turn.joined_s < _PATIENT_FACTOR * self._timeout_s:
                         turn = waiting[-1]
-                    # Set ``began_s``, which the connection is waiting for, before removing its
-                    # entry from the queue. In the other order, an exception in between would leave
-                    # the connection waiting forever.
+                    # The connection waits until ``began_s`` is not None. Set it first: if an
+                    # exception came just after ``remove``, the connection would otherwise wait
+                    # forever.
                     turn.began_s = now_s()
                     waiting.remove(turn)
                     self._begun.append(turn)

@@ -1,4 +1,4 @@
-"""``Link``: a connection to one node, which waits for a reply as long as the node works on it.
+"""``Link``: a connection to one node, which waits for a reply unless the node has failed.
 
 When the node is silent, the link asks the failure detector why: see ``detector.py`` and
 ``silence.py``.
@@ -9,9 +9,9 @@ Rule 2: a link never decides by itself that its node has failed. It fails over w
 declared the node failed. If its requests are safe to resend, it fails over as soon as the detector
 suspects a failure.
 
-Rule 3: if a node cannot serve, a client blocked in BLPOP or the like stays there until another node
-is known to serve. The whole cluster may be down. A failover would then find no node and end in an
-error, although the client could have gone on waiting.
+Rule 3: a client blocked in BLPOP or the like leaves a node that cannot serve only once another node
+is known to serve. If the whole cluster is down, a failover would end in an error, so waiting is
+better.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 Reader = Callable[[float], Awaitable[Any]]
 
 TIMEOUT_MIN_S: Final = 0.001  # 0 would make a socket non-blocking
-# A connection that waits for a probe checks for the result every ``silence_s / _POLLS_PER_TIMEOUT``
-# seconds.
+# While the failure detector probes the node, a connection checks for the result this many times per
+# ``silence_s``.
 _POLLS_PER_TIMEOUT: Final = 10
 
 
@@ -64,7 +64,7 @@ class FailoverOptions:
 
     @property
     def first_wait_s(self) -> float:
-        """How long a connection waits for a reply before it first asks for a probe."""
+        """How long a connection waits for a reply before the failure detector checks the node."""
         return min(SILENCE_S_MIN, self.silence_s) if self.is_adaptive else self.silence_s
 
 
@@ -79,22 +79,22 @@ class Link:
         self._node = cluster.node_in_use
         # The address that the node advertises. It differs from ``_node`` behind a load balancer.
         self._own_address = self._node
-        # The node's ``epoch`` and ``verdict_epoch`` as they were when we connected. The failure
-        # detector replaces those objects when the node fails. So if they differ from the node's
-        # current ones, this connection must fail over.
+        # Copies of the node's two failure markers, taken when we connected. The failure detector
+        # changes the node's markers when it fails. A difference from these copies therefore tells
+        # us to fail over.
         self._epoch: object = None
         self._verdict_epoch: object = None
-        self._is_ready = False  # connected, and with its state restored
+        self._is_ready = False  # connected, with login, database and so on restored
         self._unsent: bytes | memoryview = b""
         self._heard_s = 0.0  # when a byte was last sent or received
-        # While the node is silent on this connection, this ``Silence`` collects the results of
-        # probes. It is created when a read or write times out, and dropped when a byte arrives.
+        # What the failure detector has found out since this connection went silent. It is set when
+        # a read or write times out, and reset to None when a byte arrives.
         self._silence: Silence | None = None
         self._outage: Outage | None = None
         super().__init__(**others)
 
     def _use_node(self, node: KnownNode) -> None:
-        """Switch to ``node``. Only failures that are detected from now on will cause a failover."""
+        """Switch to ``node``, and disregard its past failures."""
         self._node = self._own_address = node
         self._epoch, self._verdict_epoch = node.epoch, node.verdict_epoch
 
@@ -106,8 +106,8 @@ class Link:
     def _is_listening(self) -> bool:
         """Whether the connection receives pushed messages, some of which a failover would lose.
 
-        So a node failure that other connections have found does not make this connection fail over.
-        It requests its own probe, and fails over only if that probe fails.
+        Such a connection is slower to fail over. It ignores failures that other connections have
+        found, and waits until a probe of its own fails.
         """
         return self._session.is_streaming
 
@@ -239,7 +239,7 @@ class Link:
         deadline.check()
 
     def _begin_silence(self) -> Silence:
-        """Return the record of probe results for the current wait, and create it if needed."""
+        """Return the ``Silence`` that tracks this wait for a reply, and create it if needed."""
         silence, session = self._silence, self._session
         if silence is None:
             is_due = session.is_reply_due or self._has_partial_frame()
@@ -269,15 +269,16 @@ class Link:
         waited_s = now_s() - silence.started_s + TIMER_ERROR_S
         if not (self._is_ready or silence.token) and waited_s >= self._step_timeout_s():
             raise SilenceError(f"{self._node}: no answer")
-        # Without a probe's report on this connection, we can't know whether the request is slow or
-        # the connection is dead. After the failover timeout, assume that it is dead. A wrong guess
-        # is harmless, because the cluster does not execute a resent write twice.
+        # Normally a probe asks the node whether our request is just slow, or the connection is
+        # dead. If we have no such report by the failover timeout, assume that the connection is
+        # dead. A wrong guess is harmless, because the cluster does not execute a resent write
+        # twice.
         is_overdue = waited_s >= self._options.failover_s * silence.backoff
         if silence.is_dead if silence.has_report else is_overdue and silence.needs_majority:
             raise DeadConnectionError("the connection is dead, although its node works")
         if silence.is_answered and not (silence.needs_majority or silence.is_suspect):
-            # The node is healthy and the request is merely blocked, as in BLPOP. So any earlier
-            # failover has succeeded. Reset its failure counts and its timer.
+            # The node is healthy, and the request is merely blocked, as in BLPOP. So consider any
+            # failover finished, although no reply has arrived.
             self._outage = None
         alternatives = self._alternatives(silence)
         if any(node.detector.served_s > self._node.detector.unavailable_s for node in alternatives):
@@ -288,9 +289,9 @@ class Link:
                 node.detector.ask(self._io_prober())
 
     def _alternatives(self, silence: Silence) -> list[KnownNode]:
-        """Return the other nodes, if a client blocked in BLPOP or the like should look for one.
+        """Return the nodes that a client blocked in BLPOP or the like could fail over to.
 
-        The list is empty if the current node can serve, or if a failover would be unsafe.
+        The list is empty while the current node can serve, and if the client can't be moved safely.
         """
         is_stuck = silence.is_answered and self._node.detector.unavailable_s < math.inf
         if is_stuck and not self._is_listening() and self._is_safe_to_move():
@@ -298,10 +299,10 @@ class Link:
         return []
 
     def _is_outdated(self) -> bool:
-        """Whether the failure detector has told this connection to fail over.
+        """Whether the failure detector wants this node's connections, and so ours, to fail over.
 
-        A subscriber could lose messages in a failover, so the result is always False for it. A
-        subscriber instead requests its own probes, and fails over when one of them fails.
+        Subscribers are exempt, because a failover may lose messages. A subscriber fails over only
+        after a probe of its own has failed.
         """
         node = self._node
         if self._epoch is node.epoch or self._is_listening():
@@ -311,8 +312,8 @@ class Link:
     def _step_timeout_s(self) -> float:
         """Return the timeout for a step of the handshake.
 
-        The node may just be busy or far away. So each handshake that has timed out there during
-        this outage makes the timeout longer.
+        It grows each time a handshake with this node times out, because the node may just be busy
+        or far away.
         """
         return self._options.silence_s * (
             1 + (self._outage.timeouts[self._node] if self._outage else 0)
@@ -342,5 +343,5 @@ class Link:
         raise NotImplementedError
 
     def _io_prober(self) -> Prober:
-        """Return the I/O object that the detector uses to probe on this connection's behalf."""
+        """Return the ``Prober``, which does the network I/O for the failure detector."""
         raise NotImplementedError

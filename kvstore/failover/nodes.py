@@ -39,12 +39,12 @@ class KnownNode:
     port: int
     # When the node last refused a connection, or the failure detector found it failed.
     failed_s: float = float("-inf")
-    # A marker object that the failure detector replaces whenever it finds or suspects that the node
-    # has failed. Each connection remembers the marker from when it was opened, and so can tell that
-    # it should reconnect.
+    # The failure detector replaces this object whenever it suspects or finds that the node has
+    # failed. A connection saves the object when it connects, and considers a failover once the two
+    # differ.
     epoch: object = field(default_factory=object)
-    # The failure detector sets this to a new object when it is certain that the node has failed.
-    # ``epoch`` also changes on a mere suspicion.
+    # A marker like ``epoch``, but replaced only when the failure is certain. Then even connections
+    # whose requests are unsafe to resend fail over.
     verdict_epoch: object = field(default_factory=object)
     detector: Detector = field(init=False)
 
@@ -55,9 +55,10 @@ class KnownNode:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     def drop_connections(self, *, is_certain: bool = True) -> None:
-        """Tell the connections to leave this node.
+        """Tell this node's connections to fail over.
 
-        If the failure is not certain, only those whose requests are safe to resend will leave.
+        If the node is only suspected (``is_certain=False``), that applies only to connections whose
+        requests are safe to resend.
         """
         if is_certain:
             self.verdict_epoch = object()
@@ -68,13 +69,13 @@ class IdleSession(NamedTuple):
     """A session for exactly-once writes that no connection is using. It is kept for reuse."""
 
     id: int
-    batch: int  # the number of the last batch of requests that was sent in the session
-    # A weak reference to the last blocking pop (a ``Pop``) made under this session id. While that
-    # object is alive, the client may still want to undo the pop. A new write under the same id
-    # would make that impossible, so the id must not be reused yet.
+    batch: int  # the last sequence number that the session has used
+    # A weak reference to the session's last ``Pop``. While that object exists, the client may still
+    # have to put the popped element back. A new write in the session would prevent that, so the
+    # session can't be reused yet.
     last_pop: Callable[[], object]
-    # The process that created this entry. A forked child must not reuse its parent's session ids. A
-    # fork handler can't ensure that, because uWSGI forks without running fork handlers.
+    # The process that owns the session. A forked child must not reuse its parent's sessions, and
+    # ``os.register_at_fork`` does not work under uWSGI.
     pid: int
 
 
@@ -93,13 +94,13 @@ class KnownCluster:
         self.has_warned = False
         # Reusing sessions keeps short connections from filling the cluster's session table.
         self.idle_sessions: deque[IdleSession] = deque(maxlen=IDLE_SESSIONS_MAX)
-        # The writes that were still unanswered when their connection was closed, as a map from
-        # session id to batch number. A node could still execute them late. An entry stays until
-        # ONCE FENCE has ruled that out.
+        # Writes that were unanswered when their connection closed, and that a node could still
+        # execute late. Maps session id to batch number. An entry is removed once we have cancelled
+        # the write (ONCE FENCE).
         self.abandoned: dict[int, int] = {}
         self._handshakes: dict[tuple[int, int], Handshakes] = {}
-        # The node that connections should use, and its ``failed_s`` when it was chosen. If that
-        # time has changed, the node has failed since, and a new one is chosen.
+        # (the node that connections should use, a copy of its ``failed_s``). The copy reveals
+        # whether the node has failed since it was chosen.
         self._chosen: tuple[KnownNode, float] | None = None
 
     def handshakes(self, *, is_blocking: bool) -> Handshakes:
@@ -115,8 +116,8 @@ class KnownCluster:
     def node_in_use(self) -> KnownNode:
         """The node to which this process sends its requests. It changes only when that node fails.
 
-        The best replacement is a node that has just restarted, because a rolling restart will not
-        stop it again. Next comes the first node that has never failed, and then the one whose last
+        A node that has just restarted is the preferred replacement, because a rolling restart is
+        already done with it. Next come nodes that have never failed, and then the node whose last
         failure is oldest.
         """
         chosen = self._chosen
@@ -128,9 +129,9 @@ class KnownCluster:
     def best_node(self, rounds: Callable[[KnownNode], int] = lambda _: 0) -> KnownNode:
         """Return the node that a connection should try next.
 
-        ``rounds(node)`` says how often the connection has already tried a node. Nodes that still
-        answer come first, and among them those with the fewest tries. In a tie, ``node_in_use``
-        wins, so that all connections end up at the same node.
+        Nodes that still answer come first. Among them, pick the one that the connection has tried
+        least often, according to ``rounds``. In a tie, prefer the node that the process' other
+        connections use.
         """
         in_use = self.node_in_use
         return min(
@@ -145,9 +146,9 @@ class KnownCluster:
         return node in self.balancers, not node.detector.has_restarted, node.failed_s
 
     def is_known(self, node: KnownNode) -> bool:
-        """Whether the address is known to lead to this cluster.
+        """Whether we trust that the address belongs to this cluster, as a configured one does.
 
-        A login or TLS error is reported to the caller only if it comes from such an address.
+        Login and TLS errors from other addresses are not reported to the caller.
         """
         return node in self.given
 
@@ -164,10 +165,9 @@ class KnownCluster:
                 f"{node} belongs to another cluster now (if yours was rebuilt or restored, restart"
                 " this process)"
             )
-        # This process may reach the same cluster through several URLs, each with its own
-        # ``KnownCluster``. They must share ``abandoned``, the unanswered writes of closed
-        # connections. Any connection then cancels those writes before it uses a key, whichever URL
-        # it came from.
+        # A process may reach one cluster through several URLs, each with its own ``KnownCluster``.
+        # Share ``abandoned`` among them, so that an unanswered write is cancelled whichever URL is
+        # used next.
         if self.id is None:
             self.abandoned = _abandoned.setdefault(cluster_id, {})
         self.id = cluster_id
@@ -175,24 +175,22 @@ class KnownCluster:
     def is_replaced_by(self, cluster_id: str, answers: Mapping[KnownNode, str | None]) -> bool:
         """Whether our cluster was rebuilt or restored, and now has the id ``cluster_id``.
 
-        ``answers`` has the cluster id that each node reported. At least half of the configured
-        addresses must report the new id, and no node may report anything else. For example, suppose
-        that two of our three nodes are down, and an unrelated cluster answers at the third address.
-        One of three is less than half, so the result is False.
+        ``answers`` maps each node that answered to its cluster id. All answers must be the new id,
+        and must cover at least half of the configured addresses. So an unrelated cluster at one of
+        three addresses is not mistaken for ours.
         """
         count = sum(answers.get(node) == cluster_id for node in self.given)
         return 2 * count >= len(self.given) and set(answers.values()) == {cluster_id}
 
 
 def cluster_id_of(token: bytes) -> str:
-    """Return the cluster id from a token, the string by which a node identifies a connection."""
+    """Return the cluster id with which a connection's id (``token``) begins."""
     return token.partition(b":")[0].decode(errors="replace")
 
 
 _nodes: Final[dict[Address, KnownNode]] = {}
 _clusters: Final[dict[tuple[Address, ...], KnownCluster]] = {}
-# For each cluster id, the writes that were unanswered when their connections closed. All
-# ``KnownCluster`` objects with that id share the inner dict as their ``abandoned``.
+# Maps a cluster id to its ``KnownCluster.abandoned``, so that all URLs of a cluster share one dict.
 _abandoned: Final[dict[str, dict[int, int]]] = {}
 
 

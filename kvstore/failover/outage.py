@@ -48,7 +48,7 @@ class Deadline:
         return max(0.0, min(duration_s, self.at_s - now_s()))
 
     def for_step(self) -> Deadline:
-        """Return the deadline for reconnecting: this one, or no limit if ``is_poll`` is set."""
+        """Return the deadline for reconnecting. A poll's deadline is too short, and is lifted."""
         return Deadline(math.inf) if self.is_poll else self
 
     def check(self) -> None:
@@ -69,8 +69,8 @@ class Outage:
         self.has_logged_in = False  # whether any node, except a witness, has accepted the login
         self.dead_connections = 0
         self.timeouts: Counter[KnownNode] = Counter()  # how many handshakes timed out at each node
-        # Set while we wait for a probe of the node on which this connection has just failed. The
-        # result decides whether to reconnect to that node or to another.
+        # Our pending request for a probe of the node that we have just lost. Its result decides
+        # whether we reconnect to that node or to another.
         self.question: Silence | None = None
         self._cluster = cluster
         self._failures: Counter[KnownNode] = Counter()
@@ -87,8 +87,8 @@ class Outage:
     def begin_wait(self, timeout_s: float) -> None:
         """Note that a wait of at most ``timeout_s`` begins.
 
-        If it takes much longer, this process must have been paused, and ``elapsed_s`` leaves out
-        the excess.
+        If the wait takes much longer, this process must have been suspended. The extra time then
+        does not count as part of the outage.
         """
         self._elapsed_s, self._wait_s, self._wait_began_s = self.elapsed_s, timeout_s, now_s()
 
@@ -114,8 +114,8 @@ class Outage:
     def is_move_to(self, node: KnownNode) -> bool:
         """Whether connecting to ``node`` is a failover from another node.
 
-        True if there was a failure at some other node, and any failures at ``node`` itself were
-        only handshake timeouts.
+        That requires that another node has failed, and ``node`` has not. Handshake timeouts at
+        ``node`` don't count as failures.
         """
         return self._failures.total() > self._failures[node] == self.timeouts[node]
 

@@ -77,8 +77,7 @@ class SentScripts:
                 self._scripts.move_to_end(sha)
         elif name != b"SCRIPT":
             self._add(*parse_request(data, 0, 2)[0][1:])
-        # SCRIPT LOAD is normally replicated to all nodes, but not when it runs inside MULTI. So
-        # remember its script too.
+        # A SCRIPT LOAD inside MULTI is not replicated, so the next node may lack the script.
         elif first_argument(data) == b"load":
             self._add(*parse_request(data, 0, 3)[0][2:])
 
@@ -125,9 +124,9 @@ class SentScripts:
 def may_publish(request: Request) -> bool:
     """Whether a request runs a script whose text contains "publish".
 
-    Resending such a script after a failover could publish a message twice. The cluster deduplicates
-    only scripts that write keys, and this script may write none. For EVALSHA, the text is known
-    only if this process has sent it earlier. If it is unknown, the result is False.
+    Such a script is unsafe to resend. If it writes no key, the cluster runs it again, and the
+    message is published twice. For EVALSHA, the result is False if this process does not know the
+    script's text.
     """
     name, data = request
     if name in _BY_SHA:

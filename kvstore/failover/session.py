@@ -1,6 +1,7 @@
 """The client's side of the ``ONCE`` protocol, which makes requests safe to retry. No I/O.
 
-Requests are sent in numbered groups called *batches*, by which the cluster recognizes a retry.
+``ONCE`` is this store's own command, with subcommands such as ONCE ACK. Requests are sent in
+numbered groups called *batches*. The cluster recognizes a retry by its batch number.
 
 Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
 
@@ -14,9 +15,8 @@ cluster: see ``Pop``.
 Rule 4: the timeout of a blocking request does not restart when the request is sent again.
 
 Rule 5: a write is *abandoned* if its connection is closed before the reply. A node that hung could
-execute it on waking, and so overwrite a later write or contradict a later read. So this process
-sends ONCE FENCE before its next read or write of any key. After ONCE FENCE, the abandoned write can
-no longer run.
+still execute it on waking, and overwrite a later write or contradict a later read. The command ONCE
+FENCE cancels abandoned writes. This process sends it before its next read or write of any key.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ from kvstore.protocol.limits import (
 
 ID_LIMIT: Final = 2**62
 
-# A blocking request that has waited less than this is sent with its original timeout.
+# When a blocking request is resent, the time that it has already waited is deducted from its
+# timeout. A wait shorter than this is ignored.
 _TIMEOUT_PRECISION_S: Final = 0.01
 
 HELLO: Final = pack(b"ONCE", b"HELLO")
@@ -83,25 +84,24 @@ _RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE, b"SCRIPT"}
 
 UNCONFIRMED_POP: Final = "handed out a popped element that no node has confirmed: it may come twice"
 
-# Returned by ``on_reply`` if the caller's reply is yet to come.
+# ``on_reply`` returns this if it has nothing to pass on to the application yet.
 PENDING: Final = object()
 
 
 class Pop:
     """An element that a blocking pop has taken, and the means to undo the pop.
 
-    Sending ``nack`` (an ONCE NACK command) puts the element back. That works only until the next
-    write under the same session id. So while this object is alive, the connection writes under a
-    different id. The pop's session is then idle, and would expire. Sending ``renewal`` keeps it
-    alive.
+    Sending ``nack`` puts the element back. That requires the pop's session to be alive, and to have
+    made no write since. So while this object exists, the connection writes in another session, and
+    ``renewal`` can be sent to keep the pop's session alive.
     """
 
     __slots__ = ("__weakref__", "logins", "nack", "renewal")
 
     def __init__(self, logins: list[bytes], nack: bytes) -> None:
         self.logins, self.nack = logins, nack
-        # The command that keeps the pop's session from expiring. It is set once the node has
-        # confirmed that the element is ours.
+        # The command that keeps the pop undoable, by renewing its session. It is empty until the
+        # node has answered our receipt for the element (ONCE ACK).
         self.renewal = b""
 
 
@@ -118,24 +118,24 @@ class Session:
         self._make_pop = make_pop
         # The elements that blocking pops have taken in the caller's current pipeline.
         self.pops: list[Pop] = []
-        self._last_pop: Callable[[], object] = _no_pop  # a weak reference to the latest ``Pop``
+        # A weak reference to the ``Pop`` object of the session's latest blocking pop.
+        self._last_pop: Callable[[], object] = _no_pop
         self._id = self._number = 0  # session id and last batch number; 0 until the first write
         self._pid = os.getpid()
-        self._clock_offset_ns = 0  # the cluster's time minus ``now_ns``
-        # How many batches of requests were sent that may write. Only those get an ONCE BATCH
-        # header.
+        self._clock_offset_ns = 0  # add this to ``now_ns()`` to get the nodes' clock
+        # How many batches were sent that contain a possible write.
         self.batch_count = 0
         # How many batches of the caller's requests were sent, including read-only ones.
         self.sent_count = 0
         self.token = b""  # the node's id for this connection; empty with nodes before 0.8.0
-        # The ``token`` (connection id) of the last connection that sent a write. After a reconnect
-        # we pass it to the new node, so that WAIT still covers that write.
+        # The id of the last connection on which we sent a write. WAIT covers only its own
+        # connection's writes, so a new connection passes this id to the node to inherit them.
         self.writer_token = b""
-        # False while the node still demands a login. Requests are then sent without the ONCE BATCH
-        # header, which the node would refuse.
+        # False while the node still demands a login. Until the login, requests are sent without
+        # retry protection, because the node would refuse its header (ONCE BATCH).
         self.is_logged_in = True
-        # ``close`` does not clear the scripts. A pool reconnects without the application noticing,
-        # so the application still expects its scripts to be cached.
+        # The Lua scripts that the application has sent. They outlive ``close``, because a pool
+        # reconnects silently, and the application expects its scripts to stay cached.
         self.scripts = SentScripts()
         self._clear()
 
@@ -145,12 +145,11 @@ class Session:
         self.in_flight: deque[Request] = deque()  # the requests that are sent but unanswered
         self._batch_size = self._attempt = 0
         self._has_header = False
-        # An unanswered write from a closed connection could still execute late, so new requests
-        # first cancel such writes with ONCE FENCE. True if that has been dealt with for the
-        # requests now in ``queued``.
+        # True if the requests in ``queued`` need not wait for another ONCE FENCE. That command
+        # cancels the unanswered writes of closed connections, which could otherwise execute late.
         self.is_fenced = False
-        # While we wait for the reply to ONCE FENCE: the unanswered writes of closed connections
-        # that it cancels. Maps a session id to a batch number.
+        # The writes that the ONCE FENCE in flight is cancelling, as a map from session id to batch
+        # number.
         self._fencing: dict[int, int] = {}
         # A blocking pop's request, reply and ``Pop``. The reply is held back from the caller until
         # the node has answered ONCE ACK, which confirms that the element was received.
@@ -162,20 +161,19 @@ class Session:
         self.is_streaming = False
         # True if a subscriber has sent a command such as SUBSCRIBE, and has received nothing since.
         self._awaits_message = False
-        # The request that resumes the subscriptions after a node's planned stop. It is kept until
-        # another node has accepted it.
+        # When a node stops gracefully, this request moves our subscriptions to another node. It is
+        # cleared once a node has accepted it.
         self.ticket_request = b""
 
     def close(self) -> list[Pop]:
-        """Drop all requests and state. The result lists any pop that the caller must undo.
+        """Drop all requests and state. Return any pop whose element the application never got.
 
-        That is a pop whose element never reached the application. An unanswered write is recorded
-        in ``KnownCluster.abandoned``, so that the next connection cancels it. If nothing is in
-        flight, the session id is kept for reuse by another connection.
+        The caller must undo that pop. An unanswered write is added to ``KnownCluster.abandoned``,
+        to be cancelled later. If nothing is in flight, the session id is kept for reuse.
         """
         popped, self._popped = self._popped, None
         is_own = self._pid == os.getpid()
-        # Record an unanswered write, so that the next connection cancels it. The id or number is 0
+        # Record an unanswered write, so that it is cancelled later. ``_id`` or ``_number`` may be 0
         # if an exception interrupted ``next_batch`` or an earlier ``close``. The write was then
         # either never sent, or is recorded already.
         if is_own and self._id and self._number and self.has_write_in_flight:
@@ -193,8 +191,8 @@ class Session:
     def _choose_session(self) -> None:
         """Choose the session id for the next writes: an unused one from the pool, or a new one.
 
-        An id can't be reused while its last blocking pop may still be undone, because a new write
-        under that id would make undoing impossible.
+        An id is not reused while an element that was popped under it may still have to be put back
+        (see ``Pop``).
         """
         idle_sessions = self._cluster.idle_sessions
         if self._id:
@@ -202,7 +200,7 @@ class Session:
         self._last_pop = _no_pop
         with suppress(IndexError):
             while (idle := idle_sessions.pop()).pid != self._pid:
-                pass  # after a fork, drop the entries inherited from the parent process
+                pass  # discard the sessions that were inherited through a fork
             if idle.last_pop() is None:
                 self._number, self._id = idle.batch, idle.id
                 return
@@ -226,7 +224,7 @@ class Session:
 
     @property
     def is_in_write(self) -> bool:
-        """Whether an error now would leave the outcome of a write unknown."""
+        """Whether we await a reply in a pipeline that may have written something."""
         return self.may_have_written and self.awaits_reply
 
     @property
@@ -238,12 +236,12 @@ class Session:
 
     @property
     def is_acknowledging(self) -> bool:
-        """Whether the ONCE ACK that confirms the receipt of a popped element is in flight."""
+        """Whether we are confirming a popped element to the node (ONCE ACK is in flight)."""
         return bool(self.in_flight) and self.in_flight[0][0] == ACK
 
     @property
     def _is_fencing(self) -> bool:
-        """Whether we are waiting for the reply to our own ONCE FENCE, not to a caller's request."""
+        """Whether we are cancelling a closed connection's writes (ONCE FENCE is in flight)."""
         return bool(self.in_flight) and self.in_flight[0][0] == FENCE
 
     @property
@@ -252,19 +250,16 @@ class Session:
 
     @property
     def answered_batch_count(self) -> int:
-        """The number of write batches sent (``batch_count``), minus any that has no reply yet."""
+        """How many batches with writes have got at least one reply."""
         return self.batch_count - (self._has_header and len(self.in_flight) == self._batch_size)
 
     @property
     def needs_fence(self) -> bool:
-        """Whether the queued requests must wait until all abandoned writes are cancelled.
+        """Whether the queued requests must wait until closed connections' writes are cancelled.
 
-        A write is abandoned if its connection closed before the reply, and it could still execute
-        late. The command ONCE FENCE cancels such writes. Only requests that use keys have to wait
-        for it.
-
-        Reads after READONLY do not wait either. They may be stale anyway, and they must work
-        without a majority, whereas ONCE FENCE needs one.
+        Such a write could still execute late, which affects only requests that use keys. Reads
+        after READONLY are exempt: they may be stale anyway, and must work without the majority that
+        cancelling needs.
         """
         exempt = NON_WRITING if self.state.is_readonly else KEYLESS
         return self.is_logged_in and any(name not in exempt for name, _ in self.queued)
@@ -286,9 +281,9 @@ class Session:
 
     @property
     def awaits_write(self) -> bool:
-        """Whether a possible write is awaiting its reply, and is not blocked as in BLPOP.
+        """Whether a non-blocking request that may write is waiting for its reply.
 
-        Such a reply should come soon. Waiting for it is cheaper than retrying on another node.
+        That reply should come soon, so it is worth waiting for before leaving a stopping node.
         """
         return self._has_header and not self.is_blocked
 
@@ -322,15 +317,15 @@ class Session:
         self.is_streaming = True
 
     def next_batch(self) -> bytes:
-        """Return the bytes to send next, or b"" if replies are still due or nothing is queued."""
+        """Return the next bytes to send: b"" if the last batch is unanswered or none is queued."""
         if self.is_streaming:
             self._awaits_message |= bool(self.queued)
             return self.take_queued()
         if self.in_flight:
             return b""
         if self._cluster.abandoned and not self.is_fenced and self.needs_fence:
-            # Another thread may have emptied ``abandoned`` since the test above, so test the copy
-            # too.
+            # Another thread may have just emptied ``self._cluster.abandoned``, so the copy may be
+            # empty.
             self._fencing = self._cluster.abandoned.copy()
             if self._fencing:
                 return self._fence()
@@ -377,9 +372,9 @@ class Session:
         return with_rest_of_timeout(request, waited_s)
 
     def take_queued(self) -> bytes:
-        """Remove all queued requests, and return their bytes without any header for retries.
+        """Remove all queued requests, and return their bytes.
 
-        They are not recorded as in flight, so their replies are not matched to them.
+        The session does not track these requests, so they can't be retried.
         """
         data = b"".join([data for _, data in self.queued])
         self.queued.clear()
@@ -390,8 +385,8 @@ class Session:
     def on_reply(self, reply: Any) -> Any:
         """Match a reply to its request, and return what the caller should get.
 
-        Returns PENDING if there is nothing for the caller yet. For example, a popped element is
-        withheld until its receipt is confirmed.
+        Returns PENDING if there is nothing for the caller yet. For example, the caller gets a
+        popped element only after we have confirmed it to the node.
         """
         if not self.in_flight:
             self._awaits_message = False
@@ -413,10 +408,10 @@ class Session:
         return self.state.record(request, reply)
 
     def end_ordinary_batch(self, count: int) -> bool:
-        """The fast path of ``on_reply``: mark all requests in flight as answered, and return True.
+        """Handle ``count`` replies at once, as a faster alternative to ``on_reply``.
 
-        Do nothing and return False if ``count`` is not the number of requests in flight, or if a
-        reply has to be inspected, as for SELECT, BLPOP or a transaction.
+        Return False, and do nothing, unless they answer all requests in flight. Also return False
+        if a reply needs ``on_reply``, as for SELECT, BLPOP or a transaction.
         """
         in_flight = self.in_flight
         if count != len(in_flight) or self.state.transaction:
@@ -428,11 +423,11 @@ class Session:
         return True
 
     def _on_fence_reply(self, fence: Request, reply: Any) -> Any:
-        # A node before 0.10.0 does not know ONCE FENCE. Ignore that error, and go on without it.
+        # Nodes before 0.10.0 can't cancel writes, and answer "unknown subcommand". Ignore that
+        # error.
         if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
-            # The node has refused to cancel the unanswered writes of closed connections, for
-            # example because its disk is full or an ACL forbids it. If only reads are queued, send
-            # them anyway, because they may still work.
+            # The node has refused ONCE FENCE, for example because its disk is full or an ACL
+            # forbids it. If only reads are queued, send them anyway, because they may still work.
             if not self.state.transaction and all(name in NON_WRITING for name, _ in self.queued):
                 self.is_fenced = True
                 return PENDING
@@ -447,8 +442,8 @@ class Session:
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
         if isinstance(reply, Exception) and is_lost_reply(str(reply)):
-            # The reply was lost in a failover, so pop again. No element is lost: the cluster puts a
-            # popped element back unless the client confirms its receipt, and we have not done so.
+            # The reply was lost in a failover, so pop again. If the first pop took an element, the
+            # cluster puts it back, because we never acknowledged it.
             self.queued.appendleft(request)
         elif reply is None or isinstance(reply, Exception):
             return reply
@@ -463,20 +458,19 @@ class Session:
     def _on_ack_reply(self, ack: Request, is_ours: Any) -> Any:
         assert self._popped is not None
         if isinstance(is_ours, Exception):
-            # Our confirmation of the pop (``ack``) has failed. Put it back into ``in_flight``, so
-            # that the session still shows the caller's pop as waiting for its reply.
+            # ONCE ACK has failed. Keep it in ``in_flight``, so that the caller's pop still counts
+            # as unanswered.
             self.in_flight.appendleft(ack)
             raise UnresumableError(f"an element was popped, but not acknowledged: {is_ours}")
         (request, reply, pop), self._popped = self._popped, None
         if is_ours:
-            # The pop can be undone only while its session exists, so prepare a command that keeps
-            # the session alive. A new write batch would renew the session, but would also make the
-            # pop final. ONCE FENCE on the batch that has just finished renews the session, and has
-            # no other effect.
+            # The element can be put back only while the session exists, so prepare a keepalive
+            # command. A write won't do, because it would make the pop final. ONCE FENCE on a
+            # finished batch renews the session, and does nothing else.
             pop.renewal = pack(b"ONCE", b"FENCE", b"%d" % self._id, b"%d" % self._number)
             return reply
-        # We confirmed the pop too late, so the cluster has already returned the element to its key.
-        # Send the pop again.
+        # Our acknowledgment came too late, and the cluster has already put the element back. So pop
+        # again.
         self.queued.appendleft(request)
         return PENDING
 
@@ -485,8 +479,8 @@ class Session:
     def transaction_batches(self) -> Iterator[tuple[bytes, int]]:
         """Yield (bytes to send, number of replies to expect), to reopen a MULTI on a new node.
 
-        Commands that may write need a header with a session id. A throwaway id will do: nothing is
-        written without EXEC, so the cluster never creates that session.
+        Each batch needs a header with a session id. A throwaway id will do, because nothing is
+        written before EXEC.
         """
         requests = deque(self.state.transaction)
         while requests:
@@ -497,9 +491,9 @@ class Session:
     def resume(self) -> bytes:
         """Return the bytes that retry the unanswered requests on a new node.
 
-        The bytes begin with ONCE RESUME, which keeps the cluster from executing a write twice.
-        Requests that can't write were sent without a header, and need no such protection. They are
-        put back into ``queued`` instead, and this method returns b"".
+        The bytes begin with ONCE RESUME, which keeps the cluster from executing a write twice. If
+        the batch has no writes, this method just puts its requests back into ``queued``, and
+        returns b"".
         """
         if not (self.in_flight and self._has_header):
             self.requeue()
@@ -562,8 +556,8 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
         size_bytes += len(data)
         if name not in REPEATABLE:
             may_write = True
-        # Send nothing after a blocking command in the same batch. After a failover, the cluster can
-        # replay a blocking command's result only if it was the last request of its batch.
+        # End the batch after a blocking command. After a failover, the cluster can resend a
+        # blocking command's reply only if no request followed it in the batch.
         if name in _MAY_END_BATCH and (name == ACK or may_block(request)):
             break
     return pieces, may_write

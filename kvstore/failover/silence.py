@@ -22,22 +22,23 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import LinkError
 
-# One probe is not enough to declare a connection dead, because the reply may be on the way. A
-# second probe must confirm it, at least this fraction of the timeout later. The next probe is sent
-# after 0.5 timeouts, so the value is just below that.
+# One probe can't prove a connection dead, because the reply may be on its way. A second probe must
+# agree, at least ``_GRACE_FACTOR * timeout_s`` later. That probe is sent after ``0.5 * timeout_s``,
+# so the factor must be below 0.5.
 _GRACE_FACTOR: Final = 0.4
 
 
 @dataclass(eq=False)
 class Silence:
-    """What the node has reported, in answer to probes, about a connection that receives nothing."""
+    """One connection's wait for a silent node, and what probes have found out about it."""
 
     started_s: float
-    timeout_s: float  # the interval between probes for this connection
+    timeout_s: float  # how often to have the failure detector probe the node
     token: bytes = b""  # the node's id for the connection, if it has given one
     awaits_reply: bool = False  # False for a subscriber that only waits for messages
-    # True if the request needs a prompt reply, unlike BLPOP. Its connection then also fails over if
-    # the node is alive but cannot serve, for example because it is cut off from the majority.
+    # True if the request is stuck unless the node can reach a majority. The connection then fails
+    # over from a node that is alive but cannot serve. False for a request that may wait, such as
+    # BLPOP.
     needs_majority: bool = False
     is_urgent: bool = False  # probe at once, regardless of the rate limit for probes
     # Multiplies the grace period that a suspect connection gets before it is declared dead.
@@ -49,11 +50,12 @@ class Silence:
         self.is_answered = False  # at least one probe has finished
         self.node_failure: LinkError | None = None  # set if the probe could not reach the node
         self.has_report = False
-        # True if a probe reached another node than this connection did, as behind a load balancer.
+        # True if the probe and this connection went to different nodes, as can happen behind a load
+        # balancer.
         self.is_misrouted = False
         self.is_dead = False
-        # True if the node has closed the connection deliberately, as for CLIENT KILL. Nodes report
-        # this only for a proxy's connections.
+        # True if a probe's reply says that the node closed the connection deliberately, as for
+        # CLIENT KILL. Only a proxy's connections get such a reply.
         self.is_closed_on_purpose = False
         self._changed_s = self.started_s
         # How many bytes the node had received on this connection, according to the last probe.
@@ -66,9 +68,9 @@ class Silence:
 
     @property
     def question_due_s(self) -> float:
-        """The time at which to request the next probe.
+        """When this connection should next ask the failure detector to probe the node.
 
-        A pending probe does not postpone this time, because that probe may never be answered.
+        This applies even while an earlier probe is unanswered, because it may never be answered.
         """
         return self._changed_s + self.timeout_s / (2 if self.is_suspect else 1)
 
@@ -90,15 +92,16 @@ class Silence:
         if isinstance(report, bytes):
             self.is_dead = self.is_closed_on_purpose = True
             return
-        # The node no longer has this connection, although we have not seen it close.
+        # An empty report means that the node does not know this connection, although we have not
+        # seen it close.
         if not report:
             self._suspect()
             return
         is_executing, received_bytes, _, push_age_ms = report
         previous_bytes, self._received_bytes = self._received_bytes, received_bytes
         if self.awaits_reply:
-            # Clear any suspicion if the node is executing our request, or if more of our bytes have
-            # reached the node since the previous probe.
+            # The connection is alive if the node is executing our request, or has received more of
+            # it since the previous probe.
             if is_executing or received_bytes != previous_bytes:
                 self._suspect_since_s = None
             if not is_executing:

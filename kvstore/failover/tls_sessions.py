@@ -40,7 +40,10 @@ class NodeContext:
 
 
 class SharedContext:
-    """An SSLContext, and a TLS session for each address. Replace it if the TLS files change."""
+    """An SSLContext, and a TLS session for each address.
+
+    When the certificate files change, the caller must create a new ``SharedContext``.
+    """
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self._context = context

@@ -12,11 +12,10 @@ Rule 1: an expired field stays stored until the primary logs the internal comman
 (``kvstore/state/internal_entries.py``). Until then commands do not see the field, and writing to it
 creates a new field. So no command has to remove a million fields at once.
 
-Rule 2: an expired field never comes back, even if the next primary's clock is behind. A read
-therefore can't trust this node's clock, but only the last log entry's timestamp, which never goes
-back. If a field expired after that timestamp, the read raises ExpiredKeysError. The server then
-logs the current time, and reads again. Keys work the same way: see rule 2 of
-``kvstore/data/engine/keyspace.py``.
+Rule 2: an expired field never comes back, even if the next primary's clock is behind. So a read may
+hide a field only if its expiry is no later than the last log entry's timestamp. For a more recent
+expiry, the read raises ExpiredKeysError. The server then appends the current time to the Raft log,
+and reads again. Keys work the same way: see rule 2 of ``kvstore/data/engine/keyspace.py``.
 """
 
 from __future__ import annotations
@@ -80,11 +79,11 @@ class ExpiringFields:
         self.values = BlockMap(blocks, values)
         self._expiries = BlockMap(blocks, expiries)
         self._order = BlockMap(blocks, order)
-        # The stored summary that says when the hash's next field expires. It is set to None when a
-        # field's expiry changes, and is computed again when the hash is written back.
+        # ``_next`` in its stored form. It is None from a change of any field's expiry until the
+        # hash is encoded again.
         self._next_part: bytes | None = next_
-        # When the next fields expire, as of the creation of this object. As long as these times are
-        # in the future, no field has expired.
+        # The earliest field expiries when the hash was opened: one among the TTLs, and one among
+        # the Unix times. If neither has passed, no field has expired.
         self._next = _parse_next_expiries(next_)
         self._blocks = blocks
         self._context = context
@@ -118,9 +117,9 @@ class ExpiringFields:
     def _count_expired(self) -> int:
         """Return the number of expired fields.
 
-        A read may rely only on the timestamp of the last log entry, because the next primary's
-        clock may be behind ours. So if a field expired after that timestamp, a read raises
-        ExpiredKeysError.
+        In a read, raises ExpiredKeysError if a field's expiry has passed, but is later than the
+        last log entry's timestamp. A new primary with a slower clock could still bring that field
+        back.
         """
         context = self._context
         count = sum(map(len, self._expired_ranks(context.now_ms)))
@@ -144,13 +143,11 @@ class ExpiringFields:
     def has_live_fields(self) -> bool:
         """Return whether at least one field has not expired.
 
-        A read may rely only on the timestamp of the last log entry, because the next primary's
-        clock may be behind ours. So if the hash's last field expired after that timestamp, a read
-        raises ExpiredKeysError.
+        If all fields have expired, this may raise ExpiredKeysError, as ``_count_expired`` does.
         """
-        # A read that does too much work is normally aborted, and retried on a snapshot of the keys
-        # that it names. KEYS and SCAN call this method but name no keys, so they can't be retried
-        # that way. Therefore turn the limit off here.
+        # Turn off ``read_budget``, which aborts a long read so that it can be retried on a snapshot
+        # of its keys. KEYS and SCAN call this method, and can't be retried that way because they
+        # name no keys.
         blocks = self._blocks
         budget, blocks.read_budget = blocks.read_budget, NO_LIMIT
         try:
@@ -209,9 +206,10 @@ class ExpiringFields:
 
     def sample(self, ranks: Iterable[int]) -> list[Pair]:
         gone = sorted(map(self.values.rank, self._expired_names()))
-        # ``ranks`` are indexes among the live fields, but ``values`` still contains the expired
-        # fields too. So add to each index the number of expired fields before it. ``left[i]`` is
-        # the number of live fields before the i-th expired field.
+        # Convert each index among the live fields to an index into ``values``, which also holds the
+        # expired fields. To do so, add the number of expired fields that come earlier.
+        #
+        # ``left[i]`` is the number of live fields before the i-th expired field.
         left = [rank - at for at, rank in enumerate(gone)]
         return self.values.at_ranks(rank + bisect_right(left, rank) for rank in ranks)
 

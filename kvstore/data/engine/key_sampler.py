@@ -10,9 +10,8 @@ from typing import Final
 
 from kvstore.data.table.key_table import KeyTable
 
-# A database's keys are spread over many dicts (*shards*). The sampler picks random keys from a
-# *window*, which is a list of the keys of a few shards. It adds shards until the window has this
-# many keys, or all keys.
+# The sampler picks random keys from a list of some of the database's keys. That list has at least
+# this many keys, unless the database is smaller.
 _WINDOW_KEYS_MIN: Final = 256
 # The sampler picks random keys from a list of some of the database's keys. A list of n keys is used
 # for n / _KEYS_PER_DRAW picks, and is then replaced by a list of other keys. That is long enough to
@@ -32,11 +31,10 @@ class KeySampler:
         self._table = table
         self._only_expiring = only_expiring
         self._removed: set[bytes] = set()
-        # The candidates for ``_draw_from_rest``. The list starts with all keys. A key that
-        # ``remove`` has excluded is dropped only when it is first picked.
+        # The keys to pick from once ``remove`` has excluded most keys. See ``_draw_from_rest``.
         self._rest: list[bytes] | None = None
         self._window: tuple[bytes, ...] = ()
-        self._draws_left = 0  # how many more keys to pick before ``_window`` gets other keys
+        self._draws_left = 0  # how many picks are left until ``_window`` is rebuilt
         self._next_shard = 0
 
     @property
@@ -45,7 +43,7 @@ class KeySampler:
         return (table.expiries.count if self._only_expiring else table.count) - len(self._removed)
 
     def remove(self, key: bytes) -> None:
-        """Stop picking this key. The caller must ``add`` it back before the database changes."""
+        """Exclude a key from ``draw``. The caller must ``add`` it back before the data changes."""
         self._removed.add(key)
 
     def add(self, key: bytes) -> None:

@@ -9,17 +9,17 @@ deletes idle keys never deletes one that is in use. If no access to a key is kno
 counts from the start of the known history (``KeyAccessTracker.since_ms``). Likewise, Redis counts
 from its own start.
 
-Rule 2: a write is an access too. Its time follows from the key's version (``RevisionTimes``), so it
-is known for as long as the key exists.
+Rule 2: a write is an access too, but needs no record of its own. Each key stores the revision of
+its last write, and ``RevisionTimes`` maps a revision to a time.
 
 Rule 3: other accesses are stored by *fingerprint*, the CRC-32 of database and key, because reads
 may name keys that are long or missing. Each fingerprint takes about 80 bytes. They are kept in two
 *generations*, the recent one and the older one. When the recent generation is full, it becomes the
 older one, and the former older one is dropped.
 
-A generation's capacity is the number of keys in the store, but at least FINGERPRINTS_MIN. Under
-LFU, each access counts toward that capacity, even a repeated one. One generation can thus hold all
-stored keys. A key in use is forgotten only if accesses to many short-lived keys crowd it out.
+A generation's capacity is the number of keys in the store, but at least FINGERPRINTS_MIN. So one
+generation can hold all stored keys, and a key in use is forgotten only if many short-lived keys
+crowd it out. Under LFU, the capacity counts accesses rather than distinct keys.
 
 Rule 4: under ``--max-memory`` a generation is also full when it takes a quarter of ``bytes_max``.
 If the eviction policy is LRU or LFU, the dropped generation goes into a compact archive, which only
@@ -48,17 +48,16 @@ from kvstore.data.table.moved_objects import Originals
 from kvstore.errors import BadRequestError
 
 FINGERPRINTS_MIN: Final = 100_000
-# The most keys per second whose accesses are added to the LRU or LFU history, and sent to the other
-# nodes. That work costs about a tenth of a pipelined GET per key. If more keys are in use, their
-# accesses stay buffered for longer.
+# At most this many keys per second get their accesses recorded for LRU or LFU, and sent to the
+# other nodes. Accesses to further keys stay buffered for longer. Handling one key takes about a
+# tenth as long as a pipelined GET.
 FLUSHED_KEYS_PER_S: Final = 10_000
 # A node tells the other nodes which keys its clients have accessed. It does so at most this often,
 # because each message wakes all nodes.
 FLUSH_INTERVAL_MS: Final = 500
 UNFLUSHED_BYTES_MAX: Final = 32 << 20
-# Old access history is archived and freed gradually, this many entries in each call of ``flush``.
-# One such call takes about 25 ms. The number exceeds the entries added between two calls, so the
-# cleanup keeps up.
+# Each call of ``KeyAccessTracker.flush`` cleans up this many old access records, in about 25 ms.
+# Fewer new records arrive between two calls, so the cleanup keeps up.
 RETIRED_PER_FLUSH_MAX: Final = 20_000
 _OVERHEAD_BYTES: Final = 100  # the memory for buffering an access, apart from the key's name
 _FINGERPRINT_BYTES: Final = 80
@@ -72,9 +71,8 @@ _PENDING_SHARE: Final = 8
 _ARCHIVE_SHARE: Final = 4
 # The hash table for old accesses (``AccessArchive``) gets this many slots per stored key.
 _SLOTS_PER_KEY: Final = 16
-# Old LFU counts are moved to a lossy archive, where they are halved from time to time so that old
-# popularity fades. They are halved whenever the archive has received this many accesses per stored
-# key.
+# The LFU counts in ``AccessArchive`` are halved from time to time, so that old popularity fades.
+# That happens after every (this number * number of keys) archived accesses.
 _AGING_ACCESSES_PER_KEY: Final = 32
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
@@ -115,7 +113,7 @@ class RevisionTimes:
         self._points: tuple[array[int], array[int]] = array("q"), array("q")
 
     def record(self, revision: int, now_ms: int) -> None:
-        """Record that the store had reached ``revision`` at ``now_ms``."""
+        """Record that the store's write counter had reached ``revision`` at ``now_ms``."""
         if len(self._points[0]) >= _POINTS_MAX:
             self.merge(())
         revisions, times_ms = self._points
@@ -126,9 +124,9 @@ class RevisionTimes:
             revisions.append(revision)
 
     def time_of(self, revision: int) -> int:
-        """Estimate when the write with this revision happened. The estimate is never too early.
+        """Return the latest time at which the write with this revision can have happened.
 
-        Return JUST_NOW if the write is newer than the last call of ``record``.
+        Return the special value JUST_NOW if the revision is newer than all recorded ones.
         """
         revisions, times_ms = self._points
         index = bisect_left(revisions, revision)
@@ -139,16 +137,16 @@ class RevisionTimes:
         return [*zip(*self._points, strict=False)]
 
     def merge(self, points: Iterable[tuple[int, int]]) -> None:
-        """Add the (revision, time) pairs that another node has recorded, and thin out the result.
+        """Add another node's records of when the store reached each revision.
 
-        A pair is discarded if the times of writes can still be estimated well enough without it.
+        Each record is a (revision, time) pair. To save memory, this also drops the pairs without
+        which ``time_of`` is still accurate enough.
         """
         every = sorted({*self.points(), *points}, reverse=True)
         kept = every[:1]
         for (revision, time_ms), (_, before_ms) in pairwise([*every[1:], (0, 0)]):
-            # Without this pair, the writes that it covers would get the next kept time,
-            # ``next_ms``. They may have happened as early as ``before_ms``. Keep the pair if that
-            # error is too large relative to the age of those writes.
+            # If this pair is dropped, a write made as early as ``before_ms`` appears to be from
+            # ``next_ms``. Keep the pair if that error is too large for the write's age.
             next_ms = kept[-1][1]
             error_ms, age_ms = next_ms - before_ms, every[0][1] - next_ms
             if time_ms < next_ms and error_ms * _ERROR_SHARE > age_ms:
@@ -177,19 +175,21 @@ class KeyAccessTracker:
         # Under LFU: how many accesses were added to ``_archive`` since its counts were last halved.
         self._unaged_count = 0
         self.revision_times = revision_times or RevisionTimes()
-        # The time since which all accesses are known. Until tracking begins, this has the special
-        # value JUST_NOW, which is later than any real time.
+        # When the recorded history of key accesses begins. Until tracking starts, this is JUST_NOW,
+        # a placeholder that is later than any real time.
         self.since_ms = JUST_NOW
         self._began_ms = JUST_NOW  # when ``_recent`` began to collect accesses
-        # Under LFU: how many more accesses ``_recent`` may collect before a new one replaces it.
+        # Under LFU: how many more accesses fit into ``_recent`` before it is full.
         self._left = FINGERPRINTS_MIN
         self._recent, self._older = AccessGeneration(), AccessGeneration()
         # History that is too old to keep, and is being archived and freed a little at a time.
         self._dropped: AccessGeneration | None = None
         self._new_key_set: Callable[[], _Keys] = Counter if is_lfu else set
-        # Two buffers for this node's new accesses. ``record`` adds to ``_pending``, without a lock.
-        # ``flush`` swaps the two buffers. Another thread may still be adding to the buffer that has
-        # just become ``_closed``, so only the next ``flush`` reads it.
+        # Two buffers for new key accesses. ``record`` adds to ``_pending`` without a lock, and
+        # ``flush`` turns ``_pending`` into ``_closed``.
+        #
+        # Another thread may still be in the middle of ``record`` at that moment. So ``_closed`` is
+        # not processed until the following ``flush``.
         self._pending: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed_ms = 0
@@ -290,12 +290,12 @@ class KeyAccessTracker:
         return is_due or size_bytes > min(UNFLUSHED_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
 
     def _end_generation(self, now_ms: int, keys_count: int) -> None:
-        # ``_dropped`` holds old history that is being archived and freed, and is about to be
-        # overwritten. So finish that work first. Usually it is done by now.
+        # ``_dropped`` is overwritten below, so finish archiving its entries first. Usually none are
+        # left.
         while (dropped := self._dropped) is not None:
             self._retire_step(dropped, keys_count)
-        # Dropping ``_older`` forgets all accesses from before ``_recent`` began, so move
-        # ``since_ms`` up to that time.
+        # ``_older`` is discarded, so the known history (``since_ms``) now starts where ``_recent``
+        # starts.
         if self._older:
             self.since_ms = max(self.since_ms, self._began_ms)
             self._dropped = self._older
@@ -307,10 +307,7 @@ class KeyAccessTracker:
             archive.halve_counts()
 
     def _retire_step(self, dropped: AccessGeneration, keys_count: int) -> None:
-        """Remove one batch of entries from ``dropped``, the history that is too old to keep.
-
-        If ``has_archive`` is set, the entries are added to the compact archive.
-        """
+        """Remove some old access records from ``dropped``, and archive them if ``has_archive``."""
         part = dropped.take(RETIRED_PER_FLUSH_MAX)
         if not dropped:
             self._dropped = None
@@ -324,10 +321,10 @@ class KeyAccessTracker:
             archive.add_times(part)
 
     def _sized_archive(self, keys_count: int) -> AccessArchive:
-        """Return the archive of old accesses, after making sure that its size is suitable.
+        """Return the archive of old accesses.
 
-        If the number of keys has outgrown it, or it exceeds its memory limit, it is replaced with
-        an empty one.
+        An archive that is too small for ``keys_count`` keys, or too large for the memory limit, is
+        first replaced with an empty one.
         """
         slots_max = self.bytes_max // (
             _ARCHIVE_SHARE * AccessArchive.slot_bytes(is_lfu=self.is_lfu)
@@ -356,9 +353,10 @@ class KeyAccessTracker:
         return chain(self._older, self._recent)
 
     def export_history(self, fingerprints: Iterable[int]) -> Sequence[int]:
-        """Return the last access time (LRU) or the access count (LFU) for each key's CRC-32.
+        """Return the last access time (LRU) or the access count (LFU) of each given key.
 
-        The result is sent to a node that is catching up, which passes it to ``merge_history``.
+        The keys are given by their CRC-32. The result is sent to a node that is catching up, which
+        passes it to ``merge_history``.
         """
         return [
             *map(
@@ -383,7 +381,7 @@ class KeyAccessTracker:
         older.update(newer)
 
     def extend_history_to(self, since_ms: int) -> None:
-        """Record that all accesses since ``since_ms`` are known, now that a peer has sent them."""
+        """Record that a peer has sent us the history of key accesses back to ``since_ms``."""
         self.since_ms = min(self.since_ms, since_ms)
 
     # ---- What is known of a key ----
@@ -418,8 +416,8 @@ class KeyAccessTracker:
         if self.is_lfu:
             count = self._recent.get(fingerprint) + self._older.get(fingerprint)
             return archived + count + self._unflushed_access_count(database, key)
-        # Rank by the time of the last access in whole seconds, like Redis' LRU clock. On a tie, a
-        # key that was only written in that second is evicted before a key that was read in it.
+        # Rank by the time of the last access in whole seconds, like Redis' LRU clock. Within the
+        # same second, a read counts as later than a write.
         read_s = max(min(self._last_read_ms(database, key), now_ms) // 1000, archived)
         written_s = min(self.revision_times.time_of(version), now_ms) // 1000
         return max(2 * read_s + 1, 2 * written_s)
@@ -442,12 +440,12 @@ class KeyAccessTracker:
                 "An LFU maxmemory policy is not selected, access frequency not tracked. "
                 + _OTHER_POLICY
             )
-        # Convert the access count to Redis' logarithmic LFU counter. Once that counter has risen n
-        # times, an access raises it with a probability of 1 / (10n + 1). On average, n rises
-        # therefore take 5n² - 4n accesses.
+        # Convert the access count to Redis' logarithmic LFU counter. After n increments, Redis
+        # increments that counter with a probability of 1 / (10n + 1). So n increments take 5n² - 4n
+        # accesses on average.
         #
-        # ``steps`` is the n for which that equals ``uses``, by the quadratic formula. The first
-        # access created the key, and does not count.
+        # ``steps`` is the solution n of 5n² - 4n = ``uses``. The first access created the key, and
+        # does not count.
         with self._moving:
             flushed_count = self._weighted_access_count(crc32(key, database)) // 2
             uses = max(0, flushed_count + self._unflushed_access_count(database, key) - 1)

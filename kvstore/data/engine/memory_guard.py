@@ -22,9 +22,9 @@ from kvstore.data.engine.memory_constants import (
 )
 from kvstore.errors import OutOfMemoryError
 
-# If a command is refused for lack of memory, keys are normally evicted so that a retry can succeed.
-# But evicting much data only to make room for temporary copies would be a bad trade. So nothing is
-# evicted if those copies need more than 1/_TEMPORARY_SHARE of the memory limit.
+# When a command is refused for lack of memory, keys are normally evicted so that a retry can
+# succeed. But evicting much data for memory that is needed only briefly would be a bad trade. So
+# nothing is evicted if the command's temporary memory exceeds 1/_TEMPORARY_SHARE of the limit.
 _TEMPORARY_SHARE: Final = 3
 
 

@@ -9,10 +9,11 @@ Rule 1: no result may depend on which keys are open, because that differs betwee
 ``bytes`` object that was decoded, and the collection must have no changes that were not written
 back. A command that overwrites a key, or fails halfway, therefore need not invalidate the cache.
 
-Rule 2: ``update`` skips the index of large values (``KeyTable.keys_with_blocks``) for a cached key.
-That index changes only if a collection is first split into blocks, or its blocks are deleted. Both
-events clear the cache, so ``update`` then takes its slow path, which maintains the index. For this
-to work, a command must not open its key again between changing it and calling ``update``.
+Rule 2: the cache is cleared whenever a collection is first split into blocks, or its blocks are
+deleted. The next ``update`` then takes its slow path, the only one that maintains the index of
+large values (``KeyTable.keys_with_blocks``). So a command must not call ``open`` between changing a
+collection and calling ``update``: the key would be cached again, and the index would miss the
+change.
 """
 
 from __future__ import annotations
@@ -81,8 +82,8 @@ class OpenKey:
         self.expiry: ExpiryTime | None = None
         if record and record[0] & EXPIRES:
             self.expiry = unpack_expiring_header(record)[1]
-        # Each key contributes a checksum to the state hash, in which its version is multiplied by
-        # this number (``version_hash_multiplier``). It is 0 until the first write computes it.
+        # The key's checksum includes the term ``version * _weight`` (see
+        # ``version_hash_multiplier``). This is 0 until the first write computes it.
         self._weight = 0
 
     def _decode_hash_terms(self, key: bytes) -> None:
@@ -99,10 +100,10 @@ class OpenKey:
         self._crc = crc32(self._data, weight)
 
     def rewrite(self, key: bytes, version: int | None, parts: Sequence[bytes] | None = None) -> int:
-        """Encode the key's new version and value into ``record``.
+        """Update this cache entry after a write. Return the change in the database's checksum.
 
-        ``parts`` is the new value, an encoded collection. Pass None for ``version`` or ``parts`` to
-        leave it unchanged. Returns the amount to add to the database's checksum.
+        ``version`` is the key's new version, and ``parts`` its new encoded value. None means
+        unchanged.
         """
         if not self._weight:
             self._decode_hash_terms(key)
@@ -122,10 +123,10 @@ class OpenKey:
         return change
 
     def mark_deleted(self) -> None:
-        """Record that the key was deleted. This cache entry stays, with an empty collection.
+        """Record that the key was deleted, but keep it cached as an empty collection.
 
-        That helps job queues: their list is deleted whenever it runs empty, and is soon created
-        again.
+        A job queue's list is deleted whenever it runs empty. This way the next push still finds the
+        list in the cache.
         """
         self.record, self.expiry, self.parts = MISSING, None, self.kind.empty
         self._version = self._crc = 0

@@ -24,15 +24,15 @@ class Overlay:
     """A scratch copy of a store's databases, for a dry run of writes. ``close`` frees it."""
 
     def __init__(self, base: Keyspace) -> None:
-        """``base`` is any database of the store."""
+        """Overlay all databases of the store that ``base`` belongs to."""
         self._base = base.databases
         self.context = copy(base.context)
         self.context.events, self.context.local = None, LocalKeyState()
         self.blocks = base.blocks.overlay()
         self.databases: Databases[Keyspace] = Databases(self._new_database)
         self.databases.count = base.databases.count
-        # Databases are normally created on first use. But FLUSHALL and ``data_bytes`` visit only
-        # those that exist, so create one now for each database of the real store.
+        # The overlay creates its databases on first use, but FLUSHALL and ``data_bytes`` visit only
+        # existing ones. So create a counterpart of each of the store's databases now.
         for keys in base.databases:
             self.databases[keys.number]
 
@@ -56,8 +56,8 @@ class _OverlayKeyspace(Keyspace):
         super().__init__(context, base.number, databases, blocks)
         self.overheads, self.memory_bytes = base.overheads, base.memory_bytes
         self._inline_bytes_max, self._record_hash = base._inline_bytes_max, base._record_hash
-        # The real database, from which keys are copied on first use. A FLUSHDB on this scratch
-        # database sets it to None, so that the flushed keys don't come back.
+        # The store's database, from which this overlay copies keys on first use. FLUSHDB on the
+        # overlay sets this to None, so that the flushed keys are not copied again.
         self._base: Keyspace | None = base
         # The keys that were already looked up in the real database, whether or not they existed.
         self._copied: set[bytes] = set()

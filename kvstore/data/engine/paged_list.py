@@ -117,9 +117,8 @@ class PagedList(Sequence[_T]):
     def _shift_starts(self, number: int, growth: int) -> None:
         """Update ``_starts``, the pages' offsets, after page ``number`` grew by ``growth`` items.
 
-        The obvious way is to add ``growth`` to the offsets of all later pages. But only differences
-        between offsets matter, so subtracting it from all other offsets works too. This method
-        picks the way that changes fewer numbers.
+        Only the differences between offsets matter. So this either moves the later pages up, or
+        moves this page and the earlier ones down, whichever changes fewer numbers.
         """
         starts, after = self._starts, number + 1
         if 2 * after <= len(starts):
@@ -158,7 +157,7 @@ class PagedCounts(PagedList[int]):
         super().__init__(items)
 
     def add(self, at: int, more: int) -> int:
-        """Add ``more`` to the count at index ``at``, and return the new count."""
+        """Add ``more`` to the element count of block ``at``, and return the new count."""
         number, offset = self._locate(at)
         self._pages[number][offset] += more
         self._sums[number] += more

@@ -31,19 +31,19 @@ class DeterministicRng:
 
     @classmethod
     def for_read(cls, context: ExecutionContext) -> DeterministicRng:
-        """A generator with a new seed for each read."""
+        """Return a freshly seeded random number generator for a read such as SRANDMEMBER."""
         return cls(crc32(b"%d %d" % (context.now_ms, next(_reads))))
 
     @classmethod
     def for_write(cls, context: ExecutionContext, key: bytes, length: int) -> DeterministicRng:
         """Return the generator for an SPOP on the set ``key``, which has ``length`` members.
 
-        The seed depends on the revision, which all commands of a transaction or script share. So
-        each call also advances a counter, to give each SPOP a different seed.
+        Each call advances a counter, so that the SPOPs of one transaction or script get different
+        seeds.
 
-        Call this only if the SPOP will remove something. A script runs once, and only its commands
-        that changed something are logged and applied. If an SPOP without effect advanced the
-        counter, later SPOPs would pick other members when applied than the script saw.
+        Call this only if the SPOP will remove something. A script's SPOP that removes nothing is
+        left out of the log. If that SPOP advanced the counter, the log would replay the script's
+        later SPOPs with the wrong seeds.
         """
         seed = crc32(b"%d %d %b" % (context.next_revision, length, key))
         if context.level < DRAWS_LEVEL:
@@ -88,7 +88,7 @@ def random_ranks_for_read(keys: Keyspace, length: int, count: int | None) -> lis
     """
     count = 1 if count is None else count
     drawn_count = 0 if count >= length else abs(count)
-    # Count the work before generating the random indexes, because generating very many of them
-    # could itself hold the store lock for too long.
+    # Check the limit on a read's work first, because drawing very many indexes could itself hold
+    # the store lock for too long.
     keys.blocks.charge_read(drawn_count)
     return DeterministicRng.for_read(keys.context).sample_ranks(length, count)

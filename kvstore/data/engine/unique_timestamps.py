@@ -8,9 +8,11 @@ Rule 1: a source never repeats a timestamp. If its clock has not passed its last
 counts up from that timestamp.
 
 Rule 2: timestamps are in microseconds, and each source has its own last decimal digit. So sources
-never collide, and need no coordination. The digits 3 to 9 belong to the nodes, and a script on a
-secondary uses that node's digit. For scripts on the primary, the digit is the Raft term modulo 3.
-So a new primary whose clock is slightly behind does not repeat the previous primary's timestamps.
+never collide, and need no coordination. Each node has one of the digits 3 to 9. Scripts on a
+secondary get their timestamps from the node.
+
+Scripts on the primary use the digit 0, 1 or 2: the Raft term modulo 3. That digit changes from one
+term to the next, so a new primary with a slower clock can't repeat its predecessor's timestamps.
 
 Rule 3: with more than seven members, several nodes share a last digit. The digits before it then
 tell them apart: one node's timestamps may end in 03, 23, 43, and another's in 13, 33, 53.
@@ -26,9 +28,8 @@ from typing import Final
 
 _SCRIPT_DIGITS: Final = 3
 _NODE_DIGITS: Final = 10 - _SCRIPT_DIGITS
-# To keep TIME unique in the cluster, the process that runs scripts is normally assigned a digit in
-# which all its timestamps end. On a secondary it gets this value instead of a digit, which means:
-# ask the node for each timestamp.
+# The script worker normally makes its own TIME values, and is given a last digit that keeps them
+# unique. On a secondary it is given this constant instead, and asks the node for each value.
 ASK_FOR_TIME: Final = -1
 # If the system clock is set back by at least this much, TIME jumps back with it, as in Redis.
 # Otherwise TIME, which must keep increasing, would nearly stand still until the clock had caught
@@ -37,20 +38,20 @@ CLOCK_STEP_BACK_US: Final = 1_000_000
 
 
 def timestamp_digit_for_term(term: int) -> int:
-    """Return the digit in which TIME's microseconds end, for scripts on this term's primary.
+    """Return the last digit of all timestamps that TIME gives to scripts in this Raft term.
 
-    A new primary's clock may be slightly behind the old one's. Consecutive terms get different
-    digits, so the new primary still can't repeat a timestamp.
+    Consecutive terms get different digits. So a new primary can't repeat a timestamp, even if its
+    clock is slightly behind the old primary's.
     """
     return term % _SCRIPT_DIGITS
 
 
 def node_timestamp_slot(position: int, members_count: int) -> tuple[int, int]:
-    """Return the (remainder, modulus) that keeps a node's TIME replies distinct from all others.
+    """Return (remainder, modulus): the node uses only timestamps with that remainder for TIME.
 
-    ``position`` is the node's index among the members. The node uses only timestamps with
-    ``timestamp % modulus == remainder``. With up to seven members the modulus is 10, which is
-    compatible with older versions.
+    Each member gets a different remainder, so no two nodes return the same timestamp. ``position``
+    is the node's index among the members. Up to seven members share the modulus 10, as older
+    versions expect.
     """
     group, digit = divmod(position, _NODE_DIGITS)
     groups_count = max(1, math.ceil(members_count / _NODE_DIGITS))

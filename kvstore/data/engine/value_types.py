@@ -79,7 +79,7 @@ def pack(kind: ValueType, parts: Sequence[bytes]) -> str:
 
 
 def pack_bytes(kind: ValueType, parts: Sequence[bytes]) -> bytes:
-    """Like ``pack``, but return ``bytes``, which is the form that the key table stores."""
+    """Encode a value as the key table stores it: a one-letter type tag, and then ``parts``."""
     if kind.parts == 1:
         return kind.prefix + parts[0]
     if kind.parts == 2:

@@ -76,7 +76,8 @@ def read_listpack(data: bytes) -> list[bytes]:
 
 
 # A listpack element is followed by its own size, the *backlen*. At each of these sizes the backlen
-# gets one byte longer. Redis uses 2**n - 1 rather than 2**n for all but the first, so we must too.
+# gets one byte longer. The ``- 1`` in the last three sizes is a quirk of Redis, which we must
+# match.
 _LENGTH_STEPS: Final = (1 << 7, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
 
 

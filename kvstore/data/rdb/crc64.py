@@ -37,7 +37,7 @@ def crc64(data: bytes, before: int = 0) -> int:
 
 
 def _fold(number: int, squares: int) -> int:
-    """Return a number with the same CRC, but at most ``_TOP_EXPONENT << squares`` bits."""
+    """Shorten ``number`` to at most ``_TOP_EXPONENT * 2**squares`` bits, keeping its CRC."""
     top = _TOP_EXPONENT << squares
     while high := number >> top:
         number ^= high << top

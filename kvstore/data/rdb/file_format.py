@@ -63,14 +63,14 @@ def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
 def with_field_expiry(key: bytes, fields: HashValue, reader: RdbReader) -> RdbValue:
     """Return the hash ``fields``, with an expiry time added to each field.
 
-    ``field_expiry_record`` saves those times in an AUX record before the hash, and ``reader`` reads
-    that record. If the record names another key, the hash is returned unchanged. Raises ValueError
-    if the record is incomplete.
+    ``reader`` holds the times, in the AUX record that ``field_expiry_record`` wrote. If that record
+    is for another key, the hash is returned unchanged. Raises ValueError if the record is
+    incomplete.
     """
     ends_ms = {}
     try:
-        # A tool that edits RDB files may have removed a hash, but left its expiries. They then
-        # precede an unrelated key, and are ignored.
+        # Ignore expiries that belong to another key. A tool that edits RDB files may have removed
+        # that key, but left its expiries.
         if reader.read_string() != key:
             return fields
         while not reader.is_at_end:

@@ -164,7 +164,7 @@ class RdbReader:
         self.at = 0
         self.decompress_budget = decompress_budget  # in bytes
         self.templates: dict[int, list[bytes]] = {}  # field names shared by hashes, by template id
-        self.dropped: set[str] = set()  # warnings about data that this store drops
+        self.dropped: set[str] = set()  # warnings about unsupported data that was skipped
         # Set this to False to validate a value without keeping all of it. The elements of lists and
         # streams, which expand most when they are decompressed, are then discarded to save memory.
         self.keeps_elements = True
@@ -336,7 +336,7 @@ KEY_METADATA: Final = 243
 def skip_key_metadata(reader: RdbReader) -> None:
     """Skip the metadata that modules attach to a key."""
     for _ in range(reader.read_length()):
-        reader.take(4)  # identifies the owner of the metadata
+        reader.take(4)  # skip the id of the module's metadata class
         skip_module(reader)
 
 
@@ -359,7 +359,7 @@ _STRINGS, _NUMBERS = (0, 3), (1, 2)
 def _reject_array_type(reader: RdbReader) -> RdbValue:
     count = reader.read_length()
     if reader.read_length():
-        reader.read_length()  # skip the position of the next insertion
+        reader.read_length()  # skip the array's index for the next insertion
     for _ in range(count):
         reader.read_length()  # skip the element's index
         if (mark := reader.read_length()) in _STRINGS:
@@ -454,7 +454,7 @@ def _hash_from_template(names: Sequence[bytes], values: Sequence[bytes]) -> Hash
 def _read_inline_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
     names = _read_inline_template(reader)
     if is_packed:
-        # Skip the first element, which is the id of the template (the list of field names).
+        # Skip the first element. It is the id of the list of field names, which we have just read.
         _, *values = reader.read_packed(read_listpack)
         return _hash_from_template(names, values)
     return _hash_from_template(names, reader.read_strings(len(names)))
@@ -575,7 +575,7 @@ def _skip_idempotent_producers(reader: RdbReader) -> None:
         for _ in range(reader.read_length()):
             reader.read_string()
             reader.read_stream_id()
-    reader.read_length()  # skip the count of producers' ids that were ever added
+    reader.read_length()  # skip the count of idempotent XADDs that ever added an entry
     reader.read_length()  # skip the count of duplicate XADDs that were detected
     if producers_count:
         reader.dropped.add(NO_PRODUCER_IDS)

@@ -12,19 +12,20 @@ is followed by the fields shown:
     t       group, time, sequence    the id of a pending entry: an index by delivery time
 
 The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A
-group gets the index with its first CLAIM or XNACK, so other groups do not pay for it. Several
-entries can be delivered in the same millisecond, so an indexed group also gives each delivery a
-sequence number. That number is added to the entry's ``p`` row, and the ``g`` row stores the latest
-one. An entry that XNACK has released belongs to NO_CONSUMER, and has the delivery time 0.
+group gets the index with its first CLAIM or XNACK, so other groups do not pay for it.
+
+A group with that index also numbers its deliveries, to order those in the same millisecond. An
+entry's ``p`` row stores its sequence number, and the ``g`` row stores the latest one.
+
+An entry that XNACK has released belongs to NO_CONSUMER, and has the delivery time 0.
 
 Rows refer to groups and consumers by number rather than by name, which saves memory when there are
 a million pending entries. No counters are stored, because the map can quickly count the rows in a
 range. ``kvstore/data/stream/group_commands.py`` has the commands.
 
-Commands use Unix time, as Redis does. But the rows store *cluster time*, which does not jump when a
-system clock is set, so idle times stay correct. That needs feature level 7 on all members (see
-``kvstore/version.py``). Rows that were last written at a lower level hold Unix time instead.
-_CLUSTER_TIME_BASE tells the two apart.
+Commands take and return Unix time, as in Redis. But times are stored in *cluster time*, a clock
+that nobody can set, so that idle times stay correct. Rows that were written below cluster level 7
+(``kvstore/version.py``) hold Unix time instead: see _CLUSTER_TIME_BASE.
 """
 
 from __future__ import annotations
@@ -50,9 +51,8 @@ _IDLE_ROW: Final = b"t"
 # The owner of the pending entries that XNACK has released. Real consumers are numbered from 1.
 NO_CONSUMER: Final = 0
 
-# A stored time, such as an entry's delivery time, can be on either of two clocks. Older data has
-# Unix time, which fits in 64 bits. Newer data has the cluster's own clock plus this offset, so it
-# never fits in 64 bits.
+# This offset is added to a cluster time before it is stored, to tell it from the Unix times in
+# older data. Those fit in 64 bits, and a time with this offset never does.
 _CLUSTER_TIME_BASE: Final = 2**65
 _TIME_MAX: Final = 2**64 - 1
 
@@ -86,9 +86,8 @@ class ConsumerGroup:
     # The entries-read of XINFO GROUPS: how many entries, including deleted ones, were ever added
     # with ids up to ``last_id``. None if unknown.
     read_count: int | None
-    # The sequence number of the latest delivery. These numbers order the entries that were
-    # delivered in the same millisecond. None until the group's first XREADGROUP CLAIM or XNACK, the
-    # only commands that need that order.
+    # Counts deliveries, to order the entries that were delivered in the same millisecond. Only
+    # XREADGROUP CLAIM and XNACK need that order, so this is None until the group first uses either.
     sequence: int | None = None
 
     def save(self) -> None:
@@ -151,9 +150,9 @@ class ConsumerGroup:
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove a consumer and its pending entries; returns their count."""
         count = self.pending_count_of(consumer.number)
-        # While any member runs an older version, remove the entries as that version does. The
-        # ``elif`` and ``else`` below are faster, but split the remaining data into different
-        # blocks. Nodes compare the hashes of their blocks, so all nodes must use the same method.
+        # Nodes compare hashes of their storage blocks, so all must lay out the data identically.
+        # The faster branches below give a different layout than older versions do. So use the slow
+        # way while any member runs such a version.
         if self.context.level < STREAM_CLAIMS_LEVEL:
             self.acknowledge([pending.id for pending in self.pending_of(consumer.number)])
         elif count == self.pending_count:
@@ -235,10 +234,10 @@ class ConsumerGroup:
         return PendingEntry(number, consumer, self._unix_ms(time), deliveries)
 
     def deliver(self, delivered: Sequence[PendingEntry], former: Sequence[PendingEntry]) -> None:
-        """Store the entries in ``delivered`` as pending, each for its consumer.
+        """Add the entries in ``delivered`` to the pending lists of their consumers.
 
-        Some may have been pending already. ``former`` has their previous state, so that they can be
-        removed from the pending lists of their previous consumers.
+        ``former`` holds the old records of the entries that were pending already. Those entries are
+        taken away from their previous consumers.
         """
         if former:
             owners = {pending.id: pending.consumer for pending in delivered}
@@ -269,7 +268,8 @@ class ConsumerGroup:
 
         Some may already be pending, if XGROUP SETID has moved the group back.
         """
-        if len(entry_ids) == 1 and self.sequence is None:  # the common case: one job at a time
+        # The common case: a consumer reads a single entry.
+        if len(entry_ids) == 1 and self.sequence is None:
             name, owner = pack_id(entry_ids[0]), pack_int(consumer)
             row = _PENDING_ROW + pack_int(self.number) + name
             if self.rows.get(row) is None:
@@ -441,12 +441,12 @@ class EntriesReadEstimator:
         return 0 < self._gap_id >= group.last_id
 
     def advance(self, group: ConsumerGroup, number: int) -> None:
-        """Update the group's last id and entries-read as it reads the entry id ``number``."""
+        """Update the group's last id and entries-read after it has read the entry ``number``."""
         if self._stream.context.level >= REDIS_8_8_LEVEL:
             may_skip = self._is_behind_all(group) or self._has_gap_ahead(group)
         else:
-            # Until all members are upgraded, compute entries-read as Redis 7.0 does. Redis 7.0 adds
-            # 1 per entry read, even if the group has skipped entries that were trimmed or deleted.
+            # Older members count entries-read as Redis 7.0 does, so all nodes must do so for now.
+            # Redis 7.0 does not notice that a group has skipped trimmed entries.
             may_skip = number <= self._gap_id
         if group.read_count is not None and not may_skip:
             group.read_count += 1

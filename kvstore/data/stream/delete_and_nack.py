@@ -140,9 +140,8 @@ def _deletion_reply_codes(
 ) -> Reply:
     """Return the reply of XDELEX or XACKDEL, which has a code for each requested id.
 
-    ``kept`` holds the ids that were not deleted because a group still needs them. ``first`` maps an
-    id to the code for its first occurrence in ``entry_ids``. A repeat of that id gets _MISSING, and
-    so does an id that is in neither argument.
+    An id in ``kept`` gets _REFERENCED, because a group still needs that entry. An id in ``first``
+    gets the code stored there, but only once. Repeats and all other ids get _MISSING.
     """
     return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in entry_ids]
 

@@ -98,8 +98,8 @@ class StreamEntries(BlockMap):
         layouts = _decode_layouts(self.layouts)
         for at in reversed(indexes) if latest_first else indexes:
             block = self._block(at)
-            # A block exceeds the normal size only if it holds one large entry, which may have very
-            # many fields. Count those fields toward the limit on how much one read may do.
+            # An oversized block holds one large entry, which may have very many fields. Count them
+            # as work, so that a long read is moved out from under the store lock.
             if len(block) > BLOCK_BYTES_MAX:
                 self._blocks.charge_read(block.count(VALUE_MARK) // 2)
             elements = block.split(ELEMENT_MARK)
@@ -138,7 +138,7 @@ class StreamEntries(BlockMap):
 
     @property
     def has_large_entries(self) -> bool:
-        """Whether the oldest entry is larger than a normal block, and so has a block to itself."""
+        """Guess whether the entries exceed BLOCK_BYTES_MAX, by checking only the oldest one."""
         directory = self._directory
         return directory is not None and len(self._blocks.read(directory, 0)) > BLOCK_BYTES_MAX
 
@@ -148,9 +148,9 @@ class StreamEntries(BlockMap):
 
 @lru_cache(maxsize=100)
 def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
-    """Decode ``layouts``, the lists of field names that a stream's entries refer to by number.
+    """Decode the lists of field names that a stream's entries share.
 
-    Each list gets an empty slot after each name, for an entry's value: [name, b"", name, b"", ...].
+    Each list is returned as a template for an entry's values: [name, b"", name, b"", ...].
     """
     return [
         [text for name in layout.split(VALUE_MARK) for text in (unescape(name), b"")]
@@ -161,8 +161,8 @@ def _decode_layouts(layouts: bytes) -> Sequence[Sequence[bytes]]:
 def _intern_layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
     """Find or add ``names`` in ``layouts``, the encoded lists of field names that entries share.
 
-    Return (the list's number as one byte, the updated ``layouts``). The number is b"" if the list
-    is new and ``layouts`` has no space for it.
+    Return (id, updated ``layouts``). The id is one byte, by which an entry refers to ``names``. It
+    is b"" if there is no space to add ``names``.
     """
     if sum(map(len, names)) > LAYOUTS_BYTES_MAX:
         return b"", layouts

@@ -229,7 +229,8 @@ _XGROUP_HANDLERS: Final[
 def _touch_consumer(stream: Stream, group: ConsumerGroup, name: bytes) -> tuple[int, str]:
     """Mark a consumer as seen now, and create it if needed.
 
-    Return its number, and the keyspace event to emit, which is "" unless the consumer is new.
+    Return (the consumer's numeric id, the keyspace event to emit). The event is "" unless the
+    consumer is new.
     """
     number, is_new = group.touch_consumer(name, stream.now_ms)
     return number, "xgroup-createconsumer" if is_new else ""
@@ -327,8 +328,8 @@ def _read_with_claim(
             entries[number] = entry
         else:
             deleted.append(number)
-    # Some pending entries were deleted from the stream, and can't be claimed. Remove them from the
-    # index that CLAIM searches. As in Redis, they stay in the pending list.
+    # Some pending entries were deleted from the stream. Remove them from the index of idle entries,
+    # so that XREADGROUP CLAIM does not find them again. As in Redis, they stay pending.
     group.remove_from_idle_index(deleted)
     pending = {each.id: each for each in group.find_all_pending(entries)}
     former = [pending[number] for number in entries]

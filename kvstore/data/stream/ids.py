@@ -20,7 +20,7 @@ _PART: Final = re.compile(rb"\s*\+?[0-9]+")
 _TEXT_BYTES_MAX: Final = 127
 # In an id of up to this length, neither half has more than 19 digits, so both fit into 64 bits.
 _SAFE_BYTES_MAX: Final = 21
-# An alias for speed: looking up ``int.from_bytes`` takes half as long as calling it.
+# An alias for speed. Without it, the attribute lookup would add half to the time of each call.
 _int_from_bytes: Final = int.from_bytes
 
 

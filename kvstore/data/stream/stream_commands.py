@@ -386,10 +386,10 @@ def _iter_xread_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
 
 
 def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
-    """Decorator that caches a parser's results for short requests. Callers must not change them.
+    """Decorator that caches a parser's results for short requests. The results are read-only.
 
-    This pays because a consumer sends the same request over and over. Each request is also parsed
-    several times: when it arrives, when it blocks, and when it is executed.
+    The cache pays off because a consumer sends the same request over and over. Each request is also
+    parsed several times: when it arrives, when it blocks, and when it is executed.
     """
     cached = lru_cache(_CACHED_REQUESTS_MAX)(read)
 

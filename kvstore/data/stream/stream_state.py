@@ -21,12 +21,11 @@ from kvstore.data.stream.entries import StreamEntries, StreamEntry
 from kvstore.data.stream.ids import ID_MAX
 
 _ID_BYTES: Final = 16
-# The count of removed entries has 128 bits, because XSETID and RESTORE can set it to almost any
-# 64-bit number, and it keeps growing from there.
+# The size of ``removed_count`` in the header. 64 bits are too few: XSETID and RESTORE can set that
+# count near 2**64, and later deletions still increase it.
 _COUNT_BYTES: Final = 16
 # The header: a marker byte, the last id, the highest deleted id, and the count of removed entries.
-# A stored field holds either its content or a pointer to content that is stored elsewhere. The
-# marker byte (ELEMENT_MARK) shows that this is content.
+# The marker (ELEMENT_MARK) keeps the header from being mistaken for a pointer to blocks.
 _HEADER: Final = struct.Struct(f">c{_ID_BYTES}s{_ID_BYTES}s{_COUNT_BYTES}s")
 
 NODE_ENTRIES: Final = 100  # the entries in one node of Redis' radix tree
@@ -43,8 +42,8 @@ class Stream:
         self.exists = bool(header)
         fixed = _HEADER.unpack_from(header) if header else (b"", b"", b"", b"")
         self.entries = StreamEntries(keys.blocks, entries, header[_HEADER.size :])
-        # The last id ever assigned. Usually that is the last entry's id, and then the header stores
-        # 0 instead, so that XADD need not change the header.
+        # The last id ever assigned. In the header, 0 means "the id of the last entry", so that XADD
+        # need not change the header.
         self.last_id = int.from_bytes(fixed[1]) or self.entries.last_id()
         self.last_deleted_id = int.from_bytes(fixed[2])  # the highest id that XDEL has removed
         # How many entries were deleted or trimmed.
@@ -68,8 +67,8 @@ class Stream:
 
     def save(self, event: str) -> None:
         """Store the stream's changes."""
-        # As in Redis, consumer activity must not trigger WATCH. So the key gets a new version only
-        # if entries were added or removed.
+        # WATCH triggers when a key's version changes. As in Redis, consumer activity must not
+        # trigger it, so the version changes only if entries were added or removed.
         keeps_version = event not in _ENTRY_EVENTS
         self.exists = True
         self._keys.update(self._key, STREAM, self.parts, event, keeps_version)

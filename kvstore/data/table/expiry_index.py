@@ -23,9 +23,8 @@ from kvstore.data.table.moved_objects import Originals, move_bytes, move_int
 CHUNK_MAX: Final = 64
 _CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter chunk is merged with a neighbour
 _LOADED_CHUNK: Final = 3 * CHUNK_MAX // 4
-# ``load`` sorts the entries in groups that fit into the processor's cache. To find the boundaries
-# between the groups, it samples one entry in _SAMPLE_STEP, and puts _SAMPLES_PER_PART samples into
-# each group.
+# ``load`` sorts the entries in groups of about _SAMPLE_STEP * _SAMPLES_PER_PART, which fit into the
+# processor's cache. It estimates the groups' boundaries from every _SAMPLE_STEP-th entry.
 _SAMPLE_STEP: Final = 256
 _SAMPLES_PER_PART: Final = 16
 
@@ -42,8 +41,8 @@ class ExpiryIndex:
         # order.
         self._names: list[tuple[bytes, ...]] = [()]
         self._expiries: list[array[int]] = [array("q")]
-        # The (expiry, name) at which each chunk begins, for finding an entry's chunk by bisection.
-        # The first chunk has no such bound.
+        # The boundaries between the chunks, for bisection. Item i is the (expiry, name) at which
+        # chunk i + 1 begins.
         self._bound_names: list[bytes] = []
         self._bound_expiries: list[int] = []
 
@@ -161,8 +160,8 @@ class ExpiryIndex:
         expiries, names = array("q", [expiries[at] for at in order]), [names[at] for at in order]
         sorted_to = 0
         for start in range(0, len(names), _LOADED_CHUNK):
-            # Lookups choose a chunk by (expiry, name), but the keys are sorted only by expiry so
-            # far. Where keys with equal expiry span a chunk boundary, sort them by name too.
+            # Keys with the same expiry may be spread over two chunks. Sort those keys by name too,
+            # because a lookup finds its chunk by (expiry, name).
             if start >= sorted_to:
                 first = bisect_left(expiries, expiries[start], sorted_to, start)
                 sorted_to = bisect_right(expiries, expiries[start], start)
@@ -195,9 +194,9 @@ class ExpiryIndex:
         return sorted(zip(expiries[start:stop], names[start:stop], strict=True))
 
     def draw(self, uniform: Callable[[], float]) -> bytes:
-        """Return a random name. The index must not be empty. ``uniform`` returns numbers in [0, 1)."""
-        # Pick a random chunk and a random slot, as if all chunks were full, and retry if the slot
-        # is empty. That makes all names equally likely, although the chunks differ in length.
+        """Return a random key. The index must not be empty. ``uniform`` yields [0, 1)."""
+        # The keys are stored in chunks of different lengths. To make all keys equally likely, pick
+        # a random chunk and a random offset, and retry if the offset is past that chunk's end.
         slots = min(self.count, CHUNK_MAX)
         while True:
             chunk, at = divmod(int(uniform() * slots * len(self._names)), slots)
@@ -227,9 +226,8 @@ def _partition(
 ) -> Iterator[tuple[list[int], list[bytes]]]:
     """Split the entries into groups of similar size, each expiring later than the one before.
 
-    The limits between the groups come from a sample of the expiries. The caller sorts each group
-    separately. A single sort of all entries would hold the GIL for so long that it would stall a
-    node that installs a snapshot.
+    The caller sorts each group separately. One sort of all entries would hold the GIL too long, and
+    stall the node's other threads while it loads a Raft snapshot.
     """
     bounds = sorted(expiries[::_SAMPLE_STEP])[_SAMPLES_PER_PART::_SAMPLES_PER_PART]
     parts = [(array("q"), list[bytes]()) for _ in range(len(bounds) + 1)]

@@ -45,7 +45,8 @@ SHARD_SHIFT: Final = POSITION_BITS - _SHARD_BITS
 UNSHARDED_KEYS_MAX: Final = 8192
 # Defragmentation moves keys, and then updates the indexes for this many keys at a time.
 _MOVED_KEYS: Final = 100
-# One call of ``external_page`` stops after examining about this many keys, which takes 2 ms.
+# One step of the scan for large values (``external_page``) examines about this many keys, which
+# takes 2 ms.
 _PROBES_MAX: Final = 16_000
 
 Row = tuple[bytes, int, int, bytes | str]  # key, version, expiry (0: none), value
@@ -121,9 +122,8 @@ class KeyTable:
     def decode(self, key: bytes, record: bytes, shared: bytes = b"") -> Row:
         """Decode the bytes that a table stores for a key into (key, version, expiry, value).
 
-        A long string value is stored separately from ``record``. It is looked up in this table,
-        unless the caller passes it as ``shared``. The caller must do so if another table stored the
-        record.
+        A long string is not part of ``record``, and is looked up in this table. If ``record`` comes
+        from another table, pass its long string as ``shared``.
         """
         if record[0] & EXPIRES:
             kind, expiry, version = unpack_expiring_header(record)
@@ -186,15 +186,15 @@ class KeyTable:
         """Like SCAN, but find only keys with large values. Return (keys, next cursor).
 
         A value is large if it is split into blocks, or is a string of at least ``string_bytes_min``
-        bytes. Strings of up to EMBEDDED_BYTES_MAX are never found. The cursor works as in
-        ``ScanOrder.page``. A page may be empty even if more keys follow.
+        bytes. In effect, that minimum is never below EMBEDDED_BYTES_MAX + 1. A page may be empty
+        even if more keys follow.
         """
         found: list[bytes] = []
-        # ``shard_at`` always has SHARDS slots, and ``span`` is the number of slots per dict. A
-        # large table has a dict for each slot. In a small table, all slots point to one dict.
+        # ``span`` is how many items of ``shard_at`` refer to the same dict of keys. It is 1 in a
+        # large table. A small table has only one dict, so there it is SHARDS.
         span, probes = SHARDS // len(self.shards), 0
-        # Stop once half of ``keys_max`` keys are found. The next shard's keys might not all fit
-        # into this page, and the next call would then have to examine that whole shard again.
+        # Each iteration examines one whole dict of keys. Stop when the page is half full: if the
+        # next dict's matches did not all fit, the next call would have to examine that dict again.
         while position < POSITIONS and 2 * len(found) < keys_max and probes < _PROBES_MAX:
             first = (position >> SHARD_SHIFT) // span * span
             shard, end = self.shard_at[first], first + span << SHARD_SHIFT
@@ -254,9 +254,9 @@ class KeyTable:
             if old_expiry:
                 key = self.expiries.remove(old_expiry, key)
             elif old is not None and len(self.shards) > 1:
-                # The key is getting an expiry. Assigning to an existing dict entry would keep the
-                # old copy of the name, while the expiry index stores the new copy. Delete the entry
-                # first, so that both share one copy.
+                # To save memory, the dict and the expiry index should share one ``key`` object.
+                # Assigning to an existing entry would keep the dict's old object, so delete the
+                # entry first.
                 del shard[key]
             if expiry:
                 self.expiries.add(expiry, key)
@@ -291,14 +291,14 @@ class KeyTable:
         self._scan_order = None
 
     def remove_name(self, key: bytes) -> None:
-        """Remove a key that ``put_names`` added with no value. It must not have been set since."""
+        """Remove a placeholder key that ``put_names`` added. It must still have no value."""
         del self.shard_at[crc32(key) >> SHARD_SHIFT][key]
         self.count -= 1
         if self._scan_order is not None and not self._scan_order.touch(key, is_new=False):
             self._scan_order = None
 
     def count_new_key(self, key: bytes) -> None:
-        """Update the key count and SCAN's order after a key was inserted directly into its dict."""
+        """Update the key count and the SCAN cache after the caller has inserted a key itself."""
         self.count += 1
         if self._scan_order is not None and not self._scan_order.touch(key, is_new=True):
             self._scan_order = None
@@ -350,10 +350,10 @@ class KeyTable:
             yield ()
 
     def _move_indexed(self, names: Sequence[bytes]) -> None:
-        """Update the indexes after defragmentation has reallocated these key names.
+        """Make the indexes of expiries and large values use these reallocated key names.
 
-        The indexes must refer to the new objects, or they would keep the old ones alive. The keys'
-        separately stored strings are reallocated too.
+        Defragmentation calls this, because the indexes would otherwise keep the old name objects
+        alive. A key's value is reallocated too, if it is a long string.
         """
         # Keep the old strings alive until the end. Otherwise each new string would be allocated in
         # the gap that the previous old string just left, and memory would stay fragmented.
@@ -378,10 +378,11 @@ class KeyTable:
     ) -> tuple[int, int]:
         """Fill an empty table. Return (sum of the keys' hashes, bytes of all keys and values).
 
-        Collections and very long strings are encoded as ``str``. ``on_text`` is called for each
-        such value, so that the caller can index it. ``plain_texts`` holds the two-character
-        prefixes of the values that need no such call. Raises TypeError, ValueError or struct.error
-        for a malformed row.
+        ``on_text(key, value)`` lets the caller index the ``str`` values, which are collections and
+        very long strings. The call is skipped if the value's first two characters are in
+        ``plain_texts``.
+
+        Raises TypeError, ValueError or struct.error for a malformed row.
         """
         total = size_bytes = count = text_count = 0
         names, expiries, shard_at = list[bytes](), array("q"), self.shard_at

@@ -14,8 +14,8 @@ from weakref import finalize
 
 from kvstore.data.table.key_table import KeyTable
 
-# One step frees about this many keys, index entries or blocks, in about 10 ms. At ten steps a
-# second, that frees data faster than clients can write it.
+# Each call of ``LazyFree.step`` frees about this many keys, index entries or blocks, in about 10
+# ms. At ten calls a second, that frees data faster than clients can write it.
 STEP_ITEMS: Final = 50_000
 
 
@@ -24,13 +24,13 @@ class LazyFree:
 
     def __init__(self) -> None:
         self._jobs: deque[Iterator[int]] = deque()
-        # Some users never call ``step``, which empties the queue: the process that runs scripts,
-        # offline tools, and a node that is starting. So until the first call of ``step``, memory is
-        # freed at once instead of being queued.
+        # Until ``step`` is first called, memory is freed at once instead of being queued in
+        # ``_jobs``. Nothing calls ``step`` in the script worker, in offline tools, or while a node
+        # starts.
         self._is_stepped = False
 
     def add(self, job: Iterator[int]) -> None:
-        """Queue a generator that frees some items at each step, and yields how many."""
+        """Queue a generator that frees memory gradually. It yields each count of freed items."""
         if self._is_stepped:
             self._jobs.append(job)
 
@@ -57,10 +57,9 @@ class LazyFree:
 
 
 def release(containers: list[Any]) -> Iterator[int]:
-    """Drop the references in ``containers`` one by one, and yield the length of each container.
+    """Free the containers one at a time, and yield how many items each one held.
 
-    Dropping the last reference frees a container. The containers are not cleared, because other
-    code may still be using them.
+    This only drops a reference to each container, so other code can safely go on using it.
     """
     while containers:
         yield len(containers.pop())

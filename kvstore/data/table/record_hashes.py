@@ -16,15 +16,14 @@ RecordHash = Callable[[bytes, bytes | str, int, int], int]  # (key, value, versi
 
 
 def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
-    """Hash a key with its value, version and expiry.
+    """Hash a key with its value, version and expiry, at cluster level 2 and above.
 
     The hash detects bugs and bad memory, not attacks. It includes the key's length, because
-    otherwise the key ``ab`` with the value ``c`` would hash like ``a`` with ``bc``. A cluster at
-    the oldest feature level, 1, uses a different hash function.
+    otherwise the key ``ab`` with the value ``c`` would hash like ``a`` with ``bc``.
     """
-    # Collections and very long strings are encoded as ``str``. A write to such a key may change
-    # only the key's version, and leave the ``str`` as it is. So the version is added after the
-    # CRC, and that write need not compute the CRC again.
+    # A ``str`` is a collection or a very long string, and may be just a pointer to the data. A
+    # write then often changes only the version. The version is kept outside ``crc32``, so that such
+    # a write need not hash the value again.
     if type(value) is str:
         weight = version_hash_multiplier(key)
         return crc32(value.encode("latin-1"), weight) + version * weight + expires_at

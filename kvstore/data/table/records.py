@@ -12,12 +12,12 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-# The first byte of a key's record is one of three kinds of value: STRING, TEXT or SHARED. The flag
-# EXPIRES is added if the key has an expiry. STRING is a short string.
+# The first byte of a key's record gives the kind of value: STRING (a short string), TEXT or SHARED.
+# The flag EXPIRES is added if the key has an expiry.
 STRING: Final = 0
 EXPIRES: Final = 1
-# A value that is encoded as a Python ``str``, hence the name: a collection or a very long string.
-# See ``kvstore/data/engine/value_types.py``.
+# A collection or a very long string. Both are encoded as Python text (``str``): see
+# ``kvstore/data/engine/value_types.py``.
 TEXT: Final = 2
 SHARED: Final = 4  # a long string, kept as a separate object so that reads need not copy it
 
@@ -42,9 +42,8 @@ def live_string_bounds(now_ms: int, unix_ms: int) -> tuple[bytes, bytes]:
     ``low <= record < high`` holds exactly if the record is a short string with an expiry that has
     not passed. That works because a record begins with its kind and its big-endian expiry.
 
-    An expiry on the cluster's clock is positive, and has passed if it is below ``low``. An expiry
-    in Unix time is stored negated. As bytes, negative numbers sort after all positive ones, and the
-    earliest time sorts last. So such an expiry has passed if it is at or above ``high``.
+    ``low`` rules out past expiries in cluster time, which are stored as positive numbers. ``high``
+    rules out past expiries in Unix time. Those are stored negated, so their bytes sort last.
     """
     kind = STRING | EXPIRES
     return pack_header(kind, now_ms + 1), pack_header(kind, -max(unix_ms, 1))

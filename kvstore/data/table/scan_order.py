@@ -21,8 +21,8 @@ from zlib import crc32
 POSITION_BITS: Final = 32
 POSITIONS: Final = 2**POSITION_BITS
 PAGE_BYTES_MAX: Final = 1 << 20
-# SCAN takes the keys of a shard in *buckets*, and never stops in the middle of one. A bucket is a
-# range of CRCs, chosen so that it holds at most this many keys on average.
+# SCAN returns keys in the order of their names' CRCs, in whole *buckets*. A bucket is a range of
+# CRCs that holds at most this many keys on average.
 _BUCKET_KEYS: Final = 16
 # How many sorted shards are cached. This many scans can run at once without sorting a shard twice.
 _SORTED_SHARDS_MAX: Final = 16
@@ -47,7 +47,7 @@ class ScanOrder:
     """
 
     def __init__(self, shards: Sequence[Collection[bytes]]) -> None:
-        """Each shard must cover an equal range of CRCs, and their number must be a power of two."""
+        """``shards`` holds the keys, divided by their names' CRC-32 into 2**n equal ranges."""
         self._shards = shards
         self._shift = POSITION_BITS - (len(shards) - 1).bit_length()
         self._sorted: dict[int, _SortedShard] = {}  # by shard number, least recently used first

@@ -298,8 +298,8 @@ def geodist(keys: Keyspace, key: bytes, names: Argv, unit_m: float) -> Reply:
 # A search reads this many points at a time, so that it can stop early with ANY. A geohash cell with
 # more points is first split into quarters, to skip those outside the search area.
 _PAGE_POINTS: Final = 200
-# For the memory limit, each point that a search has found counts as this many collection elements.
-# All nodes must use the same number, because it decides whether a write is refused.
+# To estimate a geo search's memory, each match is counted as this many collection elements. All
+# nodes must use the same number, because the estimate decides whether a write is refused.
 _ELEMENTS_PER_MATCH: Final = 3
 _DISTANCE: Final = itemgetter(0)  # the distance in a GeoMatch
 
@@ -330,9 +330,9 @@ def _candidate_ranks(
 def _pages(
     blocks: Blocks, members: SortedSet, cells: Iterable[Cell], within: AreaFilter
 ) -> Iterator[tuple[int, int]]:
-    """Yield the (start, stop) ranges of ranks that a search has to examine in these cells.
+    """Yield the (start, stop) ranks of the members to examine in these geohash cells.
 
-    Raises LongReadError if they hold too many points to read under the store lock.
+    Raises LongReadError if there are too many members to read under the store lock.
     """
     for cell in cells:
         for start, stop in _candidate_ranks(members, cell, within):
@@ -384,9 +384,9 @@ def _search_points(
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
     within, has_distances = AreaFilter(center, area), b"WITHDIST" in search.fields
-    # Use the faster, approximate distances, except in two cases. If the reply shows the exact
-    # distance of every match, estimating first would be extra work. If the result is stored, all
-    # nodes must agree on it, but the estimates use the C math library and may differ between nodes.
+    # Estimated distances are faster than exact ones. But they may differ between nodes, which have
+    # different C math libraries, so a search that stores its result can't use them. They are also
+    # useless if the reply shows the exact distance of every match.
     shows_all = has_distances and (search.limit is None or search.is_any)
     estimates = within.can_estimate and search.target is None and not shows_all
     select = within.estimate if estimates else within.select

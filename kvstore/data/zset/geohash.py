@@ -102,17 +102,17 @@ def _interval_start(index: int, limit: float, steps: int) -> float:
 
 
 def _interval_middle(index: int, limit: float) -> float:
-    # This averages the interval's start and end. It does not call ``_interval_start`` for them,
-    # because a search decodes many points and the calls would be slow.
+    # The two terms are the interval's start and end. ``_interval_start`` is inlined here, because a
+    # search decodes many points.
     width = limit * _SMALLEST_SHARE
     middle = ((index * width - limit) + ((index + 1) * width - limit)) / 2
     return min(limit, middle)
 
 
 def to_base32(point: GeoPoint) -> str:
-    """Return the standard 11-character geohash, whose latitudes extend to the poles.
+    """Return the standard 11-character geohash. As in Redis, the last character is always 0.
 
-    As in Redis, the last character is always 0.
+    The standard covers latitudes up to ±90°, whereas a sorted set's scores cover only ±85°.
     """
     latitude = _interval_index(point.latitude, _POLE, _STEPS)
     bits = _interleave(latitude, _interval_index(point.longitude, LONGITUDE_MAX, _STEPS))
@@ -170,7 +170,7 @@ class _Axis(NamedTuple):
         return self._replace(number=self.number // 2, steps=self.steps - 1)
 
     def neighbour(self, step: int) -> int:
-        """The index of the grid interval ``step`` away from the centre's, wrapping around."""
+        """Return ``number + step`` as an interval index, wrapping around at the axis' ends."""
         return (self.number + step) % (1 << self.steps) if step else self.number
 
     def edge(self, index: int) -> float:
@@ -178,16 +178,12 @@ class _Axis(NamedTuple):
 
     @property
     def is_covered(self) -> bool:
-        """Whether three grid intervals cover the search area: the centre's and its neighbours."""
+        """Whether the search area fits into interval ``number`` and its two neighbours."""
         first, last = self.neighbour(-1), self.neighbour(1)
         return self.edge(first) <= self.low and self.high <= self.edge(last + 1)
 
     def needs(self, step: int) -> bool:
-        """Whether one interval of the geohash grid on this axis may overlap the search area.
-
-        ``step`` selects the interval: 0 contains the search's centre, -1 is the one before, and 1
-        is the one after.
-        """
+        """Whether interval ``number + step`` may overlap the search area (``step``: -1, 0 or 1)."""
         if step < 0:
             return self.edge(self.number) >= self.low
         return not step or self.edge(self.number + 1) <= self.high
@@ -309,9 +305,8 @@ def _index_range(low: float, high: float, limit: float) -> tuple[int, int]:
     The result is widened by one interval on each side, as a margin for rounding.
     """
     first, last = _interval_index(low, limit, _STEPS), _interval_index(high, limit, _STEPS)
-    # A sorted set's score may encode a grid index past the edge of the map, and such a point is
-    # treated as lying on the edge. So if the range reaches the upper edge, include all higher
-    # indexes too.
+    # An arbitrary score may decode to a point beyond the map's upper edge. Such a point counts as
+    # lying on the edge, so a range that reaches the edge must include everything beyond it.
     return first - 1, last + 1 if last + 2 < 1 << _STEPS else _ALL_INDEXES[1]
 
 

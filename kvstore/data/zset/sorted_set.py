@@ -53,7 +53,7 @@ class SortedSet:
 
     @property
     def parts(self) -> tuple[bytes, bytes]:
-        """The sorted set's stored form: (its map by member, its map by score)."""
+        """The encoded sorted set: (map from member to score, members in order of score)."""
         return self._scores.part, self._order.part
 
     @property
@@ -62,10 +62,10 @@ class SortedSet:
         return self._scores
 
     def with_members(self, members: BlockMap) -> SortedSet:
-        """Return a view of this sorted set whose ``pairs`` yields only one range of members.
+        """Return a view of this sorted set in which ``pairs`` yields only ``members``.
 
-        ``members`` is that range, as a ``MapSlice`` of ``self.members``. The view's ``scores``
-        method still sees the whole set. Don't call any other method on the view.
+        ``members`` must be a slice of ``self.members``. Only ``pairs`` and ``scores`` may be called
+        on the view, and ``scores`` still sees the whole set.
         """
         view = copy(self)
         view._scores = members
@@ -198,9 +198,9 @@ class SortedSet:
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
-        # To remove all members, just clear the maps, unless the set is tiny. Older versions empty a
-        # tiny set member by member, which can allocate a storage block and so advance the counter
-        # of block ids. Nodes compare that counter, so this version must do the same.
+        # Clearing the maps is the fastest way to remove all members. But a tiny set must be emptied
+        # member by member, as older versions do. That may use up a block id, and all nodes must
+        # agree on the next free id.
         if start <= 0 and stop >= len(self) > FEW_NAMES_MAX:
             self._scores.clear()
             self._order.clear()

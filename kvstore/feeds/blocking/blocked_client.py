@@ -48,9 +48,8 @@ class BlockedClient:
         self.user = user
         self.check = check
         self.is_silent = is_silent
-        # How many pops for this client were refused when they were applied, because the ACL users
-        # had changed or CLIENT PAUSE had begun since they were proposed. They are retried up to a
-        # limit.
+        # How often an ACL change or CLIENT PAUSE has made the store refuse this client's pop. The
+        # pop is retried up to a limit.
         self.stale_pops_count = 0
         self.on_read = on_read
         self.on_done = on_done
@@ -67,8 +66,8 @@ class BlockedClient:
         # Tracks the client's pop, so that the element can be put back if the reply is lost. It is
         # set when the pop is proposed to Raft, and cleared if the client gets no element from it.
         self.delivery: Delivery | None = None
-        # The reply for a wait that a timeout or CLIENT UNBLOCK has ended. It is not used if a pop
-        # or a last check of the keys finds an element after all. None after a disconnect.
+        # The reply to send after a timeout or CLIENT UNBLOCK, unless the client gets an element at
+        # the last moment. None after a disconnect.
         self.last_result: Result | None = None
 
     def transition(self, event: str) -> None:

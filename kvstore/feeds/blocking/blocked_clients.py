@@ -1,7 +1,8 @@
 """Serves clients in blocking commands such as BLPOP, BLMOVE and XREAD.
 
-The package's docstring explains the design. As in Redis, a *ready key* is a key with blocked
-clients that has changed since it was last checked.
+The package's docstring explains the design. Serving a blocked client is a write, so the node
+*proposes a pop*: it submits the client's command to Raft. As in Redis, a *ready key* is a key with
+blocked clients that has changed since it was last checked.
 
 Rule 1: a client blocks only after this node has checked its keys under the store lock and found
 nothing. From then on the store reports every change to those keys
@@ -12,10 +13,9 @@ node then proposes a pop for each blocked client that can be served. It does so 
 the push, so the writer's next command comes after the pops. A blocked BLMOVE may itself push to a
 key on which another client is blocked. The pops for both clients are then proposed together.
 
-Rule 3: a client times out only if there was nothing for it. So before a client is queued, the node
-catches up with everything written before the request arrived. A primary already has every write,
-provided that it still leads. So it queues the client at once, and confirms its leadership with a
-read barrier only if no element comes soon. A committed pop confirms the leadership too.
+Rule 3: a client must not time out just because this node lags and has not seen an element. So a
+secondary catches up with a read barrier before it queues a client. A primary lags only if it has
+been deposed. It queues the client at once, and runs the barrier only if no element comes soon.
 
 Rule 4: if this node proposes a push to a key that clients wait on, it proposes their pops right
 behind it, so that both share a commit. These are *early pops*. The push must be the last command of
@@ -155,8 +155,8 @@ class BlockedClients(ApplyObserver):
 
         - ``propose(writes, on_done, acl_revision, user)`` proposes writes to Raft. They are refused
           if the ACL has changed since that revision.
-        - ``defer_if_closed(call)`` returns True if running scripts are holding back all other
-          writes. It then makes the call once writes may go on (see ``WriteGate``).
+        - ``defer_if_closed(call)`` postpones ``call`` while running scripts hold back all other
+          writes (see ``WriteGate``). It returns whether it has postponed the call.
         - ``forward_to_leader()`` returns True if this node, as a secondary, forwards its clients'
           requests to the primary.
         """
@@ -186,11 +186,12 @@ class BlockedClients(ApplyObserver):
         # Clients whose keys have yet to be checked.
         self._unchecked: list[BlockedClient] = []
         self._retry_at_s = 0.0
-        # One callback for each client whose result is known, but has yet to be sent. ``count``
-        # still includes these clients.
+        # One callback for each client whose result is known, but has yet to be sent. These clients
+        # still count as unfinished in ``self.count``.
         self._answers: deque[Callable[[], None]] = deque()
-        # Clients that blocked while this node believed that it was the primary. A read barrier has
-        # yet to confirm that belief, and will start at ``_confirm_at_s``.
+        # Clients that blocked while this node believed that it was the primary. If it was deposed,
+        # it may have missed a push. A read barrier rules that out later, at the time
+        # ``_confirm_at_s``.
         self._unconfirmed: dict[BlockedClient, None] = {}
         self._confirm_at_s = math.inf
         # A heap of (deadline, counter, client). The counter breaks ties, because clients are not
@@ -217,10 +218,10 @@ class BlockedClients(ApplyObserver):
         self._call_on_loop(partial(self._register, client))
 
     def unblock(self, client: BlockedClient, result: Result | None = None) -> None:
-        """End a client's wait, and answer it with ``result``. Pass None if it has disconnected.
+        """End a client's wait with the reply ``result``, which is None after a disconnect.
 
-        If a pop was already proposed for the client and gets an element, the client gets that
-        element instead.
+        If a pop for the client is already in flight and succeeds, the client gets the element
+        instead.
         """
         self._call_on_loop(partial(self._cancel, client, result))
 
@@ -270,8 +271,8 @@ class BlockedClients(ApplyObserver):
         Each request is a list of (database, argv). Only a push that is the last command of its
         request is considered.
         """
-        # ``_ready_keys`` holds changed keys that may already have elements for blocked clients.
-        # Those elements must be handed out before any from the new pushes, so do nothing here.
+        # Do nothing while earlier pushes are waiting in ``_ready_keys``, because their elements
+        # must be handed out first.
         if not self.count or self._ready_keys:
             return
         found: dict[BlockedClient, Argv] = {}
@@ -283,8 +284,8 @@ class BlockedClients(ApplyObserver):
         if found:
             self._serve(found, {}, is_early=True)
             self._answer_finished()
-            # A client may not have got its pop, because of an error or CLIENT PAUSE. ``_serve`` has
-            # then marked its keys for another check, so schedule that check.
+            # ``_serve`` may have failed to propose a pop, because of an error or CLIENT PAUSE. If
+            # so, schedule another try.
             if self._ready_keys or self._unchecked:
                 self.step.schedule()
 
@@ -299,9 +300,10 @@ class BlockedClients(ApplyObserver):
         return not keys or spec.name in _CROSS_DATABASE or any(key in awaited for key in keys)
 
     def _answer_finished(self) -> None:
-        """Answer up to ANSWERS_MAX finished clients, and leave the rest for the next iteration.
+        """Send up to ANSWERS_MAX pending replies, and leave the rest for the next iteration.
 
-        One push or one failure may finish thousands of clients, which would stall the event loop.
+        One push or failure may unblock thousands of clients. Answering them all at once would stall
+        the event loop.
         """
         for _ in range(min(len(self._answers), ANSWERS_MAX)):
             self.count -= 1
@@ -404,19 +406,18 @@ class BlockedClients(ApplyObserver):
     def _cancel(self, client: BlockedClient, result: Result | None) -> None:
         client.transition("cancel")
         client.last_result = result
-        # If the client is not in the wait queues yet, one of its keys may hold an element that it
-        # should still get. So answer it only after its keys have been checked. A disconnected
-        # client (``result`` is None) can be finished without that check.
+        # A client that is not in the wait queues yet may have an element waiting for it. So don't
+        # end its command before its keys have been checked, unless it has disconnected (``result``
+        # is None).
         is_known = client.wait_entries or result is None
         if is_known and client.state in AT_REST:
             self._finish_cancelled(client)
 
     def _finish_cancelled(self, client: BlockedClient) -> None:
-        """Finish a client that got no element before its timeout, CLIENT UNBLOCK or disconnect.
+        """End a blocking command after its timeout, CLIENT UNBLOCK or a disconnect.
 
-        This node may be lagging, and have missed a push that came before the client's command.
-        Unless that is already ruled out, run a read barrier first. A disconnected client needs no
-        barrier.
+        If this node may be lagging, run a read barrier first: an element may have been pushed that
+        the node has not seen yet. A disconnected client needs no barrier.
         """
         if client.state is CANCELLED_NEW and not client.is_gone:
             self._start_barrier([client])
@@ -433,7 +434,7 @@ class BlockedClients(ApplyObserver):
         self._answers.append(partial(client.on_done, result, index))
 
     def _mark_keys_ready(self, client: BlockedClient) -> None:
-        """Schedule a check of the client's keys for elements, for all clients blocked on them."""
+        """Mark the client's keys as changed, so that all clients blocked on them are rechecked."""
         self._ready_keys.update(((client.database, key), None) for key in client.wait_entries)
 
     def _mark_all_keys_ready(self) -> None:
@@ -443,7 +444,7 @@ class BlockedClients(ApplyObserver):
     # ---- Finding clients to serve ----
 
     def _check_ready_keys(self) -> bool:
-        """Find and serve the clients that can proceed. Returns False if the store is busy."""
+        """Serve the clients that can proceed. Returns False if it can't get the store lock."""
         machine = self._machine
         if not machine.try_lock(STEP_S_MAX):
             return False
@@ -480,17 +481,16 @@ class BlockedClients(ApplyObserver):
         return True
 
     def _check_or_enqueue(self, client: BlockedClient, keys: Keyspace) -> Argv | KVError | None:
-        """Return the client's command if it would succeed now, and otherwise None.
+        """Return the client's command if it would not block now, and otherwise None.
 
-        A client that would block joins the wait queues of its keys, but only once this node has
-        applied every write from before its command.
+        A client that would block is added to its keys' wait queues, unless this node has to catch
+        up with the log first.
         """
         if not would_block(keys, client.argv):
             return client.argv
-        # The client may start to wait only if this node has missed no earlier push. A secondary
-        # needs a read barrier to be sure of that (the state CAUGHT_UP). A primary can miss a push
-        # only if it has been deposed, so it lets the client wait now, and confirms its leadership
-        # later.
+        # A lagging node could block the client although an element exists. So a secondary must
+        # first complete a read barrier (the state CAUGHT_UP). A primary lags only if it has been
+        # deposed, so it blocks the client now, and confirms its leadership later.
         if client.state is CAUGHT_UP or (
             client.state is NEW and self._node.is_leader and self._node.has_caught_up
         ):
@@ -526,15 +526,14 @@ class BlockedClients(ApplyObserver):
         *,
         is_early: bool = False,
     ) -> None:
-        """Take the next step for each client: propose its pop, start a read barrier, or answer it.
+        """For each client in ``found``, propose its pop, start a read barrier, or answer it.
 
-        ``found`` has the outcome of checking each client's keys: a command that would now succeed,
-        an error, or None if there is nothing yet. XREAD changes nothing, so it has already been
-        executed, and ``read`` has its results.
+        ``found`` maps a client to the command that it can run now, to an error, or to None if its
+        keys have nothing yet. ``read`` has the results of the XREADs, which have already been
+        executed.
         """
-        # Read the ACL revision, a counter of ACL changes, before checking permissions. It goes into
-        # the pops' log entry. If the ACL changes after the check, the store sees that the revision
-        # is outdated, and refuses the pops.
+        # Read the counter of ACL changes before checking permissions. Each pop is proposed with
+        # this value, so the store refuses the pop if the ACL changes after our check.
         acl_revision = self._machine.store.acl_revision
         may_write = not self._pause.pauses_writes
         pops: list[tuple[BlockedClient, Argv]] = []
@@ -564,8 +563,8 @@ class BlockedClients(ApplyObserver):
         if not_caught_up:
             self._start_barrier(not_caught_up)
         # Propose consecutive pops in one log entry where possible. An entry names only one ACL
-        # user, so each user needs a separate entry. So does each client with CLIENT TRACKING
-        # NOLOOP, which skips the invalidations from the entry that holds its own pop.
+        # user, so each user needs a separate entry. A client with CLIENT TRACKING NOLOOP needs one
+        # too, because it recognizes its own writes by their entry.
         for _, together in itertools.groupby(pops, lambda each: (each[0].cache, each[0].user)):
             self._start_pops([*together], acl_revision, is_early=is_early)
 
@@ -573,8 +572,8 @@ class BlockedClients(ApplyObserver):
         self._queues[client.database].release_reservation(client)
         if client.wait_entries:
             self._keep_waiting(client)
-        # An element was there when this client arrived, and only CLIENT PAUSE keeps it from
-        # popping. So check its keys again after the pause, even if its timeout has passed by then.
+        # This client found an element on arrival, and is held up only by CLIENT PAUSE. So check its
+        # keys again after the pause, even if its timeout has passed by then.
         else:
             self._schedule_recheck(client)
 
@@ -583,8 +582,8 @@ class BlockedClients(ApplyObserver):
     def _delay_barrier(self, client: BlockedClient) -> None:
         """Schedule a read barrier to confirm this primary's leadership for a blocked client.
 
-        The barrier is delayed, because an element may come soon. Committing the client's pop then
-        confirms the leadership, and no barrier is needed.
+        The delay often makes the barrier unnecessary. If the client gets an element first, the
+        commit of that pop proves the leadership.
         """
         self._unconfirmed[client] = None
         self._confirm_at_s = min(self._confirm_at_s, self._clock.now_s() + CONFIRM_DELAY_S)
@@ -607,9 +606,9 @@ class BlockedClients(ApplyObserver):
         for client in clients:
             client.transition("start_barrier")
             self._unconfirmed.pop(client, None)
-        # For the barrier, a secondary must ask the primary for its read index. That is allowed if
-        # the secondary is configured to serve clients. It is also allowed if all of ``clients`` are
-        # in XREAD, because a READONLY client may block in XREAD at any secondary.
+        # On a secondary, the barrier has to ask the primary for a read index. A secondary does that
+        # if it forwards its clients' requests. It always does so for XREAD, which READONLY clients
+        # may send to any secondary.
         forward_to_leader = self._forward_to_leader() or all(
             client.is_reading for client in clients
         )
@@ -636,8 +635,8 @@ class BlockedClients(ApplyObserver):
         self._in_flight.add(batch)
         writes = [self._build_pop_command(*each) for each in pops]
         on_acks = None
-        # The log must also record that earlier pops have reached their clients (the command
-        # DELIVERED). Append that command to the new pops, which saves a separate commit.
+        # Add any pending DELIVERED command, which records that earlier pops have reached their
+        # clients. That saves a separate commit.
         if acks := self._pop_acks.take_acks():
             write, on_acks = acks
             writes.append(write)
@@ -646,9 +645,8 @@ class BlockedClients(ApplyObserver):
             propose()
 
     def _build_pop_command(self, client: BlockedClient, request: Argv) -> Write:
-        # With CLIENT TRACKING NOLOOP, the client must get no invalidation for its own pop. We can
-        # recognize that invalidation only once the pop is applied, so hold back all of the client's
-        # invalidations until then.
+        # With CLIENT TRACKING NOLOOP, the client must get no invalidation for its own pop. Hold
+        # back all its invalidations until the pop is applied, when we can tell which one to drop.
         if client.cache is not None:
             self._tracking.begin_reply(client.cache)
         # Wrap the pop in DELIVER, so that the element can be put back if the reply is lost.
@@ -670,8 +668,8 @@ class BlockedClients(ApplyObserver):
     ) -> None:
         """Propose ``writes``, the pops for the clients in ``batch``.
 
-        Continues in ``_on_pops_done``. This may run on any thread: if running scripts have delayed
-        the proposal, it is called by whichever thread ends that delay.
+        Continues in ``_on_pops_done``. This may run on any thread, because ``WriteGate`` can
+        postpone the call.
         """
         proposed_s = self._clock.now_s()
 
@@ -708,9 +706,9 @@ class BlockedClients(ApplyObserver):
     ) -> None:
         """Give each client the result of its pop, or keep it waiting if the pop found nothing.
 
-        If this node was cut off for a long time, the primary may have undone the pops and returned
-        their elements to the keys. ``is_sure=False`` means that this can't be ruled out. The
-        clients then don't get the elements, because other clients might get them too.
+        Pass ``is_sure=False`` if this node was cut off for so long that the primary may have put
+        the popped elements back. The clients then don't get those elements, because other clients
+        might get them too.
         """
         results = write_results(end, len(batch.clients))
         for client, result in zip(batch.clients, results, strict=True):
@@ -734,8 +732,8 @@ class BlockedClients(ApplyObserver):
                 self._finish(client, result, end.last_index)
                 continue
             self._disown_pop_delivery(client)
-            # The client was waiting for a read barrier to prove that this node still leads. The
-            # commit of its pop has proved that, so drop the barrier.
+            # The pop found nothing, but its commit proves that this node still leads. So this
+            # client needs no read barrier.
             if client in self._unconfirmed:
                 del self._unconfirmed[client]
                 self._schedule_recheck(client)
@@ -759,9 +757,9 @@ class BlockedClients(ApplyObserver):
             self._end_request(client, "pop_failed")
             is_unknown = isinstance(error, OutcomeUnknownError) and client.delivery is None
             self._disown_pop_delivery(client)
-            # A client that is blocked in the wait queues keeps waiting through a failover, until
-            # its timeout. A client that is new or has timed out gets ``error`` as its reply, unless
-            # ``error`` is transient.
+            # A client that is already in the wait queues keeps waiting through a failover, until
+            # its timeout. Any other client gets ``error`` as its reply, unless the error is
+            # temporary.
             may_wait = client.wait_entries and client.last_result is None
             is_final = not (may_wait or isinstance(error, TRANSIENT_ERRORS))
             if leads_elsewhere or is_unknown or is_final:
@@ -779,15 +777,15 @@ class BlockedClients(ApplyObserver):
             client.delivery = None
 
     def _keep_waiting(self, client: BlockedClient) -> None:
-        """Handle a client that got no element: keep it waiting, unless its wait has been ended."""
+        """Keep a client that got no element waiting, or end its command if it was cancelled."""
         if client.state in CANCELLED:
             self._finish_cancelled(client)
         else:
             self._schedule_recheck(client)
 
     def _schedule_recheck(self, client: BlockedClient) -> None:
-        # With CLIENT TRACKING NOLOOP, the client's invalidations are held back while its pop is
-        # pending. No pop is pending now, so release them.
+        # ``_build_pop_command`` holds back the invalidations of a CLIENT TRACKING NOLOOP client
+        # during its pop. No pop is in flight now, so release them.
         if client.cache is not None:
             self._tracking.stop_holding_invalidations(client.cache)
         if client.is_gone:

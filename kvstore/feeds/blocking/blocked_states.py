@@ -1,10 +1,12 @@
 """The states of a client in a blocking command, and all their transitions.
 
-A client is *caught up* once this node has applied everything written before its command arrived.
-That is certain after a read barrier, or after this node has applied a pop for the client. A client
-is *cancelled* by its timeout, by CLIENT UNBLOCK or by a disconnect. At most one request is in
-flight for a client, a barrier or a pop, and the client never finishes before that request has
-ended.
+A client is *caught up* once this node has applied everything written before its command arrived. A
+read barrier ensures that. So does a pop for the client, because the pop goes through the log.
+
+A client is *cancelled* by its timeout, by CLIENT UNBLOCK or by a disconnect.
+
+A client has at most one read barrier or pop in flight, and is never finished before that has
+completed.
 
 ``kvstore/feeds/blocking/blocked_clients.py`` triggers the transitions, and explains the rules
 behind them.
@@ -25,17 +27,17 @@ class BlockedState(IntEnum):
     CATCHING_UP = auto()  # a read barrier is in flight
     CAUGHT_UP = auto()  # a read barrier has completed, so the keys must be checked again
     TRYING = auto()  # a pop was proposed, because a key had an element when it was checked
-    # In the wait queues. This node believes that it is the primary, but needs a read barrier to be
-    # sure. In UNCONFIRMED, that barrier is still to come.
-    UNCONFIRMED = auto()  # the read barrier that confirms the leadership has not started yet
+    # In the next three states the client is in the wait queues, but this node has yet to confirm
+    # that it is still the primary.
+    UNCONFIRMED = auto()  # the read barrier has not started yet
     CONFIRMING = auto()  # the read barrier is in flight
     POPPING_UNCONFIRMED = auto()
-    # In the wait queues, and this node is sure to have missed no write that preceded the client's
-    # command.
+    # In the next two states the client is in the wait queues, and this node has applied all writes
+    # that preceded the client's command.
     WAITING = auto()
     POPPING = auto()
-    # Ended by a timeout, CLIENT UNBLOCK or a disconnect, but not answered yet. The client still
-    # gets an element that was pushed before its wait ended.
+    # In the CANCELLED states, a timeout, CLIENT UNBLOCK or a disconnect has ended the wait, but no
+    # reply has been sent. The client may still get an element that was pushed in time.
     CANCELLED_NEW = auto()
     CANCELLED_CATCHING_UP = auto()
     CANCELLED_CAUGHT_UP = auto()
@@ -65,9 +67,11 @@ class BlockedState(IntEnum):
 CANCELLED: Final = frozenset(
     (CANCELLED_NEW, CANCELLED_CATCHING_UP, CANCELLED_CAUGHT_UP, CANCELLED_POPPING)
 )
-# AT_REST holds the states in which a client can be served, because no read barrier or pop is in
-# flight for it. In AFTER_BARRIER, this node has applied every write that preceded the client's
-# command. In BEFORE_BARRIER, that is not certain yet.
+# The states in which no read barrier or pop is in flight for the client:
+#
+# - BEFORE_BARRIER: this node may still lack writes that preceded the client's command.
+# - AFTER_BARRIER: this node has applied all those writes.
+# - AT_REST: either of the two. A client can be served only in these states.
 BEFORE_BARRIER: Final = frozenset((NEW, UNCONFIRMED, CANCELLED_NEW))
 AFTER_BARRIER: Final = frozenset((CAUGHT_UP, WAITING, CANCELLED_CAUGHT_UP))
 AT_REST: Final = BEFORE_BARRIER | AFTER_BARRIER
@@ -93,7 +97,7 @@ TRANSITIONS: Final[Mapping[str, Mapping[BlockedState, BlockedState]]] = {
         CANCELLED_NEW: CANCELLED_POPPING,
         CANCELLED_CAUGHT_UP: CANCELLED_POPPING,
     },
-    "pop_applied": {  # whether or not the pop found an element
+    "pop_applied": {  # also used if the pop found no element
         TRYING: CAUGHT_UP,
         POPPING_UNCONFIRMED: WAITING,
         POPPING: WAITING,
@@ -105,8 +109,8 @@ TRANSITIONS: Final[Mapping[str, Mapping[BlockedState, BlockedState]]] = {
         POPPING: WAITING,
         CANCELLED_POPPING: CANCELLED_NEW,
     },
-    # A timeout, CLIENT UNBLOCK or a disconnect can come at any time, so the five dicts below
-    # together cover every state.
+    # "cancel" is valid in every state, because a timeout, CLIENT UNBLOCK or a disconnect can come
+    # at any time.
     "cancel": dict.fromkeys((NEW, UNCONFIRMED), CANCELLED_NEW)
     | dict.fromkeys((CATCHING_UP, CONFIRMING), CANCELLED_CATCHING_UP)
     | dict.fromkeys((CAUGHT_UP, WAITING), CANCELLED_CAUGHT_UP)

@@ -46,7 +46,8 @@ class Command(BaseCommand):
 
         def stop(number: int, frame: FrameType | None) -> None:
             stopping.set()
-            tasks.patience_s = TaskBackend.patience_s  # so that an outage cannot block the exit
+            # Stop retrying forever, so that an outage cannot keep the worker from exiting.
+            tasks.patience_s = TaskBackend.patience_s
             signal.signal(number, signal.SIG_DFL)
 
         for number in (signal.SIGTERM, signal.SIGINT):
