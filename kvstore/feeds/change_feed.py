@@ -90,22 +90,22 @@ class Watcher:
         # After ``ChangeFeed.add_watcher``, only the thread named "change-feed" uses the next two
         # fields.
         self.is_behind = True
-        # While ``is_behind`` is true, this is the last revision sent to the watcher. It is not
-        # updated once the watcher has caught up.
+        # The watcher has been sent all changes up to this revision (the store's write counter).
+        # Valid only while ``is_behind`` is true.
         self.revision = 0
 
     def wants_change(self, change: Change) -> bool:
         return change[0] == self.database and self.watches(change[1])
 
     def watches(self, key: bytes) -> bool:
-        """Whether a key matches one of the watcher's patterns, and the watcher's user may read it."""
+        """Whether ``key`` matches one of this client's FOLLOW patterns, and its ACL allows it."""
         return any(matches(key) for matches in self.patterns.values()) and self.may_read(key)
 
     def may_match(self, item: Item) -> bool:
-        """Return False if this record of changes certainly has no key that the watcher wants.
+        """A quick filter: False means that ``item`` changes none of the watched keys.
 
-        An ``item`` of type ``bytes`` holds unparsed SET commands. A substring search for the
-        patterns' prefixes usually saves parsing them.
+        An ``item`` of type ``bytes`` holds raw SET commands. To avoid parsing them, this only
+        searches the bytes for the literal prefix of each pattern.
         """
         return isinstance(item, tuple) or any(start in item for start in self._prefixes)
 
@@ -141,7 +141,8 @@ class ChangeFeed(ApplyObserver):
         # Watchers that have just been added or closed. Any thread may append, and the thread
         # ``change-feed`` then adds them to ``_index`` or removes them from it.
         self._index_updates: deque[Watcher] = deque()
-        # Set by ``send_final_progress``, which waits for this event. Guarded by the lock.
+        # The event on which ``send_final_progress`` waits, or None if no such call is waiting.
+        # Guarded by the lock.
         self._final_progress: threading.Event | None = None
         self._wake = threading.Event()
         # ---- Thread that applies entries ----
@@ -154,7 +155,8 @@ class ChangeFeed(ApplyObserver):
         # ---- Thread change-feed ----
         self._watchers: dict[Watcher, None] = {}
         self._behind: dict[Watcher, None] = {}
-        self._end = 0  # the revision that all watchers not in ``_behind`` have reached
+        # Changes up to this revision have been sent to all watchers, except those in ``_behind``.
+        self._end = 0
         # When each watcher's next progress notification is due.
         self._progress_due: deque[tuple[float, Watcher]] = deque()
         machine.add_observer(self)
@@ -166,14 +168,13 @@ class ChangeFeed(ApplyObserver):
         self._recent.bytes_max = recent_bytes_max
 
     def start_revision(self, since: int | None) -> int:
-        """Return the revision after which a new watcher starts, given the client's SINCE argument.
+        """Return the revision (value of the write counter) after which a FOLLOW starts.
 
-        - None gives the current revision.
-        - 0 gives 0, which means that the watcher first gets the current value of each key.
-        - Any other revision is returned unchanged if the changes since then are still kept.
-          Otherwise ChangesGoneError is raised.
+        ``since`` is the client's SINCE argument, and is returned if given. The default is the
+        current revision. 0 is special: the client first gets the current value of each key.
 
-        The caller must have passed a read barrier.
+        Raises ChangesGoneError if this node lacks the changes after ``since``. The caller must
+        first wait for a read barrier, so that this node is up to date.
         """
         with self._lock:
             if since is None:
@@ -229,11 +230,10 @@ class ChangeFeed(ApplyObserver):
         self._queue_index_update(watcher)
 
     def send_final_progress(self) -> None:
-        """Tell all watchers the latest revision, before this node stops.
+        """Tell all FOLLOW clients the latest revision, before this node stops.
 
-        A watcher resumes at another node from the last revision that it has heard of. That node
-        must still have all changes since then. During a rolling restart it may have only a few
-        seconds' worth, so the revision must be recent.
+        A client resumes at another node from the last revision that it was told. That revision must
+        be recent: during a rolling restart, the other node may have only a few seconds of history.
         """
         done = threading.Event()
         with self._lock:
@@ -250,10 +250,10 @@ class ChangeFeed(ApplyObserver):
     # ---- The apply thread: see ``ApplyObserver`` ----
 
     def observes_writes(self) -> bool:
-        """Whether this node must record changes for watchers.
+        """Whether this node must record key changes for the FOLLOW command.
 
-        Recording begins when any client first uses FOLLOW, the command that watches keys. That
-        first use is replicated, so all nodes start recording at the same log position.
+        The first FOLLOW in the cluster turns recording on. It does so through the log, so all nodes
+        start recording at the same entry.
         """
         if self._machine.store.keeps_changes and not self._keeps_changes:
             self._keeps_changes = True
@@ -298,9 +298,8 @@ class ChangeFeed(ApplyObserver):
         if not self._keeps_changes:
             return
         revision = self._machine.store.revision
-        # Some writes increment the revision without changing any key that a watcher could see.
-        # Extend the history to the current revision anyway, so that watchers can start or resume
-        # from it.
+        # Some writes increment the store's revision, but record no key change. Advance the end of
+        # the history anyway, or a client could not start a FOLLOW from the current revision.
         if revision > self._recent.end:
             with self._lock:
                 self._recent.end = revision
@@ -327,11 +326,9 @@ class ChangeFeed(ApplyObserver):
             row = keys.row(key)
             if row is None:
                 changes.append((number, key, revision, DELETED_TYPE, None))
-            # Report a key only if this write gave it a new version (``row[1]``). For example,
-            # XREADGROUP touches a stream without doing so, and is not reported.
-            #
-            # The exception is a swapped database. SWAPDB changes no versions, but replaces every
-            # value.
+            # Report the key if this write has raised its version, ``row[1]``. XREADGROUP, for
+            # example, does not raise it. Also report every key of a swapped database, because
+            # SWAPDB replaces the values without raising their versions.
             elif row[1] > before or number in emptied:
                 kind, value = _type_and_value(keys, row[3])
                 changes.append((number, key, row[1], kind, value))
@@ -350,10 +347,9 @@ class ChangeFeed(ApplyObserver):
     def _enqueue_change_locked(self, revision: int, item: Item) -> None:
         if self._pending is not None:
             self._pending.append((revision, item))
-            # ``_pending`` must not grow without limit if the sending thread falls behind. So
-            # discard it once it reaches further back than ``_recent``, whose size is limited. Each
-            # watcher then catches up from ``_recent``, or is disconnected if it needs older
-            # changes.
+            # The send queue ``_pending`` must not grow without limit. Discard it once its oldest
+            # change has dropped out of the bounded history, ``_recent``. Each watcher then catches
+            # up from the history, or is disconnected if it needs older changes.
             if self._pending[0][0] <= self._recent.begin:
                 self._pending = None
 
@@ -442,7 +438,10 @@ class ChangeFeed(ApplyObserver):
                 watcher.push(messages[which])
 
     def _catch_up(self, watcher: Watcher) -> bool:
-        """Send a lagging watcher its next page. Returns whether more can be sent immediately."""
+        """Send a watcher the next batch of the changes that it has missed.
+
+        Returns whether more can be sent immediately.
+        """
         if not watcher.output_buffer.is_empty and watcher.revision >= self._recent.begin:
             return False
         with self._lock:
@@ -455,8 +454,8 @@ class ChangeFeed(ApplyObserver):
         size_bytes = 0
         has_all = len(items) < PAGE_ITEMS
         for last, item in items:
-            # The watcher has now got everything up to ``_end``, like the watchers that never
-            # lagged. It will get this newer change together with them, from ``_pending``.
+            # The watcher has caught up with the other watchers, which are at ``_end``. Newer
+            # changes go to all of them through the normal send queue, ``_pending``.
             if last > self._end:
                 has_all = True
                 break
@@ -487,7 +486,7 @@ class ChangeFeed(ApplyObserver):
         watcher.disconnect()
 
     def _send_progress(self, due_s: float) -> None:
-        """Send the progress notifications that are due by ``due_s``."""
+        """Tell each watcher the current revision, if its periodic update is due by ``due_s``."""
         next_s = self._machine.clock.now_s() + PROGRESS_INTERVAL_S
         messages: dict[MessageFormat, bytes] = {}
         for _ in range(len(self._progress_due)):

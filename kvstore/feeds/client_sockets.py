@@ -64,10 +64,10 @@ def reset_on_close(sock: socket.socket) -> None:
 
 
 def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
-    """Return a lower bound on the bytes of a reply that have not reached the client's host.
+    """Return how many bytes of a reply, at least, have not reached the client's host.
 
-    ``later_bytes`` is how much was written to the socket after that reply. The result is infinite
-    if the socket is closed.
+    ``later_bytes`` is how much was written to the socket after that reply. For a closed socket this
+    returns infinity, so that the reply never counts as arrived.
     """
     try:
         return max(0, _unacked_bytes(sock) - _later_bytes_in_kernel(sock, later_bytes))
@@ -78,24 +78,24 @@ def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
 def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
     """Whether the client's host has acknowledged a reply. On a Unix socket: whether it was read.
 
-    The kernel reports only the socket's total of unacknowledged bytes. ``later_bytes`` is how much
-    was written after the reply. If that later output could explain the whole total, the answer is
-    True. It is also True if the kernel reports no total.
+    ``later_bytes`` is how much was written after the reply. The reply counts as acknowledged if the
+    socket has no more unacknowledged bytes than that later output may take up. It also does if the
+    kernel can't report that number.
     """
     if bytes_in_transit(sock, later_bytes):
         return False
-    # An empty send queue normally means that the client has the reply. But a Unix socket also
-    # empties its queue when the client closes without reading. So there, answer False if the client
-    # has closed and this reply was the last output.
+    # The reply has left the send queue. But a Unix socket also empties its queue when the client
+    # closes without reading. So if such a client has closed, its last reply does not count as
+    # arrived.
     return sock.family != socket.AF_UNIX or bool(later_bytes) or not is_closed_by_peer(sock)
 
 
 def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
-    """Whether the client's host has acknowledged a reply, erring towards False under TLS.
+    """Like ``has_arrived``, but under TLS a doubtful case gives False instead of True.
 
-    ``later_bytes`` is how much plain text was written after the reply. The kernel counts encrypted
-    bytes, so it is unclear how many of its unacknowledged bytes belong to that later output.
-    ``has_arrived`` assumes the most possible, and this function assumes the fewest.
+    ``later_bytes`` is how much plain text was written after the reply. The doubt arises because the
+    kernel counts encrypted bytes, and the TLS overhead is unknown. This function assumes no
+    overhead.
     """
     if not isinstance(sock, TlsSocket):
         return has_arrived(sock, later_bytes)
@@ -126,35 +126,34 @@ def await_arrival(sock: socket.socket, later_bytes: int) -> bool:
 
 
 def is_reply_lost(sock: socket.socket, later_bytes: int, *, was_reset: bool) -> bool:
-    """Whether the client certainly has not read a reply. The connection must have ended.
+    """Return True only if it is certain that the client has not read a reply.
 
-    ``later_bytes`` is how much was sent after the reply.
+    Call this only after the connection has ended. ``later_bytes`` is how much was sent after the
+    reply.
     """
     # A Unix socket is reset if the client closes it with data unread. So a reset proves that the
     # reply is unread, provided that it was the last output.
     if sock.family == socket.AF_UNIX:
         return was_reset and not later_bytes
-    # If the client's host has not acknowledged the reply, the reply is lost. After a TCP reset we
-    # can't usually conclude that, because the reset may have overtaken a delayed ACK. But we can if
-    # the host had already stopped answering before the reset.
+    # A reply without a TCP ACK is lost. After a reset, this holds only if the client's host had
+    # already stopped answering. The other case is handled below.
     if not was_reset or unanswered_count(sock):
         return not has_arrived(sock, later_bytes)
-    # The connection was reset, and the client may still have read the reply. Some libraries always
-    # close with a reset, which can overtake the host's delayed ACK. So count the reply as lost only
-    # if part of it was never transmitted.
+    # A missing ACK proves nothing here. A client may read the reply and then close with a reset,
+    # before its host has sent the delayed ACK. So the reply is lost only if part of it never left
+    # this host.
     return IS_LINUX and _ioctl(sock, _SIOCOUTQNSD) > _later_bytes_in_kernel(sock, later_bytes)
 
 
 def _later_bytes_in_kernel(sock: socket.socket, later_bytes: int) -> float:
-    """Return an upper bound on the size of ``later_bytes`` of output in the kernel's send queue."""
-    # For a Unix socket the kernel reports the memory of its buffers, which can be far more than the
-    # bytes in them. So there is no upper bound, unless nothing was written.
+    """Return the most space that writing ``later_bytes`` can take up in the kernel's send queue."""
+    # For a Unix socket the kernel counts whole buffers, not the bytes in them. So even a small
+    # write may count as any size.
     if sock.family == socket.AF_UNIX:
         return math.inf if later_bytes else 0
-    # TLS adds an unknown overhead, so normally assume the largest. The larger our result, the more
-    # readily the caller concludes that an earlier reply has arrived. That is too risky if the
-    # client's host has stopped answering, because a job that was popped for a dead worker would be
-    # lost. So assume no overhead in that case.
+    # TLS adds an unknown overhead, and we normally assume the largest. But an overestimate can make
+    # an earlier reply look delivered, and a job popped for a dead worker would then be lost. So
+    # assume no overhead if the client's host has stopped answering.
     is_in_doubt = later_bytes and isinstance(sock, TlsSocket) and not is_silent(sock)
     expansion = _TLS_EXPANSION_MAX if is_in_doubt else 1
     return later_bytes * expansion + 1  # a FIN counts as a byte
@@ -180,10 +179,10 @@ def _ioctl(sock: socket.socket, request: int) -> int:
 
 
 def _zero_unless_closed(error: OSError) -> int:
-    """Handle a failed query for a socket's queued bytes: return 0, or raise if it is closed.
+    """Handle a failed query for a socket's queued bytes: raise for a closed socket, else return 0.
 
-    Some kernels do not support the query. Returning 0 there makes every reply look delivered. Any
-    other answer would make the elements of blocking pops look lost, and they would be delivered
+    Some kernels do not support the query. With 0, every reply counts as delivered. Otherwise the
+    reply to a blocking pop would count as lost, and its element would be requeued and delivered
     twice.
     """
     if error.errno == errno.EBADF:

@@ -32,7 +32,7 @@ _DRAIN_POLL_S: Final = 0.005
 
 
 class Feeds(ApplyObserver):
-    """Holds a node's push feeds."""
+    """All that a node pushes to clients: Pub/Sub, MONITOR, invalidations and key changes."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Feeds(ApplyObserver):
         # Under load, the next flush is delayed by this long, so that more messages go out with one
         # system call.
         self._delay_s = 0.0
-        self._next_flush_s = 0.0  # the earliest time for a flush
+        self._next_flush_s = 0.0  # The buffered Pub/Sub messages are not sent before this time.
         self._after_flush: list[Callable[[], None]] = []
         self.step = Step(node.loop, self._flush_if_due)
         self.monitors = Monitors()
@@ -68,7 +68,7 @@ class Feeds(ApplyObserver):
     def publish(self, argv: Argv, *, defer: bool = False) -> int:
         """Run PUBLISH or SPUBLISH cluster-wide. Returns the number of local receivers.
 
-        With ``defer`` the message leaves later in the event loop's iteration, together with others.
+        With ``defer`` the message is buffered, and the event loop sends it together with others.
         """
         kind = (
             SubscriptionKind.SHARD if argv[0].upper() == b"SPUBLISH" else SubscriptionKind.CHANNEL
@@ -90,10 +90,9 @@ class Feeds(ApplyObserver):
     ) -> None:
         """Deliver a message that was published on another node.
 
-        ``source`` identifies the publishing process, and ``number`` is the message's sequence
-        number there. With these two, the message can be replayed to a subscriber that moves here
-        from a stopping node. Both are empty while any member runs a version without that feature
-        (level 11).
+        ``source`` and ``number`` identify the message by its publishing process and sequence
+        number. ``SubscriberHandover`` needs them to replay messages. Both are empty below cluster
+        level 11.
         """
         record = None
         if source and self.handover.is_recording:
@@ -107,19 +106,21 @@ class Feeds(ApplyObserver):
 
     @property
     def has_deferred_messages(self) -> bool:
-        """Whether messages wait for the next flush."""
+        """Whether any published Pub/Sub messages are buffered and not yet sent."""
         return self._deferred_count > 0
 
     def call_after_flush(self, call: Callable[[], None]) -> None:
-        """Call ``call`` after the deferred messages have been flushed. Thread ``raft-loop``."""
+        """Run ``call`` once the buffered Pub/Sub messages have been sent.
+
+        Use this only on the event loop's thread, ``raft-loop``.
+        """
         self._after_flush.append(call)
 
     def _flush_if_due(self) -> None:
         """Send the buffered Pub/Sub messages, or set a timer to do so. Runs on the event loop.
 
         A flush costs one system call per subscriber, however many messages it carries. So under
-        load it pays to collect messages. If a flush of several messages takes 2 ms, for example,
-        the next flush waits 2 ms.
+        load, each flush waits as long as the previous one took, to collect more messages.
         """
         if not self._deferred_count:
             return
@@ -153,7 +154,7 @@ class Feeds(ApplyObserver):
 
     @property
     def has_event_subscribers(self) -> bool:
-        """Whether keyspace events are published, and a client may be subscribed to some."""
+        """Whether keyspace notifications are on, and a local subscription could match one."""
         return bool(self.pubsub.event_names and channel_prefixes(self._machine.local.event_classes))
 
     def disconnect_event_subscribers(self) -> None:
@@ -166,7 +167,7 @@ class Feeds(ApplyObserver):
             self.pubsub.disconnect_subscribers(prefix)
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Publish the keyspace events."""
+        """Publish the keyspace notifications that the applied entries have caused."""
         if changes.is_snapshot:
             self.disconnect_event_subscribers()
         self.handover.begin_events(is_snapshot=changes.is_snapshot)

@@ -41,8 +41,8 @@ from kvstore.version import STOPPING_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-# The type of the message by which a node tells the others that it has started to keep Pub/Sub
-# messages for the subscribers of a stopping node.
+# The type of a message between nodes. It means: "I am now buffering Pub/Sub messages, so the
+# subscribers of the stopping node can move to me."
 MARKER_MESSAGE: Final = b"MARKER"
 # When a node stops, the other nodes buffer Pub/Sub messages for this long, so that its subscribers
 # can reconnect without missing any. By default, a client stops trying to reconnect after the same
@@ -51,9 +51,10 @@ BACKLOG_S: Final = FAILOVER_TIMEOUT_S
 CATCH_UP_S_MAX: Final = 2.0
 _CATCH_UP_POLL_S: Final = 0.005
 # The last message to a subscriber of a stopping node. %b is the *ticket*, a token with which the
-# client resumes its subscriptions at another node. The message has the error code RESUME for the
-# sake of clients older than 0.10.0. They know no tickets, but treat that code as a failed
-# connection.
+# client resumes its subscriptions at another node.
+#
+# Clients older than 0.10.0 can't use a ticket. The error code is RESUME because they treat that
+# code as a failed connection.
 _TICKET_REPLY: Final = (
     b"-RESUME this node is stopping: continue with ONCE RESUME elsewhere, after ONCE FROM %b\r\n"
 )
@@ -61,13 +62,13 @@ TICKET_PREFIX: Final = b"ticket/"
 
 
 class Ticket(NamedTuple):
-    """What a subscriber of a stopping node shows to another node, to continue without a gap.
+    """A token with which a subscriber of a stopping node resumes at another node, without a gap.
 
-    It lists the subscriptions, and how far the subscriber has got in each publisher's messages. It
-    is not a credential, and grants no permission.
+    It lists the subscriptions, and the last message that the subscriber got from each node. It is
+    not a credential, and grants no permission.
     """
 
-    stop_id: bytes  # identifies the process of the stopping node: its boot id
+    stop_id: bytes  # the boot id of the node that is stopping
     position: Position
     subscriptions: Sequence[Subscription]
 
@@ -95,11 +96,11 @@ class Ticket(NamedTuple):
 
 @dataclass(eq=False)
 class _Stop:
-    """This node's state for one stopping node: the messages buffered for its subscribers."""
+    """What we keep while another node, or this one, stops: a backlog for that node's subscribers."""
 
     backlog: MessageBacklog
-    # The members that have announced that they, too, are buffering messages for the stopping node's
-    # subscribers. Each maps to the log index after which it buffers keyspace events.
+    # The members that have told us that they are buffering messages for this stop. Each maps to a
+    # log index: the member has the keyspace events of all later entries.
     markers: dict[MemberId, int] = field(default_factory=dict)
 
 
@@ -123,10 +124,9 @@ class SubscriberHandover:
         self._source = node.boot_id.encode()
         self._published_count = 0
         self._stops: dict[bytes, _Stop] = {}
-        # The index of the last log entry whose keyspace events this node has begun to publish.
-        # ``machine.notified_index`` is the last one that is finished, so a higher value here means
-        # that publishing is under way. This field is not updated while keyspace events are off, so
-        # it can also be lower.
+        # The last log index whose keyspace events this node has begun to publish. If it is above
+        # ``machine.notified_index``, publishing is still under way. It is not updated while
+        # keyspace events are off.
         self._started_index = 0
 
     @property
@@ -144,9 +144,9 @@ class SubscriberHandover:
         """Send a message that was published here to the other nodes."""
         kind, channel, payload = message
         args = [kind.value, channel, payload]
-        # Append this process's id and a sequence number to the message, but only if all members are
-        # new enough to understand them. The cluster level says so. A non-empty ``_stops`` proves it
-        # too, because a node announces its stop only at that level.
+        # Add this process's id and a sequence number, which members below STOPPING_LEVEL would not
+        # understand. Stops are announced only from that level on, so knowing of a stop also proves
+        # that the cluster has reached it.
         if self._stops or self._machine.store.cluster_level.level >= STOPPING_LEVEL:
             self._published_count += 1
             args += self._source, b"%d" % self._published_count
@@ -154,16 +154,18 @@ class SubscriberHandover:
         self._node.peers.broadcast(encode_payload(0, args), defer=defer)
 
     def record_locked(self, source: bytes, number: int, message: Message) -> None:
-        """Buffer a message for the subscribers of each stopping node. Call this on delivery."""
+        """Add a Pub/Sub message to the backlogs that are kept while nodes stop.
+
+        Call this whenever a message is sent to the local subscribers.
+        """
         for stop in self._stops.values():
             stop.backlog.add(source, number, message)
 
     def begin_events(self, *, is_snapshot: bool) -> None:
         """Record that the keyspace events of newly applied entries are about to be published.
 
-        Installing a snapshot skips log entries, so this node never sees their events. The events
-        that it has buffered for the subscribers of stopping nodes then have a gap, and are dropped.
-        A subscriber that needs events from before the snapshot is refused.
+        A snapshot skips log entries, which leaves a gap in the events. So with ``is_snapshot``, the
+        events kept for replay are dropped. A subscriber that needs them can't resume here.
         """
         with self._lock:
             self._started_index = self._machine.started_index
@@ -175,12 +177,12 @@ class SubscriberHandover:
     def on_marker(
         self, stop_id: bytes, member_id: bytes, source: bytes, number: bytes, log_index: bytes
     ) -> None:
-        """Handle another node's announcement that it has started buffering Pub/Sub messages.
+        """Note that the member ``member_id`` has started to buffer Pub/Sub messages.
 
-        It buffers them for the subscribers of the stopping node ``stop_id``. The sender is the
-        member ``member_id``, and ``source`` is the id of its process. ``number`` is how many
-        messages that process had published when it started buffering. It buffers the keyspace
-        events of all log entries after ``log_index``.
+        - ``stop_id``: the boot id of the stopping node, whose subscribers may need the messages.
+        - ``source``: the sender's boot id.
+        - ``number``: how many messages the sender had published when it started to buffer.
+        - ``log_index``: the sender has the keyspace events of all later entries.
         """
         with self._lock:
             stop = self._stop_locked(stop_id)
@@ -188,10 +190,10 @@ class SubscriberHandover:
             stop.markers[member_id.decode()] = int(log_index)
 
     def _stop_locked(self, stop_id: bytes) -> _Stop:
-        """Return the state for the stopping node ``stop_id``, and create it on the first call.
+        """Return the ``_Stop`` for the stopping node with this boot id.
 
-        On that first call, this node starts to buffer all Pub/Sub messages for the stopping node's
-        subscribers. It tells the other nodes so, by broadcasting MARKER_MESSAGE.
+        The first call creates it, starts buffering Pub/Sub messages, and announces that to the
+        other nodes with MARKER_MESSAGE.
         """
         if (stop := self._stops.get(stop_id)) is None:
             node, count = self._node, self._published_count
@@ -214,8 +216,8 @@ class SubscriberHandover:
     def prepare(self) -> bool:
         """Ask all nodes to buffer Pub/Sub messages, because this node is about to stop.
 
-        Call this repeatedly until it returns True. From then on, a subscriber can reconnect to any
-        running node without missing a message, so ``release`` may be called.
+        Call this repeatedly until it returns True. Only then use ``release`` to send subscribers to
+        other nodes, or they could miss messages.
         """
         peers = self._node.peers
         peers.expect_commits()
@@ -233,9 +235,8 @@ class SubscriberHandover:
 
         def ticket_reply(subscriptions: Sequence[Subscription]) -> bytes:
             index = self._machine.notified_index
-            # This node is in the middle of publishing keyspace events, so try again later. The
-            # client's resume point is a log index, which can't express that it has only some of an
-            # entry's events.
+            # Try again later, because the client may have only some of an entry's keyspace events
+            # so far. A ticket holds a log index, so it can only resume between two entries.
             if index < self._started_index:
                 return b""
             position = self._stop_locked(self._source).backlog.position(index)
@@ -246,11 +247,11 @@ class SubscriberHandover:
     # ---- On the next node ----
 
     def catch_up(self, ticket: Ticket) -> None:
-        """Wait until this node has every message that a reconnecting subscriber has already got.
+        """Wait until this node has received all messages that a moving subscriber has seen.
 
-        ``ticket`` comes from the subscriber's previous node, and says how far the subscriber got.
-        Raises ChangesGoneError if the wait takes too long, or if this node has not buffered
-        messages for that node's subscribers.
+        Otherwise they would arrive here later, and the subscriber would get them twice. ``ticket``
+        says how far it got. Raises ChangesGoneError on a timeout, or if we have kept no backlog for
+        its previous node.
         """
         clock, never = self._node.clock, threading.Event()
         deadline_s = clock.now_s() + CATCH_UP_S_MAX
@@ -267,9 +268,8 @@ class SubscriberHandover:
     def redeem(self, subscriber: Subscriber, ticket: Ticket) -> None:
         """Restore the subscriptions of a client whose previous node has stopped.
 
-        ``ticket`` is that node's record of the subscriptions, and of the last messages delivered.
-        The client gets OK, and then the messages that it has missed. Call ``catch_up`` first.
-        Raises a KVError.
+        The client gets OK, and then the messages that it has missed. The caller must have passed
+        the same ``Ticket`` to ``catch_up``. Raises a KVError.
         """
 
         def missed() -> list[Message]:

@@ -47,9 +47,9 @@ class _Source:
 
 
 class MessageBacklog:
-    """The Pub/Sub messages that this node has received since a node announced that it will stop.
+    """Recent Pub/Sub messages, kept for replay to subscribers that move here from a stopping node.
 
-    They are replayed to that node's subscribers. The oldest are dropped at a size limit.
+    The oldest are dropped at a size limit.
     """
 
     def __init__(self, bytes_max: int, log_index: int) -> None:
@@ -91,17 +91,17 @@ class MessageBacklog:
     def position(self, log_index: int) -> Position:
         """Map each publishing process to the number of its last message that was delivered here.
 
-        Keyspace events are numbered by log index. The caller passes the last index whose events it
-        has published, and the result has that under the key LOG.
+        The extra key LOG stands for keyspace events. It maps to ``log_index``, the last entry whose
+        events were published.
         """
         return {name: source.last for name, source in self._sources.items()} | {LOG: log_index}
 
     def since(self, position: Position) -> list[Message] | None:
-        """Return the messages that a subscriber has missed, in order of arrival.
+        """Return the messages that a subscriber has missed, or None if some are not kept.
 
-        ``position`` maps each publisher to the sequence number of the last message that the
-        subscriber got from it. The caller must first wait until this node has received those
-        messages too. Returns None if any of the missed messages is not in the buffer.
+        ``position`` holds the last sequence number that the subscriber got from each publisher.
+        This node must have reached ``position`` itself (see ``has_reached``). The messages are in
+        order of arrival.
         """
         tails = []
         for name, source in self._sources.items():
@@ -113,7 +113,7 @@ class MessageBacklog:
 
 
 def has_reached(own: Position, other: Position) -> bool:
-    """Whether the position ``own`` is at or beyond ``other`` for every source."""
+    """Whether ``own`` has at least as high a message number as ``other``, for every publisher."""
     return all(own.get(name, -1) >= number for name, number in other.items())
 
 

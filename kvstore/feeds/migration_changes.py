@@ -1,7 +1,8 @@
 """Tracks the keys of database 0 that change during a migration.
 
-The migration tool polls for them, and each node that it asks starts tracking. So if one node dies,
-another has the changes too. No cleanup is needed: a node that is no longer polled stops tracking.
+A node starts tracking when the migration tool first asks it for changed keys. The tool asks every
+node, so no change is lost if one node dies. A node stops tracking by itself once the tool stops
+asking.
 """
 
 from __future__ import annotations
@@ -17,18 +18,19 @@ from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 
-IDLE_TIMEOUT_S: Final = 60.0  # tracking stops after this long without a poll
+# A node stops recording changed keys if the migration tool has not asked for them for this long.
+IDLE_TIMEOUT_S: Final = 60.0
 NAMES_MAX: Final = 1_000_000  # the most keys to track, which takes about 200 MB
-# If FLUSHDB, FLUSHALL or SWAPDB affects more keys than this, listing them as changed would stall
-# the node. Instead the list of changed keys is reset, which makes the migration tool compare all
-# keys again.
+# Listing every key of a large FLUSHDB, FLUSHALL or SWAPDB as changed would stall the node. Above
+# this many keys, the node discards its list of changes instead. The migration tool then has to
+# compare all keys again.
 EMPTIED_NAMES_MAX: Final = 50_000
 
 
 class KeyChanges(NamedTuple):
-    """The keys that changed between two revisions (values of the store's write counter).
+    """The keys that changed after revision ``since``, up to and including ``revision``.
 
-    The range is ``since`` < r <= ``revision``. Nothing is known about changes before it.
+    A revision is a value of the store's write counter. Changes up to ``since`` are unknown.
     """
 
     since: int
@@ -37,7 +39,7 @@ class KeyChanges(NamedTuple):
 
 
 class ChangedKeys(ApplyObserver):
-    """Records changed keys while a migration polls for them."""
+    """Records which keys change, as long as the migration tool keeps asking for that list."""
 
     def __init__(self, machine: StoreMachine) -> None:
         self._machine = machine
@@ -98,9 +100,9 @@ class ChangedKeys(ApplyObserver):
             return
         if sum(map(len, touched.emptied.values())) > EMPTIED_NAMES_MAX:
             self._reset()
-        # Database 0 was flushed or swapped. ``touched.emptied`` has the keys that each affected
-        # database held before. Record them all, because SWAPDB has moved the other database's keys
-        # into database 0.
+        # Database 0, the only one that is migrated, was flushed or swapped. Mark the old keys of
+        # every affected database as changed, because SWAPDB moves the other database's keys into
+        # database 0.
         else:
             self._record(chain.from_iterable(touched.emptied.values()), revision)
 

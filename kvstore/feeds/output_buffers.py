@@ -105,7 +105,7 @@ class _PendingSend:
 
     buffers: Sequence[bytes]
     disconnect: Callable[[], None]
-    progress_s: float  # when the client last accepted a chunk
+    progress_s: float  # when part of the reply was last sent successfully
 
 
 class Sendable(Protocol):
@@ -139,7 +139,7 @@ class ByteCounter:
             sizes = self._sizes[:]
             del self._sizes[: len(sizes)]  # not ``clear``: other threads may have appended since
             self._bytes += sum(sizes)
-            # A send to a full socket moves 0 bytes.
+            # Don't count calls that moved 0 bytes, such as a send to a full socket.
             self._calls_count += len(sizes) - sizes.count(0)
             return self._bytes, self._calls_count
 
@@ -181,9 +181,9 @@ class ReplySender:
     def can_buffer_requests(self, own_bytes: int) -> bool:
         """Whether to read more requests from a client that is not reading its replies.
 
-        ``own_bytes`` is how much is buffered for that client already. All clients share one memory
-        limit, and a client may hold no more than what remains free. For example, a lone client
-        stops at half the limit, which leaves the other half for other clients.
+        ``own_bytes`` is how much is buffered for that client already. It must be less than the free
+        part of a memory limit that all clients share. So one client can take at most half of that
+        limit.
         """
         return own_bytes < self._bytes_max - self._bytes - self.requests_bytes
 
@@ -294,8 +294,8 @@ class DuplexSocket:
 
     def _poll(self) -> bool:
         """Wait briefly. Returns whether the socket became writable or received data."""
-        # Check each time whether more requests may be buffered, because other clients may have
-        # freed memory.
+        # Ask again on every poll whether there is room to buffer requests, because other clients
+        # may have freed memory.
         receives = self._may_buffer_more()
         poll = select.poll()
         poll.register(self._sock, select.POLLOUT | (select.POLLIN if receives else 0))
@@ -317,7 +317,10 @@ class DuplexSocket:
         return not self._has_ended and can_buffer and self._may_receive()
 
     def _receive(self) -> bool:
-        """Buffer one read. Returns False if there is no data, or only part of a TLS record."""
+        """Read from the socket once, and buffer the data.
+
+        Returns False if there is no data, or only part of a TLS record.
+        """
         try:
             data = SocketReader(CHUNK_BYTES).receive(self._sock)
         except BlockingIOError:
@@ -328,7 +331,7 @@ class DuplexSocket:
         return True
 
     def close(self) -> None:
-        """Discard the buffered requests."""
+        """Discard the requests that were read ahead while a reply was being sent."""
         # Break the reference cycle, so that the memory is freed together with the connection.
         self._may_receive = lambda: False
         while self._received:
@@ -367,12 +370,12 @@ class OutputBuffer:
         # items queued so far, and how many of those were sent
         self._added_count = self._sent_count = 0
         self._sent_s = 0.0  # when ``output-drain`` last sent a chunk
-        # A thread in ``send`` waits until ``_sent_count`` reaches this number, which means that its
-        # replies have been sent.
+        # The number of queued items up to and including the replies that ``send`` is waiting for.
+        # ``send`` returns once ``_sent_count`` has reached it.
         self._awaited_count = 0
         self._over_soft_limit_since_s: float | None = None
         self._is_closed = self._was_reset = False
-        # Called by ``output-drain`` when the buffer has drained. It must not block.
+        # The sending thread calls this once everything queued has been sent. It must not block.
         self.on_empty: Callable[[], None] = lambda: None
 
     def push(self, message: bytes) -> None:
@@ -417,11 +420,13 @@ class OutputBuffer:
         while_waiting: Callable[[], None] = lambda: None,
         stall_s: float = math.inf,
     ) -> None:
-        """Send replies after everything queued, and wait until they are sent. Raises OSError.
+        """Queue replies, and wait until they are sent. Raises OSError if they can't be.
 
-        If a push that was queued behind the replies fails, this does not raise, because the client
-        may have read the replies. ``while_waiting`` is called periodically during a slow send, and
-        must not block. A client that accepts no chunk for ``stall_s`` is disconnected.
+        A failure to send a later push message does not raise, because the client may have read the
+        replies.
+
+        ``while_waiting`` is called periodically during a slow send, and must not block. A client
+        that reads nothing for ``stall_s`` is disconnected.
         """
         with self._lock:
             self._add_locked(replies)
@@ -445,8 +450,8 @@ class OutputBuffer:
         """
         with self._lock:
             while self._waiting and not sleep_unless_disconnected(self._sock, 0):
-                # The client has disconnected, so the sending thread is about to get an error. Wait
-                # for it, because that error may be the reset.
+                # The client has disconnected, so the send in progress is about to fail. Wait to see
+                # whether it fails with ConnectionResetError.
                 self._progress.wait()
             return self._was_reset
 
@@ -480,8 +485,8 @@ class OutputBuffer:
             return
         if not self._waiting:
             try:
-                # Try to send a short message at once. Just queue a long one: after a partial send
-                # its rest would be copied, once for each slow subscriber.
+                # Try to send a short message at once. Don't try with a long one: slicing off the
+                # unsent part would make a large copy for each slow subscriber.
                 if isinstance(data, bytes) and len(data) <= CHUNK_BYTES:
                     sent_bytes = send_nonblocking(self._sock, data)
                     self._replies.traffic.sent.record(sent_bytes)
@@ -515,9 +520,9 @@ class OutputBuffer:
     def _send_backlog(self) -> None:
         while True:
             with self._lock:
-                # If a thread is waiting in ``send``, take the queue only up to that thread's
-                # replies. Later push messages wait for the next iteration. If both were sent
-                # together and the pushes failed, the replies would be reported as failed too.
+                # If ``send`` is waiting for some replies, send nothing beyond them in this
+                # iteration. Otherwise a failure on a later push message would make ``send`` report
+                # its replies as failed.
                 count = self._awaited_count - self._sent_count
                 waiting = tuple(islice(self._waiting, count if count > 0 else None))
             try:

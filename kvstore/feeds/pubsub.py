@@ -33,8 +33,8 @@ from kvstore.protocol.resp import encode_push
 
 NAMES_BYTES_MAX: Final = 32 << 20  # the limit for one client's channel names and patterns together
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
-# Deferred messages are flushed at this size, so that a socket can accept the whole push without
-# blocking.
+# Buffered Pub/Sub messages are sent as soon as they exceed this size. A larger batch might not fit
+# into a socket's send buffer.
 DEFERRED_BYTES_MAX: Final = 16 * 1024
 
 
@@ -95,18 +95,18 @@ class PubSub:
         self.event_names: set[Subscription] = set()
         # Clients that were told to move to another node, and get no more messages here.
         self._detached: set[Subscriber] = set()
-        # The messages that wait for the next flush, in order. Consecutive messages for the same
-        # subscribers form one group. A group refers to the live set of subscribers, so it must be
-        # flushed before any subscription changes.
+        # The unsent messages, in order, as (subscribers, messages) pairs. The sets of subscribers
+        # are not copies, so flush this list before any subscription changes.
         self._deferred: list[tuple[Listeners, list[Sequence[bytes]]]] = []
         self._deferred_bytes = 0
 
     def subscribe(
         self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes]
     ) -> None:
-        """Subscribe to the names, confirming each with a push.
+        """Subscribe to these channels or patterns, and send the client a confirmation of each.
 
-        Raises TooLargeError if a pattern is too long or the client has too many names.
+        Raises TooLargeError if a pattern is too long, or the client's subscriptions exceed
+        NAMES_BYTES_MAX.
         """
         # Compiling a pattern may take 0.1 s, so do it outside the lock.
         compiled = {name: compile_glob(name) for name in names if kind is SubscriptionKind.PATTERN}
@@ -217,9 +217,9 @@ class PubSub:
     ) -> int:
         """Send a message to the local subscribers, and return their number.
 
-        ``forward`` is a callback that sends the message to other nodes, or buffers it for
-        subscribers that change nodes. It runs under the lock, so it sees messages in the same order
-        as local subscribers. With ``defer``, sending may be put off until ``flush``.
+        ``forward`` lets the caller pass the message on, for example to other nodes. It is called
+        under the lock, so it sees messages in the same order as local subscribers. With ``defer``,
+        sending may be put off until ``flush``.
         """
         if not self.has_subscribers and forward is None:
             return 0
@@ -292,11 +292,12 @@ class PubSub:
     def detach(
         self, subscriber: Subscriber, last_push: Callable[[Sequence[Subscription]], bytes]
     ) -> bool:
-        """Send a subscriber one last push, and no messages after it.
+        """Send a subscriber a final message, and stop delivering Pub/Sub messages to it.
 
-        ``last_push`` builds the push from the client's subscriptions, with the lock held. If it
-        returns b"", nothing changes and the result is False. A detached client still counts as
-        subscribed, so its commands get the same replies as before.
+        ``last_push`` builds that message from the client's subscriptions, with the lock held. If it
+        returns b"", nothing changes and the result is False.
+
+        The subscriptions are not removed, so the client stays in subscribed mode.
         """
         with self._lock:
             own = self._names.get(subscriber, {})
@@ -316,9 +317,10 @@ class PubSub:
     ) -> None:
         """Restore the subscriptions of a client that has moved here from a stopping node.
 
-        ``missed`` returns the messages published since the client left, and is called with the lock
-        held. The client gets ``confirmation``, and then those of the messages that match its
-        subscriptions. If ``missed`` raises, or this method raises TooLargeError, nothing changes.
+        The client first gets the reply ``confirmation``. It then gets each message from
+        ``missed()`` that matches a subscription. ``missed`` is called with the lock held.
+
+        Nothing changes if ``missed`` raises, or if this method raises TooLargeError.
         """
         _check_names_size(sum(len(name) + NAME_OVERHEAD_BYTES for _, name in subscriptions[1:]))
         patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)

@@ -26,7 +26,7 @@ class RecentChanges:
     """The changes after revision ``begin``, up to ``end``."""
 
     def __init__(self, revision: int, bytes_max: int) -> None:
-        self.bytes_max = bytes_max  # a new value applies from the next change
+        self.bytes_max = bytes_max  # may be changed; the next ``add`` enforces the new limit
         # Three parallel lists, oldest first. ``_items[i]`` holds one or more writes,
         # ``_revisions[i]`` is the revision of the last of them, and ``_sizes[i]`` is their size.
         self._revisions: list[int] = []
@@ -42,7 +42,7 @@ class RecentChanges:
             column.clear()
 
     def add(self, revision: int, item: Item, size_bytes: int) -> None:
-        """Append the changes of one write, or of several SETs."""
+        """Append an item: the changes of one write, or the raw bytes of pipelined SETs."""
         self._revisions.append(revision)
         self._sizes.append(size_bytes)
         self._items.append(item)
@@ -66,17 +66,20 @@ class RecentChanges:
         del self._revisions[:count], self._sizes[:count], self._items[:count]
 
     def after(self, revision: int, count_max: int) -> Sequence[tuple[int, Item]]:
-        """Return up to ``count_max`` items after ``revision``, which must not precede ``begin``."""
+        """Return up to ``count_max`` items that are newer than ``revision``.
+
+        Requires ``revision >= self.begin``, because older items have been dropped.
+        """
         at = bisect_right(self._revisions, revision)
         end = at + count_max
         return [*zip(self._revisions[at:end], self._items[at:end], strict=True)]
 
 
 def iter_changes_by_revision(revision: int, item: Item) -> Iterator[tuple[int, Sequence[Change]]]:
-    """Yield (revision, changes) for each write in ``item``, a record of ``RecentChanges``.
+    """Yield (revision, changes) for each write in one item of the ``RecentChanges`` history.
 
-    A tuple is a single write. A ``bytes`` object holds SET commands with consecutive revisions, and
-    the argument ``revision`` belongs to the last SET.
+    ``item`` is either a tuple with the changes of one write, or the raw bytes of several SETs.
+    ``revision`` is the revision of the item's last write.
     """
     if isinstance(item, tuple):
         yield revision, item

@@ -17,8 +17,8 @@ from kvstore.protocol.glob_patterns import Matcher
 W = TypeVar("W")
 
 _SPECIAL: Final = re.compile(rb"[*?\[\\]")
-# Prefixes are cut to this length, because each distinct length costs a lookup for every written
-# key.
+# Patterns are indexed by their literal prefix, such as ``user:`` for ``user:*``. It is cut to this
+# length, because each distinct prefix length costs a lookup for every written key.
 PREFIX_BYTES_MAX: Final = 64
 
 
@@ -32,8 +32,8 @@ class WatchIndex(Generic[W]):
     """The watchers of one database."""
 
     def __init__(self) -> None:
-        # Maps prefix length to prefix to pattern to its watchers. Invariant: no inner dict is
-        # empty.
+        # ``_by_prefix[len(prefix)][prefix][pattern]`` holds the watchers of a pattern that starts
+        # with the literal ``prefix``. No inner dict is empty.
         self._by_prefix: dict[int, dict[bytes, dict[bytes, dict[W, None]]]] = {}
         self._exact: dict[bytes, dict[W, None]] = {}
         self._matchers: dict[bytes, Matcher] = {}

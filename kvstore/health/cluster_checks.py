@@ -1,11 +1,12 @@
 """A cluster's health as a tool such as ``kv-cluster status`` sees it, after asking every node.
 
-The primary of the highest term says who belongs to the cluster and who votes. Each voter says which
-other nodes it can reach. The tool itself judges which nodes answer and whether the cluster serves,
-because it has asked them all. All other problems are taken from the nodes' own reports.
+The list of members and voters comes from the primary with the highest term. Each voter reports
+which other nodes it can reach. The tool itself judges which nodes answer and whether the cluster
+serves, because it has asked them all. All other problems are taken from the nodes' own reports.
 
-Rule: a node is reported as down only if neither the tool nor any other node can reach it. But the
-number of failures that the cluster tolerates counts only the nodes that have answered the tool.
+Rule 1: a node is reported as down only if neither the tool nor any other node can reach it.
+
+Rule 2: only nodes that have answered the tool count toward the number of tolerated failures.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from raft.util.aliases import alias_members
 _NO_MAJORITY: Final = "no majority of the voters follows a primary"
 _NO_PRIMARY: Final = "no primary is elected"
 _NOT_JOINED: Final = "no node that answers has joined a cluster yet"
-# A voter with one of these can't take part in a commit.
+# The problems that keep a voter from taking part in a commit.
 _UNABLE: Final = (Code.CANT_CATCH_UP, Code.LOST_ENTRIES, Code.HALTED, Code.DISK_STUCK)
 _DISK_SPACE: Final = (Code.DISK_FULL, Code.DISK_STUCK)
 
@@ -50,8 +51,8 @@ class ClusterStatus:
     cluster_id: str | None
     nodes: tuple[NodeReport, ...]
     members: tuple[MemberReport, ...]  # the members that the primary lists; empty without a primary
-    # The texts of those ``problems`` that name specific nodes, and are warnings or critical.
-    # ``with_flaws`` sets it.
+    # The text of each warning or critical problem that concerns particular nodes. ``with_flaws``
+    # fills this in.
     flaws: tuple[str, ...] = ()
     # If another cluster has answered at this cluster's ports, a sentence that says which one; else
     # "".
@@ -149,8 +150,8 @@ class ClusterStatus:
     def empty_nodes(self) -> list[str]:
         """The names of the members that have an empty data directory and can't rejoin.
 
-        Only a primary could add such a member again. So members are listed only while the cluster
-        has lost its majority.
+        The list is empty unless the cluster has lost its majority, because otherwise a primary can
+        add them again.
         """
         missed = {name for node in self.nodes if node.cluster_id for name in node.unreachable}
         unjoined = (
@@ -248,10 +249,9 @@ class ClusterStatus:
         )
 
     def with_flaws(self, committed: int) -> ClusterStatus:
-        """Return a copy of this status with ``problems`` and ``flaws`` filled in.
+        """Return a copy of this status with the fields ``problems`` and ``flaws`` filled in.
 
-        ``flaws`` has the texts of the warnings and critical problems that name specific nodes. A
-        node that has not applied the log up to the index ``committed`` is reported as lagging.
+        A node is reported as lagging if it has not applied the log up to the index ``committed``.
         """
         problems = merge(_reports(self, committed))
         flaws = tuple(each.text for each in problems if each.degrades and each.nodes)
@@ -282,8 +282,8 @@ def outage(status: ClusterStatus) -> Problem:
     text = _NO_MAJORITY
     if status.primary and not status.node(status.primary).serving:
         text = f"{status.primary} is primary, but can't serve now"
-    # The advice that comes with NO_MAJORITY is disaster recovery. So use a milder code while a
-    # majority may still be alive.
+    # NO_MAJORITY tells the operator to start disaster recovery. While a majority may still be
+    # alive, report NOT_SERVING instead.
     if not status.has_lost_majority:
         return Problem.of(Code.NOT_SERVING, text)
     if empty := status.empty_nodes:
@@ -336,9 +336,9 @@ def able_voters(status: ClusterStatus) -> frozenset[str]:
         for node in status.nodes
         for each in observed_problems(node)
         for name in each.nodes
-        # A voter is excluded for CATCHING_UP only if another node reports that about it, as the
-        # primary does for a follower that lacks entries. If a voter reports it about itself, it may
-        # only be slow to apply entries, and can still acknowledge them.
+        # CATCHING_UP disqualifies a voter only if another node reports it, which means that the
+        # voter lacks entries. A voter that reports it about itself may just be slow to apply
+        # entries, and can still acknowledge them.
         if each.code in _UNABLE or (each.code == Code.CATCHING_UP and name != node.node_id)
     }
 
@@ -350,7 +350,8 @@ def long_step(status: ClusterStatus, node: NodeReport) -> StepProgress | None:
     """
     if node.loading is not None:
         return StepProgress(Step.LOADING, node.loading)
-    # A node that is only preparing a copy of its data for someone else keeps serving meanwhile.
+    # PREPARING does not count: a node keeps serving while it copies its data for a backup or for
+    # another node.
     if node.progress and node.progress.step != Step.PREPARING:
         return node.progress
     if node.installing is None or not (node.alive or node.overloaded or node.heard_by):
@@ -365,10 +366,10 @@ def long_step(status: ClusterStatus, node: NodeReport) -> StepProgress | None:
 
 
 def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Iterable[Problem]]]:
-    """Yield (who found them, problems) pairs for ``merge``.
+    """Yield (reporter, problems) pairs for ``merge``.
 
-    The first pair has the problems that this status check has found itself, under the name "". Then
-    come the problems that each node reports, under that node's name.
+    The reporter is a node's name. In the first pair it is "", for the problems that this module has
+    found itself.
     """
     found = [
         replace(each, cure=NOBODY_HEARS_CURE) if each.code == Code.NODE_DOWN else each
@@ -403,10 +404,10 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
 
 
 def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:
-    """Whether the status check, which has asked all nodes, knows better than ``observer``.
+    """Whether ``problem`` is one that a single node, ``observer``, can't judge reliably.
 
-    If so, the node's report of ``problem`` counts only if the status check has found the same
-    problem. The report then contributes just the time at which the problem began.
+    Such a problem is shown only if this module has found it too, by asking all nodes. The
+    observer's report then supplies just the time at which the problem began.
     """
     is_membership = problem.code in (Code.NODE_DOWN, Code.LEARNER_AWAY, Code.OLD_VERSION)
     is_from_non_member = observer.problem is not None and problem.nodes != (observer.node_id,)
@@ -437,9 +438,9 @@ def _unready_nodes(
         for (first, second), why in status.cut_links.items()
         if node_ids is None or first in node_ids or second in node_ids
     ]
-    # No problem was found so far, yet fewer voters can acknowledge writes than the cluster has.
-    # Usually the primary just has not reached them all yet, so report CATCHING_UP. But don't if a
-    # disk is full, because CATCHING_UP suggests that waiting will help.
+    # Some voter can't acknowledge writes, and no problem found so far explains why. Usually the
+    # primary just has not contacted it yet, so report CATCHING_UP. Don't if a disk is full, because
+    # CATCHING_UP suggests that waiting will help.
     is_full = any(p.code in _DISK_SPACE for n in rows for p in observed_problems(n))
     is_short = status.failures_tolerated < (status.voters - 1) // 2
     if is_short and not found and node_ids is None and not is_full:
@@ -533,9 +534,9 @@ def summarize(
         rows.append(node)
     majority = voters // 2 + 1
     tolerated = following - majority
-    # Take the lowest number of tolerated failures that any node reports: the primary knows which
-    # nodes have lost their data, and each voter knows which of its links are cut. Skip a voter that
-    # has not heard of a membership change yet, because it counts the wrong members.
+    # Each node reports how many failures the cluster tolerates. Take the lowest number, because a
+    # node may know of a fault that we can't see, such as a cut link. Ignore nodes whose count of
+    # voters is out of date.
     views = [primary] if primary else []
     views += [node for node in rows if node.follows and node.voters == voters]
     tolerated = min([tolerated, *(node.tolerates for node in views if node.tolerates is not None)])
@@ -550,7 +551,7 @@ def summarize(
 
 
 def _with_hearsay(node: NodeReport, nodes: Sequence[NodeReport]) -> NodeReport:
-    """Complete the report of a node that has not answered with what other nodes know of it."""
+    """If ``node`` has not answered, add to its report what the other nodes know about it."""
     has_no_process = node.managed and not node.alive
     if node.role or node.locked or node.loading is not None or has_no_process:
         return node
@@ -569,9 +570,9 @@ def _hears(observer: NodeReport, node: NodeReport, nodes: Sequence[NodeReport]) 
     """Whether ``observer`` is a serving member that has a working link to ``node``."""
     if not (observer.cluster_id and observer.serving) or node.node_id not in observer.links_up:
         return False
-    # A link between two secondaries is weak evidence. They send each other nothing while the
-    # cluster is idle, so the link stays up even if ``node`` is frozen. So ignore the link if we
-    # have a primary's report instead, or if ``node`` hung when we connected to it.
+    # An open link between two secondaries does not prove that ``node`` is alive. Idle secondaries
+    # send each other nothing, so the link stays up even if ``node`` is frozen. Ignore the link if a
+    # primary has answered us, or if ``node`` hung when we connected to it.
     are_secondaries = node.node_id != observer.primary and observer.role != "PRIMARY"
     if are_secondaries and (node.overloaded or any(each.role == "PRIMARY" for each in nodes)):
         return False
@@ -589,7 +590,7 @@ def _is_voter(node: NodeReport, members: Sequence[MemberReport]) -> bool:
 def _with_membership_problem(
     node: NodeReport, primary: NodeReport, members: Sequence[MemberReport]
 ) -> NodeReport:
-    """Return the node's report, with ``problem`` set if it is not in the primary's cluster."""
+    """Return ``node``, with ``problem`` set if the node was removed or is in another cluster."""
     if node.cluster_id != primary.cluster_id:
         return replace(node, problem=f"belongs to another cluster, {node.cluster_id}")
     if members and all(member.member_id != node.member_id for member in members):

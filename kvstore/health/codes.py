@@ -1,15 +1,15 @@
-"""Problem codes, each with its severity, summary and cure. ``kv-cluster manual CODE`` prints them.
+"""Problem codes, each with its severity, summary and *cure*: the advice for the operator.
 
 Rule 1: a released code keeps its name and meaning, because alerts and scripts select by it.
 Rule 2: the codes are declared in order of seriousness. Of several problems, the one whose code
 comes first goes into the one-line summary of the cluster's health.
-Rule 3: no cure of a code advises to start or kill a node that does not answer. A node can't tell
-whether its peer is dead, or only the link to it is cut.
+Rule 3: a node can't tell whether a silent peer is dead, or only the link to it is cut. So a code's
+cure must never tell the operator to start or kill that peer.
 
-To add a code, declare it here, as critical if it keeps clients from being served. Report it with
-``set_alarm`` or in ``node_checks.py``, or in ``cluster_checks.py`` if it takes the reports of
-several nodes. Then add an incident to ``tests/kvstore/health/test_matrix.py`` that provokes the
-problem and applies its cure.
+``kv-cluster manual CODE`` prints a code's texts. To add a code, declare it here, as critical if it
+keeps clients from being served. Report it with ``set_alarm`` or in ``node_checks.py``, or in
+``cluster_checks.py`` if it takes the reports of several nodes. Then add an incident to
+``tests/kvstore/health/test_matrix.py`` that provokes the problem and applies its cure.
 """
 
 from __future__ import annotations
@@ -187,8 +187,8 @@ class Code(StrEnum):
     # fmt: on
 
 
-# The advice to show for NODE_DOWN instead of the usual one, if no other node can reach the node
-# either. Without that check, the fault might lie with the machine that runs ``kv-cluster``.
+# Replaces the usual advice for NODE_DOWN when neither ``kv-cluster`` nor any other node can reach
+# the node. If only ``kv-cluster`` could not, the fault might lie with its own machine.
 NOBODY_HEARS_CURE: Final = (
     "No other node reports contact with it. Read its log (`journalctl -u kv-store`, its "
     "container's log, or data/NAME.log): if the node has stopped, start it, or rebuild it if its "

@@ -1,9 +1,9 @@
 """*Long steps*: a node's tasks that take longer the more data it has, such as loading its keys.
 
-This module names the steps, and words their progress for people. A node reports its current step in
-the field ``progress`` of STATUS. ``kvstore/health/cluster_checks.py`` adds the steps that only
-other nodes can see, and ``kvstore/manager/deadline.py`` extends the manager's timeouts while a step
-makes progress.
+This module names the steps, and formats their progress as text. A node reports its current step in
+the field ``progress`` of STATUS. Only the primary reports that a node is receiving a snapshot, and
+``kvstore/health/cluster_checks.py`` turns that into a step. ``kvstore/manager/deadline.py`` extends
+the manager's timeouts while a step makes progress.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ STALLED_S: Final = 300.0
 
 
 class Step(StrEnum):
-    """The names of a node's lengthy tasks. A newer node may report names that are not listed."""
+    """A slow task that a node can be busy with. A newer node may report tasks not listed here."""
 
     PREPARING = "preparing"  # The node copies its saved state, for another node or a backup.
     CHECKING = "checking"  # The node verifies a snapshot that it has received.

@@ -40,7 +40,8 @@ class ClientLoad(NamedTuple):
 
     connected: int = 0
     limit: int = 1
-    # A client was refused in the last seconds, perhaps for lack of threads.
+    # True if the node has just refused a connection, for example because it could not start a
+    # thread.
     has_refused: bool = False
     # The host with the most connections, and their number. It is set only when the node is near its
     # client limit, or has refused clients.
@@ -60,20 +61,20 @@ class BackupAge(NamedTuple):
 
     every_s: float
     age_s: float  # the age of the last good backup; the node's uptime if there is none
-    duty_s: float  # how long this node has been in charge of the cluster's backups
+    duty_s: float  # how long this node has been the one that makes the scheduled backups
 
 
 class NodeFacts(NamedTuple):
     """The inputs of ``node_problems``: a node's measurements and settings at one moment."""
 
     status: NodeStatus
-    # The results of checks that need I/O and so run elsewhere: a text by problem code, "" if all is
-    # well.
+    # Maps a problem code to its message, or to "" if all is well. These problems take I/O to
+    # detect, so other modules check for them.
     alarms: Mapping[Code, str] = {}
     heartbeat_s: float = 2.0
-    data_bytes: int = 0  # the memory used by the data that eviction can't free
+    data_bytes: int = 0  # the size of the unevictable data
     data_bytes_max: int = 0  # 0: no limit
-    # Whether the memory limit was exceeded in the last seconds, and no key can be evicted.
+    # True if memory was full within the last two seconds, and the node has no key to evict.
     was_memory_full: bool = False
     clients: ClientLoad = ClientLoad()
     pause: ActivePause | None = None
@@ -112,10 +113,10 @@ def node_problems(facts: NodeFacts) -> list[Problem]:
 
 
 def trouble_text(problems: Iterable[Problem]) -> str:
-    """Join the problems' texts into the ``trouble`` field of the STATUS reply.
+    """Join the problems' texts into one string, for the STATUS reply's field ``trouble``.
 
-    Programs that read that field do not expect it to mention members that are down or catching up,
-    so those problems are omitted.
+    Members that are down or catching up are left out, for compatibility with programs that read the
+    field.
     """
     left_out = Code.NODE_DOWN, Code.CATCHING_UP
     texts = (each.text for each in problems if each.degrades and each.code not in left_out)
@@ -207,9 +208,9 @@ def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem.of(Code.CANT_CATCH_UP, f"{name} can't keep up with the log", name)
     for each in status.members:
         name = each.member.node_id
-        # A new primary takes a member to be behind until the member first answers. The primary
-        # contacts all members right after its election, so a live member answers within moments.
-        # That is why the first answer gets a shorter timeout.
+        # ``is_unheard`` means that the member has not answered this primary yet. A new primary
+        # contacts all members at once, so a live member answers within moments. The timeout is
+        # therefore shorter in that case.
         is_unheard = each.is_behind and not each.match_index
         is_silent = (each.silent_s or 0) > (FIRST_ANSWER_S if is_unheard else heartbeat_s + LATE_S)
         is_missed = _is_gone(each) or (each.link and is_silent and each.snapshot is None)
@@ -234,7 +235,7 @@ def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def loading_text(share: float) -> str:
-    """Return the text that follows the name of a node that has loaded this share of its keys."""
+    """Describe a starting node's progress, without its name. ``share`` is the fraction loaded."""
     return progress_text(StepProgress(Step.LOADING, share)) if share else "is starting"
 
 

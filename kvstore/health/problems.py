@@ -129,11 +129,10 @@ def merge(reports: Iterable[tuple[str, Iterable[Problem]]]) -> tuple[Problem, ..
 
 
 def beside_a_majority(problem: Problem) -> Problem:
-    """Turn a node's NO_MAJORITY into NOT_SERVING. Return any other problem unchanged.
+    """Downgrade the problem NO_MAJORITY to NOT_SERVING. Return any other problem unchanged.
 
-    A node that is cut off reports NO_MAJORITY, although the other nodes may still have a majority.
-    Call this in that case, because the advice for NO_MAJORITY would send the operator to disaster
-    recovery.
+    Use this when the cluster may still have a majority, and the reporting node is merely cut off
+    from it. NO_MAJORITY would wrongly tell the operator to start disaster recovery.
     """
     if problem.code != Code.NO_MAJORITY:
         return problem

@@ -1,6 +1,7 @@
-"""What a tool knows about each node and member, mostly from their replies to CLUSTER.
+"""What ``kv-cluster`` knows about each node and member.
 
-CLUSTER without arguments is this store's STATUS command with the list of members added.
+Most of it comes from each node's reply to CLUSTER without arguments. That reply has the node's
+status and the list of members.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ class NodeReport:
     cpu_percent: float | None = None
     uptime_seconds: float | None = None
     voter: bool | None = None  # whether the primary lists it as a voter; None without a primary
-    follows: bool = False  # the node is the primary, or a voter in contact with the primary
+    # True for the primary itself, and for a voter that is in contact with the primary.
+    follows: bool = False
     learner: bool = False  # the node is a permanent learner, which never becomes a voter
     removed: bool = False  # the node was removed from the cluster
     tolerates: int | None = None  # how many more voters may fail, according to this node
@@ -83,10 +85,10 @@ class NodeReport:
     # this node.
     loading_members: Mapping[str, float] = field(default_factory=dict)
     links_up: tuple[str, ...] = ()  # the names of the members that this node is connected to
-    # If this node did not answer the status query: the name of another node that can reach it.
+    # The name of a node that is in contact with this one. Set only if this one did not answer us.
     heard_by: str | None = None
-    # A node can't restore a backup while a member of the cluster that it replaces is still running.
-    # This is that member's address, or None.
+    # A node waits with restoring a backup until all members of the old cluster have stopped. This
+    # is the address of a member that still runs, or None.
     restore_waits_for: str | None = None
     # The node has data that ``keys`` does not count yet: log entries that it has not applied, or a
     # Redis dump that it is still loading.
@@ -100,10 +102,10 @@ class NodeReport:
 
     @property
     def is_unreachable_learner(self) -> bool:
-        """Whether this is a permanent learner on another machine that gave us no status.
+        """Whether this is a remote, permanent learner that is down or refuses our login.
 
-        The learner is down, or refuses our login. Neither harms the cluster: only applications on
-        the learner's machine depend on it.
+        That does not harm the cluster, because a learner has no vote. Only the learner's own
+        clients are affected.
         """
         return self.learner and not self.managed and (self.locked or not self.alive)
 

@@ -1,11 +1,11 @@
 """Names the likely cause of slowness in one sentence, from what the nodes have measured.
 
-Rule 1: no cause is named for a healthy cluster. So each threshold is well above the latency of
-working hardware.
+Rule 1: each threshold is well above the latency of working hardware, so that nothing is blamed in a
+healthy cluster.
 
 Rule 2: a problem that stops requests is named before anything that only delays them. Among delays,
-the longest is named. A slow disk or network delays every write, so its delay is multiplied by
-LASTING_FACTOR before it is compared with one slow command or large reply.
+the longest is named. A slow disk or network delays every write, whereas a slow command or large
+reply happens once. So disk and network delays count LASTING_FACTOR times.
 
 Rule 3: an overloaded node measures its syncs and round trips as slow even if they are not. So its
 measurements are not used to blame its disk or the network.
@@ -29,8 +29,8 @@ from kvstore.text.units import format_bytes, format_duration, format_latency
 SLOW_SYNC_MS: Final = 20  # a spinning disk takes about 10 ms for a sync
 SLOW_ROUND_TRIP_MS: Final = 20
 SLOW_COMMAND_MS: Final = 100
-# A reply of at least this size is named as a cause of slowness. A smaller reply is named only if
-# its command also took SLOW_COMMAND_MS or more.
+# TOP blames slowness on a large reply from this size on. It blames a smaller reply only if the
+# command also ran for at least SLOW_COMMAND_MS.
 LARGE_REPLY_BYTES: Final = 16 << 20
 REPLY_BYTES_PER_MS: Final = 125_000  # the speed of a gigabit link, to estimate a reply's delay
 OVERLOADED_PERCENT: Final = 85
@@ -77,8 +77,9 @@ def likely_cause(evidence: Evidence) -> Cause | None:
     return None
 
 
-# A possible cause of slowness: (delay in ms, description, section of the manual with advice). A
-# delay that affects every write is multiplied by LASTING_FACTOR, so that it ranks higher.
+# A possible cause of slowness: (weight, description, section of the manual with advice). The cause
+# with the highest weight is reported. The weight is the delay in ms, times LASTING_FACTOR if every
+# write suffers it.
 _Delay = tuple[float, str, str]
 
 
@@ -103,8 +104,8 @@ def _single_delays(evidence: Evidence) -> Iterator[_Delay]:
     slow_ms = slow.amount if slow and slow.amount >= SLOW_COMMAND_MS else 0.0
     if reply is not None:
         reply_ms = reply.amount / REPLY_BYTES_PER_MS if reply.amount >= LARGE_REPLY_BYTES else 0.0
-        # The slowest command also had the largest reply. Report one cause, the reply's size, and
-        # add the command's run time to the time that sending the reply took.
+        # One command was both the slowest and the one with the largest reply. Report only the large
+        # reply, and count both delays toward it.
         if slow is not None and slow.command == reply.command:
             reply_ms, slow_ms = reply_ms + slow_ms, 0.0
         if reply_ms:

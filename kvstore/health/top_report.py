@@ -26,7 +26,7 @@ class Writes(TypedDict):
     # includes running the script.
     queue_ms: float
     disk_ms: float  # the log sync on the node that received the write
-    majority_ms: float  # the time from that log sync until the write is committed
+    majority_ms: float  # the time from the end of the local log sync until the commit
     apply_ms: float
 
 
@@ -71,7 +71,8 @@ class BusyClient(TypedDict):
     user: str
     requests: int
     percent: int  # this group's share of all requests
-    busiest_address: str  # the address of the group's busiest connection, for CLIENT KILL
+    # The address of the busiest of these connections, for use with CLIENT KILL.
+    busiest_address: str
 
 
 class ConnectionGroup(TypedDict):
@@ -126,8 +127,10 @@ class TopReport(TypedDict):
     # The members that are missing from ``nodes``, each with the reason. A witness is not listed.
     missing_nodes: dict[str, str]
     writes: Writes | None
-    commands: list[Command] | None  # needs INFO; the command with the most total time comes first
-    slow_log: list[SlowCommand] | None  # needs SLOWLOG GET; the last hour's slowest commands
+    # The commands, by total time, highest first. None unless the user may run INFO.
+    commands: list[Command] | None
+    # The last hour's slowest commands. None unless the user may run SLOWLOG GET.
+    slow_log: list[SlowCommand] | None
     clients: list[BusyClient] | None  # None unless the user may run CLIENT LIST
     hot_keys: list[HotKey]  # only the keys that the user may read
     blocked: list[BlockedClients] | None  # None unless the user may run CLIENT LIST

@@ -108,9 +108,11 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
                 raise HttpError(HTTPStatus.UNAUTHORIZED, str(error)) from None
         user = client.user
         # Guard against DNS rebinding, in which a foreign web page reaches this port under its own
-        # host name. A correct password rules that out, unless the user is ``nopass`` and accepts
-        # any. A client certificate also rules it out, because a TLS client has checked our host
-        # name. Without either, the Host header must be an IP address or localhost.
+        # host name. The Host header must therefore be an IP address or localhost, with two
+        # exceptions:
+        # - The client knows one of the user's passwords. Logging in as a ``nopass`` user does not
+        #   count.
+        # - The client has a certificate. It then uses TLS, and has verified our host name.
         is_verified = client.socket.has_certificate or (
             login is not None and user is not None and user.has_password(login[1])
         )

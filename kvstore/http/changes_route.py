@@ -42,9 +42,9 @@ def handle(request: BaseHttpHandler, query: str) -> None:
 
 
 def _parse_query(client: Client, query: str, last_id: str) -> tuple[list[bytes], int | None]:
-    """Return the key patterns, and the revision after which to send changes (None for now).
+    """Return the key patterns, and the revision after which to send changes.
 
-    Raises HttpError.
+    A revision of None means that only future changes are wanted. Raises HttpError.
     """
     try:
         fields = parse_qs(

@@ -82,8 +82,8 @@ class HttpServer(LimitedTCPServer):
     def slots_max(self) -> int:
         """The most connections that this port may have at a time.
 
-        Each connection that counts as a Redis client, such as a ``/changes`` stream, raises the
-        limit by one. So such connections can't take the slots that health checks need.
+        Connections that count as Redis clients, such as ``/changes`` streams, come on top of the
+        base limit. So they can't crowd out health checks.
         """
         return super().slots_max + len(self._client_slots)
 
@@ -102,9 +102,9 @@ class HttpServer(LimitedTCPServer):
     def close_request(self, request: object) -> None:
         """Release the connection's slot and its client registration."""
         slot = self._slots.get(request)
-        # Close the connection first, and only then remove it from ``_client_slots``. That removal
-        # lowers the connection limit by one, so in the other order the server could briefly be over
-        # its limit.
+        # Close the connection before removing it from ``_client_slots``. The connection limit,
+        # ``slots_max``, includes the size of that set. In the other order, the server could briefly
+        # be over its limit.
         super().close_request(request)
         if slot is not None and slot in self._client_slots:
             assert self.service is not None

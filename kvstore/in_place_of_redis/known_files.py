@@ -1,8 +1,9 @@
-"""A node's record of the Redis data files (dumps and AOF) that it has written, loaded or ignored.
+"""A node's record of the Redis data files (RDB and AOF) that it has seen.
 
-The record lets a node tell its own ``dump.rdb`` from one that a Redis or an operator has put in its
-place. It is the file ``redis-files.json`` in the data directory. A file is identified by its name
-and its content, so the record stays valid if a volume is copied or mounted elsewhere.
+The node writes ``dump.rdb`` itself, but a Redis or an operator may replace that file. The record
+lets the node notice this. It is stored as ``redis-files.json`` in the data directory. A file is
+identified by its name and its content, so the record stays valid if a volume is copied or mounted
+elsewhere.
 
 ``kvstore/in_place_of_redis/redis_data.py`` uses the record at each start, and ``rdb_saves.py``
 during a save.
@@ -27,7 +28,7 @@ class Origin(StrEnum):
     """Whether this node has written a Redis data file, loaded it, or neither."""
 
     SAVED = "saved"  # the node wrote the file, and may overwrite it
-    ORIGINAL = "seen"  # Redis left the file, and the node found it at its first start
+    ORIGINAL = "seen"  # the file was already there at the node's first start
     IGNORED = "ignored"  # the node has not loaded the file, and warns of that at each start
     NEW = "new"  # the node has not seen the file before
 
@@ -43,9 +44,10 @@ class KnownFile(NamedTuple):
 
     @property
     def is_sent_copy(self) -> bool:
-        """Whether this is a dump that the node has sent to a client (``redis-cli --rdb``).
+        """Whether this describes a dump that a client has downloaded (``redis-cli --rdb``).
 
-        The node can't know when the client wrote its file, so ``modified_ns`` is 0 for such a dump.
+        Such a dump is recorded with ``modified_ns`` 0, because we don't know when the client wrote
+        it to disk.
         """
         return not self.modified_ns and self.origin is Origin.SAVED
 
@@ -95,9 +97,9 @@ class KnownFiles:
         return [each for each in self.files if each.is_sent_copy and each.digest in digests]
 
     def without_sent_copies(self, but: Iterable[KnownFile]) -> list[KnownFile]:
-        """Return the known files, leaving out the dumps that were sent to clients.
+        """Return all recorded files, except dumps downloaded with ``redis-cli --rdb``.
 
-        A sent dump is still included if it is identical to one of the files in ``but``.
+        A downloaded dump is included after all if it matches a file in ``but``.
         """
         return [*(e for e in self.files if not e.is_sent_copy), *self.sent_copies_among(but)]
 

@@ -4,10 +4,13 @@ The node does not need this file for durability, because its log has every write
 only at its first start. Each save writes a new file, which replaces the old one once it is complete
 and synced. After a failure, the old file and LASTSAVE are unchanged.
 
-Rule: a save overwrites ``dump.rdb`` only if this node has saved that file, or if the file is an
-incomplete copy of this node's dump. Any other dump is kept under a new name. If ``redis-cli --rdb``
-has fetched the dump from this node, that name is ``dump.rdb.fetched``, and an older file of that
-name is overwritten.
+Rule: what a save does with an existing ``dump.rdb`` depends on where that file came from.
+
+- A dump that this node has saved is overwritten. So is the truncated file that an aborted
+  ``redis-cli --rdb`` leaves.
+- A dump that ``redis-cli --rdb`` has downloaded from this node is kept as ``dump.rdb.fetched``. It
+  replaces any older file of that name.
+- Any other dump is kept under a new name.
 """
 
 from __future__ import annotations
@@ -67,10 +70,9 @@ class RdbSaver:
         self._began_s: float | None = None  # when the running save began; None if none is running
         self._tried_s = -RETRY_S
         self._has_caught_up = has_caught_up
-        # The store's revision, a counter of writes, at the last dump. ``unsaved_changes`` counts
-        # from here. Until the first dump, this is the revision at which the node caught up after
-        # its start. It can't start at 0, because a new cluster's revision starts at a huge number
-        # taken from the Unix time.
+        # The store's revision (its write counter) at the last dump, from which ``unsaved_changes``
+        # counts. It is first set once the node has caught up with the log. 0 would not do as a
+        # start, because even a new cluster's revision is a huge number.
         self._revision: int | None = None
         # The Unix time of the last save. Before the first save it is the node's start time, as in
         # Redis.
@@ -93,8 +95,9 @@ class RdbSaver:
         """The number of changes since the last save."""
         store = self._machine.store
         if self._revision is None and self._has_caught_up():
-            # The node has just caught up, so count changes from here on. Clients may have written
-            # already, so begin with one change for each key that is not yet in the state file.
+            # The node has just caught up with the log, so start counting unsaved changes now.
+            # Clients may have written already. To estimate how much, count the keys that are not
+            # yet flushed to the state file.
             self._revision = store.revision - min(store.dirty_count, len(store))
         return 0 if self._revision is None else store.revision - self._revision
 
@@ -125,9 +128,9 @@ class RdbSaver:
 
     def save_at_shutdown(self) -> None:
         """Write a final dump if ``save`` points are set, as Redis does. Only log a failure."""
-        # A start ignores a ``dump.rdb`` that it recognizes as one that this node has sent to a
-        # client. But if someone copies that dump here while the node is stopped, they want to
-        # restore it. So forget the dump that was sent last.
+        # Forget the dump that a client last downloaded. If someone copies it to ``dump.rdb`` while
+        # the node is stopped, they want to restore it. The next start must not take it for the
+        # node's own file and silently ignore it.
         self.record_sent_copy(None)
         if not self.points:
             return
@@ -141,11 +144,13 @@ class RdbSaver:
             self.save()
 
     def record_sent_copy(self, copy: Path | None) -> None:
-        """Remember the checksum of ``copy``, a dump that is about to be sent to a client.
+        """Remember the checksum of ``copy``, a dump that a client is about to download.
 
-        A backup job may write the dump to this node's ``dump.rdb``. The checksum keeps the node
-        from mistaking that file for one that Redis has written. The dump that was sent before is
-        forgotten, unless it is now ``dump.rdb``. With ``copy=None``, this only forgets.
+        The client may save it as this node's ``dump.rdb``, and the node must not mistake it for a
+        file that Redis has written.
+
+        Earlier downloads are forgotten, except one that is now ``dump.rdb``. Pass None to forget
+        them without adding a new one.
         """
         path = self._path
         # Updating ``redis-files.json`` fails on a full disk. Ignore that, so that the client still
@@ -208,8 +213,8 @@ class RdbSaver:
     def _install(self, written: Path) -> None:
         """Move the finished file ``written`` into place as ``dump.rdb``.
 
-        ``redis-files.json`` lists the dumps that this node has written. It lists both the old and
-        the new dump until the rename is durable, so after a crash the node recognizes either.
+        A crash may leave either the old or the new dump, and the next start must not take either
+        for a foreign file. So ``redis-files.json`` lists both until the rename is durable.
         """
         path, record = self._path, KnownFiles(self._data_dir)
         draft = path.with_name(f"{path.name}.new")
@@ -223,8 +228,8 @@ class RdbSaver:
                 # Keep the old dump's permissions, because a backup job may read it as another user.
                 with suppress(OSError):
                     shutil.copymode(path, draft)
-                # The old dump is a backup that a client once fetched from this node. Someone has
-                # copied it here, perhaps to restore it, so don't overwrite it.
+                # Keep the existing ``dump.rdb`` if it was downloaded from this node with
+                # ``redis-cli --rdb``. Someone may have put it here to restore it.
                 if record.sent_copies_among([old]):
                     self._keep_as(path.with_name(f"{path.name}.fetched"))
                 elif old.origin is not Origin.SAVED and not is_aborted_copy(path):
@@ -235,8 +240,9 @@ class RdbSaver:
                 sync_directory(path.parent)
         finally:
             draft.unlink(missing_ok=True)
-        # Remove the replaced dump from ``redis-files.json``. Don't remove every entry with its
-        # name: Redis' original ``dump.rdb`` may still exist in another directory.
+        # Drop the replaced dump from ``redis-files.json``. Matching by file name is not enough,
+        # because Redis' original ``dump.rdb`` may still exist in another directory and must stay
+        # listed.
         others = (
             each
             for each in record.files
@@ -249,7 +255,9 @@ class RdbSaver:
     def _keep_as(self, kept: Path) -> None:
         kept.unlink(missing_ok=True)
         try:
-            os.link(self._path, kept)  # link, not rename, so that a dump remains after a crash
+            # Link instead of renaming, so that ``dump.rdb`` still exists if we crash before
+            # replacing it.
+            os.link(self._path, kept)
         except OSError:  # the file system has no hard links, or it is another user's file
             self._path.replace(kept)
 

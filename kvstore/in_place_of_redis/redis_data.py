@@ -107,8 +107,9 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
             _claim_store(settings, is_new=False, is_dry_run=is_dry_run)
         return False
     may_load = settings.redis.is_single_node and settings.restore_from is None
-    # A node with its own --data-dir may start although there are Redis files that it won't load. It
-    # may have been given the redis.conf of a running Redis, which still uses those files.
+    # Redis data files that the node won't load are normally an error. They are not if the node has
+    # its own --data-dir, because its redis.conf may belong to a running Redis that still uses the
+    # files.
     is_elsewhere = has_dir and files.dir != files.data_dir
     if settings.redis.is_given and found.paths and not (may_load or is_elsewhere):
         raise ConfigError(
@@ -181,9 +182,9 @@ def _claim_store(settings: Settings, *, is_new: bool, is_dry_run: bool) -> None:
 def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: bool) -> None:
     """Look for a dump or AOF that someone else has written, and update ``redis-files.json``.
 
-    The node loads such files only at its first start, so it would ignore their data. Raise
-    RedisDataError if this is a single node and Redis would have loaded the file. Otherwise log a
-    warning.
+    Redis might load such a file at a restart, but a node loads files only at its first start. A
+    single node raises RedisDataError rather than ignore a file that Redis would load. All other
+    cases only log a warning.
     """
     files, record = settings.redis_files, KnownFiles(settings.data_dir)
     paths = [*found.paths]
@@ -268,10 +269,10 @@ def _warn_of_ignored(
 
 
 def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
-    """Return advice for an operator about data files that the node has not loaded.
+    """Return advice for an operator about ``paths``, Redis data files that were not loaded.
 
-    It says first how to go on without the files, and only then how to load them, because loading
-    may discard the node's own keys.
+    The advice offers two options: continue without the files, or load them. Loading comes second,
+    because it may discard the node's own keys.
     """
     files = settings.redis_files
     if settings.redis.is_single_node:
@@ -360,7 +361,10 @@ def _read_redis_data(
 
 
 def _check_files_to_load(settings: Settings, found: FoundFiles) -> None:
-    """Raise RedisDataError if a load would fail, as far as that shows without reading the keys."""
+    """Raise RedisDataError if the files to load are unreadable, truncated or outdated.
+
+    This is a quick check that does not read the keys, so the load may still fail.
+    """
     try:
         for path in _choose_current_files(settings, found):
             path.open("rb").close()
@@ -374,9 +378,9 @@ def _check_files_to_load(settings: Settings, found: FoundFiles) -> None:
 
 
 def _choose_current_files(settings: Settings, found: FoundFiles) -> list[Path]:
-    """Return the files to load, after checking that append-only files are not outdated.
+    """Return the Redis data files to load.
 
-    Raises RedisDataError, ReplayError or OSError.
+    Raises RedisDataError if they are an outdated AOF. Also raises ReplayError or OSError.
     """
     paths = _files_to_load(settings, found)
     if found.dump not in paths and paths:
@@ -404,10 +408,9 @@ def finish_load(settings: Settings) -> None:
 
 
 def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> None:
-    """Raise RedisDataError if these append-only files may be older than a node's data.
+    """Raise RedisDataError if the AOF in ``paths`` may lack writes that a node has accepted.
 
-    A node does not write to the AOF. So once any node has loaded these files, they miss all later
-    writes.
+    Nodes never append to an AOF. So an AOF is outdated once any node has loaded it.
     """
     aof = _names(_aof_roots(settings, found))
     for store in settings.redis_files.stores_of_other_names():
@@ -496,17 +499,15 @@ class _Load:
         """Save ``store`` to the state file; return its header. Raises StateDbError or OSError."""
         rows_count, flush = store.dirty_count, store.begin_flush()
         header = StateHeader.of(flush, applied_term=1, membership=b"", membership_index=0)
-        # Save the header alone first. The first save upgrades the new state file to the current
-        # format, and then compacts it in slow, small steps. That takes no time while the file has
-        # no keys.
+        # Save once without keys. The first save to a new state file upgrades its format and
+        # compacts it, which is slow unless the file is still empty.
         state.save(header, ())
         slices = self._reported(flush.slices(nullcontext()), rows_count)
         try:
             state.save(header, slices, flush.chunks, self._on_compaction_step)
         finally:
-            # The progress callback aborts the load by raising an exception. If sqlite was the
-            # caller, it only interrupts its statement and swallows the exception. So call the
-            # callback once more, outside sqlite.
+            # The progress callback aborts the load by raising, but sqlite swallows exceptions from
+            # callbacks. So call it once more, outside sqlite, where its exception gets through.
             self._on_compaction_step()
         took_s = self._clock.now_s() - self._began_s
         log.info("loaded Redis' data keys=%d took=%.1f", header.keys, took_s)

@@ -180,7 +180,7 @@ class Replay:
             log.warning("%s", text)
 
     def _set_time(self, now_ms: int, *, unix_ms: int) -> None:
-        """Prepare the store for the next write: set its two clocks, and the write's revision."""
+        """Set the cluster time and Unix time that the next write sees, and its revision number."""
         context = self.store.context
         context.now_ms, context.clock_offset_ms = now_ms, unix_ms - now_ms
         context.next_revision = context.revision + 1
@@ -262,16 +262,16 @@ class Replay:
             raise BadRequestError("it is no command on keys")
         if name.startswith(b"X"):
             # Stream commands need the real time, because consumer groups record delivery times. But
-            # no key may expire during the load. So if the stream's TTL has already run out, set the
-            # clock to 1 ms before it did.
+            # no key may expire during the load. So first look up the keys' expiries at time 0, when
+            # none has expired. Then use the real time, capped at 1 ms before the earliest expiry.
             self._set_time(0, unix_ms=0)
             expiries_ms = map(self._keys.expiry_ms, keys_of(lookup(argv), argv))
             now_ms = min([self._now_ms, *(ms - 1 for ms in expiries_ms if ms)])
             self._set_time(now_ms, unix_ms=now_ms)
         else:
-            # No key may expire during the load. The AOF gives expiries as Unix times, so pretend
-            # that the Unix time is 0, which is before all of them. A relative TTL still counts from
-            # the real time.
+            # No key may expire during the load. With a Unix time of 0, every absolute expiry
+            # (PEXPIREAT) lies in the future. Relative TTLs (EXPIRE) use the first argument, which
+            # is the real time.
             self._set_time(self._now_ms, unix_ms=0)
         function(self._keys, argv)
 

@@ -38,7 +38,7 @@ REPAIR_TIMEOUT_S: Final = 20.0  # for each ACL SETUSER, which may have to wait f
 
 
 class RepairUnsupportedError(ManagerError):
-    """No serving node is new enough to let a tool set ACL users by proving the cluster secret."""
+    """All serving nodes are too old to accept the cluster secret as a login for setting users."""
 
 
 # ---- The manager's own login ---------------------------------------------------------------------
@@ -61,7 +61,8 @@ def login_for(settings: Settings) -> Login:
         return replace(login, user=own.user, password=own.password, password_file=own.password_file)
     if login.password or login.password_file:
         return login
-    # Ignore a missing or bad file, because an existing cluster has its users already.
+    # A missing or invalid ACL file is no error here. Only a new cluster needs the file, because an
+    # existing one has stored its users.
     with suppress(AclFileError):
         for line in _default_first(read_acl_file(settings.acl_file)):
             if _may_manage(line.user) and not line.user.needs_password:
@@ -128,8 +129,8 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
         f"{pluralize(len(lines), 'user')} imported: {len(lines) - replaced} new, {replaced} replaced."
     )
     for line in lines:
-        # Compare the importing user's old and new definition. ``before`` has no old one if that
-        # user was defined only in the nodes' ACL file.
+        # Tell the operator if the import has changed the user that they are logged in as. That user
+        # is missing from ``before`` if only the nodes' ACL file defined it.
         is_own = line.user.name == own_name and own_name in before
         if is_own and (note := _login_note(before[own_name], line.user)):
             report(note)
@@ -181,9 +182,8 @@ def _read_for_import(path: Path, level: int) -> list[AclLine]:
 def _rules(line: AclLine) -> list[bytes]:
     """Return the ACL SETUSER rules that define this line's user, with passwords as hashes.
 
-    The user ``default`` also gets its password in plain text. The reason: a node does not store the
-    hash of the password in its own settings, because it assumes that the hash was copied from ACL
-    LIST.
+    The user ``default`` also gets its password in plain text. A hash alone might be dropped: a node
+    ignores the hash of its own configured password, taking it for a copy from ACL LIST.
     """
     is_given = line.password and line.user.name == DEFAULT_USER
     return encode_arg(f"{line.user.text} >{line.password}" if is_given else line.user.text).split()

@@ -133,8 +133,8 @@ def receive_backup(
 ) -> str:
     """Download a node's backup to ``path``, and return a summary of it.
 
-    With ``whole``, the log entries that the node has not applied yet are applied to the backup. On
-    failure it raises ManagerError, and leaves ``path`` unchanged.
+    With ``whole``, also download the node's unapplied log entries, and include their writes in the
+    backup. On failure, raise ManagerError and leave ``path`` unchanged.
     """
     partial = path.with_name(f"{path.name}.partial")
     log = path.with_name(f"{path.name}.log.partial")

@@ -45,8 +45,8 @@ def write_certificates(directory: Path, hosts: Sequence[str], report: Report = p
     certificate, key = _load_or_create_ca(directory, report)
     secret = directory / "cluster-secret"
     if not secret.exists():
-        # Recover the secret from a host's folder if possible. With a new secret, nodes that get the
-        # new files could not authenticate to nodes that still have the old ones.
+        # Each host's subdirectory has a copy of the cluster secret, so reuse one if possible. With
+        # a new secret, updated nodes could not authenticate to nodes that still have the old one.
         copy = min(directory.glob("*/cluster-secret"), default=None)
         content = copy.read_bytes() if copy else f"{secrets.token_hex(32)}\n".encode()
         write_atomically(secret, content)
@@ -74,8 +74,8 @@ def _load_or_create_ca(
 ) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     """Load the CA, create it, or renew it if a certificate signed now would outlive it.
 
-    A renewed CA has the same name and key. So the old certificate validates what the new one signs,
-    and vice versa, until the old one expires. The order in which files are copied does not matter.
+    A renewed CA keeps its name and key. So old and new certificates work together until the old CA
+    expires, and hosts can be updated in any order.
     """
     certificate_path, key_path = directory / "ca.pem", directory / "ca-key.pem"
     # After a renewal, the old CA certificate stays in ca.pem. Clients may still trust only the old

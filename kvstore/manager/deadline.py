@@ -39,14 +39,14 @@ class TimeLeft:
     def text(self, share: float | None) -> str:
         """Return a suffix such as ", about 40 s left", or "" if there is no estimate yet.
 
-        ``share`` is the fraction of the task that is done. The text changes only when the whole
-        percentage does, so a task prints about a hundred progress lines at most.
+        ``share`` is the fraction of the task that is done. The estimate is updated only once per
+        percent, so a task prints about a hundred progress lines at most.
         """
         if share is None:
             return ""
         now_s = self._clock()
-        # Measure anew if the task has started over, or was still at 0 %. It may stay at 0 % for a
-        # long time before it really begins, which would distort the speed.
+        # Restart the speed measurement if the task has started over, or was still at 0 %. A long
+        # wait at 0 % would make the task seem slower than it is.
         if share < self._share or not self._share:
             self._first_s, self._first_share, self._text = now_s, share, ""
         elif f"{share:.0%}" != f"{self._share:.0%}" and now_s - self._first_s >= ESTIMATE_AFTER_S:
@@ -73,10 +73,11 @@ class Deadline:
         self._step_timeout_s = STALLED_S if timeout_s is None else timeout_s
         self._progress_s = clock()
         self._limit_at_s = self._progress_s + limit_s
-        # When a node was last seen in a step, that is, in slow work such as loading its data.
+        # When a node was last seen busy with a slow task, such as loading its data.
         self._in_step_s = -math.inf
         self._highs: dict[Hashable, float] = {}
-        self._estimates: dict[tuple[str, str], TimeLeft] = {}  # by node name and step name
+        # The estimates of the remaining time, by node name and task, such as ("node2", "loading").
+        self._estimates: dict[tuple[str, str], TimeLeft] = {}
         # Maps a progress sentence ("node2 is loading its data: 40%") to its suffix (", about 9 s
         # left"), for the nodes in the latest status.
         self._time_left: dict[str, str] = {}
@@ -97,10 +98,10 @@ class Deadline:
         for node in status.nodes:
             backlog = max(node.lag or 0, (node.commit_index or 0) - (node.applied_index or 0))
             if progress := long_step(status, node):
-                # A new primary restarts a snapshot transfer from 0 %, which does not mean that the
-                # receiver is stuck. So track progress separately for each primary. Loading the
-                # node's own state is tracked separately too (None), because loading a snapshot may
-                # follow, again from 0 %.
+                # Progress may fall back to 0 % without the node being stuck. A new primary restarts
+                # a snapshot transfer, and a node may load a snapshot after loading its own data. So
+                # track each ``attempt`` separately: None for the node's own data, and otherwise the
+                # primary's name.
                 attempt = None if node.loading is not None else status.primary
                 self.extend_on_step(node.node_id, progress, attempt)
             elif node.unready_reason and backlog > 0:
@@ -113,9 +114,8 @@ class Deadline:
         """
         self._in_step_s = self._clock()
         if self._extend_on_high((name, progress.step, attempt), progress.share or 0.0):
-            # While the node loads or copies data, unapplied log entries pile up. Applying them
-            # would count as progress only below the shortest backlog seen so far, so forget that
-            # minimum.
+            # Unapplied log entries pile up while the node loads or copies data. Forget the lowest
+            # count seen so far, so that applying the new pile counts as progress.
             self._highs.pop((name, _APPLYING), None)
         estimate = self._estimates.setdefault((name, progress.step), TimeLeft(self._clock))
         sentence = f"{name} {progress_text(progress)}"
@@ -123,7 +123,7 @@ class Deadline:
         return self.with_time_left(sentence)
 
     def with_time_left(self, waiting: str) -> str:
-        """Append the estimated remaining time, if there is one, to the sentence ``waiting``."""
+        """Return the progress message ``waiting``, plus its estimated time left if there is one."""
         return waiting + self._time_left.get(waiting, "")
 
     def _extend_on_high(self, key: Hashable, value: float) -> bool:

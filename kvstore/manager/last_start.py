@@ -3,12 +3,12 @@
 A node writes its flags to the file ``last-flags``. Versions before 0.12.0 don't, so after a
 downgrade that file may describe an earlier start. These sources are tried in order:
 
-1. ``last-flags``, if the last process has confirmed that it wrote that file
+1. ``last-flags``, if a note in the node's lock file says that it is up to date
    (``kvstore/daemon/last_flags.py``).
 2. The command line and environment of the node's process, if it is still running.
 3. ``last-flags``, if the manager last started the node with version 0.12.0. That version writes the
-   file without confirming it. The version is read from the node's log, and 0.12.0 is assumed if the
-   log was rotated or is missing.
+   file, but not the note. The node's log shows the version. If the log was rotated or is missing,
+   0.12.0 is assumed.
 
 Otherwise the last start is not known. Nothing here changes a file.
 """
@@ -40,8 +40,8 @@ from raft.util.json_input import parse_json
 
 _SERVER_PROGRAMS: Final = ("kv_store_server", "kv-store-server")
 _STARTING: Final = re.compile(rb"starting version=(?P<version>\S+) python=\S+( pid=(?P<pid>\d+))?")
-# Only version 0.12.0 writes the file ``last-flags`` without confirming in its lock file that it has
-# done so.
+# Later versions note in the lock file that ``last-flags`` is up to date. This version writes
+# ``last-flags`` without that note, and earlier versions don't write it at all.
 _WRITES_UNCONFIRMED: Final = b"0.12.0"
 
 
@@ -50,13 +50,13 @@ class LastStart(NamedTuple):
 
     flags: list[str] | None = None  # as ``last-flags`` stores them; None if none were found
     is_known: bool = True  # If False, ``flags`` may come from an earlier start.
-    # True if the node may have been started without the manager, with a version too old to record
-    # its flags.
+    # True if the last start may have left no record of its flags. That happens when an old version
+    # is started by hand.
     is_unrecorded: bool = False
 
 
 def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
-    """Work out a node's last start from its directory, its pid file and its log."""
+    """Find out with which flags a node was last started, from its directory, pid file and log."""
     recorded = read_last_flags(directory)
     if recorded is None and not os.path.exists(directory / IDENTITY_NAME):
         # This node has never run. If its log file exists, an earlier node of the same name wrote
@@ -69,8 +69,9 @@ def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
         return LastStart(recorded) if recorded is not None and is_same else running
     version, logged_pid = _read_last_logged_start(log)
     pid = _read_lock_pid(directory)
-    # Each start writes its pid to the lock file and, after version 0.12.0, to the log. If the two
-    # differ, the node was last started with its output going elsewhere, and so not by the manager.
+    # A node writes its pid to the lock file and, after version 0.12.0, to its output. The manager
+    # redirects that output to ``log``. So if the two pids differ, the last start was not the
+    # manager's.
     has_other_pid = logged_pid not in (None, pid)
     is_by_hand = has_other_pid or _was_started_by_hand(directory, log, recorded)
     if is_by_hand and not _has_managers_pid(directory, pid_file):
@@ -99,9 +100,9 @@ def inspect_running_node(directory: Path, pid_file: Path) -> LastStart | None:
         if not is_managed:
             ports = [each for each in flags if flag_name(each) in PORT_FLAGS]
             return LastStart([*select_own_flags(flags), *ports], is_unrecorded=True)
-        # The manager tells a node in an environment variable which of its flags all nodes share.
-        # Before 0.12.0 it sets no such variable, and gives all nodes the same flags. So by default
-        # all flags count as shared.
+        # SHARED_VARIABLE names the flags that all nodes share. A manager older than 0.12.0 does not
+        # set the variable, but gives all nodes the same flags. So without the variable, all flags
+        # count as shared.
         shared = environ.get(SHARED_VARIABLE, " ".join(map(flag_name, argv))).split()
         return LastStart([SHARED, *select_own_flags(flags, shared)])
     return None
@@ -128,16 +129,16 @@ def _has_managers_pid(directory: Path, pid_file: Path) -> bool:
 def _was_started_by_hand(directory: Path, log: Path, recorded: list[str] | None) -> bool:
     """Whether the files show that a stopped node was last started without the manager.
 
-    Every start rewrites the file ``lock``. But the node's output goes to ``log`` only if the
-    manager started it.
+    Every start rewrites the file ``lock``, but only a start by the manager writes to ``log``. So a
+    lock file that is newer than the log suggests a start by hand.
     """
     with suppress(OSError):
         paths = directory / IDENTITY_NAME, log, directory / "lock"
         joined_ns, logged_ns, started_ns = (path.stat().st_mtime_ns for path in paths)
-        # After a start by hand, the lock file is newer than the log. That can also be so in a
-        # copied directory, where the times only show the order of copying. But a copy never has the
-        # log's time between those of the identity file and the lock file, because those two are in
-        # one directory and the log is not.
+        # A lock file newer than the log suggests a start by hand, but copying the files can cause
+        # that too. So also require the identity file to be older than the log. That rules out a
+        # copy: the identity and lock files share a directory, so the log is copied before both or
+        # after both.
         if joined_ns < logged_ns < started_ns:
             return True
     # The recorded flags include --port only if the node was started by hand.

@@ -71,11 +71,11 @@ LOCK_POLL_S: Final = 0.05
 MANAGED_FLAGS: Final = (
     *("--node-id", "--port", "--peer-port", "--data-dir", "--join"),
     *("--primary", "--bootstrap-expect", "--learner", "--witness", "--restore-from"),
-    # One value for all nodes would be wrong, because each node has its own ports.
+    # These can't be given for all nodes at once, because each node has its own ports.
     *("--advertise-port", "--advertise-peer-port"),
 )
-# For these flags, a node's recorded value can differ from the user's although nothing has changed.
-# The manager gives each node its own HTTP port and socket. A backup command is not recorded,
+# Don't report these flags as changed just because the saved value differs from the user's. The
+# manager derives a separate HTTP port and socket for each node. A backup command is not saved,
 # because it may hold a secret.
 _DERIVED_FLAGS: Final = frozenset(("--http-port", "--unix-socket", "--backup-command"))
 # The environment variables for --http-port and --unix-socket. Nodes can't share a port or a socket,
@@ -93,7 +93,8 @@ class LocalNode:
     peer_port: int
     home: Path  # the cluster's data directory, which holds the node's log and pid file
     directory: Path  # the node's own data directory
-    in_memory: bool  # If true, the data in ``directory`` does not survive the process.
+    # If true, ``directory`` is only temporary storage, and the data is lost when the process ends.
+    in_memory: bool
     flags: tuple[str, ...]  # the server flags that differ from node to node
     learner: bool  # A learner gets the log, but never votes.
     http_port: int | None = None
@@ -155,8 +156,8 @@ class LocalNode:
         try:
             return self.identity().get("cluster_id", "")
         except (OSError, ValueError, KeyError, TypeError):
-            # Don't report a damaged directory as empty. When the node starts, its own error message
-            # says what is wrong.
+            # Return None, because "" would make a damaged directory look empty. The node itself
+            # reports the damage when it starts.
             return None
 
     def holds_data(self) -> bool:
@@ -258,9 +259,9 @@ class ClusterRecord:
     base_port: int
     nodes: Mapping[str, NodeRecord]  # by node id
     server_args: tuple[str, ...] = ()  # the flags that all nodes were last started with
-    # During a restore, the name of the subdirectory that holds the old data. It is cleared once the
-    # restore has bootstrapped its new cluster. While it is set, ``cluster_id`` is "", and every
-    # node except the restoring one refuses to start.
+    # The subdirectory to which a restore has moved the old data. This field is set only until the
+    # restore has bootstrapped its new cluster. During that time ``cluster_id`` is "", and only the
+    # node that loads the backup may start.
     aside: str = ""
 
     @staticmethod
@@ -369,11 +370,11 @@ class LocalNodes:
         self._given_args = None if server_args is None else tuple(server_args)
         # The flags that all nodes shared at the last start, as saved in cluster.json.
         self._recorded_args: tuple[str, ...] = ()
-        # ``_recorded_args``, updated with the flags that the user gives now. The next start saves
-        # the result in cluster.json.
+        # The shared flags to save in cluster.json at the next start: the saved ones, merged with
+        # those on the user's command line.
         self._server_args: tuple[str, ...] = ()
-        # The flags to put on every node's command line. They are ``_server_args``, minus any saved
-        # flag for which the user now sets an environment variable.
+        # The flags to put on every node's command line. This is ``_server_args`` without the saved
+        # flags that an environment variable now overrides.
         self._shared_args: tuple[str, ...] = ()
         self.load()
 
@@ -383,7 +384,7 @@ class LocalNodes:
         self._recorded_args = merged_flags(self.record.server_args if self.record else (), ())
         self._server_args = self._recorded_args
         if self._given_args is not None:
-            # An empty list (``--`` with nothing after it) removes all recorded flags.
+            # If the user's command ends in a bare ``--``, drop all flags saved in cluster.json.
             held = self._recorded_args if self._given_args else ()
             in_file = flags_set_by_given_file(self._given_args)
             held = tuple(flag for flag in held if flag_name(flag) not in in_file)
@@ -461,9 +462,9 @@ class LocalNodes:
 
         With ``bootstraps`` the node creates the cluster, from the backup ``restore_from`` if given.
         """
-        # A node's --join normally lists the other nodes. But a node that creates the cluster would
-        # wait for them, and they start only after it. Without --join it would try the default
-        # ports. So it gets its own address, as does the only node of a cluster.
+        # --join normally lists the other nodes. The node that creates the cluster must not wait for
+        # them, because they start later. It gets its own address instead, as does a cluster's only
+        # node. Omitting --join would make the node try the default ports.
         others = [other for other in self.nodes if other != node and not bootstraps] or [node]
         join = ",".join(str(other.address) for other in others)
         shared = self._parse_shared_settings(node.flags)
@@ -485,22 +486,22 @@ class LocalNodes:
     def environment(self, node: LocalNode) -> dict[str, str]:
         """Return the environment for this node's process.
 
-        A node saves its flags for its next start, except those that ``cluster.json`` already has.
-        The variable SHARED_VARIABLE tells it the names of the flags to leave out.
+        It includes SHARED_VARIABLE, which names the flags that all nodes share. The node saves only
+        its other flags, because ``cluster.json`` has the shared ones.
         """
         shared = {*map(flag_name, self._shared_args)}
         if "--config" in shared:
-            # The shared config file may set an HTTP port or a socket. ``server_arguments`` then
-            # passes a per-node value as a flag, which the node must not save as a setting of its
-            # own.
+            # If the shared config file sets an HTTP port or a socket, the manager derives a flag
+            # for each node from it. Mark those flags as shared too, so that the node does not save
+            # them.
             shared |= {"--http-port", "--unix-socket"} - flags_set_by_variables(os.environ)
         shared -= {*map(flag_name, node.own_flags)}
         return node_environment() | {SHARED_VARIABLE: " ".join(sorted(shared))}
 
     def _parse_shared_settings(self, node_flags: Sequence[str]) -> Settings:
-        """Return a node's settings from ``node_flags`` and the flags that all nodes share.
+        """Parse the flags that all nodes share, together with one node's ``node_flags``.
 
-        Flags that the node keeps from its last start are not included. Raises ConfigError.
+        ``LocalNode.own_flags`` are not included. Raises ConfigError.
         """
         variables = {name: os.environ[name] for name in _PER_NODE_VARIABLES if name in os.environ}
         overridden = flags_set_by_variables(variables)
@@ -535,8 +536,7 @@ class LocalNodes:
     def describe_shared_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
         """Return a line of output that lists the flags which all nodes get.
 
-        If there are none, return no line. But if the user's command has a ``--``, after which the
-        nodes' flags go, return a line that says "none".
+        If there are no such flags, the line is omitted, unless the user's command includes ``--``.
         """
         own_names = [{*map(flag_name, node.own_flags)} for node in nodes]
         flags = [f for f in self._shared_args if not all(flag_name(f) in own for own in own_names)]
@@ -545,7 +545,10 @@ class LocalNodes:
         return [f"Flags of all nodes: {format_flags(flags) or 'none'}"]
 
     def describe_own_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
-        """Return lines that say which flags of its last start each node keeps, and which not."""
+        """Return lines of output that list each node's kept and dropped flags.
+
+        Both are relative to the node's last start.
+        """
         names_by_text: dict[str, list[str]] = {}
         for node in nodes:
             kept = [flag for flag in node.own_flags if flag not in ROLE_FLAGS]
@@ -596,10 +599,10 @@ class LocalNodes:
         ]
 
     def may_have_given_flags(self, node: LocalNode) -> bool:
-        """Return whether the node may already have been started with the flags given now.
+        """Return whether the node's last start may have had the flags that the user now passes.
 
-        The flags can look new although they are not: ``cluster.json`` does not have the flags of a
-        node that was started by hand.
+        Comparing with ``cluster.json`` is not enough, because that file lacks the flags of a node
+        that was started by hand.
         """
         start = self._find_last_start(node.node_id)
         if start.is_unrecorded and not start.is_known:
@@ -612,8 +615,11 @@ class LocalNodes:
     def check_flags(self, *, may_change: bool) -> None:
         """Check the flags that all nodes share. Raises ConfigError if they are invalid.
 
-        Raises ManagerError if they add ``--acl-file`` to an existing cluster. Without
-        ``may_change``, also raises it if they differ from the flags in ``cluster.json``.
+        Raises ManagerError in two cases:
+
+        - The flags differ from those in ``cluster.json``, and ``may_change`` is False.
+        - ``--acl-file`` is new, but the cluster already exists. Only a new cluster takes its users
+          from that file.
         """
         if not may_change and self._server_args != self._recorded_args:
             raise ManagerError(
@@ -679,10 +685,8 @@ class LocalNodes:
         given = {"node-id": node_id, "port": port, "peer-port": peer_port}
         flags = [f"--{name}={value}" for name, value in given.items()]
         settings = self._parse_shared_settings(flags)
-        # Set the login for this cluster's nodes. It is a global, and may still hold another
-        # cluster's password. The password normally comes from the nodes' flags. Without
-        # cluster.json or flags from the user, those are unknown, so take the login from the
-        # environment.
+        # Set the global login, which may still hold another cluster's password. Take it from the
+        # nodes' flags if we know them, and otherwise from the environment.
         is_ours = self.record is not None or bool(self._server_args)
         use_login(login_for(settings) if is_ours else Login.from_environment())
         directory = settings.data_dir
@@ -739,8 +743,8 @@ class LocalNodes:
         common.
         """
         if node.in_memory:
-            # Take an in-memory node's flags only from its running process. Ignore any files that an
-            # earlier process has left.
+            # For a node that runs in memory, trust only the flags of its running process. Any files
+            # are left over from an earlier process.
             return inspect_running_node(node.directory, node.pid_file) or LastStart([])
         start = self._find_last_start(node.node_id)
         if start.flags is None and not node.holds_data():
@@ -775,10 +779,10 @@ class LocalNodes:
         return ""
 
     def _with_own_flags(self, node: LocalNode, shared: Settings) -> LocalNode:
-        """Return a copy of ``node`` with the extra flags that it had at its last start.
+        """Return a copy of ``node`` with ``own_flags`` filled in from its last start.
 
-        ``shared`` has the settings of all nodes. If the extra flags are unknown or can't be used
-        again, the copy's ``obstacle`` says why.
+        Those are the flags that the node had in addition to ``shared``, the settings of all nodes.
+        If they are unknown or unusable, the field ``obstacle`` is set to an explanation.
         """
         start, environ = self._find_start_to_repeat(node), node_environment()
         last = [flag for flag in start.flags or () if flag != f"--port={node.port}"]
@@ -826,8 +830,7 @@ class LocalNodes:
     def _find_dropped_flags(self, last: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
         """Return the flags that a node had at its last start, but will not have at its next one.
 
-        ``last`` are the flags that the node saved at its last start. ``own`` is the part of
-        ``last`` that it will get again.
+        ``last`` has the flags that the node saved. ``own`` has the saved flags that it keeps.
         """
         had = {flag_name(flag): flag for flag in (*self._recorded_args, *select_own_flags(last))}
         environ = node_environment()
@@ -913,9 +916,8 @@ class LocalNodes:
         # Don't use ``node.directory``, which points outside ``data_dir`` for an in-memory node.
         # Such a node may still have data in ``data_dir`` from an earlier run on disk.
         for directory in (self.data_dir / node.node_id for node in self.nodes):
-            # If the node has no directory, move an empty one as a placeholder. Undoing a restore
-            # relies on that: it deletes a node's new directory only if ``aside`` has an old one to
-            # put back.
+            # Create the directory if it is missing, so that every node has one in ``aside``. A
+            # rollback deletes a node's restored data only if it finds an old directory to put back.
             directory.mkdir(exist_ok=True)
             directory.rename(aside / directory.name)
         sync_directory(aside)
@@ -950,7 +952,7 @@ class LocalNodes:
         self.load()
 
     def has_old_data(self) -> bool:
-        """Whether ``roll_back_restore`` would bring back a cluster with data."""
+        """During a restore, whether any node has data from before the restore."""
         assert self.old_data_directory is not None
         directories = (self.old_data_directory, self.data_dir)
         return any(

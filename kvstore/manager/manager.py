@@ -197,14 +197,14 @@ class ClusterManager(ClusterOperator):
         record = self._local.record
         for node in status.nodes:
             is_ours = record is not None and record.cluster_id == node.cluster_id
-            # Only a node that has answered has a role, so check that too. The cluster id alone
-            # proves nothing, because ``inspect`` also reads it from a stopped node's directory.
+            # ``node.role`` shows that something has answered on this port. A cluster id alone does
+            # not, because ``inspect`` also reads it from a stopped node's directory.
             if node.managed and node.role and node.cluster_id and node.pid is None and not is_ours:
                 here = "" if record else f"There is no cluster in {self.data_dir.absolute()}. "
                 where = data_dir_of_port_owner(node.port)
                 if not record and (where is None or where.parent == self.data_dir.resolve()):
-                    # Someone may have started that cluster by hand, with its data in our directory.
-                    # So don't claim that there is no cluster here.
+                    # The cluster on this port may have been started by hand, with its data in our
+                    # directory. So don't claim that there is no cluster here.
                     here = "This tool has started no cluster here. "
                 if where and (where.parent / RECORD_NAME).exists():
                     where = where.parent
@@ -261,14 +261,13 @@ class ClusterManager(ClusterOperator):
         if not missing:
             self._confirm_running(deadline, report, progress)
             return
-        # If there is no cluster.json yet, this start creates it, and from then on it describes the
-        # running nodes too. So check that we know their settings, and not only those of the nodes
-        # to start.
+        # The first start creates cluster.json, which describes all nodes. In that case we must also
+        # know the settings of the nodes that are already running.
         self._local.check_settings_known(missing if self.is_founded else [*missing, *running])
         report(self._describe_start(len(missing)))
         _report_each(self._local.describe_own_flags(missing), report)
-        # If all nodes restart, any voter may win the election, so don't announce a node as
-        # SECONDARY.
+        # If all nodes restart, any voter may become the primary. So leave the label "(SECONDARY)"
+        # out of the "Starting ..." lines.
         will_elect = len(missing) == count and not is_bootstrap
         started: list[LocalNode] = []
         try:
@@ -373,9 +372,9 @@ class ClusterManager(ClusterOperator):
             )
 
     def _check_no_other_data(self) -> None:
-        """Raise ManagerError if a first start would create an empty cluster beside existing data.
+        """Raise ManagerError rather than create an empty cluster next to an existing one's data.
 
-        That data belongs to stopped nodes whose names differ from those that the manager uses.
+        The manager would overlook that data if the stopped nodes have names that it does not use.
         """
         is_first_start = self._local.record is None and not any(
             node.in_memory or node.holds_data() for node in self.nodes
@@ -504,8 +503,8 @@ class ClusterManager(ClusterOperator):
                     f"{node.directory} comes from another cluster. Move it away, and "
                     f"{node.node_id} joins this one as a new member",
                 )
-            # Trust the list of members only if a majority follows the primary. A deposed primary
-            # may not know the newest members, which would then seem to have been removed.
+            # Believe ``removed`` only if the cluster is healthy. Otherwise the member list may come
+            # from a deposed primary, and lack the newest members.
             if status.healthy and status.node(node.node_id).removed:
                 raise NodeRemovedError(node)
 
@@ -614,7 +613,10 @@ class ClusterManager(ClusterOperator):
             self._spawn(node)
 
     def _await_caught_up(self, node: LocalNode, progress: Report) -> None:
-        """Wait until the node is ready, and has also applied the writes made during that wait."""
+        """Wait until the node has caught up with the log.
+
+        More writes arrive during a long wait, so repeat it until one wait is short.
+        """
         for _ in range(CATCH_UP_ROUNDS_MAX):
             began_s = self._clock()
             self._await_ready([node], self._deadline(), progress)
@@ -758,8 +760,9 @@ class ClusterManager(ClusterOperator):
         while True:
             status = self._status_locked()
             row = status.node(node.node_id)
-            # A witness may refuse our login, because it does not store the cluster's users. It then
-            # reports no role, but that is not counted as a problem.
+            # Stop waiting once the node reports a role. A witness may never do so, because it lacks
+            # the cluster's users and may refuse our login. For a witness it is enough that no
+            # problem is reported.
             if row.role or not row.problem:
                 break
             self._check_alive([node])
@@ -886,7 +889,8 @@ class ClusterManager(ClusterOperator):
         try:
             self._remove_member(node_id, report, silent, within_s=ROLLBACK_TIMEOUT_S)
         except ManagerError as error:
-            # Keep the node running. It may be a voter already, and the majority may depend on it.
+            # The new node could not be removed from the cluster, so don't stop its process. It may
+            # already be a voter that the majority needs.
             report(
                 f"{node_id} can't be removed again now ({error}). Use {cluster_command('remove')} later."
             )
@@ -921,14 +925,13 @@ class ClusterManager(ClusterOperator):
     ) -> None:
         """Bootstrap a new cluster from a backup.
 
-        Raises ManagerError if an old cluster has data here. With ``force``, the old data is moved
-        to a subdirectory instead.
+        If the data directory holds an old cluster, ``force`` is required, or ManagerError is
+        raised. The old data is moved to a subdirectory.
         """
         progress("checking the backup")
-        # If there is old data, verify the backup fully now. The user should not stop a cluster and
-        # move its data away only to learn that the backup can't be loaded. Otherwise the checksum
-        # is enough: a full verification is slow, and the first node does one anyway as it loads the
-        # backup.
+        # A full verification is slow, and the first node does one anyway as it loads the backup. So
+        # normally check only the checksum. But if there is old data, verify fully now, so that the
+        # user does not give up a cluster for a backup that can't be loaded.
         if any(node.holds_data() or node.would_ignore_disk_data() for node in self.nodes):
             found = backups.verify(path, progress)
         else:
@@ -952,16 +955,17 @@ class ClusterManager(ClusterOperator):
         """Complete or undo a restore that was interrupted, if there is one.
 
         If the restore had bootstrapped its new cluster, keep that cluster. Otherwise move the old
-        data back. Raises ManagerError if there is no old data either, so that an empty cluster is
-        not started by mistake. ``is_repeated`` suppresses that error, and is set by ``restore``
-        itself.
+        data back.
+
+        If neither exists, raise ManagerError, so that an empty cluster is not started by mistake.
+        ``restore`` passes ``is_repeated=True`` to skip this error.
         """
         if self._local.old_data_directory is None:
             return
         first_node = self.nodes[0]
         if not self._restored_cluster_id():
-            # The first node may still be loading the backup. Stop it, so that it can't bootstrap
-            # the cluster after the check below.
+            # The first node may still be loading the backup. Stop it, or it could create the new
+            # cluster while we move the old data back.
             self._processes.terminate([first_node], silent)
         if not is_repeated:
             (self.data_dir / RESTORED_NAME).unlink(missing_ok=True)
@@ -988,9 +992,11 @@ class ClusterManager(ClusterOperator):
         """Return the id of the cluster that an interrupted restore has bootstrapped, if any."""
         first_node, aside = self.nodes[0], self._local.old_data_directory
         if aside is None or (aside.exists() and not (aside / first_node.node_id).exists()):
-            return None  # The restore ended before it had moved the first node's old data away.
-        # Read the cluster id from the first node's disk instead of asking that node. If it hung, we
-        # would wrongly conclude that it has created no cluster.
+            # The first node's old data was never moved away, so no new cluster can exist yet.
+            return None
+        # Read the cluster id from the first node's directory. Asking the node would be unreliable,
+        # because a hung node would seem to have no cluster. An in-memory node's directory counts
+        # only while its process runs.
         is_there = not first_node.in_memory or self._processes.find(first_node)
         return replace(first_node, in_memory=False).cluster_id() if is_there else None
 
@@ -1105,8 +1111,8 @@ class ClusterManager(ClusterOperator):
         restarts, now = self._restarts[node.node_id], self._clock()
         runs = self._processes.find(node)
         if not runs and self._processes.forget_started_by_hand(node):
-            # Don't restart a node that was started by hand. The code below restarts any node with a
-            # pid file, so remove one that an earlier start may have left.
+            # This node was started by hand, and must not be restarted. Delete any stale pid file,
+            # because the code below restarts every node that has a pid file.
             node.pid_file.unlink(missing_ok=True)
             yield (
                 f"{node.node_id} has ended. It was started by hand, and may have been stopped on "

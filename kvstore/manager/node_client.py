@@ -68,7 +68,8 @@ def _awaiting_reply() -> Iterator[None]:
 def _login_hint(message: str) -> str:
     kind = error_kind(message)
     if kind in (ErrorKind.NODE_HAS_NO_PASSWORD, ErrorKind.WITNESS_HAS_NO_USERS):
-        return ""  # Only the node's settings can fix this, so don't suggest KV_PASSWORD_FILE.
+        # No password would help with these errors. Only the node's settings can fix them.
+        return ""
     if kind is ErrorKind.TLS_REQUIRED:
         return _NEEDS_AUTHORITY
     return (

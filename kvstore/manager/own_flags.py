@@ -42,10 +42,10 @@ _MAY_BE_SECRET: Final = frozenset(row.flag for row in SETTINGS if row.type is CO
 
 
 def inherit_start(others: Iterable[LastStart]) -> LastStart:
-    """Return the flags that a new node inherits: those that all other data nodes have.
+    """Return the flags for a new node: each flag that all other data nodes have.
 
-    If the nodes have different values for a flag, it is returned as ``--name=``, which marks the
-    value as unknown.
+    If their values for a flag differ, we can't choose one. That flag is returned without a value,
+    as ``--name=``.
     """
     starts = [each for each in others if "--witness" not in (each.flags or ())]
     nodes = [{flag_name(f): f for f in each.flags} for each in starts if each.flags is not None]
@@ -64,26 +64,27 @@ def kept_flags(
     given: Sequence[str] | None,
     environ: Mapping[str, str],
 ) -> list[str]:
-    """Return the flags of the node's ``last`` start to pass again, besides the ``shared`` flags.
+    """Return the flags from a node's ``last`` start that it keeps for its next start.
 
-    ``shared`` are the flags that all nodes get. A flag is left out if the user now sets it anew: in
-    ``given``, in an environment variable or in a config file.
+    Flags in ``shared`` are left out, because all nodes get them anyway. So is any flag that the
+    user now overrides: in ``given``, in an environment variable or in a config file.
     """
     if given is not None and not given:
-        # An empty list (``--`` with nothing after it) removes all flags except the node's role.
+        # The user's command ends in a bare ``--``. That drops all saved flags except --learner and
+        # --witness.
         return [flag for flag in last if flag in ROLE_FLAGS]
     replaced = flags_set_by_variables(environ) | flags_set_by_given_file(given)
     if (path := environ.get("KV_CONFIG")) and f"--config={Path(path).absolute()}" not in last:
         replaced |= flags_set_by_file(Path(path))
-    # A variable or a config file can't replace a port, because the manager passes the ports as
-    # flags, which take precedence.
+    # Keep the port flags even if an environment variable or config file sets a port. The manager
+    # passes ports on the command line, which overrides both.
     replaced -= {*PORT_FLAGS}
     replaced |= {SHARED, *map(flag_name, given or ())}
     return [flag for flag in last if flag_name(flag) not in replaced and flag not in shared]
 
 
 def flags_set_by_given_file(given: Sequence[str] | None) -> set[str]:
-    """Return the names of the flags that are set in the ``--config`` file named in ``given``.
+    """If ``given`` includes ``--config FILE``, return the names of the flags that FILE sets.
 
     Raises ConfigError.
     """
@@ -103,7 +104,9 @@ def format_flags(flags: Iterable[str]) -> str:
 def usable_settings(flags: Sequence[str], environ: Mapping[str, str]) -> Settings:
     """Parse the flags into settings.
 
-    A bare ``--name=`` is skipped. It stands for a value that was not saved, such as a secret.
+    A flag without a value (``--name=``) is skipped. A node's ``last-flags`` file has such flags in
+    place of secrets.
+
     Raises ConfigError if the flags are invalid, or name a file that can't be used.
     """
     settings = parse_settings([f for f in flags if f != SHARED and not is_unknown(f)], environ)

@@ -1,8 +1,8 @@
 """``PodCluster``: the cluster as the Helm chart's hooks see it, through Kubernetes' DNS.
 
-Rule 1: the hooks authenticate with the cluster secret, so changing an ACL user can't lock them out.
-The secret works only on the peer port, which the NetworkPolicy of chart 0.9.0 blocks. So the hooks
-fall back to the password.
+Rule 1: the hooks prefer to authenticate with the cluster secret, so that changing an ACL user can't
+lock them out. The secret works only on the peer port. If that port is blocked, as by the
+NetworkPolicy of chart 0.9.0, they use the password.
 
 Rule 2: if DNS says that a pod's name is unknown, the pod does not exist. If DNS itself fails, the
 pod may exist.
@@ -32,7 +32,7 @@ _API_SERVER_NAME: Final = "kubernetes.default.svc"
 
 
 def dns_failure(status: ClusterStatus) -> str:
-    """Return a message if the cluster seems down, but DNS failed for some node; else ""."""
+    """Return a message if a DNS failure may be why the cluster seems down; else ""."""
     failed = [node for node in status.nodes if node.dns == "fails"]
     return f"DNS fails for {failed[0].host}" if failed and not status.healthy else ""
 
@@ -117,18 +117,19 @@ class PodCluster(ClusterOperator):
     def _transfer_leadership(
         self, old: str, to: str | None, report: Report, progress: Report
     ) -> None:
-        """Do nothing: the hooks talk to the peer port, which does not accept FAILOVER.
+        """Do nothing. The Helm hooks connect to the peer port, which does not accept FAILOVER.
 
-        The primary can be removed from the cluster all the same, because it then gives up its
-        leadership by itself.
+        Removing the primary works without a transfer, because a removed primary steps down by
+        itself.
         """
 
     def set_users(self, path: Path, report: Report) -> None:
         """Set the users of an ACL file once the cluster serves. Raises ManagerError or KVError."""
         self.await_ready(())
         if self._uses_secret:
-            # Nodes of version 0.9.0 can't set users with the cluster secret. If no node is newer,
-            # log in with the password and import the file instead.
+            # Prefer to authenticate with the cluster secret. Nodes of version 0.9.0 don't accept it
+            # for setting users. If all nodes are that old, log in with the password, and import the
+            # ACL file.
             with suppress(RepairUnsupportedError):
                 self.repair_users(path, report)
                 return

@@ -1,7 +1,7 @@
 """Point-in-time recovery: ``kv-cluster restore --at``.
 
-``kvstore/backups/point_in_time.py`` finds and rebuilds the state at that time. The state becomes a
-backup, from which a new cluster is bootstrapped, or single keys of it are restored into a running
+``kvstore/backups/point_in_time.py`` rebuilds the data as it was at the requested time. This module
+then either writes that data as a backup for a new cluster, or copies selected keys into a running
 cluster.
 """
 
@@ -68,12 +68,12 @@ class PointInTimeRestore:
     ) -> None:
         """Find the backup and the log from which the state at time ``at`` can be rebuilt.
 
-        ``directories`` hold backups and nodes' data directories. If they hold the data of only a
-        minority of the nodes, the running cluster is asked which writes are committed. It is
-        reached at ``endpoints``, or else at the members' addresses in the log.
+        Both are searched for in ``directories``. The logs of a minority of the nodes can't prove
+        which writes are committed. In that case the running cluster is asked, at ``endpoints`` or
+        at the addresses in the log.
 
-        Reports how ``at`` was interpreted. Raises ManagerError if the files don't cover that time,
-        and ConfigError if ``at`` is invalid.
+        Raises ManagerError if the files don't cover that time, and ConfigError if ``at`` is
+        invalid.
         """
         now = datetime.now(UTC).astimezone()
         try:
@@ -94,8 +94,8 @@ class PointInTimeRestore:
         self._replayed, self._base = _find_history(
             directories, endpoints, self.unix_ms, now_ms, report
         )
-        # The error text to show if the replay reaches a write that is not known to be committed. It
-        # is replaced below if asking the cluster fails.
+        # The error text for a replay that reaches a write which is not known to be committed. This
+        # default applies unless the query to the cluster below fails.
         self._unconfirmed = "Try again in a minute"
 
         def reread() -> ClusterHistory:
@@ -228,8 +228,8 @@ def _older_backup_hint(
     if ours:
         path = max(ours, key=lambda base: base.unix_ms).path
         return f"\nThe last backup before it is {path}: {manual_links.cluster_command('restore', 'FILE', '--from')}"
-    # No backup from before that time is known to be this cluster's. List the backups that were
-    # found anyway, with a warning that they may belong to another cluster.
+    # This cluster has no known backup from before ``unix_ms``. List any other backups that are old
+    # enough, and warn that they may belong to another cluster.
     others = "".join(f"\n  {path}" for path in last_backups(directories, unix_ms))
     return others and (
         "\nOther clusters, or one that was here before, have left backups from before it. If one of "
@@ -248,8 +248,8 @@ def _describe_coverage(pasts: Iterable[ClusterHistory], unix_ms: int) -> str:
     text = "These periods can be restored:" + "".join(
         f"\n  {format_time(begin)} to {format_time(end)}" for begin, end in sorted(spans)
     )
-    # The requested time is later than all that can be restored. That happens, for example, if the
-    # cluster was restored and has made no backup since.
+    # The requested time is after the last restorable period. For example, a newly restored cluster
+    # has no restorable period of its own until its first backup.
     if unix_ms > max(end for _, end in spans):
         text += "\nMoments after the next backup will be covered. Nodes with --backup-every make backups"
     return text

@@ -16,8 +16,8 @@ from raft.transport.sockets import AddressError, PortTakenError, listen
 # Linux begins to assign ports to outgoing connections.
 _BLOCKS: Final = range(10_000, 20_000, 10)
 _RESERVATIONS_MAX: Final = 16
-# This process reserves a block of ten ports by binding a UDP socket: see ``_reserve_block``. These
-# are the most recent such sockets, oldest first.
+# The UDP sockets that this process holds as locks, oldest first. Each stands for a range of ten TCP
+# ports (see ``_reserve_block``).
 _reservations: Final[deque[socket.socket]] = deque()
 
 
@@ -46,11 +46,11 @@ def find_free_ports(count: int) -> list[int]:
 
 
 def _reserve_block(first_port: int) -> bool:
-    """Reserve a block of ports, or return False if a caller in any process has reserved it.
+    """Reserve the ten TCP ports from ``first_port`` on. Return False if they are already reserved.
 
-    Checking the TCP ports is not enough: a port looks free until its node has started, and again
-    during a restart. The reservation binds the UDP port with the block's first number. That does
-    not hinder the node, and the OS releases it when this process exits.
+    A TCP port looks free until its node has started, and again during a restart. So we bind UDP
+    port ``first_port``, as a lock that all processes see. The OS releases it when this process
+    exits.
     """
     lock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:

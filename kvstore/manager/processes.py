@@ -121,16 +121,16 @@ class NodeProcesses:
         else:
             process = self._find_started_by_hand(node)
         if process is not None:
-            # The node is running, but not as our child process. If we started it earlier, that
-            # child has exited, so forget it.
+            # The running node is not our child process. So any entry in ``_children`` is for a
+            # process that has exited.
             self._children.pop(node.node_id, None)
         return process
 
     def _find_started_by_hand(self, node: LocalNode) -> psutil.Process | None:
         lock = node.directory / "lock"
         with suppress(OSError, ValueError, psutil.Error):
-            # Keep trusting a process that was found before. While it stops, it has closed its port
-            # and its files, so the check below would miss it.
+            # If an earlier call has found the node's process, don't repeat the check below. A
+            # process that is shutting down would fail it, because it has closed its port and files.
             if (known := self._adopted.get(node.node_id)) and _is_alive(known):
                 return known
             process = psutil.Process(int(lock.read_bytes()))
@@ -143,7 +143,10 @@ class NodeProcesses:
         return None
 
     def forget_started_by_hand(self, node: LocalNode) -> bool:
-        """Forget the node's process if it was started by hand, and return whether there was one."""
+        """Stop tracking a node that was started without the manager.
+
+        Returns whether we were tracking such a process for this node.
+        """
         return self._adopted.pop(node.node_id, None) is not None
 
     def exit_status(self, node: LocalNode) -> int | None:
@@ -263,8 +266,8 @@ class NodeProcesses:
                     problem="does not answer",
                 )
                 if process is not self._adopted.get(node.node_id):
-                    # Derive the login from the flags of the running process. During a rolling
-                    # restart, the flags for the next start may name another password.
+                    # Take the user and password from the flags of the running process. During a
+                    # rolling restart, the flags for the next start may name another password.
                     use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
                 elif Login.from_environment() == Login() and (
                     last := find_last_start(node.directory, node.pid_file, node.log).flags
@@ -312,7 +315,8 @@ def _start_progress(node: LocalNode, process: psutil.Process, error: Exception) 
         is_young = time.time() - process.create_time() < OPENS_PORT_S_MAX
         if is_young and isinstance(error, ConnectionRefusedError):
             return 0.0
-    # The node may have begun to load its data while we waited for its answer.
+    # The query may have failed because the node began to load its data just then, so check for
+    # that.
     return read_load_progress(node.directory, process.pid)
 
 
@@ -321,7 +325,7 @@ def _as_starting(seen: NodeReport, node: LocalNode, loading: float) -> NodeRepor
 
 
 def _with_identity(seen: NodeReport, node: LocalNode) -> NodeReport:
-    """Add the member id and cluster id from the node's directory to a silent node's report."""
+    """For a node that has not answered, read its member id and cluster id from disk into ``seen``."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         identity = node.identity()
         cluster_id = identity.get("cluster_id") or None
@@ -336,7 +340,10 @@ def _settings_of(*flags: str) -> Settings:
 
 
 def _ports_released(node: LocalNode) -> bool:
-    """Return whether the node's ports are free. Also True if its address can't be bound at all."""
+    """Return whether the node's ports are free.
+
+    If the node's address is invalid, there is nothing to wait for, so the result is True.
+    """
     with suppress(ManagerError):
         return all(is_port_free(node.listen_host, port) for port in (node.port, node.peer_port))
     return True

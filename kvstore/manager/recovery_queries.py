@@ -30,10 +30,11 @@ def reread_confirmed_history(
 ) -> ClusterHistory:
     """Ask the primary for its last committed entry, and wait until the local logs have it.
 
-    That proves that the local logs are committed up to that entry. Returns the last result of
-    ``reread``, updated to say so. The nodes are asked at ``endpoints``, or else at the members'
-    addresses in the log. Raises ManagerError if no primary answers, or the entry does not arrive in
-    time.
+    ``reread`` reads the local logs again. Its last result is returned, marked as committed up to
+    that entry.
+
+    The nodes are asked at ``endpoints``, or else at the addresses in the log. Raises ManagerError
+    if no primary answers, or the entry does not arrive in time.
     """
     primary, term, index = _last_committed_entry(past.cluster_id, _addresses(past, endpoints))
     deadline = time.monotonic() + CATCH_UP_S
@@ -53,7 +54,8 @@ def nodes_able_to_restore(
     """Return "name (address)" for each node whose backups and logs reach back to ``unix_ms``."""
     try:
         if past.last_membership().has_quorum(past.members):
-            # This machine has the logs of a majority of the nodes, so no other machine can help.
+            # This machine already has the logs of a majority of the nodes, so don't suggest running
+            # the restore elsewhere.
             return []
         nodes = _status(past.cluster_id, _addresses(past, endpoints)).nodes
     except ManagerError:
@@ -95,7 +97,10 @@ def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tupl
 
 
 def _status(cluster_id: str, addresses: Sequence[Address]) -> ClusterStatus:
-    """Return the status of the cluster with this id. Raises ManagerError if no member answers."""
+    """Ask the nodes at ``addresses`` for the status of the cluster ``cluster_id``.
+
+    Raises ManagerError if no node of that cluster answers.
+    """
     rows = query_nodes([(address, "") for address in addresses])
     if ours := {row.node_id: row for row in rows if row.cluster_id == cluster_id}:
         return collect_status(list(ours.values()), cluster_id)

@@ -63,7 +63,10 @@ def quorum_risk(status: ClusterStatus, without: str, *, voters: int) -> str:
 
 
 def _check_witness_keeps_two_nodes(node_id: str, status: ClusterStatus) -> None:
-    """Raise ManagerError if removing this node would leave only one data voter and the witness."""
+    """Raise ManagerError if the removal would leave just two voters: a data node and the witness.
+
+    The failure of either would then stop the cluster.
+    """
     witness = next((member.node_id for member in status.members if member.witness), None)
     if witness and node_id in status.data_voters and len(status.data_voters) == 2:
         raise ManagerError(
@@ -97,7 +100,7 @@ class ClusterOperator:
         return ()
 
     def check_founded(self) -> None:
-        """Do nothing here. ``ClusterManager`` raises ManagerError if it has created no cluster."""
+        """Do nothing. ``ClusterManager`` overrides this to check that its cluster exists."""
 
     # ---- Status ----
 
@@ -110,8 +113,8 @@ class ClusterOperator:
         status = collect_status(
             list({node.node_id: node for node in seen if node.node_id}.values())
         )
-        # An endpoint may not answer, and not be a member's address either. It may be a node that
-        # has not joined yet, so list it too, with its address as its name.
+        # Also list each endpoint that did not answer and is not a known member, because it may be a
+        # node that has not joined yet. Its address serves as its name.
         known = {node.address for node in status.nodes}
         unknown = [n for n in seen if not n.node_id and n.address not in known]
         nodes = [*status.nodes, *(replace(n, node_id=str(n.address)) for n in unknown)]
@@ -161,9 +164,10 @@ class ClusterOperator:
         return self._await_ready_until(deadline, node_ids, progress, check)
 
     def _deadline(self, within_s: float | None = None) -> Deadline:
-        """Return a deadline that ends after exactly ``within_s``.
+        """Return a fixed deadline ``within_s`` from now.
 
-        If ``within_s`` is None, the deadline is extended whenever the nodes make progress.
+        Without ``within_s``, use the manager's timeout, which restarts whenever a node makes
+        progress.
         """
         if within_s is None:
             return Deadline(self._clock, self._timeout_s)
@@ -265,7 +269,7 @@ class ClusterOperator:
     ) -> None:
         """Remove a member from the cluster. Its process then exits by itself.
 
-        A removal that would leave only one voter with data and the witness requires ``force``.
+        ``force`` is required if just two voters would remain, and one of them is the witness.
         """
         status = self._require_primary()
         is_here = any(node.node_id == node_id for node in self.nodes)
@@ -326,8 +330,8 @@ class ClusterOperator:
                 f"the cluster does not serve: {status.stranded_reason}{otherwise}. See {manual_links.STRANDED}"
             )
         if not status.healthy or not status.members:
-            # Complain about a missing cluster.json only now that the nodes are known not to serve.
-            # Nodes that were started by hand can serve without that file.
+            # Check for a missing cluster.json only here, after finding the cluster unhealthy. Nodes
+            # that were started by hand can serve without that file.
             self.check_founded()
             if outage(status).code != Code.NO_MAJORITY:
                 raise ManagerError(
@@ -391,7 +395,7 @@ class ClusterOperator:
 
     @property
     def restore_places(self) -> Sequence[Path]:
-        """The local directories in which a point-in-time restore looks for data and backups."""
+        """The local directories that ``restore --at`` searches for backups and logs."""
         return ()
 
     def restore_keys(
@@ -433,9 +437,9 @@ class ClusterOperator:
         migrate.roll_back_migration(target, self._source_cluster(), report)
 
     def _source_cluster(self) -> SourceCluster:
-        """Return a migration source made of all data nodes that answer.
+        """Return a ``SourceCluster`` through which a migration reads this cluster's keys.
 
-        Raises ManagerError if there is no primary.
+        It uses all data nodes that answer. Raises ManagerError if there is no primary.
         """
         rows = self._require_primary().live_data_nodes
         # Put the primary last, so that the migration's reads don't add to its load.

@@ -28,7 +28,7 @@ class ClusterSecret:
     """Sends admin requests that are authenticated with a copy of the nodes' cluster secret file."""
 
     def __init__(self, path: Path) -> None:
-        """Read the file. Raises ManagerError."""
+        """Read the cluster secret from the file at ``path``. Raises ManagerError."""
         self._path = path
         try:
             self._secrets = parse_secrets(path.read_bytes())
@@ -41,8 +41,8 @@ class ClusterSecret:
     def request(self, peer_address: Address, line: str, tls: Login, timeout_s: float) -> bytes:
         """Send an admin request to a peer port, and return the reply.
 
-        Only the TLS files of the login ``tls`` are used. Raises OSError, FrameError or its subclass
-        PeerAuthError, or ManagerError for a bad TLS file.
+        ``tls`` supplies the certificate, key and CA. Its user and password are ignored. Raises
+        OSError, FrameError or its subclass PeerAuthError, or ManagerError for a bad TLS file.
         """
         certificates = None
         if tls.certificate is not None:

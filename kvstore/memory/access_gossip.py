@@ -8,8 +8,9 @@ are sent as *fingerprints*, which are short hashes. There are three kinds:
 
 - NEW lists the keys that were accessed just now. Under LFU it also says how often.
 - KNOWN lists keys with their last access time or their access count.
-- SINCE says since when the sender has tracked all accesses. It also has some (revision, time)
-  pairs, from which a node estimates when a key was written (``RevisionTimes``).
+- SINCE gives the time from which the sender's record of accesses is complete. It also says when the
+  store's write counter had certain values. From those, a node estimates when a key was written
+  (``RevisionTimes``).
 
 A message can be lost when a connection breaks. The node then resends everything that it knows, as
 KNOWN messages and a final SINCE. That also informs a node that has just started.
@@ -41,14 +42,17 @@ class KeyAccessGossip:
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
         self._machine = machine
-        # For each peer, how often messages to it may have been lost, as last read from the
-        # transport. When a count changes, this node sends the LRU/LFU data of all keys again.
+        # A counter for each peer, which the transport raises whenever messages to that peer may
+        # have been lost. If the transport's counters differ from this copy, we resend the LRU/LFU
+        # data of all keys.
         self._gaps: Mapping[MemberId, int] = {}
-        self._to_resend: Iterator[int] | None = None  # the fingerprints left to resend, if any
+        # The hashes of the keys whose LRU/LFU data has yet to be resent, or None if no resend is
+        # under way.
+        self._to_resend: Iterator[int] | None = None
 
     @property
     def is_resending(self) -> bool:
-        """Whether the LRU/LFU data of all keys is still being resent after lost messages."""
+        """Whether we are resending all LRU/LFU data to the other nodes, after a message loss."""
         return self._to_resend is not None
 
     def cron(self) -> None:
@@ -63,7 +67,7 @@ class KeyAccessGossip:
         used = key_access.flush(clock.now_ms(), store.revision, len(store))
         if store.cluster_level.level < KEY_ACCESS_LEVEL:
             # Some members may be too old to exchange key accesses, and would crash on such a
-            # message. We don't learn which keys are read there, so mark our LRU/LFU data as
+            # message. So nodes don't report their reads to each other, and our LRU/LFU data is
             # incomplete.
             key_access.invalidate()
             return

@@ -8,12 +8,13 @@ could come from a producer. Some queue libraries write before they pop, for exam
 worker. That write is refused, as in Redis, which stops the worker early. If it were accepted, the
 worker would pop jobs that it then can't put back.
 
-Rule 2: that connection may make WRITES_PER_JOB writes of any kind, including pushes. More would do
-harm: RQ's worker would keep popping jobs, and each would fail, because its child process writes on
-another connection and is refused.
+Rule 2: that connection may make WRITES_PER_JOB writes of any kind, including pushes. The limit
+exists to stop RQ's worker. RQ runs each job in a child process with its own connection, whose
+writes are refused. If the worker could go on, it would pop job after job, and each would fail.
 
 Rule 3: Celery deletes a finished job with a transaction. A full node refuses that transaction from
-a connection that has popped no job. ``is_acknowledgment`` explains why.
+a connection that has popped no job. Celery would otherwise delete jobs that it has failed to
+requeue (see ``is_acknowledgment``).
 
 Each node decides this from its own state, like every check of whether to accept a request. Any
 thread may call this module. See docs/adr/0051.
@@ -52,12 +53,12 @@ _ENCODED_WITHOUT_ELEMENT: Final = (b"-", b"_", b"$-1", b"*-1", b"*0")
 def is_acknowledgment(commands: Iterable[Argv]) -> bool:
     """Return whether a transaction is the one with which Celery deletes a finished job.
 
-    A node that is out of memory or disk space normally accepts a transaction that only deletes.
-    Accepting this one would lose jobs. Celery sends it even if the node has just refused to requeue
-    the job for a retry. Celery would then pop another job, and fail to record that one too.
+    A node that is out of memory or disk space normally accepts deletions, but refuses this one.
+    Celery sends it even after failing to requeue the job for a retry. Accepting it would lose that
+    job, and each further job that Celery pops. A full Redis 7.0 refuses it too, like every
+    transaction.
 
-    So the node refuses this transaction, unless the connection has popped a job. Celery pops on a
-    different connection. A full Redis 7.0 avoids the problem by refusing every transaction.
+    A connection that has popped a job is exempt, but Celery pops on a different connection.
     """
     match [argv for argv in commands if "write" in registry.lookup(argv).flags]:
         case [[b"ZREM", bytes(index), *_], [b"HDEL", bytes(jobs), *_]]:
@@ -88,8 +89,8 @@ class ReserveClaim:
             return  # the common case
         has_added = False
         for wrapped, (reply, _) in zip(commands, results, strict=False):
-            # Skip commands that can't have popped anything. These are failed commands, and those
-            # with a LazyReply, which are reads or have not run yet.
+            # A command that failed has popped nothing. Neither has one with a ``LazyReply``,
+            # because it is a read or has not run yet.
             if isinstance(reply, KVError | LazyReply):
                 continue
             argv = registry.unwrap_session(wrapped)
@@ -109,34 +110,35 @@ def _may_take(commands: Sequence[Argv]) -> bool:
 
 
 def _has_element(reply: Reply) -> bool:
-    """Whether a pop has found an element."""
+    """Whether this reply to a command such as LPOP holds an element, rather than null or empty."""
     if isinstance(reply, EncodedReply):
         return not reply.data.startswith(_ENCODED_WITHOUT_ELEMENT)
     return not (reply is None or isinstance(reply, NullArray) or reply == [])
 
 
 class ConsumerReserve:
-    """Tracks how much queue workers may still write while the node is out of memory or disk space.
+    """The extra bytes that job queue workers may write when the node's memory or disk is full.
 
-    This extra room is the *reserve*. It lets a worker put back a job that it has just popped.
+    This *reserve* lets a worker put back a job that it has just popped.
     """
 
     def __init__(self, machine: StoreMachine, memory: MemoryLimit, node: RaftNode) -> None:
         self._machine = machine
         self._memory = memory
         self._node = node
-        # On a full node, queue workers may still add a fixed amount of data. That amount counts
-        # from the data's size when the node became full. It can't count from the limit, because the
-        # last accepted write may have overshot the limit by more than that amount.
+        # The next two fields record the size of the data when disk or memory ran out. The reserve
+        # is added to that size. Adding it to the limit would not work, because the last accepted
+        # write may have overshot the limit by more than the whole reserve.
         self._bytes_at_disk_alarm: int | None = None  # the data size when the disk became full
-        # How far the data is over the memory limit: the lowest value seen since memory ran out.
+        # The smallest number of bytes by which the data has exceeded the limit since memory ran
+        # out.
         self._least_excess_bytes = sys.maxsize
 
     def left_bytes(self, claim: ReserveClaim) -> int:
         """Return how many bytes a connection may write although memory or disk is full.
 
-        Only a queue worker that has just popped a job may write, so that it can push the job back.
-        ``claim`` tracks that for the connection. Any other connection gets 0.
+        The result is 0 unless ``claim`` shows that the connection has just popped a job from a
+        queue. Such a connection may need a write to requeue the job.
         """
         if not claim.writes_left:
             return 0
@@ -165,21 +167,22 @@ class ConsumerReserve:
         )
 
     def cron(self) -> None:
-        """Record the data size when the disk becomes full. Reset the records once there is room.
+        """Update the data sizes from which the reserve is counted.
 
-        On a full disk or memory, queue workers may add a fixed amount on top of the recorded size.
+        Record the size when the disk becomes full. Forget a size once its disk or memory has room
+        again.
         """
         self._disk_end_bytes()
         if self._memory.excess_bytes <= 0:
             self._least_excess_bytes = sys.maxsize
 
     def _memory_end_bytes(self) -> int:
-        """Return how far the data may exceed the memory limit when workers push jobs back."""
+        """Return by how many bytes the data may exceed the memory limit, reserve included."""
         self._least_excess_bytes = max(0, min(self._least_excess_bytes, self._memory.excess_bytes))
         return self._least_excess_bytes + self._memory.reserve_bytes
 
     def _disk_end_bytes(self) -> int:
-        """Return the data size up to which workers may push jobs back while the disk is full.
+        """Return the most that the data may grow to while the disk is full, reserve included.
 
         Returns 0 if the disk is not full.
         """

@@ -5,10 +5,13 @@ live object keeps its whole arena allocated, and large values can't use the free
 Redis' ``activedefrag``, this module replaces each object by a copy, in short steps under the store
 lock. The replicated state does not change.
 
-A run has two passes. In the first, the copies fill the holes in some pools, which empties the other
-pools. But the full pools may still be spread over all arenas. So the second pass copies all objects
-again, and keeps the originals alive for a while. With no holes to fill, the copies need new pools,
-and Python takes those from its fullest arenas. Freeing the originals then empties the other arenas.
+A run copies all objects twice:
+
+1. The first pass packs objects into fewer pools, because the copies fill the holes in partly used
+   pools. The full pools may still be spread over all arenas.
+2. The second pass packs pools into fewer arenas. It delays freeing the originals, so the copies
+   need new pools. Python takes new pools from its fullest arenas, which empties the others.
+
 For arenas that still can't be freed, ``free_pools.py`` returns most of the memory.
 
 A run uses the thread ``defragmenter``, or a client's thread for MEMORY PURGE.
@@ -36,17 +39,17 @@ from kvstore.text.units import format_bytes
 
 log = logging.getLogger(__name__)
 
-# ``Defragmenter.cron`` predicts the size of the process once the data has reached its limit.
-# Defragmentation starts if the prediction is within _NEAR_SHARE of the allowed peak
-# (``memory_budget.peak_bytes``). It starts again only after the prediction has risen by
-# _GROWTH_SHARE. Both constants are fractions of --max-memory.
+# Two fractions of --max-memory that decide when to defragment. Both apply to the *projected size*:
+# the process's current size, plus the room that is left for data.
+# - The projected size must be within _NEAR_SHARE of ``memory_budget.peak_bytes``.
+# - It must have risen by _GROWTH_SHARE from its lowest value since the last defragmentation.
 _NEAR_SHARE: Final = 1 / 8
 _GROWTH_SHARE: Final = 1 / 16
-# The second pass of a defragmentation delays freeing the objects that it has copied. That forces
-# the copies into other memory, but makes the process grow. Once it has grown by this fraction, the
-# originals are freed.
+# Defragmentation copies objects, and may keep the originals for a while so that their memory is not
+# reused. The originals are freed once the process has grown by this fraction.
 _KEPT_SHARE: Final = 1 / 64
-_BALANCE_S_MAX: Final = 0.1  # the time limit for ``_balance_pools`` in each cron call
+# The most time that one cron call spends on returning unused memory to the OS, or taking it back.
+_BALANCE_S_MAX: Final = 0.1
 _LOCK_HANDOVER_S: Final = 0.0001  # a pause that lets other threads get the store lock
 
 
@@ -62,14 +65,13 @@ class Defragmenter:
         self._machine, self._activity, self._measure = machine, activity, measure
         self._running = threading.Lock()
         self._limit_bytes = 0
-        # ``cron`` predicts the size of the process once the data has reached its limit. This is the
-        # lowest prediction since the last defragmentation began. The next one waits until the
-        # prediction is well above it.
+        # The lowest value of ``projected_bytes`` (see ``cron``) since the last defragmentation
+        # began. Another defragmentation starts only when the projection is well above this.
         self._lowest_bytes = 0
         self._began_bytes = 0  # the size of the process when the last defragmentation began
         self._pools = FreePools()
-        # The size of the process when ``_pools`` last found no unused memory to return to the OS.
-        # The next search waits until the process has grown beyond this size.
+        # The size of the process when we last found no unused memory to return to the OS. We don't
+        # try again until the process has grown beyond this size.
         self._exhausted_bytes = 0
         self._problem = ""
 
@@ -107,11 +109,10 @@ class Defragmenter:
         return self._problem
 
     def _balance_pools(self) -> None:
-        """Move the unused memory of Python's allocator to the OS, or back, as needed.
+        """Return Python's unused memory to the OS if the process is getting too large.
 
-        Near the allowed peak size (``memory_budget.peak_bytes``), take the allocator's unused pools
-        and let the OS discard their pages. Once the process is below --max-memory again, let the
-        allocator reuse those pools.
+        Too large means close to ``memory_budget.peak_bytes``. Once the process is below
+        --max-memory again, let Python reuse that memory. ``FreePools`` does both.
         """
         limit_bytes, is_bounded = self._limit_bytes, memory_budget.covers_process(self._limit_bytes)
         until_s = self._machine.clock.now_s() + _BALANCE_S_MAX
@@ -154,8 +155,8 @@ class Defragmenter:
         others = self._activity, self._machine.slow_log, self._machine.key_access
         for originals in chain(*(each.defragment() for each in others), self._move_data()):
             kept.append(originals)
-            # ``kept`` holds the originals of the copied objects, so their memory can't be reused.
-            # If that makes the process grow, hold at most half as many from now on.
+            # Keeping the original objects alive in ``kept`` costs memory. If the process has grown
+            # too much, keep at most half as many from now on.
             if kept_max and self._measure() > limit_bytes:
                 kept_max = len(kept) // 2
                 limit_bytes = (1 + _KEPT_SHARE) * self._measure()
@@ -187,10 +188,10 @@ class Defragmenter:
     def _can_wait(self) -> bool:
         """Return whether defragmentation may pause in favor of clients.
 
-        It must not pause when memory is running out. That is so if the process is close to its
-        allowed peak (``memory_budget.peak_bytes``), or is above --max-memory and has grown during
-        this run. Neither applies if --max-memory is unset, or so small that it limits only the
-        data.
+        It may, unless --max-memory covers the whole process and one of these holds:
+
+        - The process is close to its largest allowed size, ``memory_budget.peak_bytes``.
+        - The process is above --max-memory, and has grown during this defragmentation.
         """
         if not (self._limit_bytes and memory_budget.covers_process(self._limit_bytes)):
             return True
@@ -205,9 +206,9 @@ def _free(kept: list[Originals], cycle: DutyCycle) -> None:
 
 
 def _describe(size_bytes: int, limit_bytes: int) -> str:
-    """Return a warning if the process is larger than --max-memory allows at its peak; else "".
+    """Return a warning if the process is larger than ``memory_budget.peak_bytes``; else "".
 
-    There is no warning if --max-memory is so small that it limits only the data, not the process.
+    A very small --max-memory gets no warning, because it is not meant to cover the whole process.
     """
     is_beyond = size_bytes > memory_budget.peak_bytes(limit_bytes)
     if not (is_beyond and memory_budget.covers_process(limit_bytes)):

@@ -66,7 +66,8 @@ class Evictor:
     ) -> Iterator[Write]:
         """Yield EVICT commands that free about ``wanted_bytes``, or as much as possible.
 
-        Then go on to free up to ``backlog_bytes`` more, but stop at BACKLOG_KEYS_MAX keys in all.
+        ``backlog_bytes`` is an extra amount that is less urgent. It is freed only while fewer than
+        BACKLOG_KEYS_MAX keys have been chosen in total.
         """
         populated = {keys.number: keys for keys in databases if len(keys)}
         samplers = {

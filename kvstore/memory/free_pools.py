@@ -38,8 +38,8 @@ _BATCH_BLOCKS: Final = BATCH_POOLS * len(_OFFSETS)
 # The memory that the OS gets back from BATCH_POOLS pools. Each pool keeps its first page, which
 # holds the allocator's header.
 BATCH_BYTES: Final = BATCH_POOLS * (POOL_BYTES - mmap.PAGESIZE)
-# ``renew`` frees this many neighboring pools at a time. Python unmaps an arena only if all its
-# pools are free at once, so the number must be large enough to span whole arenas.
+# How many of pymalloc's 16 KiB pools ``renew`` frees at a time, in address order. They must span
+# whole 1 MiB arenas, because Python unmaps an arena only when all its pools are free at once.
 _RENEWED_POOLS: Final = 4 * BATCH_POOLS
 _HUGE_PAGE_BYTES: Final = 2 << 20
 IS_SUPPORTED: Final = IS_LINUX and mmap.PAGESIZE < POOL_BYTES and hasattr(ctypes, "pythonapi")
@@ -71,15 +71,15 @@ class FreePools:
                 blocks.extend(map(allocate, repeat(_BLOCK_BYTES, _BATCH_BLOCKS)))
                 return blocks[-_BATCH_BLOCKS:]
 
-            # A pool's pages may be discarded only if we own every block in it. Python's allocator
-            # first hands out the free blocks of partly used pools, so keep allocating until we get
-            # whole pools.
+            # We may discard a pool's pages only if no Python object lives there, so we must
+            # allocate all its blocks ourselves. Python hands out blocks from partly used pools
+            # first. Keep allocating until it hands out whole pools.
             while not pools and not has_mapped_arena():
                 pools = _find_whole_pools(allocate_batch())
-            # Python keeps one empty arena as a spare, and uses it last. Taking pools from the spare
-            # saves nothing, because Python would just map a new arena. To detect that, allocate
-            # about 2 MiB more. If Python has to map new memory for it, give up the pools found
-            # above.
+            # Check that the pools found above are not from the one empty arena that Python keeps as
+            # a spare. Python would just replace that arena, so we would save nothing. The spare is
+            # used last, so allocate about 2 MiB more. If that maps new memory, don't keep the
+            # pools.
             allocate_batch()
             allocate_batch()
             if has_mapped_arena():
@@ -94,9 +94,9 @@ class FreePools:
             return bool(pools)
 
     def give_back_batch(self) -> bool:
-        """Undo one ``take_batch``, so that Python can use that memory again.
+        """Give Python's allocator back one batch of the pools that were returned to the OS.
 
-        Returns False if there is nothing to undo.
+        Returns False if there are no such pools.
         """
         with self._lock:
             if not self._batches:
@@ -105,10 +105,10 @@ class FreePools:
             return True
 
     def renew(self) -> Iterator[None]:
-        """Free all pools that ``take_batch`` has allocated, and then take the unused pools again.
+        """Let Python unmap the arenas that are kept alive only by the pools that we hold.
 
-        A taken pool keeps its whole arena mapped. Freeing the pools lets Python unmap each arena
-        that holds nothing else. Yields after each ``take_batch``, so that the caller can pause.
+        This frees all our pools, and then uses ``take_batch`` to take back those that are still
+        mapped. It yields after each ``take_batch``, so that the caller can pause.
         """
         with self._lock:
             pools, self._batches = sorted(chain.from_iterable(self._batches)), []
@@ -126,23 +126,24 @@ def _give_back(pools: Iterable[int]) -> None:
 
 
 def _watch_for_new_arena() -> Callable[[], bool]:
-    """Start watching for newly mapped memory. Return a function that tells if there is any.
+    """Return a function that tells whether new memory has been mapped since this call.
 
-    The function must be called on the same thread, because it counts the thread's page faults.
+    New memory is detected by the page faults that it causes. These are counted per thread, so call
+    the function on this thread.
     """
 
     def count_faults() -> int:
         return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
 
     faults_max = count_faults() + BATCH_BYTES // 2 // mmap.PAGESIZE
-    # Counting page faults is not enough, because one fault can map a huge page of 2 MiB. So watch
-    # the resident size too.
+    # New memory may cause only one page fault, if the kernel maps it as a huge page of 2 MiB. So
+    # watch the resident size too.
     limit_bytes = resident_bytes() + _HUGE_PAGE_BYTES
     return lambda: count_faults() > faults_max or resident_bytes() >= limit_bytes
 
 
 def _find_whole_pools(blocks: Iterable[int]) -> set[int]:
-    """Return the addresses of the memory pools that consist entirely of these ``blocks``."""
+    """Return the addresses of the pymalloc pools whose blocks are all among ``blocks``."""
     counts = Counter(each - each % POOL_BYTES for each in blocks if each % POOL_BYTES in _OFFSETS)
     return {pool for pool, count in counts.items() if count == len(_OFFSETS)}
 

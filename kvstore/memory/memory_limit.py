@@ -1,10 +1,12 @@
 """``--max-memory``: memory accounting and eviction.
 
-Only the primary evicts, through log entries (``kvstore/memory/eviction.py``). The data gets a share
-of the limit, and the rest is for the process's overhead. The *excess* is the amount by which the
-data exceeds its share. It has two parts. The *overflow* is the part that writes have added, and is
-evicted as fast as the writes arrive. The other part is the *backlog*, which arises for example when
-the limit is lowered. The cron evicts it in short batches, and no write waits for it.
+Only the primary evicts, through log entries (``kvstore/memory/eviction.py``). The data may use only
+part of --max-memory, because the process needs the rest. Any data beyond that part is the *excess*,
+which comes in two kinds:
+
+- *Overflow* is added by writes. It is evicted as fast as the writes arrive.
+- *Backlog* arises, for example, when the limit is lowered. It is evicted in the background, in
+  short batches, and no write waits for it.
 """
 
 from __future__ import annotations
@@ -24,14 +26,14 @@ from kvstore.state.memory_budget import data_bytes_max
 from kvstore.version import MEMORY_GUARD_LEVEL
 from raft.node import RaftNode
 
-# One write may evict keys worth twice its own size, or this many bytes if that is more. Twice the
-# size is too little for a small write, whose key takes many times more memory than the command.
+# A write may evict up to twice its own size, but is always allowed this many bytes. Small writes
+# need this minimum, because a key takes far more memory than the command that sets it.
 EVICTED_BYTES_MIN: Final = 1024 * 1024
 # The longest that a memory check waits for the store lock. It is short because the wait may hold up
 # all clients.
 EVICT_WAIT_S: Final = 0.05
-# After a command is refused for lack of memory, extra keys are evicted so that a retry will fit.
-# That goes on for this long.
+# For this long after a command is refused for lack of memory, eviction frees extra room so that a
+# retry will fit.
 RETRY_WAIT_MS: Final = 10_000
 # To estimate the total size of the keys with a TTL, at most this many of them are measured. The
 # others are assumed to be similar.
@@ -45,22 +47,21 @@ class MemoryLimit:
     def __init__(
         self, node: RaftNode, machine: StoreMachine, has_caught_up: Callable[[], bool]
     ) -> None:
-        """Create a limit of 0, to be set with ``configure``.
+        """Start without a limit. ``configure`` sets one.
 
-        ``has_caught_up`` reports whether the node has applied everything that was committed before
-        it started.
+        ``has_caught_up()`` returns False while the node is still catching up with the log after its
+        start.
         """
         self._node = node
         self._machine = machine
         self._bytes_max = 0
         self.is_set = False  # lets requests skip all memory checks when there is no limit
         self._has_caught_up = has_caught_up
-        # The node's running total of bytes in writes forwarded by secondaries, as ``due_evictions``
-        # last saw it. Its next call evicts keys for the increase.
+        # The value of the node's counter ``forwarded_bytes`` at the last ``due_evictions``. The
+        # difference tells how many bytes of writes the secondaries have forwarded since.
         self._forwarded_bytes = 0
-        # The smallest size that the data has had since --max-memory last changed. Right after the
-        # limit is lowered, a write only has to evict down to this size. The cron evicts the rest,
-        # down to the new limit.
+        # The data's smallest size since --max-memory last changed. After the limit is lowered,
+        # writes evict only enough to stay at this size. The cron evicts the rest.
         self._left_bytes = 0
         # For each client, the size of the element that it has popped but not yet acknowledged. The
         # node keeps a copy, to requeue the element if the client dies. Only clients that use ``ONCE
@@ -90,7 +91,7 @@ class MemoryLimit:
 
     @property
     def _counted_bytes(self) -> int:
-        """The size of the data, plus the copies of popped elements not yet acknowledged."""
+        """The size of the data, plus popped elements that are kept until their clients confirm."""
         return self._machine.store.memory_bytes + sum(self.popped_bytes.copy().values())
 
     @property
@@ -119,9 +120,9 @@ class MemoryLimit:
     def _ceiling_bytes(self) -> int:
         """Return the size of the data above which writes must evict keys.
 
-        This is normally --max-memory minus the node's own overhead. But just after --max-memory was
-        lowered, the data may be far larger, and a write should not wait until all of that is
-        evicted. So the threshold starts at the data's current size, and follows it down.
+        This is normally --max-memory minus the node's own overhead. After --max-memory is lowered,
+        the data may be far larger, and a write should not wait until all of that is evicted. Until
+        the data fits, the result is therefore the data's smallest size since the change.
         """
         data_bytes = data_bytes_max(self._bytes_max)
         if self._left_bytes > data_bytes:
@@ -130,9 +131,10 @@ class MemoryLimit:
 
     @property
     def overflow_bytes(self) -> int:
-        """How many bytes the data is over its limit as a result of writes.
+        """How many bytes writes must evict.
 
-        Unlike ``excess_bytes``, this leaves out any excess that comes from lowering the limit.
+        This is normally ``excess_bytes``. It is less just after the limit was lowered, because the
+        cron evicts the data that was already there.
         """
         if self.excess_bytes <= 0:
             return 0
@@ -140,7 +142,7 @@ class MemoryLimit:
 
     @property
     def reserve_bytes(self) -> int:
-        """How far a queue worker may exceed the memory limit to push a popped job back.
+        """How far a client may exceed the memory limit to requeue a job that it has just popped.
 
         See ``kvstore/memory/consumer_reserve.py``.
         """
@@ -160,24 +162,24 @@ class MemoryLimit:
             and self._has_caught_up()
             and self._node.cluster_clock.now_ms() < guard.wanted_ms + RETRY_WAIT_MS
         ):
-            # A command may exceed the data limit by a margin, so eviction need not free all that
-            # the refused command wants. Count on half of the margin, and leave the other half to
-            # other writes.
+            # A running command may exceed the limit by ``command_margin_bytes``, so the retry needs
+            # less free room than it asked for. Subtract only half of that margin, because other
+            # writes may use some too.
             spare_bytes = memory_budget.command_margin_bytes(self._bytes_max) // 2
             return self.excess_bytes + max(0, guard.wanted_bytes - spare_bytes)
         return self.excess_bytes
 
     @property
     def used_bytes(self) -> int:
-        """The memory that counts toward the limit: the data, plus the overhead if a limit is set."""
+        """The size of the data, plus the part of --max-memory set aside for the process itself."""
         limit = self._bytes_max
         return self._counted_bytes + limit - data_bytes_max(limit)
 
     @property
     def is_out_of_memory(self) -> bool:
-        """Whether the limit is exceeded and neither eviction nor expiry will help.
+        """Whether the data would exceed the limit even after evicting or expiring keys.
 
-        This may take the store lock.
+        This may briefly wait for the store's lock.
         """
         if self.excess_bytes <= 0:
             return False
@@ -199,9 +201,9 @@ class MemoryLimit:
         """Return whether evicting all evictable keys would get the data below the limit.
 
         Under a volatile-* policy, only keys with a TTL are evictable. If there are very many, their
-        size is estimated from a sample, and may come out too low. A cache whose limit was just
-        lowered would then refuse writes. So in that case the question is only whether eviction can
-        free what writes have added (``overflow_bytes``).
+        size is only an estimate, and a low estimate would wrongly refuse writes. To lower that
+        risk, such keys need to cover only ``overflow_bytes``, which omits any excess caused by
+        lowering the limit.
 
         This may take the store lock.
         """
@@ -211,10 +213,12 @@ class MemoryLimit:
         count = sum(keys.expiring_count for keys in store.databases)
         wanted_bytes = self.excess_bytes if count <= _MEASURED_KEYS_MAX else self.overflow_bytes
         if count * store.keys.overheads.key_bytes >= wanted_bytes:
-            return True  # The keys' fixed overhead alone is enough, as is usual in a cache.
+            # Evicting these keys would free enough even if their values were empty. This is usual
+            # in a cache.
+            return True
         if not self._machine.try_lock(EVICT_WAIT_S):
-            # The keys can't be measured without the lock. Allow this write rather than wait longer.
-            # The next write tries again.
+            # The store lock is busy, so we can't measure the keys. Assume that eviction will free
+            # enough, rather than delay the write. The next write checks again.
             return True
         try:
             # Evictions may have been applied while we waited for the lock, so less may be needed.
@@ -231,9 +235,9 @@ class MemoryLimit:
         return int(scale * sum(islice(sizes, _MEASURED_KEYS_MAX)))
 
     def cron(self) -> None:
-        """Keep ``unevictable_bytes`` up to date.
+        """Measure the data that can't be evicted, for ``unevictable_bytes``.
 
-        To save work, keys are measured only while the data is above half of its limit.
+        To save work, this is skipped while less than half of the memory for data is in use.
         """
         if (now_s := self._node.clock.now_s()) < self._measured_s + _MEASURE_INTERVAL_S:
             return
@@ -251,8 +255,7 @@ class MemoryLimit:
     def unevictable_bytes(self) -> int:
         """The size of the data that the eviction policy may not evict.
 
-        This may be 0 while the data is below half of its limit, because ``cron`` does not measure
-        it then.
+        While less than half of the memory for data is in use, this is not measured and may be 0.
         """
         if has_candidates(self.evictor.policy, self._machine.store.databases):
             return min(self._lasting_bytes, self._counted_bytes)
@@ -264,8 +267,8 @@ class MemoryLimit:
         With TTLs in use a few expired keys always exist, so their mere presence is not enough.
         """
         if not self._machine.try_lock(EVICT_WAIT_S):
-            # The expired keys can't be measured without the lock. Allow this write rather than wait
-            # longer. The next write tries again.
+            # The store lock is busy, so we can't measure the expired keys. Assume that they will
+            # free enough, rather than delay the write. The next write checks again.
             return True
         try:
             excess_bytes, now_ms = self.excess_bytes, self._node.cluster_clock.now_ms()
@@ -293,10 +296,9 @@ class MemoryLimit:
     def due_evictions(self) -> list[Write]:
         """Return the EVICT commands that the primary's cron should propose.
 
-        Secondaries forward writes to the primary without evicting for them. So the commands first
-        make room for the writes forwarded since the last call. If the data is still over the limit,
-        for example because the limit was lowered, a limited number of further keys are evicted. The
-        caller holds the store lock.
+        Secondaries don't evict, so this makes room for the writes that they have forwarded since
+        the last call. It also evicts a limited number of further keys if the data is still over the
+        limit. The caller holds the store lock.
         """
         before, self._forwarded_bytes = (
             self._forwarded_bytes,
@@ -305,12 +307,11 @@ class MemoryLimit:
         return self._choose_evictions(2 * (self._forwarded_bytes - before), with_backlog=True)
 
     def _choose_evictions(self, bytes_max: int, *, with_backlog: bool = False) -> list[Write]:
-        """Return EVICT commands that bring the data toward the limit, if the policy allows any.
+        """Return EVICT commands that free ``overflow_bytes``, if the policy allows any.
 
-        The commands free ``overflow_bytes``, up to a cap that keeps a write from waiting long. The
-        cap is ``bytes_max``, for which callers pass twice the size of their writes, so that
-        eviction keeps up. Commands such as COPY create more data than their own size, so twice that
-        data is added to the cap. The cap is never below EVICTED_BYTES_MIN.
+        ``bytes_max`` caps the amount, so that a write does not wait long. Callers pass twice the
+        size of their writes, so that eviction keeps up. The cap is raised for commands such as
+        COPY, which create more data than their own size.
 
         With ``with_backlog``, a limited number of further keys are evicted if the data is still
         over the limit, for example because the limit was lowered.

@@ -17,7 +17,7 @@ from raft.util.libc import IS_LINUX
 
 _PAGE_BYTES: Final = resource.getpagesize()
 # Returning free heap pages to the OS stops all threads that allocate, and is slow on a fragmented
-# heap. So it is repeated only after the process has grown by --max-memory divided by this number.
+# heap. So do it again only after the process has grown by 1/32 of --max-memory.
 _GROWTH_SHARE: Final = 32
 
 

@@ -19,10 +19,11 @@ runs too long therefore stops counting toward DEPTH. While there is no primary, 
 stuck, so all run without waiting for a turn.
 
 Rule 4: a wrong estimate has no lasting effect. A client is never charged more than the time that
-its turn really took. The cost of a client's reads is estimated from its last measured reads. An old
-measurement fades, because each further request halves it.
+its turn really took. The cost of a client's reads is estimated from its last measured reads. That
+estimate is halved with each request, until a new measurement replaces it.
 
-Any thread may call the methods. ``start`` callbacks run without the lock, and must not block.
+Any thread may call the methods. The callback that starts a queued request runs without the lock,
+and must not block.
 """
 
 from __future__ import annotations
@@ -36,32 +37,29 @@ from typing import Final
 
 from raft.transport.event_loop import EventLoop
 
-# The *quantum*, or time slice: a pipeline is cut into requests that each cost at most this much
+# The *quantum*, or time slice. A long pipeline runs in parts, each of which takes at most this much
 # processor time. With a smaller value, other clients would wait less, but a pipeline would need
 # more commits.
 QUANTUM_S: Final = 0.015
-# Each slice of a pipeline waits for one commit. If commits are slow, the slices are enlarged to
-# take this many times the commit latency in processor time. With 4, a pipeline works four times as
+# A long pipeline runs in time slices, and waits for a commit after each. If commits are slow, the
+# time slice grows to this multiple of the commit latency. With 4, a pipeline works four times as
 # long as it waits.
 LATENCIES_PER_QUANTUM: Final = 4
-# The most processor time that one slice of a pipeline may cost while no other client is active. A
-# client that arrives during the slice waits no longer than this. Only very slow commands fill such
-# a slice.
+# The time slice for a pipeline while no other client is active, in processor time. A client that
+# arrives during a slice waits at most this long. Only very slow commands use that much time.
 LONE_QUANTUM_S: Final = 1.0
 # If no other client was served for this long, a client's pipeline is cut into larger slices
 # (LONE_QUANTUM_S).
 LONE_AFTER_S: Final = 2.0
-# The requests in flight may together cost this many times as much as the largest allowed request.
-# 2.3 leaves room for one large request that is executing, a second that is being replicated, and
-# some small ones.
+# The limit on the total processor time of the requests in flight, in time slices (quanta). 2.3
+# leaves room for one large request that is executing, a second that is being replicated, and some
+# small ones.
 DEPTH: Final = 2.3
-# The least processor time that the fair queue assumes for a request that runs on a client's own
-# thread. Even if the thread has little to do, it takes the GIL, and the event loop must wait to get
-# the GIL back.
+# A request that runs on its client's own thread counts as at least this much processor time. Even a
+# short one takes the GIL, and the event loop must wait to get the GIL back.
 THREAD_S: Final = 0.004
-# A request that is still in flight after this many time slices (quanta) is taken to be stuck. It
-# then stops counting toward DEPTH, so that other clients can go ahead. No request adds more than
-# this to its client's recorded processor time.
+# A request that is still in flight after this many time slices (quanta) is taken to be stuck, and
+# other clients stop waiting for it. This is also the most that a client is charged for one request.
 EXPIRY_QUANTA: Final = 20
 
 
@@ -74,7 +72,9 @@ class Flow:
         # The finish tag of fair queuing: the virtual time at which the client's last request ends.
         # Each request adds its cost, so a client that has used more is queued further back.
         self.finish_s = 0.0
-        self.read_s = 0.0  # the processor time per read command in the client's last request
+        # The average processor time of one read command, as measured in the client's last batch of
+        # reads.
+        self.read_s = 0.0
         self.turn: Turn | None = None  # the client's request that is queued or running
 
 
@@ -88,8 +88,10 @@ class Turn:
     ) -> None:
         self.flow = flow
         self.cost_s = cost_s
-        self.size_s = size_s  # the request's share of the node's limit on work in flight
-        self.start = start  # starts the waiting request; None once it may run
+        # The processor time that this request counts as, toward the limit on work in flight.
+        self.size_s = size_s
+        # The callback that starts the request while it is queued. None once it has left the queue.
+        self.start = start
         self.granted_s = math.inf
 
 
@@ -100,10 +102,11 @@ class FairQueue:
         self._clock, self._has_leader = loop.clock, has_leader
         self._expiry = loop.call_at(math.inf, self._expire_turns)  # a timer, set while clients wait
         self.quantum_s = QUANTUM_S
-        # These three fields tell ``quantum_for`` whether only one client is active. They hold the
-        # client that was served last, the time of that, and the last time that any other client was
-        # served. They need no lock, because a race only changes the size of one slice of a
-        # pipeline.
+        # ``quantum_for`` uses the following to tell whether only one client is active:
+        # - ``_last_flow`` is the client that was served last, and ``_last_s`` is when.
+        # - ``_other_s`` is when any other client was last served.
+        #
+        # They need no lock, because a race only changes the length of one time slice.
         self._last_flow: Flow | None = None
         self._last_s = self._other_s = -math.inf
         self._lock = threading.Lock()  # guards the fields below, and those of each Flow and Turn
@@ -131,16 +134,16 @@ class FairQueue:
         self.quantum_s = max(QUANTUM_S, LATENCIES_PER_QUANTUM * latency_s)
 
     def record_served(self, flow: Flow) -> None:
-        """Record that a client's request was answered.
-
-        ``quantum_for`` allows a client larger requests if no other client was answered recently.
-        """
+        """Record that a client was answered, so that ``quantum_for`` knows who is active."""
         if flow is not self._last_flow:
             self._last_flow, self._other_s = flow, self._last_s
         self._last_s = self._clock.now_s()
 
     def quantum_for(self, flow: Flow) -> float:
-        """Return the most processor time that the client's next request may cost."""
+        """Return the client's time slice: how much processor time its next request may use.
+
+        The slice is longer if no other client is active.
+        """
         other_s = self._other_s if flow is self._last_flow else self._last_s
         if self._in_flight or self._clock.now_s() < other_s + LONE_AFTER_S:
             return self.quantum_s
@@ -156,8 +159,8 @@ class FairQueue:
         """
         size_s = min(max(cost_s, THREAD_S * is_on_thread), self.quantum_s)
         turn = flow.turn = Turn(flow, cost_s, size_s, start)
-        # Let the client's last measured cost per read fade. Reads in a transaction or between
-        # writes are not measured, so one high measurement might otherwise never be replaced.
+        # Halve the client's estimated cost per read. Not all reads are measured, for example those
+        # in a transaction. Without this decay, one high measurement could stay for ever.
         flow.read_s /= 2
         with self._lock:
             start_s = max(self._virtual_s, flow.finish_s)
@@ -171,7 +174,7 @@ class FairQueue:
         return False
 
     def end_turn(self, flow: Flow) -> None:
-        """Record that the client's request is over, and start queued requests in its place."""
+        """Record that the client's request is over, and start any queued requests that now fit."""
         if (turn := flow.turn) is None:
             return
         flow.turn = None
@@ -184,10 +187,9 @@ class FairQueue:
             self._grant_due()
 
     def _expire_turns(self) -> None:
-        """Let queued requests overtake those that have been running for too long.
+        """Stop counting long-running requests toward the limit on work in flight.
 
-        The slow requests go on, but stop counting toward the limit on work in flight. Runs on the
-        event loop.
+        They keep running, but queued requests can now start as well. Runs on the event loop.
         """
         if not self._waiting:
             return
@@ -226,11 +228,13 @@ class FairQueue:
         charge_s = self._charge_s(turn)
         self._virtual_s = max(self._virtual_s, start_s)
         turn.flow.finish_s = self._virtual_s + charge_s
-        # A new connection enters the queue at the current virtual time, ahead of clients that have
-        # used more. If that time stood still, a stream of new connections could starve the older
-        # clients. So each request advances it, as in the WF2Q+ algorithm. A fair step would be the
-        # request's cost divided by the number of active clients. Half of that still keeps new
-        # connections near the front.
+        # Advance the virtual time with each request, as the WF2Q+ algorithm does. New connections
+        # enter the queue at that time, so if it stood still, a stream of them could starve older
+        # clients.
+        #
+        # The step is only half of the fair one, which is the cost divided by the number of active
+        # clients. The virtual time then lags behind the busy clients, so new connections still
+        # start near the front.
         self._virtual_s += charge_s / (2 * (1 + len(self._waiting) + len(self._in_flight)))
         turn.start, turn.granted_s = None, self._clock.now_s()
         self._in_flight[turn] = None

@@ -2,11 +2,12 @@
 
 A connection *reserves* bytes before it reads more of an incomplete request, and releases them when
 the request is answered. While it waits for a reservation it reads nothing, so TCP slows its client
-down. A request that arrives in one read needs no reservation, and never waits. There are three
-separate budgets, called *lanes*, each with its own limit.
+down. A request that arrives in one read needs no reservation, and never waits. The bytes come from
+one of three *lanes*, which are budgets with separate limits (see Rule 4).
 
-Rule 1: the oldest reservation in a lane may always grow. So incomplete requests can't deadlock, a
-request of any size gets through, and a lane holds at most its limit plus one request.
+Rule 1: the connection with the oldest reservation in a lane may exceed the lane's limit. Otherwise
+half-read requests could fill the lane and deadlock, and a very large request would never fit. A
+lane thus holds at most its limit plus one request.
 
 Rule 2: connections are served in the order in which they first asked, so none starves.
 
@@ -33,12 +34,12 @@ from kvstore.protocol.replies import ChunkedBytes
 from raft.transport.event_loop import EventLoop
 
 LEASE_S: Final = 1.0
-# The speed that is assumed for receiving and committing a large request. Memory that is reserved
-# for a request stays reserved for LEASE_S plus the request's size divided by this speed.
+# A request's memory stays reserved for LEASE_S, plus the time to receive and commit the request.
+# That time is estimated from the request's size at this speed.
 SLOW_BYTES_PER_S: Final = 4 << 20
 LEASE_S_MAX: Final = 20.0
-# A command with a longer value is slow, because it is written to the Raft log one chunk at a time.
-# Such commands have a budget of their own, so that other requests don't wait behind them.
+# A value above this size makes a command slow, because it is written to the Raft log one chunk at a
+# time. Such commands have a separate memory budget, so that other requests don't wait behind them.
 LONG_VALUE_BYTES: Final = 1 << 20
 
 
@@ -46,8 +47,8 @@ LONG_VALUE_BYTES: Final = 1 << 20
 class _Reservation:
     """The memory that one connection has reserved for its requests or its reply."""
 
-    # The time from which the reservation's expiry is computed. It starts as the time of creation,
-    # and moves later by each wait for more memory.
+    # When the memory was first requested, plus all the time since spent waiting for memory.
+    # ``expires_s`` is computed from this.
     began_s: float
     size_bytes: int = 0
     # When the reservation expires. This is infinite while the connection waits for more memory.
@@ -66,11 +67,15 @@ class RequestBudget:
         self.was_limited = False
         self._short, self._long, self.replies = Lane(loop), Lane(loop), Lane(loop)
         self._lanes = self._short, self._long, self.replies
-        # How much to reserve before a long reply is built, when its real size is not known yet.
+        # The bytes of memory to reserve for a long reply before it is built, while its size is
+        # unknown.
         self._unbuilt_reply_bytes = 0
 
     def set_limit(self, bytes_max: int) -> None:
-        """Set the byte limit of each budget: short requests, long ones and replies. 0: no limit."""
+        """Set the memory limit in bytes, or 0 for none.
+
+        It applies separately to short requests, to long requests, and to replies.
+        """
         self.is_limited = bytes_max > 0
         self.was_limited |= self.is_limited
         self._unbuilt_reply_bytes = bytes_max // 2
@@ -78,9 +83,10 @@ class RequestBudget:
             lane.set_limit(bytes_max)
 
     def lane(self, owner: Hashable, value_bytes: int) -> Lane:
-        """Return the budget, for short or for long requests, that an argument of this size uses.
+        """Return the memory budget to use for an argument of ``value_bytes``.
 
-        A connection ``owner`` that already uses the budget for long requests stays there.
+        Long arguments have their own budget. A connection (``owner``) that has memory reserved
+        there uses it for short arguments too.
         """
         return self._long if value_bytes > LONG_VALUE_BYTES or owner in self._long else self._short
 
@@ -98,11 +104,13 @@ class RequestBudget:
         return reply
 
     def on_idle(self, owner: Hashable, *, keeps: bool) -> None:
-        """Release the memory that the connection ``owner`` has reserved, as it has gone idle.
+        """Release the memory reserved for the connection ``owner``, which has gone idle.
 
-        It is waiting for its client's next request, for a key (as in BLPOP), or for the end of
-        CLIENT PAUSE. Set ``keeps`` if it still holds requests in memory, such as those queued by
-        MULTI. The release is then delayed by up to LEASE_S.
+        A connection is idle while it waits for a request, for a key (BLPOP), or for the end of
+        CLIENT PAUSE.
+
+        Pass ``keeps=True`` if it still holds requests, such as those queued by MULTI. The memory
+        then stays reserved briefly, for at most LEASE_S.
         """
         for lane in self._lanes:
             if owner in lane:
@@ -118,7 +126,8 @@ class Lane:
 
     def __init__(self, loop: EventLoop) -> None:
         self._clock = loop.clock
-        # This timer fires when the next reservation of memory expires.
+        # A connection's memory is reserved only for a limited time. This timer fires when the
+        # earliest of those times runs out.
         self._expiry = loop.call_at(math.inf, self._expire_leases)
         # Guards the fields below. It is never held during I/O or a wait.
         self._lock = threading.Lock()
@@ -167,9 +176,9 @@ class Lane:
             held = self._holders.get(owner)
             if held is None:
                 held = self._newcomers[owner] = _Reservation(self._clock.now_s())
-            # A reservation expires some time after ``began_s``, and time spent waiting must not
-            # count. So the length of this wait is added to ``began_s`` in two halves: this line
-            # subtracts the start time, and ``_wake_locked`` adds the end time.
+            # Time spent waiting must not bring the expiry closer, so shift ``began_s`` by the
+            # length of this wait. This line subtracts the wait's start time, and ``_wake_locked``
+            # adds its end time.
             held.began_s -= self._clock.now_s()
             held.wanted_bytes, held.granted, held.expires_s = size_bytes, granted, math.inf
             self._grant_locked()
@@ -183,10 +192,10 @@ class Lane:
                 self._grant_locked()
 
     def await_client(self, owner: Hashable) -> None:
-        """Release the memory reserved for ``owner`` within LEASE_S, as it waits for its client.
+        """Make the memory reserved for ``owner`` expire within LEASE_S from now.
 
-        Memory for a large request normally stays reserved for longer. That longer time applies
-        again if ``owner`` reserves more.
+        Call this when the connection starts to wait for its client. If it reserves more memory
+        later, it gets the normal, longer expiry again.
         """
         with self._lock:
             if (held := self._holders.get(owner)) is not None:
@@ -200,7 +209,7 @@ class Lane:
                 self._grant_locked()
 
     def _expire_leases(self) -> None:
-        """End the reservations whose lease has expired."""
+        """Take back the reserved memory of connections that have held it for too long."""
         with self._lock:
             now_s = self._clock.now_s()
             for owner in [each for each, held in self._holders.items() if held.expires_s <= now_s]:

@@ -1,8 +1,9 @@
 """``ThreadStarter``: starts threads in the background, during a burst of connections.
 
-``Thread.start`` waits until the new thread has run, which takes milliseconds on a busy node. If each
-accept waited for that, a client behind thousands of others would wait for seconds. Most requests
-need no thread, so a connection is served at once, and its thread follows.
+``Thread.start`` waits until the new thread has run, which takes milliseconds on a busy node. If
+each accept waited for that, a client behind thousands of others would wait for seconds. Instead,
+the event loop serves a new connection at once, and the connection's own thread is started later.
+Most requests don't need that thread.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ class ThreadStarter:
 
     @property
     def is_active(self) -> bool:
-        """Whether ``start`` leaves starting a thread to the background thread.
+        """Whether new threads are currently started in the background, not by the caller.
 
-        It does during a burst of connections, unless the OS has just refused a thread.
+        That is so during a burst of connections, unless the OS has just refused a thread.
         """
         return self._is_running and not self._is_failing
 
@@ -47,7 +48,7 @@ class ThreadStarter:
         return len(self._deferred) + len(self._urgent)
 
     def activate(self) -> None:
-        """Launch the background thread, which from now on starts threads on behalf of ``start``.
+        """Switch to starting threads in the background, by launching a helper thread for that.
 
         Does nothing if the system refuses another thread. This may block.
         """
@@ -74,7 +75,7 @@ class ThreadStarter:
     def cancel(self, start: Start) -> bool:
         """Cancel the start of a thread, and return whether that succeeded.
 
-        Returns False if the thread has already started, or if ``hurry`` was called for it.
+        It is too late if the thread has started, or if ``hurry`` has marked it as urgently needed.
         """
         with self._changed:
             if start not in self._deferred:

@@ -1,9 +1,11 @@
 """Where clients should connect: the data behind the replies to SENTINEL and CLUSTER commands.
 
-There are two items: the node to advertise as the master, and the shards of another store if all
-keys have migrated there. A node with data reads both from its store. A witness has no data, but
-must give the same replies. So the leader sends both to the witness, in a message outside the Raft
-log. Such a message can be lost, so the leader repeats it.
+Normally clients are sent to the node that is advertised as the master. After a migration to a Redis
+Cluster, they are sent to that cluster's shards instead.
+
+A node with data reads the master and the shards from its store. A witness has no data, but must
+give the same replies. So the leader sends both to the witness, in a message outside the Raft log.
+Such a message can be lost, so the leader repeats it.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ REPEAT_S: Final = 0.5
 
 
 class _LeaderRouting(NamedTuple):
-    """The routing information last received from a leader."""
+    """Where the witness should tell clients to connect, according to the leader's last message."""
 
     applied_index: int
     master: MemberId
@@ -45,16 +47,15 @@ class Routing:
 
     @property
     def is_known(self) -> bool:
-        """Whether this node knows where to send clients.
+        """Whether this node can tell clients which node is the master, as in SENTINEL replies.
 
-        A node with data reads that from its store. A witness has no store, so the leader must tell
-        it.
+        A node with data always can. A witness has no data, so it must hear from the leader first.
         """
         return self._received is not None or not self._node.disk.is_witness
 
     @property
     def master(self) -> MemberId:
-        """The advertised master, or "" if there is none."""
+        """The id of the member that Redis clients are told is the master, or "" if none is."""
         if self._received is not None:
             return self._received.master
         return (self._machine.store.system_value(ADVERTISED_MASTER) or b"").decode()
@@ -69,7 +70,7 @@ class Routing:
         )
 
     def send_to_witness(self) -> None:
-        """If this node leads, tell the witness which master and shards to name to clients.
+        """If this node leads, send the witness what it needs for SENTINEL and CLUSTER replies.
 
         Called several times a second.
         """
@@ -77,8 +78,8 @@ class Routing:
         if witness_id is None or not self._node.is_leader:
             return
         store = self._machine.store
-        # Read the index before the values, so that they are at least as recent as the index says.
-        # The witness uses the index to discard outdated messages.
+        # The witness uses ``applied_index`` to discard outdated messages. Read it before ``texts``,
+        # so that the message is never older than its index says.
         applied_index = store.applied_index
         texts = [store.system_value(name) or b"" for name in (ADVERTISED_MASTER, MIGRATION_KEY)]
         if texts != self._last_sent or self._node.clock.now_s() > self._last_sent_s + REPEAT_S:
@@ -87,7 +88,7 @@ class Routing:
             self._node.peers.send(witness_id, message, level=WITNESS_LEVEL)
 
     def on_message(self, applied_index: bytes, master: bytes, encoded_migration: bytes) -> None:
-        """On a witness, store which master and shards to name to clients, as sent by the leader.
+        """On a witness, store the leader's data for SENTINEL and CLUSTER replies.
 
         A message with a lower applied index than the last is ignored, because it may come from a
         deposed leader.

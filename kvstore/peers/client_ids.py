@@ -1,13 +1,16 @@
 """Client ids that are unique across the cluster and increase over time.
 
-An id combines cluster time, in TICKS_PER_MS ticks per millisecond, with the node number
-(``kvstore/state/node_numbers.py``), so nodes need no coordination. Until the year 2109, ids stay
-below 2**53, so JavaScript clients read them without rounding.
+Each member has a small, unique *node number* (``kvstore/state/node_numbers.py``). An id combines
+that number with the cluster's clock, in TICKS_PER_MS ticks per millisecond. So nodes need no
+coordination. Until the year 2109, ids stay below 2**53, so JavaScript clients read them without
+rounding.
 
-A node has no number right after it joins, or while a member is older than 0.6.0. Such a node takes
-its ids from a counter that starts at a random value. If two such nodes have a million clients each,
-the chance that their ids overlap is about one in a billion. These ids are smaller than those with a
-node number, and larger than those of older versions, which count from 1.
+A node has no number right after it joins, or while a member is older than 0.6.0. It then uses
+*fallback ids*, from a counter that starts at a random value. If two such nodes have a million
+clients each, the chance that their ids overlap is about one in a billion.
+
+The three kinds of id don't collide. Older versions count from 1, fallback ids are far larger, and
+normal ids are larger still.
 """
 
 from __future__ import annotations
@@ -22,9 +25,9 @@ from kvstore.state.node_numbers import NODE_NUMBERS_MAX
 from raft.apply.cluster_clock import ClusterClock
 
 TICKS_PER_MS: Final = 8
-# A node that has no node number yet counts its client ids up from a random value in this range.
-# Normal ids are built from the time and the node number, and are above this range for any date
-# after 2004.
+# Normal client ids combine the time with a number that the primary assigns to each node. Until a
+# node has its number, it counts ids up from a random value in this range. Normal ids are above the
+# range for any date after 2004.
 FALLBACK_START_RANGE: Final = range(2**50, 2**51)
 
 
@@ -32,7 +35,10 @@ class ClientIdGenerator:
     """Generates the ids of this node's clients."""
 
     def __init__(self, clock: ClusterClock, node_number: Callable[[], int | None]) -> None:
-        """``node_number`` returns this node's number, or None if it has none yet."""
+        """``node_number`` returns the unique number that the primary has assigned to this node.
+
+        It returns None until there is one.
+        """
         self._clock = clock
         self._node_number = node_number
         self._fallback_ids = itertools.count(secrets.choice(FALLBACK_START_RANGE))
@@ -52,7 +58,10 @@ class ClientIdGenerator:
             return self._last_tick * NODE_NUMBERS_MAX + node_number
 
     def is_own(self, client_id: int) -> bool:
-        """Return whether the id shows that this node issued it, so the client can only be here."""
+        """Return whether ``client_id`` contains this node's number.
+
+        If so, this node issued the id, and no other node needs to be asked about the client.
+        """
         return (
             client_id >= FALLBACK_START_RANGE.stop
             and client_id % NODE_NUMBERS_MAX == self._node_number()

@@ -26,8 +26,8 @@ class PopBatch:
         # True if the pops were proposed speculatively, before the push that supplies their elements
         # was applied.
         self.is_early = is_early
-        # Reads must not see the elements that this batch is about to pop, so they wait for it. Each
-        # callback starts such a read.
+        # Callbacks that start the reads which are waiting for these pops. A read must wait, or it
+        # would see elements that are about to be popped.
         self.deferred_reads: list[Callable[[], None]] = []
 
     @cached_property
@@ -44,12 +44,16 @@ class PopBatch:
             try:
                 spec = lookup(argv)
                 keys = keys_of(spec, argv)
-            except KVError:  # The keys are unknown, as for a transaction, so assume a conflict.
+            # We can't tell which keys ``argv`` uses, as for a transaction. They may include a
+            # popped key.
+            except KVError:
                 return True
             if "script" in spec.flags:
                 return True  # a script may use keys that it does not declare
             if not keys or any((database, key) in self._keys for key in keys):
-                return True  # a keyless command such as DBSIZE sees all keys
+                # A command without keys, such as DBSIZE, may depend on any key, including a popped
+                # one.
+                return True
         return False
 
 
@@ -60,21 +64,21 @@ class InFlightPops:
         # The pops that are proposed for blocked clients, in log order. Every read command tests
         # whether this list is empty, so that test is done without the lock.
         self.batches: list[PopBatch] = []
-        # Batches of pops that have finished. ``release_reads`` will start the reads that were
-        # delayed for them.
+        # Finished batches of pops. Reads may still be waiting for them, until ``release_reads`` is
+        # called.
         self._ended: list[PopBatch] = []
         self._lock = threading.Lock()  # guards ``batches`` and their deferred reads
 
     # ---- Any thread ----
 
     def call_after(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        """Call ``begin`` once the pending pops from the keys of ``reads`` have finished.
+        """Call ``begin`` once no pop is in flight on the keys that are about to be read.
 
-        ``reads`` has (database, argv) pairs.
+        ``reads`` lists the read commands, as (database, argv) pairs.
         """
-        # Wait for two rounds of pops. A pop in the first round, such as BLMOVE, may unblock another
-        # client, whose pop must also come before ``reads``. Stop after two rounds, or a steady
-        # stream of pops could delay ``reads`` for ever.
+        # Wait twice, because one pop can cause another: a BLMOVE may unblock a client of its
+        # destination list. Redis would serve that client before the reads too. Don't wait a third
+        # time, or a steady stream of pops could delay the reads for ever.
         self._defer(reads, partial(self._defer, reads, begin))
 
     def _defer(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
@@ -94,8 +98,7 @@ class InFlightPops:
     def end(self, batch: PopBatch) -> None:
         """Record that a batch of pops was applied or has failed.
 
-        Reads of the popped keys were delayed for this batch. They start only when ``release_reads``
-        is called.
+        Call ``release_reads`` afterwards, to start the reads that are waiting for these pops.
         """
         self._ended.append(batch)
 

@@ -6,7 +6,7 @@ The package's docstring explains the design. ``kvstore/state/unacked_pops.py`` h
 Rule 1: a popped element stays in the replicated state from the pop (``DELIVER``) until its reply
 has reached the client (``DELIVERED``). So some node can always requeue it:
 
-- The client's node requeues the element if that node is no longer handling the delivery.
+- The client's node requeues the element if it gives up on sending the reply.
 - The primary requeues it at once if the client's node has restarted, which a connection from the
   new process proves.
 - The primary also requeues it after a timeout, if the client's node has been silent for that long.
@@ -16,12 +16,13 @@ Rule 2: a reply has reached a client if the client has sent anything since, or i
 acknowledged the bytes. The host's acknowledgment counts only ``ASSUME_READ_S`` after the reply was
 sent, because node and client may be killed together before the client reads it.
 
-Rule 3: when a connection ends, an element goes back only if it was certainly not read. A TCP reset
-does not prove that, unless the host was silent before it (``kvstore/feeds/client_sockets.py``).
+Rule 3: when a connection ends, an element goes back only if it was certainly not read. A missing
+TCP ACK normally proves that. After a reset it does so only if the client's host had already stopped
+answering (``kvstore/feeds/client_sockets.py``).
 
-Rule 4: while a node hangs or is cut off, the primary may requeue its deliveries. So afterwards the
-node catches up with the log before it sends an element. It checks when the pop is applied, and
-again just before the reply.
+Rule 4: while a node hangs or is cut off, the primary may requeue its deliveries. So after a long
+delay, the node catches up with the log before it sends an element. The node looks for such a delay
+twice: when the pop is applied, and just before the reply.
 
 Rule 5: if a client with a batch session (exactly-once retries) does not acknowledge an element, the
 element is requeued within a minute. For any other client, it is requeued only when the client is
@@ -79,15 +80,17 @@ ASSUME_READ_S: Final = 0.1
 # command waits up to this long, to share a commit with another write. If the node is killed during
 # the wait, the element returns to its key and is delivered twice.
 ACK_DELAY_S: Final = 0.01
-# Before it stops, a node logs for each popped element that it was delivered, or puts it back. It
-# waits at most this long for those commits, because the cluster may have no majority.
+# A stopping node must commit the outcome of each blocking pop: its element was either delivered or
+# put back. The node waits at most this long for those commits, because the cluster may have no
+# majority.
 DRAIN_S: Final = 2.0
 
 
 class Delivery:
     """An element that was popped for a blocked client, and may not have reached the client yet.
 
-    Until it has, the replicated state keeps a record under ``name`` of how to put it back.
+    The replicated state keeps the element under the id ``name`` until it has arrived. So the
+    element can be pushed back if the client never gets it.
     """
 
     def __init__(
@@ -100,16 +103,15 @@ class Delivery:
         self.is_acked_by_client = is_acked_by_client
         self.database = database
         self.request = request  # the pop command
-        # The pop's reply, kept only if ``is_acked_by_client``. The client's confirmation deletes
-        # the element from the replicated state. If the client then disconnects too early to use the
-        # element, it is put back from this copy.
+        # The pop's reply, kept only if ``is_acked_by_client``. ``PopAcks.unack`` needs this copy to
+        # put the element back, because the client's ONCE ACK deletes the replicated copy.
         self.reply: Reply = None
-        # The primary undoes a pop if this node is silent for too long. This is when we last
-        # verified that it has not undone this pop.
+        # When this node last checked that it may still send the element. If this node is silent for
+        # too long, the primary puts the element back into its key.
         self.checked_s = 0.0
         self.sent_s = 0.0
-        # The arguments for UNACK, the log command that undoes a pop which the client has already
-        # confirmed. Set if the client disconnects before it learns that its confirmation succeeded.
+        # The arguments for UNACK, the log command that puts the element back into its key.
+        # ``PopAcks.unack`` sets them, and explains when that is needed.
         self.unack_args: Argv = ()
         # True once the outcome is decided: the element was either delivered, or is to be put back.
         self.is_settled = False
@@ -129,9 +131,10 @@ class PopTimer:
         self._left_bytes = 0.0
 
     def is_overdue(self, left_bytes: float, now_s: float) -> bool:
-        """Whether the timeout has passed. Call this periodically.
+        """Whether the client has had POP_TIMEOUT_S to confirm its pop. Call this periodically.
 
-        ``left_bytes`` is how much of the reply has yet to reach the client's host.
+        ``left_bytes`` is how much of the reply has yet to reach the client's host. The timer
+        restarts whenever that number falls.
         """
         if left_bytes < self._left_bytes:
             self._progress_s = now_s
@@ -154,12 +157,12 @@ class PopAcks:
         defer_if_closed: Callable[[Callable[[], None]], bool],
         owner_timeout_s: float,
     ) -> None:
-        """``owner_timeout_s`` is how long the primary waits before it undoes another node's pop.
+        """``owner_timeout_s`` limits how long a silent node may hold a popped element.
 
-        The pop must have been unconfirmed for that long, and its node silent for that long too.
+        After that time, the primary puts the element back into its key.
 
-        ``defer_if_closed(call)`` returns True if running scripts are holding back all other writes.
-        It then makes the call once writes may go on (see ``WriteGate``).
+        Running scripts can block all other writes (see ``WriteGate``). While they do,
+        ``defer_if_closed(call)`` returns True and queues ``call`` for later.
         """
         self._clock = node.clock
         self._node = node
@@ -169,22 +172,23 @@ class PopAcks:
         self._owner_timeout_s = owner_timeout_s
         self._owner = DeliveryOwner(node.identity.member_id, node.boot_id)
         self._numbers = itertools.count()
-        # The ids of the pops whose elements this process is still trying to deliver. The replicated
-        # state lists all unconfirmed pops. If it lists one of ours that is missing here, ``cron``
-        # puts the element back.
+        # The ids of the pops whose elements this process is still trying to deliver. If an id is
+        # removed before its element is delivered, ``cron`` puts the element back.
         self._known: set[bytes] = set()
-        # Any thread appends to these three queues of popped elements, and the event loop drains
+        # Three queues of popped elements. Any thread appends to them, and the event loop drains
         # them.
         #
         # - ``_sent``: sent to the client, but not known to have arrived.
         # - ``_acked``: arrived. The log has yet to record that, with DELIVERED.
-        # - ``_lost``: confirmed by a client that then disconnected too early to use the element.
-        #   The pop has yet to be undone, with UNACK.
+        # - ``_lost``: to be put back with UNACK, because the client has disconnected (see
+        #   ``unack``).
         self._sent: deque[tuple[Delivery, Callable[[], bool]]] = deque()
         self._acked: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
-        self._next_poll_s = 0.0  # when to check the elements in ``_sent`` for arrival again
-        # When to stop waiting for a commit to share, and propose ``_acked`` by itself.
+        # When to check again whether the replies in ``_sent`` have reached their clients.
+        self._next_poll_s = 0.0
+        # When to propose DELIVERED for the pops in ``_acked``. Until then we wait for another
+        # write, so that both can be committed together.
         self._acks_due_s = math.inf
         self._is_draining = False
         self.step = Step(node.loop, self._propose_due)
@@ -193,20 +197,20 @@ class PopAcks:
         # For each popped element that is not yet known to be delivered: the time at which ``cron``
         # first noticed it. Its timeout counts from then. Only the cron thread uses this.
         self._seen_s: dict[bytes, float] = {}
-        # The ids of the undeliverable elements that the last ``cron`` found. They are kept so that
-        # each is logged only once.
+        # The ids of the pops that the last ``cron`` found abandoned (see ``_is_orphaned``). They
+        # are remembered so that each causes only one log message.
         self._orphans: set[bytes] = set()
-        self._requeuing: set[bytes] = set()  # ids of the pops that a pending proposal will undo
+        # The ids of the pops whose elements are being put back: proposed, but not yet applied.
+        self._requeuing: set[bytes] = set()
 
     # ---- Any thread ----
 
     def new_delivery(
         self, database: int, request: Argv, tag: BatchTag | None = None
     ) -> tuple[Delivery, Argv]:
-        """Wrap a pop in a DELIVER command, which also records how to put the element back.
+        """Wrap a pop in DELIVER, which keeps a copy of the element in case the reply is lost.
 
-        Return the object that tracks the element on its way to the client, and the command to
-        propose.
+        Return a ``Delivery`` that tracks the element, and the command to propose.
         """
         name = delivery_name(self._owner, next(self._numbers))
         name += batch_suffix(tag.session, tag.batch) if tag else b""
@@ -215,32 +219,30 @@ class PopAcks:
         return delivery, [b"DELIVER", name, *request]
 
     def disown(self, delivery: Delivery) -> None:
-        """Give up on a pop whose reply will not be sent.
+        """Stop tracking a pop whose reply will not be sent.
 
-        If the pop did take an element, the replicated state still lists the element as undelivered.
-        The next ``cron`` finds it there but not in ``_known``, and puts it back.
+        If the pop has taken an element, the next ``cron`` puts the element back into its key.
         """
         self._known.discard(delivery.name)
 
     def may_be_requeued(self, since_s: float) -> bool:
-        """Whether so much time has passed since ``since_s`` that the primary may have undone a pop.
+        """Whether the primary may have put a popped element back in the time since ``since_s``.
 
-        The primary puts a popped element back once this node has been silent for
-        ``owner_timeout_s``. A pop is checked twice: for the time from its proposal until it is
-        applied, and for the time from then until its reply. Each check allows half of the timeout,
-        so that the sum stays within it.
+        The primary does that once this node has been silent for ``owner_timeout_s``. This method
+        allows only half that time, because it is called for two consecutive periods: before the pop
+        is applied, and afterwards until the reply.
         """
         return self._clock.now_s() - since_s > self._owner_timeout_s / 2
 
     def catch_up(self, on_done: Callable[[bool], None]) -> None:
-        """Commit a no-op, to bring this node up to date on which pops the primary has undone.
+        """Commit a no-op, so that ``is_pending`` gives up-to-date answers afterwards.
 
-        ``on_done(True)`` is called once the no-op is applied. ``is_pending`` then gives current
-        answers. ``on_done(False)`` is called if the proposal fails.
+        ``on_done(True)`` is called once the no-op is applied, or ``on_done(False)`` if the proposal
+        fails.
         """
-        # DELIVERED with an unused id changes nothing. But the proposal shows the primary that this
-        # node is alive. And once it is applied here, so is any earlier entry that undid one of our
-        # pops.
+        # The no-op is a DELIVERED command for a pop that does not exist. Proposing it shows the
+        # primary that this node is alive. Entries are applied in order, so afterwards we know of
+        # every element that the primary has put back before.
         write = NO_ENVELOPE, [b"DELIVERED", delivery_name(self._owner, next(self._numbers))]
 
         def on_outcome(error: RaftError | None) -> None:
@@ -252,10 +254,10 @@ class PopAcks:
         self._propose_write(write, on_outcome)
 
     def confirm(self, delivery: Delivery) -> bool:
-        """Return True if the primary has not undone this pop, so its element may still be sent.
+        """Return whether a popped element may still be sent to its client.
 
-        To get an up-to-date answer, this commits a no-op and waits for it. So it must not be called
-        on the event loop. If the commit fails, the result is False.
+        It may not if the primary has put it back into its key. To find out, this commits a no-op
+        and blocks, so don't call it on the event loop. If the commit fails, the result is False.
         """
         done: SimpleQueue[bool] = SimpleQueue()
         self.catch_up(done.put)
@@ -264,11 +266,14 @@ class PopAcks:
         return has_caught_up and self.is_pending(delivery)
 
     def is_pending(self, delivery: Delivery) -> bool:
-        """Whether this node's copy of the state still lists the popped element as undelivered."""
+        """Whether the popped element is neither delivered nor put back, as far as we know."""
         return delivery.name in self._machine.store.deliveries
 
     def on_popped(self, delivery: Delivery, reply: Reply) -> None:
-        """Record a successful pop. The caller must know that the primary has not undone it."""
+        """Record a successful pop.
+
+        The caller must have checked that the primary has not put the element back into its key.
+        """
         delivery.checked_s = self._clock.now_s()
         if delivery.is_acked_by_client:
             delivery.reply = reply
@@ -288,10 +293,10 @@ class PopAcks:
         self.step.schedule()
 
     def ack(self, delivery: Delivery) -> None:
-        """Note that the client has its popped element, and schedule recording that in the log.
+        """Note that a pop's reply has reached the client, and schedule a log entry saying so.
 
-        Call this when the client has read the reply, or some time after the client's machine has
-        acknowledged it over TCP.
+        Call this once the client has read the reply. A TCP ACK counts too, after a short grace
+        period.
         """
         if not delivery.is_settled:
             delivery.is_settled = True
@@ -304,10 +309,10 @@ class PopAcks:
         self.disown(delivery)
 
     def unack(self, delivery: Delivery, ack: BatchTag, pop_batch: int) -> None:
-        """Put a popped element back although its client has confirmed receiving it.
+        """Put a popped element back, because its client disconnected during ONCE ACK.
 
-        A client confirms with ONCE ACK, and uses the element only after ONCE ACK is answered. If
-        the client disconnects before that answer, nobody would ever process the element.
+        A client sends ONCE ACK to confirm that it has the element. It processes the element only
+        after it gets the reply to ONCE ACK. Without that reply, nobody would process the element.
         """
         delivery.unack_args = [b"%d" % number for number in (*ack[:3], pop_batch)]
         self._lost.append(delivery)
@@ -326,25 +331,28 @@ class PopAcks:
     # ---- Thread raft-loop ----
 
     def share_commit(self) -> None:
-        """Propose any pending DELIVERED now, to share the commit of the writes just proposed."""
+        """Propose now to mark the pops in ``_acked`` as delivered.
+
+        Call this right after proposing other writes, so that all are committed together.
+        """
         if self._acked and (acks := self.take_acks()):
             self._propose_write(*acks)
 
     def _propose_due(self) -> None:
-        """Check which popped elements have reached their clients, and propose the outcomes.
+        """Check whether the replies to pops have arrived, and propose the log commands now due.
 
-        The log command DELIVERED records an arrival, and UNACK puts an element back. No client
-        waits for DELIVERED. So it is delayed a little, in the hope of committing it together with
-        another write.
+        DELIVERED records that a reply has arrived. No client waits for it, so it is delayed a
+        little, to be committed together with another write. UNACK puts an element back into its
+        key, and is proposed at once.
         """
         if not (self._acked or self._lost or self._sent):
             return
         now_s = self._clock.now_s()
         if self._sent and now_s >= self._next_poll_s:
             self._next_poll_s = now_s + POLL_S
-            # Normally we wait ASSUME_READ_S before assuming that the client has read its element.
-            # Skip that wait during a migration, because all writes are blocked until every popped
-            # element is known to be delivered.
+            # Normally a pop's reply counts as read only ASSUME_READ_S after it was sent. Skip that
+            # wait during a migration, which blocks all writes until every such reply is known to
+            # have arrived.
             grace_s = ASSUME_READ_S if self._machine.store.migration is None else 0.0
             for delivery, has_arrived in _drain_queue(self._sent):
                 if now_s >= delivery.sent_s + grace_s and has_arrived():
@@ -364,10 +372,10 @@ class PopAcks:
         self.step.timer.reschedule(min(poll_s, self._acks_due_s))
 
     def take_acks(self) -> tuple[Write, OnOutcome] | None:
-        """Empty ``_acked``, the pops known to have reached their clients, into a DELIVERED command.
+        """Build a DELIVERED command for all pops in ``_acked``, and clear that queue.
 
-        Returns that command and a callback, or None if there are no such pops. The caller must
-        propose the command, and pass the outcome to the callback.
+        Returns the command and a callback, or None if the queue is empty. The caller must propose
+        the command, and pass the outcome to the callback.
         """
         self._acks_due_s = math.inf
         if not (arrived := _drain_queue(self._acked)):
@@ -378,10 +386,10 @@ class PopAcks:
     def _on_proposed(
         self, deliveries: Sequence[Delivery], retry_queue: deque[Delivery], error: RaftError | None
     ) -> None:
-        """Handle the end of a proposal that marks pops as delivered, or undoes them. Any thread.
+        """Handle the outcome of proposing DELIVERED or UNACK for these ``deliveries``.
 
-        On success, stop tracking those pops. On failure, append them to ``retry_queue``, from which
-        they are proposed again.
+        On success, stop tracking them. On failure, append them to ``retry_queue``, to be proposed
+        again. Any thread may call this.
         """
         if error is not None:
             retry_queue.extend(deliveries)
@@ -394,14 +402,14 @@ class PopAcks:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether any popped element awaits delivery, or ``cron`` still has timers to clear."""
+        """Whether any popped element is undelivered, or was at the last ``cron`` call."""
         return bool(self._machine.store.deliveries or self._seen_s)
 
     def cron(self) -> None:
-        """Put back the popped elements that no node is going to deliver.
+        """Put popped elements back into their keys if they will never reach their clients.
 
-        Each node does so for its own pops whose replies it could not send. The primary also does so
-        for the pops of nodes that have died or gone silent.
+        A node does this when it could not send a pop's reply to one of its own clients. The primary
+        also does it for nodes that have died or gone silent.
         """
         # Copy ``deliveries``, because the thread that applies log entries may change it.
         names = self._machine.store.deliveries.copy()
@@ -413,8 +421,8 @@ class PopAcks:
         waiting = [name for name in names if name not in self._requeuing]
         overdue = [name for name in waiting if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
-        # Log only if ``lost`` has a new element. While there is no primary, the pops can't be
-        # undone, so every call would find and log the same elements again.
+        # Log each abandoned element only once. Without a primary it can't be put back, so every
+        # call finds it again.
         if not self._orphans.issuperset(lost):
             text = "requeuing elements that clients may not have received: count=%d"
             log.info(text, len(lost))
@@ -434,11 +442,10 @@ class PopAcks:
             self._requeuing.difference_update(names)
 
     def _is_orphaned(self, name: bytes) -> bool:
-        """Whether no process is left to deliver this pop's element, so that it must be put back.
+        """Whether the node that popped this element has abandoned it, so it must be put back.
 
-        If this process made the pop, that is so once it has dropped the pop from ``_known``. If
-        another process did, only the primary decides, and only when it knows that the process has
-        ended.
+        Our own pop is abandoned if it is not in ``_known``. Any other pop is abandoned if the
+        server process that made it has ended. Only the primary judges that.
         """
         owner = delivery_owner(name)
         if owner == self._owner:
@@ -446,9 +453,9 @@ class PopAcks:
         return self._node.is_leader and self._node.peers.is_process_running(*owner) is False
 
     def _is_primary_without_majority(self) -> bool:
-        # Count the members that have answered recently. A healthy member may get a heartbeat only
-        # every ``0.5 * _owner_timeout_s``, and its answer takes a round trip more. The factor 0.75
-        # allows for both.
+        # A member counts as reachable if it has answered within 0.75 of ``_owner_timeout_s``.
+        # Heartbeats can be half that timeout apart, and the extra quarter allows for the round
+        # trip.
         node, within_s = self._node, 0.75 * self._owner_timeout_s
         return node.is_leader and not node.membership.has_quorum(
             self._members_heard_within(within_s)

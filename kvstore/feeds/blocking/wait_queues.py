@@ -32,7 +32,7 @@ _PUSHED_END: Final = {"LPUSH": b"LEFT", "RPUSH": b"RIGHT"}
 
 
 class WaitQueues(Generic[W]):
-    """One database's wait queues, longest-waiting client first, with the command to run for each."""
+    """One database's FIFO queues of blocked clients, each client with its pending command."""
 
     def __init__(
         self,
@@ -41,17 +41,17 @@ class WaitQueues(Generic[W]):
     ) -> None:
         """``by_key`` is an empty dict that will hold the queues.
 
-        The store shares that dict, to see which keys have blocked clients. While
-        ``is_passed_over(client)`` is True, elements go to the clients behind that one, but it keeps
-        its position in the queue.
+        The store shares that dict, to see which keys have blocked clients.
+
+        A client is skipped while ``is_passed_over(client)`` is True, but keeps its position in the
+        queue.
         """
         self._is_passed_over = is_passed_over
         # For each key, one queue per kind of wait, such as for a list or for a consumer group.
         # Empty queues are removed, and so are keys without a queue.
         self.by_key = by_key
-        # A pop takes a commit. Until then, one element is reserved for the client, so that it is
-        # not promised to a second client too. This maps each such client to the key that it pops
-        # from.
+        # Maps each client whose pop is not yet committed to the key that it pops from. One element
+        # of that key is reserved for the client, so that no second client is promised it.
         self._reservations: dict[W, bytes] = {}
         self._reservation_counts = Counter[bytes]()
         self.targets = Counter[bytes]()  # counts blocked BLMOVEs and the like by destination key
@@ -82,12 +82,12 @@ class WaitQueues(Generic[W]):
                 del self.by_key[key]
 
     def release_reservation(self, client: W) -> None:
-        """Stop setting an element aside for this client, because its pop has finished."""
+        """Drop the client's claim on an element. Call this when its pop has finished."""
         if (key := self._reservations.pop(client, None)) is not None:
             _decrement(self._reservation_counts, key)
 
     def has_unserved_waiter(self, key: bytes) -> bool:
-        """Whether this key has more blocked clients than pops in flight. Thread-safe."""
+        """Whether any client blocked on ``key`` has no element reserved there. Thread-safe."""
         queues = self.by_key.get(key)
         return (
             queues is not None and sum(map(len, [*queues.values()])) > self._reservation_counts[key]
@@ -96,11 +96,10 @@ class WaitQueues(Generic[W]):
     def reserve_ready(
         self, keys: Keyspace, key: bytes, incoming: int = 0
     ) -> Iterator[tuple[W, Argv | KVError]]:
-        """Set a key's elements aside for the longest-waiting clients, one for each.
+        """Reserve one element of ``key`` for each blocked client, longest-waiting first.
 
         Yields (client, command that pops its element), or (client, error). ``incoming`` is the
-        number of elements that a BLMOVE or the like is about to add to the key. They are handed out
-        too.
+        number of elements that commands such as BLMOVE are about to add. These count as available.
         """
         for queue, waiting in self.by_key.get(key, {}).items():
             try:
@@ -116,9 +115,8 @@ class WaitQueues(Generic[W]):
                         continue
                     self._reserve(client, key)
                     yield client, request
-                # Subtract 1 if this client takes an element away from ``key``. It takes none if its
-                # pop is from another of its keys, or if it is a BLMOVE from ``key`` back to
-                # ``key``.
+                # Count down the elements ``left`` in ``key``, with two exceptions: the client pops
+                # from a different key, or its BLMOVE pushes the element back onto ``key``.
                 left -= self._reservations[client] == key != destination_of(request)
 
     def reserve_pushed(self, argv: Argv) -> Iterator[tuple[W, Argv]]:
@@ -131,14 +129,14 @@ class WaitQueues(Generic[W]):
         key, (kind, count) = argv[1], pushed
         for queue, waiting in self.by_key[key].items():
             if queue.kind is not kind or (kind is STREAM and queue.group is None):
-                # Skip clients that wait for another type of value. Also skip clients in XREAD: this
-                # method prepares pops for the log, and XREAD is a read that never enters the log.
+                # Skip clients that wait for another type of value. Also skip clients in XREAD: the
+                # caller proposes the yielded commands, and reads don't go into the Raft log.
                 continue
             for client in islice(filter(self._can_take, waiting), count):
                 if destination_of(waiting[client]) in self.by_key:
-                    # This client's BLMOVE or the like will push to a key with further blocked
-                    # clients, whose pops must be proposed together with its own. Stop here, and
-                    # leave that to ``clients_to_serve``, which runs once ``argv`` is applied.
+                    # This client moves its element to another key, as BLMOVE does, and clients are
+                    # blocked on that key too. The whole chain of pops must be proposed together.
+                    # ``clients_to_serve`` does that once the push is applied, so stop here.
                     return
                 self._reserve(client, key)
                 yield client, waiting[client]
@@ -158,16 +156,15 @@ def _decrement(counts: Counter[K], key: K) -> None:
 
 
 class PipelineSplitter:
-    """Finds the points in a pipeline where blocked clients must be served."""
+    """Decides where to split a pipeline, so that blocked clients can pop what it has pushed."""
 
     def __init__(self, queues: WaitQueues[W]) -> None:
         self._queues = queues
-        # Keys with blocked clients to which the pipeline may have pushed so far. Each maps to the
-        # name of the command that used the key.
+        # The keys that the pipeline may have pushed to so far, each with the command's name. Only
+        # keys with blocked clients are listed.
         self._fed_keys: dict[bytes, str] = {}
-        # Set once the pipeline has a SWAPDB or a script without declared keys. Either may add
-        # elements to any key. Blocked clients must get those elements before the pipeline's next
-        # command runs.
+        # True if the pipeline may have added elements to any key at all, with SWAPDB or a script
+        # that declares no keys. Blocked clients must then be served before its next command.
         self._may_feed_all = False
 
     def must_split_before(self, argv: Argv) -> bool:
@@ -199,8 +196,8 @@ class PipelineSplitter:
     def _order_matters(self, name: str, key: bytes) -> bool:
         """Whether blocked clients must be served before command ``name`` uses this key.
 
-        Repeated pushes need no interruption if the clients pop from the other end of the list. For
-        example, BRPOP gets the same element whether it runs after the first LPUSH or the tenth.
+        They need not be served between repeated pushes if they pop from the other end of the list.
+        For example, BRPOP gets the same element whether it runs after the first LPUSH or the tenth.
         """
         if key in self._queues.targets:
             return True
@@ -222,14 +219,13 @@ def clients_to_serve(
     databases: Databases[Keyspace],
     ready_keys: Iterable[tuple[int, bytes]],
 ) -> Mapping[W, Argv | KVError]:
-    """Find the blocked clients for which ``ready_keys`` now have elements.
+    """Return the blocked clients that ``ready_keys`` can now serve, each with its pop command.
 
-    The result maps each client to the command to run for it, in the order in which Redis would
-    serve them. A BLMOVE may in turn unblock a client of its destination list. Such clients are
-    included too, at the end.
+    The order is the one in which Redis would serve them. Clients that a BLMOVE unblocks in turn
+    come last.
 
-    A client on another node may still take an element first. The pop then finds nothing, and its
-    client keeps waiting.
+    A pop may still find nothing, if a client on another node is faster. Its client then keeps
+    waiting.
     """
     found: dict[W, Argv | KVError] = {}
     incoming: Counter[tuple[int, bytes]] = Counter()

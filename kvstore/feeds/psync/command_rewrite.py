@@ -96,8 +96,9 @@ class CommandRewriter:
         if isinstance(reply, KVError):
             return self._recreate_keys(database, touched)
         if (touched.expired or not reply) and self._are_all_deleted(touched):
-            # Every key that the command touched is gone, and it may have done nothing but find them
-            # expired. So send DELs for the keys instead of the command.
+            # Every key that the command touched is gone, perhaps only because it had expired. A
+            # replica never expires keys itself, so the same command might leave them there. Send
+            # DELs instead.
             return self._recreate_keys(database, touched)
         if name in _VERBATIM_COMMANDS:
             found = [argv]
@@ -194,10 +195,10 @@ def _rewrite_zrangestore(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]
 
 
 def _rewrite_zremrangebylex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Pass ZREMRANGEBYLEX on to Redis replicas if all scores are equal, or else the whole set.
+    """Return the commands that replicate a ZREMRANGEBYLEX to Redis replicas.
 
-    With unequal scores the command's result is unspecified, so a replica could compute a different
-    one. Sending the whole set is expensive, but applications rarely use the command that way.
+    If all scores are equal, that is the command itself. Otherwise its result is unspecified and
+    could differ on a replica, so the whole set is sent. That is expensive, but rare.
     """
     if keys.is_alive(argv[1]):
         members = open_sorted_set(keys, argv[1])
@@ -246,10 +247,10 @@ def _names_of_fields(argv: Argv) -> Sequence[bytes]:
 
 
 def _rewrite_hash_fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Return commands that bring a replica's copy of the hash fields in ``argv`` up to date.
+    """Return commands that copy to a replica the hash fields that the command ``argv`` names.
 
-    A field that is missing here gets an HDEL. That includes a field that has expired but is not yet
-    removed, because the replica still has such a field.
+    A field that this node does not have gets an HDEL. So does an expired field, because the replica
+    may still have it.
     """
     key = argv[1]
     if not keys.is_alive(key):
@@ -369,9 +370,9 @@ def _rewrite_xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
 
 
 def _xack_commands(stream: Stream, key: bytes, numbers: Sequence[int]) -> list[Argv]:
-    """Return XACKs that remove these ids from a replica's pending lists, as has happened here.
+    """Return one XACK per consumer group, to remove these entry ids from a replica's pending lists.
 
-    Each consumer group gets one XACK. Ids that are still pending in that group here are left out.
+    An id is left out if this node still has it pending in that group.
     """
     found: list[Argv] = []
     for group in all_groups(stream):
@@ -393,8 +394,8 @@ def _rewrite_xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     options = parse_xreadgroup(argv)
     assert options.group is not None
     found: list[Argv] = []
-    # An XREADGROUP with CLAIM can be a write although it returns null, because it may have built an
-    # internal index. Replicas don't need that index, so there is nothing to send.
+    # A null reply leaves nothing to replicate. Such an XREADGROUP counts as a write only if its
+    # CLAIM option has built an internal index, which replicas don't need.
     for key, entries in () if reply is NULL_ARRAY else reply:
         # A pending entry that was deleted from the stream is returned without fields. XREADGROUP
         # does not change such an entry's pending state, so skip it.

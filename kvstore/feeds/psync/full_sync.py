@@ -40,8 +40,8 @@ log = logging.getLogger(__name__)
 # starts, so it must be a name that no user would choose.
 FOLDER: Final = "rdb.partial-"
 CHUNK_BYTES: Final = 256 * 1024
-# How long a snapshot is reused. After that, sending the backlog may take longer than making a new
-# snapshot.
+# How long an RDB snapshot is reused for further replicas. A replica also needs all writes since the
+# snapshot. For an older snapshot, sending those may take longer than making a new one.
 FRESH_S: Final = 60.0
 # A replica that requests full syncs repeatedly backs off exponentially, up to this.
 BACKOFF_S_MAX: Final = 60.0
@@ -89,12 +89,12 @@ class RdbSnapshot:
     """One RDB file for full syncs, complete once ``done`` is set."""
 
     def __init__(self, number: int, stream: ReplicaStream, dialect: Dialect, clock: Clock) -> None:
-        """Make the replication stream keep all data from now on, until ``release`` is called.
+        """Begin an RDB snapshot, and keep ``stream`` from dropping writes until ``release``.
 
-        A replica that loads this snapshot needs that data to continue.
+        A replica that loads the snapshot needs all later writes.
         """
         self._clock = clock
-        self.number = number  # snapshots are numbered in starting order
+        self.number = number  # a later snapshot has a higher number
         self.dialect = dialect
         self._stream = stream
         stream.set_replica_offset(self, stream.offset)
@@ -143,11 +143,11 @@ class RdbSnapshot:
             raise FullSyncError(self.error)
 
     def is_usable(self, stream: ReplicaStream, min_number: int, dialect: Dialect) -> bool:
-        """Whether to hand this snapshot to a replica, instead of starting a new one.
+        """Whether this RDB snapshot can be reused for another replica.
 
-        A snapshot that is still being made always qualifies. A finished one must be recent, have a
-        sequence number of at least ``min_number``, and be in the RDB format ``dialect``. It must
-        also end at an offset from which ``stream`` can continue.
+        An unfinished snapshot always can. A finished one must be recent, in the format ``dialect``,
+        and numbered ``min_number`` or higher. ``stream`` must also still have all writes since the
+        snapshot.
         """
         if not self.done.is_set():
             return True
@@ -188,13 +188,11 @@ class RdbSnapshots:
             shutil.rmtree(folder, ignore_errors=True)
 
     def get(self, stream: ReplicaStream | None, min_number: int, dialect: Dialect) -> RdbSnapshot:
-        """Return the cached RDB snapshot if a replica can use it, and otherwise start a new one.
+        """Return the cached RDB snapshot, or start a new one if ``is_usable`` rejects it.
 
-        Snapshots are numbered as they start. The replica needs one with a number of at least
-        ``min_number``, in the RDB format ``dialect``.
-
-        Only one snapshot is made at a time. So an unfinished one is returned even if its number or
-        format is wrong, and the caller must call again once it has finished. Raises FullSyncError.
+        The result may be unfinished, and may turn out not to match ``min_number`` or ``dialect``,
+        because only one snapshot is made at a time. In that case, call again once it has finished.
+        Raises FullSyncError.
         """
         with self._lock:
             if stream is None:
@@ -266,9 +264,9 @@ class SyncBackoff:
         if now_s > last_s + BACKOFF_RESET_S:
             count = 0
         pause_s = min(2.0 ** min(count, _DOUBLINGS_MAX) - 1, BACKOFF_S_MAX)
-        # ``last_s`` is the scheduled start of this replica's previous full sync. It can be in the
-        # future, if the replica reconnected instead of waiting. Each reconnect would then push the
-        # start further out, so cap the delay.
+        # Cap the delay. It counts from ``last_s``, the time for which the previous sync was
+        # scheduled. If a replica keeps reconnecting instead of waiting, its delays would otherwise
+        # add up without limit.
         delay_s = min(max(0.0, last_s + pause_s - now_s), BACKOFF_S_MAX)
         self._seen[address] = count + 1, now_s + delay_s
         if len(self._seen) > TRACKED_REPLICAS_MAX:

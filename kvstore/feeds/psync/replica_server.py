@@ -46,8 +46,8 @@ from raft.util.clock import Clock
 log = logging.getLogger(__name__)
 
 HEARTBEAT_S: Final = 10.0  # as in Redis, whose replicas give up after 60 s of silence
-# Any node with Redis replicas may add a heartbeat to the replication stream, through the log. A
-# secondary waits HEARTBEAT_S plus this long, so that the primary can go first.
+# Any node with Redis replicas may propose a heartbeat for them. A secondary waits this much longer
+# than HEARTBEAT_S, so that normally only the primary proposes one.
 HEARTBEAT_GRACE_S: Final = 1.0
 # The stream ends after this long without a replica. Redis frees its backlog after the same time.
 IDLE_S_MAX: Final = 3600.0
@@ -64,11 +64,12 @@ _ACK: Final = re.compile(rb"\$3\r\nACK\r\n\$\d+\r\n(\d{1,19})\r\n", re.IGNORECAS
 _ACK_BYTES_MAX: Final = 64
 _DIGITS_MAX: Final = 20  # the length limit for an offset in PSYNC
 
-# An internal, replicated key holds the state of the replication stream: whether it is on, and its
-# id. A ``StreamUpdate`` returns the new value of that key, or None for no change. It is called
-# under the store lock.
+# A function that takes the current replication stream, if any, and returns its new encoded state,
+# or None for no change. The state is stored in the system key REPLICA_STREAM. The function is
+# called under the store lock.
 StreamUpdate = Callable[[ReplicaStream | None], bytes | None]
-# What an RDB file without keys holds: see REPLCONF rdb-filter-only.
+# With REPLCONF rdb-filter-only, a client asks for an RDB file without keys. The file then holds
+# either the function libraries or nothing.
 RdbFilter = Literal["functions", "nothing"]
 
 
@@ -129,9 +130,9 @@ class ReplicaServer:
         propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
         defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
-        """``defer_if_closed(call)`` returns True if running scripts are holding back other writes.
+        """``defer_if_closed(call)`` postpones a write while running scripts block all writes.
 
-        It then makes the call once writes may go on (see ``WriteGate``).
+        It returns True if it has queued ``call`` for later (see ``WriteGate``).
         """
         self._clock = node.clock
         self._node = node
@@ -146,10 +147,10 @@ class ReplicaServer:
         # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0
         self._writer = StreamWriter(machine, self._wake_replicas)
-        # An object that identifies the replication stream's latest heartbeat, and the time at which
-        # ``cron`` first saw it. ``cron`` uses this pair to tell how long ago that heartbeat was.
+        # (last heartbeat, when ``cron`` first saw it), from which ``cron`` computes the heartbeat's
+        # age. A heartbeat is identified by the stream's ``mark_before_last_heartbeat``.
         self._beat: tuple[StreamOffsetChecksum | None, float] = None, self._clock.now_s()
-        # When ``cron`` last proposed a heartbeat, a restart or the end of the replication stream.
+        # When ``cron`` last proposed any change to the replication stream, such as a heartbeat.
         self._proposed_s = 0.0
         machine.add_observer(self._writer)
 
@@ -244,9 +245,10 @@ class ReplicaServer:
             self._begin_stream()
 
     def _begin_stream(self) -> None:
-        """Propose a new replication stream with a random id, and wait for the outcome.
+        """Start the stream of writes for Redis replicas, under a random replication id.
 
-        This has no effect if another node starts a stream first. Raises a RaftError.
+        This goes through the Raft log, and waits for the outcome. It has no effect if another node
+        starts a stream first. Raises a RaftError.
         """
         done = threading.Event()
         if self._propose_update(_new_stream_id_if_needed, lambda _: done.set()):
@@ -260,9 +262,8 @@ class ReplicaServer:
         while (left_s := until_s - self._clock.now_s()) > 0:
             time.sleep(min(left_s, KEEPALIVE_S))
             yield from _keepalive(replica)
-        # A cached snapshot may lack recent writes. A replica gets those from the stream, but a
-        # backup tool does not, so a backup needs a new snapshot. Older backup tools send a plain
-        # SYNC without REPLCONF rdb-only, so treat every SYNC as a backup.
+        # A backup tool needs a new snapshot, because unlike a replica it does not get the later
+        # writes. Such a tool sends REPLCONF rdb-only or, if it is old, SYNC instead of PSYNC.
         needs_new = replica.rdb_only or not with_id
         snapshot = yield from self._await_snapshot(
             replica, self._snapshots.count + 1 if needs_new else 0
@@ -386,9 +387,9 @@ class ReplicaServer:
     def _propose_update(
         self, change: StreamUpdate, on_done: Callable[[PendingRequest], None] = lambda pending: None
     ) -> bool:
-        """Propose the replication stream's new state, as computed by ``change``.
+        """Call ``change`` on the replication stream, and propose the state that it returns.
 
-        Returns False if ``change`` finds nothing to update. Raises a RaftError.
+        Returns False if ``change`` returns None. Raises a RaftError.
         """
         with self._machine.lock:
             version = self._machine.store.system_version(REPLICA_STREAM)

@@ -60,8 +60,8 @@ class StreamWriter(ApplyObserver):
     def on_state_replaced(self) -> None:
         """Invalidate the replication stream, because the data was replaced without any commands.
 
-        Replicas can't follow such a change. After a Raft snapshot, only the old store's stream is
-        affected, because the snapshot contains a stream of its own.
+        Replicas can't follow such a change. A Raft snapshot brings its own replication stream, and
+        that one stays valid.
         """
         if self._stream is not None:
             self._stream.is_invalid = True

@@ -20,7 +20,7 @@ Invalidations = Sequence[Sequence[bytes] | None]
 
 
 class InvalidationReceiver(Protocol):
-    """The client properties that determine an invalidation's format."""
+    """A client that receives invalidations. These attributes decide how they are encoded for it."""
 
     protocol: int
 
@@ -31,7 +31,7 @@ class InvalidationReceiver(Protocol):
 def group_invalidations(
     cache: ClientCache, invalidated: Mapping[bytes, object] | None
 ) -> Invalidations:
-    """Group invalidated keys into messages. None invalidates everything."""
+    """Group invalidated keys into messages. ``invalidated=None`` flushes the whole cache."""
     if invalidated is None:
         return [None]
     # redis-py expects one key per message, except in broadcast mode.

@@ -50,7 +50,7 @@ class Disconnectable(Protocol):
 
 
 class RedirectTarget(InvalidationReceiver, Protocol):
-    """A local client that receives invalidations on behalf of others."""
+    """A local client that other clients have named in CLIENT TRACKING REDIRECT."""
 
     id: int
     receives_pushes: bool
@@ -111,13 +111,13 @@ class Redirects:
         self._now_s = 0.0
         # Held while the other nodes are asked which of them has a REDIRECT's target client.
         self._setup_lock = threading.Lock()
-        # The id of the redirect that ``connect`` is setting up. The other node may list it in a
-        # heartbeat before it is in ``_outgoing``. Unknown redirects are normally ended, so this one
-        # must be recognized.
+        # The id of the REDIRECT that ``connect`` is setting up, which is not in ``_outgoing`` yet.
+        # It keeps ``_on_heartbeat`` from ending that REDIRECT as unknown.
         self._pending_name = b""
         self._lock = lock  # guards ``_outgoing`` and ``_incoming``
         self._outgoing: dict[int, _Redirection] = {}  # by target id
-        # The redirects to this node's clients: by the client's id, then by ``_Redirection.name``.
+        # The CLIENT TRACKING REDIRECTs from other nodes to our clients: by the target client's id,
+        # then by ``_Redirection.name``.
         self._incoming: dict[int, dict[bytes, _Redirection]] = {}
         # The ids of REDIRECT targets on other nodes that can no longer be reached. Each local
         # client that redirects to one must be told to drop its cache. That is slow, so it is left
@@ -157,7 +157,7 @@ class Redirects:
     def accept(self, name: bytes, member_id: MemberId) -> bool:
         """Agree to pass invalidations from the node ``member_id`` on to a client of this node.
 
-        ``name`` is the redirect's id, which begins with the id of that client. Returns False if
+        ``name`` identifies this REDIRECT, and starts with the target client's id. Returns False if
         this node has no such client.
         """
         target_id = _target_id(name)
@@ -203,9 +203,9 @@ class Redirects:
             return
         self._last_cron_s += passed_s
         self._now_s += min(passed_s, HEARTBEAT_GAP_S_MAX)
-        # End a redirect after two election timeouts without a heartbeat. A client's cache may be
-        # stale for that long. It can be just as stale without REDIRECT, because a node may need
-        # that long to notice that it has lost its primary.
+        # End a REDIRECT if the node at its other end has sent no heartbeat for two election
+        # timeouts. A client's cache may be stale for that long. That is no worse than without
+        # REDIRECT, where a node may need as long to notice that it has lost its primary.
         since_s = self._now_s - 2 * self._node.config.election_timeout_max_s
         me, ended = self._node.identity.member_id.encode(), list[bytes]()
         known: defaultdict[MemberId, list[bytes]] = defaultdict(list)
@@ -252,14 +252,14 @@ class Redirects:
     # ---- Thread raft-loop ----
 
     def _on_invalidation(self, name: bytes, count: bytes, text: bytes) -> None:
-        # Decode before counting the message. If decoding raises, the counts of the two nodes then
-        # differ, which ends the redirect as if the message were lost.
+        # Decode before incrementing ``count``. If decoding raises, the message then counts as lost,
+        # and a lost message ends the REDIRECT.
         invalidations = decode_argvs(text)[1] if text else [None]
         with self._lock:
             redirection = self._find(name)
             if redirection is None:
-                # This node has no redirect with that id. Ignore the message. The sending node
-                # learns that the redirect has ended from our answer to its next heartbeat.
+                # The REDIRECT is unknown here or has ended, so ignore the message. The sender finds
+                # out when we answer its next heartbeat.
                 return
             redirection.count += 1
             is_next = redirection.count == int(count)
@@ -269,11 +269,10 @@ class Redirects:
             self._end_redirections([name])
 
     def _on_heartbeat(self, sender: bytes, *args: bytes) -> None:
-        """Handle another node's heartbeat, whose ``args`` are pairs of redirect id and count.
+        """Handle another node's heartbeat, whose ``args`` are pairs of REDIRECT id and count.
 
-        The count says how many invalidation messages that node has sent or received for the
-        redirect. If our count is lower, a message was lost, so the redirect is ended. An unknown
-        redirect is ended too.
+        Both nodes count the invalidation messages of each REDIRECT. If our count is lower, a
+        message was lost. In that case, or if the id is unknown, both nodes end the REDIRECT.
         """
         ended = []
         with self._lock:
@@ -302,8 +301,8 @@ class Redirects:
         # If the keys don't fit into one message, send b"" instead. That tells the receiving client
         # to flush its whole cache.
         text = text if len(text) <= APPEND_BYTES_MAX else b""
-        # Messages are numbered, so the other node notices a lost one at the next message or
-        # heartbeat.
+        # A failed send needs no handling here. The receiving node detects the gap from the count in
+        # our next message or heartbeat.
         self._send(outgoing.member_id, _INVALIDATE, outgoing.name, b"%d" % outgoing.count, text)
 
     def send_missed_flush(self, target: RedirectTarget) -> None:

@@ -41,9 +41,8 @@ from raft.node import RaftNode
 
 # Track or untrack at most this many keys at a time, and release the lock in between.
 KEYS_PER_LOCK_MAX: Final = 1000
-# The internal commands for eviction and expiry. They can be in the same log entry as a client's own
-# writes. NOLOOP suppresses the invalidations from such an entry, but must not suppress those from
-# these commands.
+# The internal commands for eviction and expiry. They can share a log entry with a client's own
+# writes. Even a NOLOOP client must be told of the keys that they delete.
 _SYSTEM_DELETIONS: Final = frozenset((b"EVICT", b"PURGE"))
 
 
@@ -72,7 +71,8 @@ class Tracker(ApplyObserver):
         """``find`` looks up a local client by id."""
         self._state = state
         self._find = find
-        # Held while the first client starts or the last one stops. Taken before the store lock.
+        # Held while the first client turns tracking on, or the last one turns it off. Taken before
+        # the store lock.
         self._start_stop_lock = threading.Lock()
         # Guards the fields below and each ``ClientCache``, and is held while sending. Taken after
         # the store lock.
@@ -159,7 +159,7 @@ class Tracker(ApplyObserver):
     def skip_own_writes(self, cache: ClientCache, entries: range) -> None:
         """For NOLOOP, drop the unsent invalidations that the client's own writes have caused.
 
-        ``entries`` is a range of log indexes. No other client may have written in those entries.
+        ``entries`` is a range of log indexes, which must contain only this client's writes.
         """
         if cache.mode.no_loop:
             with self.lock:
@@ -176,7 +176,10 @@ class Tracker(ApplyObserver):
             return self._encode_pending(cache, self._clients[cache])
 
     def stop_holding_invalidations(self, cache: ClientCache) -> None:
-        """Stop holding invalidations, now that all replies are sent."""
+        """Resume sending invalidations to a client. Call this once its replies are sent.
+
+        If an invalidation overtook the reply to a read, the client would cache a stale value.
+        """
         cache.awaits_reply = False
         # Send the invalidations that piled up while the replies were being sent. From now on, a
         # write's invalidations are sent as soon as the write is applied.
@@ -202,11 +205,11 @@ class Tracker(ApplyObserver):
                 self._send_invalidations(self.table.evict_excess())
 
     def is_target(self, client: RedirectTarget) -> bool:
-        """Whether the client is a redirect target."""
+        """Whether any client has named this one in CLIENT TRACKING REDIRECT."""
         return client.id in self._targets or self.redirects.has_target(client.id)
 
     def send_pending_to_target(self, target: RedirectTarget) -> None:
-        """Send the invalidations that waited until a REDIRECT target could receive pushes."""
+        """Send a REDIRECT target its queued invalidations, now that it can receive pushes."""
         if self.is_target(target):
             with self.lock:
                 self._send_invalidations(self._targets.get(target.id, ()))
@@ -226,8 +229,8 @@ class Tracker(ApplyObserver):
             with self.lock:
                 caches = [*self._targets.get(target_id, ())]
             for cache in caches:
-                # Stop tracking the client's keys. It is told once, below, that its cache is
-                # invalid, and would otherwise be told again at each change of a key.
+                # The client's whole cache is flushed below, so it needs no further invalidations
+                # for single keys.
                 self._untrack_all(cache)
             with self.lock:
                 for cache in caches:
@@ -285,7 +288,11 @@ class Tracker(ApplyObserver):
             cache.invalidate_all()
 
     def _send_invalidations(self, caches: Iterable[ClientCache]) -> None:
-        """Send these clients' pending invalidations, except to those that await a reply."""
+        """Send these clients their pending invalidations.
+
+        A client that awaits a reply is skipped. If an invalidation overtook the reply to a read,
+        the client would cache a stale value.
+        """
         for cache in caches:
             client = self._clients.get(cache)
             if client is None or cache.awaits_reply or not cache.has_invalidations:
@@ -315,10 +322,9 @@ class Tracker(ApplyObserver):
             client.push(encode_push([b"tracking-redir-broken", cache.mode.redirect], 3))
 
     def _encode_pending(self, cache: ClientCache, listener: InvalidationReceiver) -> bytes:
-        """Remove a tracking client's pending invalidations, and return them encoded.
+        """Take the pending invalidations out of ``cache``, and encode them for ``listener``.
 
-        ``listener`` is the client that will receive them: the tracking client, or its REDIRECT
-        target.
+        ``listener`` is the cache's own client, or its REDIRECT target.
         """
         if not cache.has_invalidations:
             return b""

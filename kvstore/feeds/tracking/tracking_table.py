@@ -20,8 +20,8 @@ KEYS_MAX: Final = 1_000_000  # Redis' default
 KEYS_BYTES_MAX: Final = 64 << 20
 # The most pending invalidations per client. Beyond that, its whole cache is flushed.
 PENDING_MAX: Final = 10_000
-# Used in place of a log index for a change that no client made, such as an eviction. NOLOOP then
-# never takes the change for the client's own.
+# A dummy log index for a change that no client made, such as an eviction. NOLOOP recognizes a
+# client's own writes by their log indexes, so it never suppresses such a change.
 NO_CLIENT: Final = 0
 
 
@@ -45,7 +45,9 @@ class ClientCache:
         # Pending invalidations, each with the first and last log index that changed the key.
         self.invalidated: dict[bytes, tuple[int, int]] = {}
         self.needs_flush = False  # the client must be told to drop its whole cache
-        self.awaits_reply = False  # invalidations are held until the reply is sent
+        # True while the client waits for a command's reply. Its invalidations are held back until
+        # then.
+        self.awaits_reply = False
         self.has_lost_target = False  # whether the client's redirect target is gone
         # whether CLIENT CACHING applies to the client's next command
         self.has_caching_override = False
@@ -61,8 +63,8 @@ class ClientCache:
     def skip_own_writes(self, entries: range) -> None:
         """For NOLOOP, drop the unsent invalidations that the client's own writes have caused.
 
-        ``entries`` holds the log indexes of those writes. An invalidation stays if another entry
-        has changed the same key.
+        ``entries`` holds the log indexes of those writes. An invalidation stays if a write outside
+        that range has also changed its key.
         """
         own = [key for key, ends in self.invalidated.items() if all(end in entries for end in ends)]
         for key in own:
@@ -104,8 +106,8 @@ class TrackingTable:
     def track(self, cache: ClientCache, keys: Iterable[bytes]) -> Collection[ClientCache]:
         """Track keys that a client is about to read.
 
-        That may push older keys out of the table. Returns the clients that must be sent
-        invalidations for those keys.
+        If the table overflows, older keys are evicted from it and invalidated. Returns the clients
+        that must be sent those invalidations.
         """
         for key in keys:
             if key not in cache.keys:
@@ -137,7 +139,10 @@ class TrackingTable:
                 self._set_trackers(key, _without(cache, self.tracked[key]))
 
     def invalidate_keys(self, keys: Iterable[bytes], index: int) -> CacheSet:
-        """Invalidate the keys that entry ``index`` changed. Returns the affected caches."""
+        """Queue invalidations for the keys that log entry ``index`` has changed.
+
+        Returns the ``ClientCache`` of each client that has got one.
+        """
         invalidated: CacheSet = {}
         for key in keys:
             if key in self.tracked:
@@ -172,9 +177,9 @@ class TrackingTable:
         caches, remaining = self.tracked[key], []
         _queue_invalidation(caches, key, index, invalidated)
         for cache in caches:
-            # Normally a key is no longer tracked once it is invalidated. But a NOLOOP client gets
-            # no invalidation if the write was its own, and may cache the written value. So keep
-            # tracking the key for it until an invalidation is really sent.
+            # Normally an invalidation ends the tracking of a key. But with NOLOOP, the invalidation
+            # is dropped later if the client made the write itself. That client may cache the value
+            # that it wrote, so keep tracking until an invalidation is really sent.
             if cache.mode.no_loop and index != NO_CLIENT:
                 remaining.append(cache)
             else:
@@ -182,7 +187,7 @@ class TrackingTable:
         self._set_trackers(key, tuple(remaining))
 
     def _set_trackers(self, key: bytes, caches: Caches) -> None:
-        """Reduce the clients that track ``key`` to ``caches``, a subset of the current ones."""
+        """Keep ``key`` tracked only for ``caches``, which must all be tracking it already."""
         self.items_count -= len(self.tracked[key]) - len(caches)
         if caches:
             self.tracked[key] = caches
@@ -192,7 +197,10 @@ class TrackingTable:
 
 
 def _queue_invalidation(caches: Caches, key: bytes, index: int, invalidated: CacheSet) -> None:
-    """Queue an invalidation for a key that entry ``index`` changed. Adds the caches to ``invalidated``."""
+    """Queue an invalidation of ``key`` in each of ``caches``, and add each to ``invalidated``.
+
+    ``index`` is the log entry that changed the key.
+    """
     span = index, index
     # This loop is inlined, because a method call per cache would take most of the time.
     for cache in caches:

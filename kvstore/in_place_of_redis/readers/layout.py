@@ -16,8 +16,8 @@ class FoundFiles(NamedTuple):
     dump: Path | None
     single_aof: Path | None  # the one append-only file of Redis 6 or older
     manifest: Path | None
-    # The append-only files in the manifest's directory. If that directory can't be listed, this
-    # holds the directory itself.
+    # The append-only files in the manifest's directory. If that directory can't be listed, its own
+    # path stands in for them, so that it is not mistaken for empty.
     aof_parts: tuple[Path, ...]
 
     @property

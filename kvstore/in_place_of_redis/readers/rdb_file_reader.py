@@ -193,9 +193,9 @@ class RdbParser:
         try:
             while (code := reader.read_uint(1)) != rdb.END:
                 if code < rdb.FIRST_OPCODE and reader.at <= start:
-                    # The caller wants to resume reading at the offset ``start``. The metadata
-                    # before the first key applies to all keys, so it had to be read anyway. This is
-                    # the first key, so jump to ``start`` now.
+                    # We have read the metadata before the first key, which is needed even when
+                    # resuming. Now skip ahead to ``start``, the offset at which the caller wants to
+                    # resume.
                     reader.at, number, expires_ms = start, database, 0
                     self._field_expiry = b""
                 elif code < rdb.FIRST_OPCODE:
@@ -263,7 +263,7 @@ class RdbParser:
             reader.read_length()
             skip_module(reader)
         elif code == rdb.SLOT_IMPORT and self._is_valkey:
-            reader.read_string()  # the name of the migration job
+            reader.read_string()  # skip the name of Valkey's slot migration job
             self._importing_slots += [
                 (reader.read_length(), reader.read_length()) for _ in range(reader.read_length())
             ]

@@ -1,8 +1,8 @@
 """The record of what was imported from Redis, which makes the next import incremental.
 
-The file is an SQLite database with a row for each key. The import may crash at any time, because
-each write to the cluster is recorded twice: as pending before it is sent, and with its outcome
-afterwards.
+The file is an SQLite database with a row for each key. Each write to the cluster is recorded twice:
+as pending before it is sent, and with its outcome afterwards. So an import can safely resume after
+a crash at any point.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ CREATE TABLE IF NOT EXISTS key(
     PRIMARY KEY (database, key)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS coming(database INTEGER NOT NULL, key BLOB NOT NULL, digest BLOB NOT NULL);
 """
-# Runs when the file is opened. Each write that was in flight when the last import stopped has a row
-# in the table ``coming``, with a hash of its value. This SQL moves each hash to the key's own row
-# in the table ``key``.
+# Crash recovery, run when the file is opened. The table ``coming`` holds the digests of values that
+# the last import may or may not have written. Move each digest to its key's row, so that this
+# import can recognize the value as its own.
 _MERGE_PENDING_SQL: Final = """
 INSERT INTO key SELECT database, key, 0, x'', 0, 0, digest FROM coming WHERE true
     ON CONFLICT (database, key) DO UPDATE SET coming = excluded.coming;
@@ -50,9 +50,10 @@ class ImportRecord:
     """
 
     def __init__(self, path: Path, process: str) -> None:
-        """Open or create the file. Raises OSError or sqlite3.Error.
+        """Open or create the SQLite file at ``path``. Raises OSError or sqlite3.Error.
 
-        ``process`` has the run ids of the source's masters, separated by spaces.
+        ``process`` identifies the source Redis: the ``run_id`` of each master (see INFO), joined by
+        spaces.
         """
         os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))  # private, since it holds key names
         self._db = sqlite3.connect(path, timeout=0)
@@ -88,10 +89,10 @@ class ImportRecord:
             self._db.execute("INSERT INTO source VALUES (?)", (self._process,))
 
     def is_same_source(self, process: str) -> bool:
-        """Return whether the source has the same masters as at the last complete import.
+        """Return whether the source Redis has the same masters as at the last complete import.
 
-        ``process`` has each master's ``run_id``, separated by spaces. A new id means that a master
-        was restarted or replaced, and may have lost keys.
+        The argument is the current ``run_id`` of each master, joined by spaces. A new id means that
+        a master was restarted or replaced, and may have lost keys.
         """
         return {*process.split()} <= self._known
 
@@ -120,8 +121,8 @@ class ImportRecord:
 
     def record_pending(self, database: int, digests: Mapping[bytes, bytes]) -> None:
         """Record that values with these digests are about to be written to the cluster."""
-        # ``record_imported`` updates each key's row after the write. Such updates are slow, because
-        # the keys come in random order. So don't do them here too, but append to a separate table.
+        # Append the digests to a table of their own. Updating each key's row would be slow, because
+        # the keys come in random order.
         with self._db:
             self._db.executemany(
                 "INSERT INTO coming VALUES (?, ?, ?)",
@@ -144,9 +145,9 @@ class ImportRecord:
             )
 
     def unseen_keys(self, database: int) -> Iterator[dict[bytes, ImportedKey]]:
-        """Yield, in pages, the recorded keys that this run has not seen in Redis.
+        """Yield, in batches, the keys from earlier imports that this import has not found.
 
-        The caller may ``drop`` keys between pages.
+        They may have been deleted in Redis. The caller may ``drop`` keys between batches.
         """
         last: bytes | int = 0  # In SQLite, a number sorts before every blob.
         while rows := self._db.execute(

@@ -73,7 +73,10 @@ class KeyCopy(NamedTuple):
         return self[:2] == other[:2]
 
     def requests(self, key: bytes) -> list[bytes]:
-        """Return the RESP requests that recreate the key. They must not be pipelined."""
+        """Return the RESP requests that recreate the key.
+
+        Don't pipeline them: a failed request is retried alone, and would then run out of order.
+        """
         if self.string is not None and not self.expires_ms:  # Fast path for the most common case.
             return [_SET % (len(key), key, len(self.string), self.string)]
         return [encode_request([*map(to_bytes, argv)]) for argv in self._commands(key)]

@@ -159,9 +159,9 @@ class _Migration:
         )
 
     def _target_only_keys(self) -> Iterator[Mapping[bytes, KeyCopy]]:
-        """Yield pages of the keys that the target has but the source lacks.
+        """Yield batches of the keys that the target has but the source lacks.
 
-        Each key maps to a ``KeyCopy`` that stands for a missing key.
+        Each key maps to an empty ``KeyCopy``, so writing the batch deletes the keys in the target.
         """
         for names in self._target.scan_pages():
             yield from self._source.read(self._source.missing_keys(names))
@@ -214,9 +214,10 @@ class _Migration:
     def _cut_over(self, processes: Collection[str]) -> float:
         """Pause writes, copy the last changes, and switch to the target.
 
-        Returns the length of the pause in seconds. ``processes`` has the ``run_id`` of each master
-        of the target, from before its keys were compared with ours. Raises StaleComparisonError if
-        a master has changed since, because the new one may lack keys.
+        Returns the length of the pause in seconds.
+
+        ``processes`` holds the ``run_id`` that each of the target's masters had before the keys
+        were compared. A master with another id may lack keys, so it causes StaleComparisonError.
         """
         for _ in range(CUTOVER_ATTEMPTS_MAX):
             self._target.await_replicas()
@@ -236,7 +237,8 @@ class _Migration:
                     self._source.ask("HANDOVER", "FINISH", stop, shards)
                     return time.monotonic() - began_s
             except MismatchError:
-                # The write pause ran out before HANDOVER FINISH, and clients write again. So retry.
+                # We were too slow: the pause has expired, and the source accepts writes again.
+                # Retry.
                 continue
             except BaseException:
                 self._source.ask("HANDOVER", "END")

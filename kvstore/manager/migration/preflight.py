@@ -25,7 +25,10 @@ class PreflightReport(NamedTuple):
 def run_preflight(
     source: SourceCluster, target: TargetStore, info: Mapping[str, Any]
 ) -> PreflightReport:
-    """Check both stores. ``info`` is the reply to HANDOVER SHOW. Raises OSError or KVError."""
+    """Check whether the source's keys can be migrated to the target.
+
+    ``info`` comes from ``source.migration_info()``. Raises OSError or KVError.
+    """
     masters = target.masters()
     if any(redis.cluster_id() is not None for redis in masters):
         return PreflightReport(

@@ -27,8 +27,8 @@ from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError
 
-# The most keys in one page of a scan. The import record looks up a page in one query, and SQLite
-# before 3.32 allows only 999 parameters.
+# The most keys in one SCAN batch. ``ImportRecord`` looks up all keys of a batch in one SQL query,
+# and SQLite before 3.32 allows only 999 parameters.
 PAGE_KEYS: Final = 950
 CONNECT_S: Final = 10.0
 IDLE_TIMEOUT_S: Final = 60.0  # the longest time without any data; a slow transfer may take longer

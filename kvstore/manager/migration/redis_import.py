@@ -67,8 +67,8 @@ SHOWN_CHARACTERS: Final = 60
 # We compute a key's expiry time from its remaining TTL, so the result varies a little from one read
 # to the next. Expiry times that differ by no more than this count as equal.
 EXPIRY_TOLERANCE_MS: Final = 5000
-# If at least this many imported keys are gone from a Redis database and none remains, assume that
-# it was flushed. The keys are then kept in this cluster.
+# A guard against copying a flush. If all imported keys have vanished from a Redis database, and
+# there were at least this many, the import does not delete them in this cluster.
 EMPTIED_KEYS: Final = 100
 
 
@@ -110,8 +110,9 @@ def import_keys(
                 _import_functions(redis, client, report)
             evicted = redis.evicted_count()
             for number in sorted(redis.databases().keys() | record.databases()):
-                # If this cluster has no database with this number, its keys are only reported as
-                # skipped. Nothing is written, so a client for database 0 will do.
+                # Redis may use a higher database number than this cluster has. Such keys are
+                # reported as skipped and never written, so it does not matter which database the
+                # client selects.
                 there = number if number < databases else 0
                 its_client = to_close.enter_context(client.in_database(there))
                 why = "" if number < databases else f"there are {databases} databases here"
@@ -159,7 +160,10 @@ def _record_path(redis: ImportSource, cluster_id: object) -> Path:
 
 
 def _check_databases(redis: ImportSource, count: int) -> None:
-    """Raise ManagerError if Redis uses a database that this cluster needs --databases for."""
+    """Raise ManagerError if Redis has keys in a database that this cluster lacks.
+
+    There is no error if even the largest --databases would not help.
+    """
     last = max(redis.databases(), default=0)
     if count <= last < DATABASES_MAX:
         raise ManagerError(
@@ -210,7 +214,8 @@ def _import_functions(redis: ImportSource, client: KVStoreClient, report: Report
 def _check_imported_keys_remain(client: KVStoreClient, record: ImportRecord, path: Path) -> None:
     """Raise ManagerError if keys were imported before, but their databases are now empty here.
 
-    The import would treat all those keys as deleted on purpose, and would not copy them again.
+    An import never copies a key again that a client has deleted here. So it would silently skip all
+    those keys.
     """
     if not record.has_imported_keys():
         return
@@ -300,10 +305,11 @@ class LocalKey(NamedTuple):
     """A key as it is in this cluster."""
 
     content: RdbValue = b""
-    version: int = 0  # 0 if the key does not exist; _COLLECTION for a collection
-    # ``expires_at_ms`` and ``dump`` are set only for a collection. They are used instead of a
-    # version to detect changes, because GETS would return the version only together with the whole
-    # value.
+    # The revision of a string's last change. 0 if the key does not exist, and the placeholder
+    # _COLLECTION if it is not a string.
+    version: int = 0
+    # These two fields are set only for a collection, to detect whether it has changed. Its version
+    # is not used, because reading that (with GETS) would fetch the whole value as well.
     expires_at_ms: int = 0
     dump: bytes = b""
 
@@ -312,11 +318,10 @@ class LocalKey(NamedTuple):
         return value_digest(self.content)
 
     def matches_record(self, row: ImportedKey) -> bool:
-        """Return whether this key is unchanged in the cluster since it was last imported.
+        """Return whether no client has changed this key here since its last import, ``row``.
 
-        ``row`` describes that import. A missing key counts as unchanged if the import stopped
-        before it wrote the key. It also counts as unchanged if it has simply expired here. The key
-        can then be imported again if its TTL was extended in Redis.
+        A missing key counts as unchanged in two cases: the import stopped before writing it, or it
+        has expired. The second case lets us import a key again whose TTL was extended in Redis.
         """
         if not self.version:
             return not row.version or 0 < row.expires_at_ms <= time.time() * 1000
@@ -327,11 +332,11 @@ class LocalKey(NamedTuple):
 
 
 def _is_partial_import(local: RdbValue, found: RdbValue) -> bool:
-    """Return whether this cluster's collection ``local`` is only a part of Redis' ``found``.
+    """Return whether ``local`` could be an interrupted import of the Redis value ``found``.
 
-    A part is a prefix of a list or stream, or a subset of another type. An interrupted import can
-    leave one, because it writes a large collection in several requests. Overwriting a part is safe
-    whoever wrote it, because ``found`` has all its elements.
+    A large collection is written in several requests. An interruption leaves a prefix of a list or
+    stream, or a subset of any other type. Overwriting such a value is always safe, because
+    ``found`` has all its elements.
     """
     if isinstance(local, bytes) or type(local) is not type(found):
         return False
@@ -408,7 +413,8 @@ class _DatabaseImporter:
             else:
                 self._skip_key(key, f"its type is {kind}, which can't be stored here")
                 unknown.append(key)
-        # These keys now have an unsupported type in Redis. Delete their outdated imported values.
+        # An earlier import may have copied these keys while they had a supported type. Delete those
+        # stale copies.
         self._delete([key for key in unknown if key in rows], rows)
         for batch in batch_by_size(strings):
             self._import_batch(self._redis.read(batch), rows)
@@ -500,8 +506,9 @@ class _DatabaseImporter:
             ):
                 raise reply
             else:
-                # Read this key back. After a successful SET we need the key's new version. After a
-                # refused write we need to know whether the key has the wanted value anyway.
+                # Queue this key to be read from the cluster below. If the SET succeeded, we need
+                # the key's version, which the reply "OK" lacks. If it was refused, the key may have
+                # the right value anyway.
                 unclear[key] = reply == "OK"
         for key, its in self._read_local([*unclear]).items():
             is_equal = its.digest == changed[key].digest
@@ -528,12 +535,13 @@ class _DatabaseImporter:
         for rows in self._record.unseen_keys(self._number):
             if is_emptied is None:
                 # Redis seems to have been flushed if it has none of the imported keys, and there
-                # were many. Count them on the first page, because the last page may be short.
+                # were many. Decide this once, from the first batch of ``rows``, because the last
+                # batch may be small.
                 is_emptied = not self._has_seen_imported_key and len(rows) >= EMPTIED_KEYS
             replies = self._redis.pipeline([(b"EXISTS", key) for key in rows])
             there = [key for key, reply in zip(list(rows), replies, strict=True) if reply]
-            # The keys in ``there`` exist in Redis although SCAN missed them. They were deleted and
-            # set again during the scan.
+            # These keys still exist in Redis. SCAN missed them because they were deleted and set
+            # again during the scan.
             self._import_page(there)
             now_ms = time.time() * 1000
             gone = [
@@ -581,9 +589,9 @@ def batch_by_size(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]
         yield batch
 
 
-# Placeholders for a key's version. Real versions are never negative. _NOT_OURS means that another
-# client overwrote the key right after its import. _COLLECTION marks a collection, which is compared
-# by its content instead.
+# Special values for a key's version. Real versions are never negative.
+# - _NOT_OURS: another client overwrote the key right after its import.
+# - _COLLECTION: the key is a collection. Changes to it are detected by comparing its content.
 _NOT_OURS: Final = -1
 _COLLECTION: Final = -2
 
@@ -608,9 +616,9 @@ def _conditional_writes(key: bytes, found: SourceKey, local: LocalKey) -> list[R
     key is still the same. A large collection needs further requests for its remaining elements.
     Raises TooLargeError.
     """
-    # CAS checks a string's version, but can't set an expiry. So a string with an expiry is written
-    # with SET IFEQ, which compares the value instead. The only write that IFEQ overlooks is one
-    # that has set the same value again, in the few milliseconds since we read the key.
+    # A string is normally written with CAS, which fails if the key's version has changed. CAS can't
+    # set an expiry, so a string with a TTL uses SET IFEQ, which compares values. That is nearly as
+    # safe: it only fails to notice a client that has just rewritten the same value.
     content, expires_at_ms = found.content, found.expires_at_ms
     if not isinstance(content, bytes) or not isinstance(local.content, bytes):
         data, others = split_restore_payload(key, content, expires_at_ms)

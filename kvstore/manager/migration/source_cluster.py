@@ -35,8 +35,8 @@ FIRST_PAGE_IDLE_TIMEOUT_S: Final = 600.0
 # Fetch the changed keys this often, so that no node has to remember many of them.
 CHANGE_POLL_INTERVAL_S: Final = 2.0
 ROWS_MAX: Final = 1000  # the most keys in one HANDOVER READ
-# A revision higher than any real one. Asking for the changes after it returns no keys, but starts
-# or renews the node's tracking of changes.
+# A revision (value of the write counter) that is never reached. Asking a node for the keys changed
+# after it returns none, but makes the node start or keep recording changed keys.
 _NEVER: Final = 2**62
 _NO_CHANGES_ERROR: Final = "no node says which keys have changed"
 _Argv = tuple[str | bytes | int, ...]
@@ -101,8 +101,8 @@ class SourceCluster:
         try:
             if begun != (node, argv):
                 if begun is not None:
-                    # ``_prefetch`` has sent a different request, whose reply nobody needs now.
-                    # Close its connection to discard that reply.
+                    # ``_prefetch`` has sent a request in advance, but not the one that is wanted
+                    # now. Close that connection to discard the reply.
                     self._drop_connection(begun[0])
                 self._send(node, argv)
             (reply,) = self._connections[node].replies(1, idle_timeout_s, math.inf)
@@ -128,7 +128,10 @@ class SourceCluster:
             connection.close()
 
     def migration_info(self) -> dict[str, Any]:
-        """Return the reply of HANDOVER SHOW: key counts, and the target's shards once migrated."""
+        """Ask the source cluster for its key counts and its migration state (HANDOVER SHOW).
+
+        After a migration, the reply also lists the shards to which the keys have moved.
+        """
         return parse_json_reply(self.ask("HANDOVER", "SHOW"))
 
     # ---- Keys ----
@@ -158,11 +161,10 @@ class SourceCluster:
             yield from self._read_all([b"", b"", [], some])
 
     def _read_all(self, held: Sequence[Any]) -> Iterator[dict[bytes, KeyCopy]]:
-        """Decode the keys and values in ``held``, a reply to this server's command HANDOVER READ.
+        """Decode ``held``, a reply to HANDOVER READ, and yield its keys and values as a dict.
 
-        The reply also names the keys that did not fit into it, which are fetched with further
-        requests. Yields one dict for each reply. ``kvstore/server_commands/migration_commands.py``
-        describes the format.
+        If some keys did not fit into the reply, fetch them too, and yield further dicts.
+        ``kvstore/server_commands/migration_commands.py`` describes the format.
         """
         while True:
             lengths, data, rows, left = held
@@ -207,20 +209,21 @@ class SourceCluster:
     def take_changed_keys(self) -> set[bytes]:
         """Return the keys that were changed or deleted since the last call.
 
-        Raises StaleComparisonError if no node has tracked all those changes.
+        Raises StaleComparisonError if no node has the complete list. The caller must then compare
+        all keys of the source and the target again.
         """
         self._fetch_changes()
         keys, self._changed = self._changed, set()
-        # Postpone the next ``_poll_changes``, which asks every node. The caller may have paused all
-        # writes for the final switch to the target, and a hung node would use up that short pause.
+        # Postpone the next ``_poll_changes``, because it asks every node, and one of them may hang.
+        # The caller may have paused all writes briefly for the cutover, and can't afford that wait.
         self._polled_s = time.monotonic()
         return keys
 
     def _poll_changes(self) -> None:
-        """If a poll is due, fetch the names of the keys that clients have changed.
+        """If a poll is due, fetch the names of the changed keys from one node.
 
-        Also ask every node, because a node stops recording changed keys if nobody asks it for them.
-        Raises StaleComparisonError.
+        Then send every node a dummy query, because a node that is not asked stops recording
+        changes. Raises StaleComparisonError.
         """
         if self._revision and time.monotonic() - self._polled_s > CHANGE_POLL_INTERVAL_S:
             self._fetch_changes()
@@ -246,11 +249,11 @@ class SourceCluster:
         raise NoPrimaryError(_NO_CHANGES_ERROR)
 
     def _ask_changed(self, node: Address, revision: int) -> tuple[int, int, list[bytes]]:
-        """Ask one node which keys have changed after this revision.
+        """Ask one node which keys have changed after ``revision``, a value of the write counter.
 
-        Returns (since, current revision, keys), where ``keys`` are those changed after ``since``.
-        Normally ``since`` equals ``revision``. It is higher if the node began to record changes too
-        late. Returns (0, 0, []) if the node does not answer.
+        Returns (since, current revision, keys), or (0, 0, []) if the node does not answer. ``since
+        > revision`` means that the list is incomplete, because the node has recorded changes only
+        from ``since`` on.
         """
         with suppress(OSError):
             reply = self._ask_node(node, ("HANDOVER", "CHANGED", revision))

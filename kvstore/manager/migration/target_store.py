@@ -37,8 +37,8 @@ class TargetStore(ShardRouter):
         """Connect to the target. Raises ManagerError."""
         super().__init__(connect_redis(url, "--to:"), "the target")
         self._name = ""  # the CLIENT SETNAME of our connections, set by ``claim``
-        # MARKER_KEY and its value, which mark the target as being migrated to. Each ``write`` sets
-        # it.
+        # MARKER_KEY and its value. The key shows that a migration into the target is under way.
+        # Every call of ``write`` stores it in the target.
         self._marker: dict[bytes, KeyCopy] = {}
 
     @property
@@ -76,13 +76,14 @@ class TargetStore(ShardRouter):
         while not self.is_replicated(1000):
             if time.monotonic() > until_s:
                 raise NoPrimaryError("a replica in the target does not keep up with its master")
-            self._refresh_slot_map()  # The lagging replica may have left the cluster.
+            # The replica that we are waiting for may have been removed from the target cluster.
+            self._refresh_slot_map()
 
     def is_replicated(self, timeout_ms: int) -> bool:
         """Return whether a replica of each shard acknowledges our writes within ``timeout_ms``.
 
-        Shards without replicas are skipped. Without this check, a failover in the target just after
-        the switch could lose the last writes. Raises OSError or KVError.
+        Check this before clients are sent to the target, or a failover there could lose the last
+        writes. Shards without replicas are skipped. Raises OSError or KVError.
         """
         masters = {address_of(shard.master) for shard in self.shards if len(shard.nodes) > 1}
         return all(self._connection_to(address).ask("WAIT", 1, timeout_ms) for address in masters)
@@ -121,8 +122,8 @@ class TargetStore(ShardRouter):
 
     def write(self, keys: Mapping[bytes, KeyCopy]) -> None:
         """Write these keys. Raises ManagerError if the target refuses one."""
-        # MARKER_KEY lets an interrupted migration resume. Write it every time, because a shard that
-        # has restarted may have lost it.
+        # MARKER_KEY lets an interrupted migration resume. Add it to every batch of keys, because a
+        # shard that has restarted may have lost it.
         requests = {key: stored.requests(key) for key, stored in {**self._marker, **keys}.items()}
         while requests:
             replies = self._execute([(key, first) for key, (first, *_) in requests.items()])
