@@ -1,8 +1,9 @@
-"""``InternalApi``: figures and checks of a node beyond ``RaftNode``'s documented interface.
+"""``InternalApi``: node statistics and queries that are not part of ``RaftNode``'s public API.
 
-Rule 1: this is internal, for the server that is released together with the library.
-Unlike the rest of the library, it may change in any release.
-Rule 2: it returns values and copies, never a component of the driver.
+Rule 1: this is internal, for the server that is released together with the library. Unlike the rest
+of the library, it may change in any release.
+
+Rule 2: it returns values and copies, never the node's live internal objects.
 
 Any thread may call it, as ``node.internal``.
 """
@@ -22,7 +23,7 @@ from raft.util.histogram import LatencyHistogram
 
 
 class CommitProgress(NamedTuple):
-    """A consistent snapshot of the current term, and of the last committed entry of some terms."""
+    """The current term, and how far the log is committed, all read at the same moment."""
 
     term: int  # the current term
     committed_term: int  # the term of the last committed entry
@@ -143,7 +144,7 @@ class InternalApi:
             return index <= self._driver.core.log.stable_index
 
     def membership_if_settled(self) -> Membership | None:
-        """The latest membership, also on a follower; None while a change is in progress."""
+        """The current membership, or None while a change is uncommitted. Works on any node."""
         with self._driver.lock:
             core = self._driver.core
             return core.membership if core.membership_is_settled else None

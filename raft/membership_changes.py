@@ -34,7 +34,7 @@ from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.util.json_input import parse_json
 
 # The member id used to probe an address when it is not known which node listens there. It must
-# differ from ``NO_CLUSTER``, because a handshake addressed to that id begins an admin request.
+# differ from ``NO_CLUSTER``, or the probe would look like an admin request.
 UNKNOWN_ID: Final = "f" * 16
 _ROLE_REQUEST: Final = '["role"]'
 _ERRORS: Final = {

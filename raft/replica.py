@@ -69,12 +69,12 @@ class Replica:
     method can be called from any thread, but not from a method of the ``State``.
 
     Every node accepts calls. One of them, the *leader*, orders them. If the leader dies, another
-    node takes over within a second. If it hangs or is partitioned, the failover takes one or two
-    seconds in a cluster that is in use. In an idle cluster it takes the election timeout of
-    ``NodeConfig``.
+    node takes over within a second. If it hangs or is partitioned while the cluster is getting
+    requests, the failover takes one or two seconds. In an idle cluster it takes the election
+    timeout of ``NodeConfig``.
 
-    During a failover, calls wait for at most twice the longest election timeout. Long commands also
-    wait for each other.
+    During a failover, calls wait for at most twice the longest election timeout. A very large
+    command may wait longer, because a node sends such commands one at a time.
     """
 
     def __init__(
@@ -180,7 +180,8 @@ class Replica:
         assert me is not None
         if me.cluster_id:
             self._start()
-        # Entries in a log without a cluster id mean that an earlier bootstrap was interrupted.
+        # This node has no cluster id yet. If its log has entries anyway, an earlier bootstrap was
+        # interrupted, so finish it.
         elif found or self._disk.last_index:
             if not self._disk.last_index:
                 host, port = self._address
@@ -356,9 +357,8 @@ class Replica:
         with self._use_running_node() as node:
             self._check_can_serve(node)
             if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
-                # The applied state says that some member is too old for forwarded writes. That may
-                # be out of date, if this node has not yet applied the entry that raised the
-                # protocol version. So catch up, and check again below.
+                # As far as this node knows, some member is too old to support forwarded writes. But
+                # this node may just be behind. Catch up with the log, and check again below.
                 node.read_barrier(forward_to_leader=True)
             may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
@@ -420,9 +420,10 @@ class Replica:
     def add_member(self, address: str) -> None:
         """Add the node at ``address`` to the cluster. Does nothing if it is a member already.
 
-        That node must be running, and must not belong to a cluster yet. This returns once it has
-        the state and votes, or after twice the longest election timeout. If a member has lost its
-        directory, restart it and call this method: the new member replaces the old one.
+        That node must be running, and must not belong to a cluster yet. This returns once the node
+        has caught up and become a voter, or after twice the longest election timeout. If a member
+        has lost its directory, restart it and call this method: the new member replaces the old
+        one.
 
         Raises BusyError if no node answers at the address, or another RaftError. The call may be
         repeated after any of those. Raises ValueError if the cluster is full or already has a
@@ -470,9 +471,8 @@ def _make_peer_auth(
         raise ValueError('the list of secrets is empty: to have none, give ""')
     if tls is not None and tls.authority is None:
         raise ValueError("TLS needs the authority that has signed the nodes' certificates")
-    # A node without a secret uses the empty string as its secret. Admin requests, such as a
-    # forwarded membership change, always need authentication. This way, nodes without secrets can
-    # still authenticate to each other.
+    # Admin requests, such as a forwarded membership change, must always be authenticated. So that
+    # they also work without a configured secret, the empty string counts as a secret here.
     known = [each.encode() for each in secrets]
     return PeerAuth(
         lambda: known,

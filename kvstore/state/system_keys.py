@@ -24,9 +24,9 @@ USER: Final = b"user "
 # The key "file user <name>" holds the user's line from the ACL file, as last imported. Comparing it
 # with the file shows whether the line was edited since (``kvstore/access/file_users.py``).
 FILE_USER: Final = b"file user "
-# The ``default`` user's ACL rules at the time of the upgrade to 0.10.0. They are kept to find
-# passwords that older versions copied from a node's configuration into that user
-# (``kvstore/access/copied_passwords.py``). The key is absent if no ACL user had ever been changed
+# The ACL rules that the user ``default`` had when the cluster was upgraded to 0.10.0. A password in
+# these rules may be an unwanted copy of a node's configured password
+# (``kvstore/access/copied_passwords.py``). The key is absent if the cluster had no ACL changes
 # before the upgrade.
 OLD_DEFAULT_USER: Final = b"old default user"
 # This key is rewritten whenever an ACL user changes, so the key's own version tells when the ACL
@@ -46,7 +46,8 @@ SCRIPTS_FLUSHED: Final = b"scripts flushed"
 CHANGES_KEPT: Final = b"changes kept"
 # The number of databases, if more than DATABASES. It never decreases.
 DATABASE_COUNT: Final = b"databases"
-# The node number of each member, for client ids (``kvstore/state/node_numbers.py``).
+# Maps each member to a small number. Client ids include that number, which makes them unique across
+# the cluster (``kvstore/state/node_numbers.py``).
 NODE_NUMBERS: Final = b"client places"
 # The settings that CONFIG SET has changed for all nodes
 # (``kvstore/server_commands/replicated_config.py``).
@@ -54,8 +55,8 @@ SETTINGS: Final = b"settings"
 # Each key with this prefix holds a script call that a secondary has forwarded, until the primary
 # has run it (``forwarded_script_entries.py``).
 SCRIPT_REQUEST: Final = b"job "
-# Each key with this prefix holds the undo record of a blocking pop, until the client confirms that
-# it got the element (``kvstore/state/unacked_pops.py``).
+# Each key with this prefix says how to put back an element that BLPOP or a similar command has
+# popped. The key is deleted once the client confirms receipt (``kvstore/state/unacked_pops.py``).
 DELIVERY: Final = b"delivery "
 
 
@@ -109,8 +110,8 @@ class SystemKeyspace(Keyspace):
     def set_keeping_revision(self, name: bytes, text: bytes) -> None:
         """Set a key, or delete it if ``text`` is empty, without advancing the store's revision.
 
-        A script's writes are accepted only if the revision is still the one that the script read.
-        Scripts can't read system keys, so advancing it here would make them run again for nothing.
+        A script has to run again if the revision advances before its writes are applied. Scripts
+        can't read this keyspace, so a change here is no reason to rerun them.
         """
         revision = self.context.revision
         if text:

@@ -4,12 +4,14 @@ A transaction is a single command in the log, which makes it atomic:
 
     EXEC read_version  count (database key version)*  (argc command)*
 
-- ``read_version`` is empty for a client's transaction. For the writes of a script, it identifies
-  the state that the script ran on. On any other state the EXEC does nothing.
+- ``read_version`` is empty for a client's transaction. A script's writes are logged as an EXEC too,
+  and there it is the version of the data that the script read. If the data has changed since, the
+  EXEC does nothing.
 - ``count`` is the number of watched keys. Each must still have the given version, where 0 means
   that the key must not exist.
-- Each queued command is preceded by its argument count. A command may begin with prefixes for its
-  database and session: ``IN 3 SET k v`` runs in database 3 (``kvstore/state/entry_payload.py``).
+- Each queued command is preceded by its argument count. A command may have a prefix that names its
+  database or its client's session. For example, ``IN 3 SET k v`` runs in database 3
+  (``kvstore/state/entry_payload.py``).
 
 A queued command may itself be an EXEC, which is how the writes of several scripts are combined.
 
@@ -77,7 +79,7 @@ class CommandQueue:
     """The commands that a client has queued since MULTI."""
 
     def __init__(self, database: int, check: Callable[[int], int]) -> None:
-        """``check`` validates a database number; it comes from ``Databases``."""
+        """``check(number)`` returns a valid database number, or raises BadRequestError."""
         # An error stands for a command with invalid arguments: EXEC returns it as that command's
         # reply.
         self.commands: list[QueuedCommand | KVError] = []
@@ -106,8 +108,9 @@ class CommandQueue:
         if command.name == "SELECT":
             try:
                 self._database = self._check(parse_database(argv[1]))
-            # The database number is validated here and not at EXEC, because the number of databases
-            # may grow in between.
+            # Queue the error now, instead of checking the SELECT again at EXEC. More databases may
+            # exist by then, but the commands queued in between are already bound to the old
+            # database.
             except BadRequestError as error:
                 self.commands.append(without_traceback(error))
                 return
@@ -117,7 +120,7 @@ class CommandQueue:
         self.commands.append(QueuedCommand(command, envelope, argv))
 
     def store_commands(self) -> list[QueuedCommand]:
-        """Return the queued commands that the store executes. The others act on the connection."""
+        """Return the queued commands, leaving out errors and connection commands like SELECT."""
         return [
             each
             for each in self.commands
@@ -126,11 +129,11 @@ class CommandQueue:
 
 
 class ReadVersion(NamedTuple):
-    """The version of the state that a script read. Its writes are valid only on that state."""
+    """Identifies the data that a script saw. If that data changes, the script's writes are void."""
 
     revision: int
-    # The time at which the script ran. ``revision`` alone does not identify the state, because a
-    # key can expire without any write.
+    # The time at which the script ran. It is needed besides the write counter ``revision``, because
+    # keys can expire without any write.
     now_ms: int
 
 

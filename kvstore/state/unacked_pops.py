@@ -1,7 +1,8 @@
 """Unacknowledged pops: how the log and the state record elements in flight to blocked clients.
 
-A *delivery* is a blocking pop whose client has not yet confirmed that it got the element. The state
-keeps an *undo record* for each delivery, so that the element can be put back if the client is lost.
+A *delivery* is a blocking pop whose client has not yet confirmed that it got the element. Each
+delivery has a unique *name*. Under that name the state keeps an *undo record*: the command that
+puts the element back if the client is lost. Nodes write these commands to the log:
 
 Nodes write these commands to the log:
 
@@ -24,7 +25,8 @@ and batch:
         The client could not hand the element to the application. Put it back, even after an ACK.
     UNACK session batch attempt pop-batch undo...
         Written by the node if the client disconnects before it has the reply to its ACK. Put the
-        element back, unless the client has retried the ACK at another node.
+        element back, unless the client has retried the ACK at another node. ``batch`` and
+        ``attempt`` identify the ACK, and ``pop-batch`` the pop. ``undo`` puts the element back.
 
 A delivery's name starts with the member and the process to which the client is connected. If that
 process is gone, the primary requeues its deliveries. ``kvstore/feeds/blocking/pop_acks.py``
@@ -55,7 +57,7 @@ from kvstore.version import NACK_LEVEL
 
 
 class DeliveryOwner(NamedTuple):
-    """The node process that is responsible for delivering an element to a client."""
+    """The node process that serves a client's blocking pop, such as BLPOP."""
 
     member_id: str
     boot_id: str
@@ -66,22 +68,22 @@ def delivery_name(owner: DeliveryOwner, number: int) -> bytes:
 
 
 def batch_suffix(session: int, batch: int) -> bytes:
-    """Return ":<session>:<batch>", which is appended to the id of a blocking pop.
+    """Return the suffix ":<session>:<batch>" for the id of a blocking pop.
 
-    A client's ONCE ACK or ONCE NACK gives only the session and batch number of the pop, so the node
-    looks the pop up by this suffix.
+    The two numbers identify the client's request. A client that confirms a pop sends only these
+    numbers, so the node finds the pop by the suffix.
     """
     return b":%d:%d" % (session, batch)
 
 
 def batch_of_delivery(name: bytes) -> tuple[int, int] | None:
-    """Parse the ":<session>:<batch>" at the end of a blocking pop's id; None if there is none."""
+    """Return the session id and batch number with which a pop's id ends, or None if it has none."""
     _, *numbers = name.rpartition(b" ")[2].split(b":")
     return (int(numbers[0]), int(numbers[1])) if numbers else None
 
 
 def delivery_owner(name: bytes) -> DeliveryOwner:
-    """Return the node process that serves a blocking pop, given the pop's ``delivery_name``."""
+    """Extract from a blocking pop's id the node process to which the client is connected."""
     return DeliveryOwner(*name.decode().rsplit(" ", 2)[:2])
 
 
@@ -122,7 +124,8 @@ class UnackedPopTable:
         # The ids of all unacknowledged pops. The store holds a reference to this dict, so never
         # replace it.
         self.names: dict[bytes, None] = {}
-        # The ids of unacknowledged pops, by the (session id, batch number) of the client's request.
+        # Finds the ids in ``names`` by the client request that made the pop. A request is
+        # identified by its session id and batch number.
         self._by_batch: dict[tuple[int, int], list[bytes]] = {}
 
     def commands(self) -> dict[bytes, CommandFunction]:
@@ -143,7 +146,7 @@ class UnackedPopTable:
     # ---- Log commands ----------------------------------------------------------------------------
 
     def _apply_deliver(self, keys: Keyspace, argv: Argv) -> Reply:
-        """DELIVER: run a blocking command, and record how to undo its pop."""
+        """Apply ``DELIVER name command...``: run the pop, and save how to put the element back."""
         name, request = argv[1], argv[2:]
         function = find_handler(request)
         assert function is not None
@@ -153,7 +156,10 @@ class UnackedPopTable:
         return reply
 
     def _apply_unread(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNREAD: mark an earlier pop as unacknowledged, and store the command that undoes it."""
+        """Apply ``UNREAD name undo...``: save the command that puts a popped element back.
+
+        The command is kept until the client confirms that it has received the element.
+        """
         name, undo = argv[1], argv[2:]
         self._system.set_keeping_revision(
             DELIVERY + name, encode_pop_undo_record(keys.number, undo)
@@ -162,7 +168,7 @@ class UnackedPopTable:
         return OK
 
     def _apply_delivered(self, keys: Keyspace, argv: Argv) -> Reply:
-        """DELIVERED: forget the given pops, because their clients have received the elements."""
+        """Apply ``DELIVERED name...``: stop tracking pops that have reached their clients."""
         for name in argv[1:]:
             if name in self.names:
                 del self.names[name]
@@ -186,24 +192,23 @@ class UnackedPopTable:
         raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
 
     def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNACK: put a popped element back, because its client disconnected while confirming it.
+        """Apply UNACK: put a popped element back, because its client has disconnected.
 
-        A client confirms a pop with ONCE ACK, and uses the element only after it has the reply.
-        This client never got that reply, so the element goes back even if the ACK was applied.
+        The client had sent ONCE ACK to confirm the pop, but never got the reply. Without that reply
+        a client does not use the element, so the element would be lost.
 
-        If the client retries the ACK, it gets 0, which means "pop again". If the element could not
-        be put back, it gets 1, which means "use the element".
+        Also caches the reply for a retry of the ONCE ACK. That reply is 0 ("pop again") if the
+        element was put back, and 1 ("use the element") otherwise.
         """
         session, batch, attempt, pop_batch = map(int, argv[1:5])
         batches, now_ms = self._batches, self._context.now_ms
-        # Reuse the session's duplicate check, by treating UNACK as the command after the ACK in the
-        # same batch. So UNACK is refused if it has run before, or if the client has retried that
-        # batch at another node.
+        # Do nothing if this UNACK is a duplicate, or if the client has already retried its ACK at
+        # another node. The session's duplicate check detects both, if we pretend that UNACK is the
+        # second command in the ACK's batch.
         if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
             return 0
-        # Put the element back now, not in a later log entry. When a retried ACK returns 0, the
-        # client pops again at once. If the element were not back by then, the client would get the
-        # following element first.
+        # Put the element back now, not in a later log entry. The client may reconnect and pop again
+        # at once, and must then get this element and not the next one.
         if self._settle_pop(keys, session, pop_batch):
             self._undo_settled_pop(session, pop_batch, keys.number, argv[5:])
         reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
@@ -213,7 +218,11 @@ class UnackedPopTable:
         return 1
 
     def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
-        """REQUEUE: put a popped element back. Return 0 if the pop was undone or confirmed."""
+        """Apply REQUEUE: put a popped element back.
+
+        Does nothing and returns 0 if the element was already put back, or if the client has
+        confirmed receipt.
+        """
         if argv[1] not in self.names:
             return 0
         self._requeue_delivery(keys, argv[1])
@@ -230,9 +239,10 @@ class UnackedPopTable:
         return [*self._by_batch.get((session, batch), ())]
 
     def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """Record that the client has received the element that it popped in ``session``, ``batch``.
+        """Record that a client has received the element that it popped.
 
-        Returns 1, or 0 if it is too late because the element was already returned to its key.
+        ``session`` and ``batch`` identify the client's pop request. Returns 1, or 0 if the element
+        has already been put back.
         """
         batches, names = self._batches, self._deliveries_of(session, batch)
         if not names:
@@ -241,19 +251,19 @@ class UnackedPopTable:
         self._apply_delivered(keys, [b"DELIVERED", *names])
         batches.set_settled_pop(session, batch)
         if record and self._context.level >= NACK_LEVEL:
-            # All nodes must keep the same undo records, so they need the same size limit. Each log
-            # entry carries the proposer's memory limit. Use that, and not this node's own
-            # --max-memory, which may differ.
+            # Keep ``record``, which says how to put the element back, in case the client returns
+            # the element later. All nodes must evict the same records. So derive the size limit
+            # from the memory limit in the log entry, and not from this node's own --max-memory.
             limit = self._memory_guard.bytes_max
             bytes_max = kept_replies_bytes_max(limit) if limit else None
             batches.keep_undo_record(session, record, self._context.now_ms, bytes_max=bytes_max)
         return 1
 
     def _nack_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """ONCE NACK: return a popped element to its key, even if the client has confirmed receipt.
+        """Apply ONCE NACK, with which a client returns a popped element that it can't use.
 
-        ``session`` and ``batch`` identify the pop. Returns 1 if the element was put back, and 0
-        otherwise.
+        This works even after the client has confirmed receipt. ``session`` and ``batch`` identify
+        the client's pop request. Returns 1 if the element was put back, and 0 otherwise.
         """
         if names := self._deliveries_of(session, batch):
             return int(self._requeue_delivery(keys, names[-1]))
@@ -263,10 +273,9 @@ class UnackedPopTable:
         )
 
     def _undo_settled_pop(self, session: int, batch: int, database: int, undo: Argv) -> bool:
-        """Put back an element whose receipt the client has confirmed. Return True on success.
+        """Put back a popped element that the client confirmed but did not use. True on success.
 
-        Either way, the session forgets how to undo this pop, so the client can't put the element
-        back a second time.
+        Each pop gets only one attempt, so that an element can't be put back twice.
         """
         is_undone = self._undo_pop(database, undo)
         self._batches.set_settled_pop(session, 0 if is_undone else batch)
@@ -282,9 +291,9 @@ class UnackedPopTable:
         self._apply_delivered(keys, [b"DELIVERED", name])
         is_undone = self._undo_pop(*decode_pop_undo_record(text))
         if not is_undone and (batch := batch_of_delivery(name)):
-            # The element could not be put back, so let the client keep it. Mark the pop as
-            # confirmed, so that the client's ONCE ACK returns 1 ("use the element") and not 0 ("pop
-            # again").
+            # The element could not be put back, so it would be lost unless the client keeps it.
+            # Mark the pop as confirmed. If the client asks later (ONCE ACK), it is then told to use
+            # the element.
             self._batches.set_settled_pop(*batch)
         return is_undone
 

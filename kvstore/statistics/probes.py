@@ -78,7 +78,7 @@ class Probes:
         return min((took_s for _, took_s in list(self._syncs_s)), default=0.0)
 
     def round_trips_ms(self, since_s: float) -> dict[str, int]:
-        """Return the median round-trip time to each voter that was measured since ``since_s``."""
+        """Return each voter's median ping time, leaving out readings older than ``since_s``."""
         return {name: ms for name, (at_s, ms) in self._round_trips_ms.items() if at_s >= since_s}
 
     @property
@@ -87,7 +87,8 @@ class Probes:
         start.
         """
         readings = list(self._cpu_s)
-        # Report nothing in the first seconds, because the startup work would look like overload.
+        # Return None in the first seconds, because the CPU use of the startup would look like
+        # overload.
         if len(readings) < CPU_READINGS:
             return None
         (began_s, began_cpu_s), (ended_s, ended_cpu_s) = readings[0], readings[-1]

@@ -25,17 +25,17 @@ from raft.node import RaftNode
 INTERVAL_S: Final = 10.0
 INTERVALS: Final = 6  # The number of complete intervals that are kept.
 WINDOW_S: Final = INTERVALS * INTERVAL_S
-# Every write that takes at least this long is traced, not just a sample, because a few slow writes
-# can outweigh all others.
+# Write latency is normally measured on a sample of the writes. A write that takes at least this
+# long is always measured, because a few slow writes can dominate the mean.
 TRACE_ALL_S: Final = 0.02
-# How densely requests and writes are sampled: a higher number gives more samples (see ``Sampler``).
-# Finding the busiest clients and keys takes many samples of requests. Writes are sampled only for
-# their mean latency, which takes fewer.
+# The two sampling rates; a higher number gives more samples (see ``Sampler``). Request samples are
+# used to find the busiest clients and keys, so many are needed. Write samples only give a mean
+# latency, so a few are enough.
 REQUEST_DENSITY: Final = 100
 WRITE_DENSITY: Final = 10
 SAMPLED_KEYS_MAX: Final = 8  # The most keys that are recorded for one sampled request.
-# ``kv-cluster`` polls these commands. They are not sampled, or they would top the reports of an
-# idle cluster.
+# These commands are never sampled. ``kv-cluster`` polls them, so on an idle cluster it would show
+# up as the busiest client.
 TOOL_COMMANDS: Final = frozenset(("STATUS", "CLUSTER", "TOP", "MEMORY|SCAN", "MEMORY|OVERVIEW"))
 
 
@@ -50,7 +50,10 @@ class Sampler:
     """
 
     def __init__(self, rng: random.Random, density: int) -> None:
-        """``density`` sets the rate: after n events, about ``density`` in n are sampled."""
+        """A higher ``density`` gives more samples.
+
+        With a density of 100, about 1% of the events are sampled once 10,000 have been seen.
+        """
         self._random = rng.random
         self._density = density
         self._seen = 0
@@ -58,9 +61,10 @@ class Sampler:
         self.left = 1  # The number of events until the next sample.
 
     def take_weights(self) -> list[int]:
-        """Restart the countdown ``left``, and return how many events each new sample stands for.
+        """Take the samples that are due, and return a weight for each.
 
-        There can be several new samples if the caller has counted many events at once.
+        A weight of 50 means that the sample represents 50 events. Several samples can be due if the
+        caller has counted many events at once.
         """
         weights = []
         while self.left < 1:
@@ -133,7 +137,7 @@ class RecentActivity:
         self._node = node
         self._calls, self._busy_s, self._errors = calls, busy_s, errors
         self.probes = Probes(node)
-        self.rng = random.Random(0)  # It chooses the samples.
+        self.rng = random.Random(0)  # picks which requests and writes are sampled
         self._interval_end = node.loop.call_at(math.inf, self._rotate)
         self.reset()
 
@@ -182,9 +186,8 @@ class RecentActivity:
         phases = self._node.internal.write_phases(last_index, began_s, ended_s)
         if phases is None:
             return
-        # ``phases.queue`` is the time until this node began writing the entry to disk. On a
-        # secondary, it includes the round trip to the primary. Count that round trip as replication
-        # time (``phases.majority``) instead.
+        # On a secondary, the measured queueing time includes the round trip to the primary. Move
+        # that part to the replication time (``phases.majority``), where it belongs.
         network_s = min(phases.queue, self.probes.primary_round_trip_s)
         phases = phases._replace(
             queue=phases.queue - network_s, majority=phases.majority + network_s
@@ -220,5 +223,5 @@ class RecentActivity:
         return calls, busy_s
 
     def error_totals(self, since: Interval) -> Counter[str]:
-        """Return the number of errors of each kind since the interval ``since`` began."""
+        """Count the errors of each kind, from the start of the given interval until now."""
         return self._errors() - since.errors_before

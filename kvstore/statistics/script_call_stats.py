@@ -1,7 +1,8 @@
 """Makes a script's ``redis.call`` commands appear in statistics and MONITOR, like a client's.
 
-Calls are counted on the node where the script ran: the primary, or the client's node for a
-read-only script. MONITOR output and latency belong to the client's node.
+A script that writes runs on the primary, even if its client is connected to another node. The node
+that runs a script counts its commands. The node to which the client is connected shows them in
+MONITOR, and records the latency.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class ScriptStats:
             self._monitors.broadcast([argv], database, "lua")
 
     def record_latency(self, began_s: float, count: int, write_index: int) -> None:
-        """Record how long a local client waited for a script request of ``count`` commands.
+        """Record the latency of ``count`` script calls that a client of this node sent together.
 
         ``write_index`` is the log index of the scripts' writes, or 0 if they wrote nothing.
         """

@@ -122,7 +122,7 @@ class LatencyTracker(LatencyHistogram):
         # Each spike is a pair of a Unix second and the highest latency in that second, in ms.
         self.spikes: deque[tuple[int, int]] = deque(maxlen=SPIKES_MAX)
         self.longest_spike_ms = 0  # This includes spikes that have left the history.
-        self.spike_s = math.inf  # A request that takes at least this long is a spike.
+        self.spike_s = math.inf  # Requests that take at least this long are recorded in ``spikes``.
 
     def record(self, duration_s: float, count: int = 1) -> None:
         """Record ``count`` requests that were answered together after ``duration_s``."""
@@ -138,7 +138,7 @@ class LatencyTracker(LatencyHistogram):
         self.longest_spike_ms = max(self.longest_spike_ms, duration_ms)
 
     def reset_spikes(self) -> bool:
-        """Clear the spike history. Returns whether it had any."""
+        """Forget the recorded latency spikes. Return whether there were any."""
         found = bool(self.spikes)
         self.spikes.clear()
         self.longest_spike_ms = 0
@@ -153,7 +153,7 @@ class RateMeter:
         self._samples: deque[tuple[float, int]] = deque(maxlen=16)  # Pairs of time and count.
 
     def reset(self) -> None:
-        """Drop the samples after the counter was reset."""
+        """Forget all samples. Call this when the counter being measured is reset."""
         self._samples.clear()
 
     def sample(self, count: int) -> None:
@@ -187,7 +187,10 @@ class OverLimitTimer:
         self._since_s, self._earlier_s = None, 0.0
 
     def sample(self, *, is_over_limit: bool) -> None:
-        """Start the timer if ``is_over_limit``, and stop it otherwise. Called periodically."""
+        """Record whether the watched value, such as memory use, is over its limit right now.
+
+        Call this periodically.
+        """
         if not is_over_limit:
             self._earlier_s += self.current_s
             self._since_s = None
@@ -196,13 +199,13 @@ class OverLimitTimer:
 
     @property
     def current_s(self) -> float:
-        """Seconds since ``sample`` began to get ``is_over_limit=True``; 0 once it gets False."""
+        """For how many seconds the watched value has been over its limit; 0 if it is not now."""
         since_s = self._since_s  # Read it once, because another thread may reset it.
         return 0.0 if since_s is None else self._clock.now_s() - since_s
 
     @property
     def total_s(self) -> float:
-        """The total time over the limit, including the current excess."""
+        """The total seconds that the watched value has spent over its limit, up to now."""
         return self._earlier_s + self.current_s
 
 
@@ -284,7 +287,10 @@ class Statistics:
     def record_error(
         self, name: str, code: str, count: int = 1, *, was_rejected: bool = False
     ) -> None:
-        """Count ``count`` errors with this code. Rejected commands never started executing."""
+        """Count ``count`` errors with this code for the command ``name``.
+
+        ``was_rejected`` means that the command was refused before it began to execute.
+        """
         counts = self.error_counts
         is_known = (name, code) in counts or len(counts) < ERROR_COUNTS_MAX
         counts[name, code if is_known else "ERR"] += count

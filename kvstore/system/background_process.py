@@ -17,8 +17,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-# The nice value of a child process. It gives the child a quarter of a core that it shares with a
-# busy process, so background work still advances under load.
+# The nice value of a child process. Even when competing with a busy process, the child still gets a
+# quarter of a core, so background work advances under load.
 _NICENESS: Final = 5
 _PARENT_CHECK_S: Final = 1.0  # how often a child checks whether its node still runs
 _PR_SET_DUMPABLE: Final = 4
@@ -48,9 +48,10 @@ def start_module(
 
 @contextmanager
 def in_background(node_pid: int, *, is_urgent: bool = False) -> Iterator[None]:
-    """Run the ``with`` block at a low priority, and raise SystemExit in it if the node exits.
+    """In a node's child process: run the ``with`` block at a low CPU priority.
 
-    The child process calls this. With ``is_urgent``, it keeps its normal priority.
+    If the parent node exits, the block is interrupted by SystemExit. With ``is_urgent``, the
+    priority stays normal.
     """
 
     def check_parent(*_: object) -> None:

@@ -26,7 +26,7 @@ from raft.util.json_input import parse_json
 
 log = logging.getLogger(__name__)
 
-# The manager's record of a cluster, beside the directories of its nodes.
+# The file in which ``kv-cluster`` describes a cluster. It lies beside the nodes' data directories.
 RECORD_NAME: Final = "cluster.json"
 ORDINARY_USERS_FROM: Final = 1000  # users with lower ids are the system's
 # The largest fraction of the disk that one node's Raft log may take, and that one request may take.
@@ -48,7 +48,7 @@ def port_owner(port: int) -> str:
 
 
 def data_dir_of_port_owner(port: int) -> Path | None:
-    """Where the node that listens on ``port`` has its data, if its flags say so."""
+    """Return the --data-dir of the process that listens on ``port``, or None if not found."""
     _, command, directory = _process_listening_on(port) or (0, (), "")
     for arg, after in pairwise((*command, "")):
         name, has_value, value = arg.partition("=")
@@ -58,12 +58,12 @@ def data_dir_of_port_owner(port: int) -> Path | None:
 
 
 def is_being_restored(data_dir: Path) -> bool:
-    """Return whether the manager is restoring this directory's cluster, or was killed doing so."""
+    """Return whether ``kv-cluster`` has begun to restore this node's cluster, and not finished."""
     return bool(_manager_record(data_dir).get("aside"))
 
 
 def recorded_ports(data_dir: Path) -> list[int]:
-    """Return the ports of the nodes that the manager has recorded next to this data directory."""
+    """Return the ports of all nodes listed in the cluster.json beside this data directory."""
     nodes = _manager_record(data_dir).get("nodes")
     rows = nodes.values() if isinstance(nodes, dict) else ()
     return [

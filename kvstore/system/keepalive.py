@@ -10,13 +10,13 @@ Rule 2: the host of a blocked client is probed each second. While the host is *s
 gets no job. It keeps its connection, because its machine may only be paused.
 
 Rule 3: a job in transit to an ordinary Redis client is requeued only when the client's host has
-been silent for twice ``tcp-keepalive``. The wait is long because requeuing requires resetting the
-connection. A client that is only briefly cut off would miss the reset, and then wait forever on a
-dead connection.
+been silent for twice ``tcp-keepalive``. To requeue the job, the node must drop the connection. If
+the network is only briefly down, the client never learns of that, and waits forever. Hence the long
+wait.
 
-The probes of rule 2 are needed because a machine that reboots does not close its connections, and
-neither does a NAT that forgets one. The next packet gets a reset, which does not tell whether the
-packet was read. So that packet should be a probe, and not a job.
+Why rule 2 probes: a reboot, or a NAT that forgets a connection, kills the connection silently. The
+node finds out only when its next packet is answered by a TCP reset. If that packet carried a job,
+the node could not tell whether the client had read the job first.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ PROBE_INTERVAL_S: Final = 1  # the shortest interval that the kernel allows
 # A host counts as silent once this many TCP probes or retransmissions are unanswered. One is not
 # enough, because its answer may be on its way.
 SILENT_PROBES_MIN: Final = 2
-# A client counts as timed out only if it waited at least this long between sending its request and
-# closing the connection.
+# Tells a client that gave up waiting from one that never wanted the reply. A client that closes its
+# connection sooner than this after its request does not count as timed out.
 PROMPT_S: Final = 0.1
 HOST_GONE: Final = "its host has answered nothing for twice tcp-keepalive"
 _USER_TIMEOUT_S_MAX: Final = (2**31 - 1) // 1000  # the kernel's maximum: 24 days
@@ -59,7 +59,7 @@ class TransitWatch:
         self.has_suspended = False
 
     def check(self, sock: socket.socket, timeout_s: int, *, is_in_transit: bool) -> bool:
-        """Return whether the client's host has died with a pop's reply still on its way.
+        """Return whether the client's host has died while we are sending it a popped element.
 
         The host counts as dead after ``timeout_s`` without an answer. Call this periodically.
         """
@@ -83,7 +83,7 @@ class _TcpInfo(NamedTuple):
     probes: int = 0
     sent_ms: int = 0
     data_ms: int = 0
-    acknowledgment_ms: int = 0  # the last ACK received; a FIN counts too
+    acknowledgment_ms: int = 0  # time since the last ACK or FIN was received
 
 
 def _read_tcp_info(sock: socket.socket) -> _TcpInfo:
@@ -116,9 +116,10 @@ def probe_often(sock: socket.socket, timeout_s: int) -> None:
 
 
 def probe_seldom(sock: socket.socket, timeout_s: int) -> None:
-    """Undo ``probe_often``, for a client that has become a subscriber.
+    """Go back to ordinary TCP keepalive, for a client that has become a subscriber.
 
-    TCP_USER_TIMEOUT would disconnect a subscriber that merely reads slowly.
+    ``probe_often`` sets TCP_USER_TIMEOUT, which would disconnect a subscriber that merely reads
+    slowly.
     """
     _set_user_timeout(sock, 0)
     keep_alive(sock, timeout_s)
@@ -163,7 +164,10 @@ def unanswered_count(sock: socket.socket) -> int:
 
 
 def is_silent(sock: socket.socket) -> bool:
-    """Return whether a host that is probed each second has stopped answering. It may come back."""
+    """Return whether the client's host is currently not answering TCP keepalive probes.
+
+    This is meant for sockets that are probed each second. A silent host is not necessarily dead.
+    """
     info = _read_tcp_info(sock)
     # Linux counts unanswered probes in one byte, so after about 255 the count is back at 0. If the
     # host has sent nothing for that long, go by the time instead.
@@ -174,9 +178,9 @@ def is_silent(sock: socket.socket) -> bool:
 
 
 def _is_probed_often(sock: socket.socket) -> bool:
-    """Return whether the kernel has accepted the options that make it probe the host each second.
+    """Return whether this socket is set to send a TCP keepalive probe each second.
 
-    Only then does a long silence mean trouble. Without probes, a healthy host sends nothing either.
+    Without probes, a long silence proves nothing, because a healthy idle peer sends nothing either.
     """
     try:
         is_on = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
@@ -202,8 +206,12 @@ def has_timed_out(sock: socket.socket) -> bool:
     info = _read_tcp_info(sock)
     if info.state != _CLOSE_WAIT:
         return info.state == _CLOSE and info.data_ms >= 1000 * PROMPT_S
-    # Each field is an age: of the last data that we sent (``sent_ms``), of the client's last
-    # request (``data_ms``), and of its FIN (``acknowledgment_ms``). The client gave up if it got no
-    # reply to that request, and closed at least PROMPT_S later. A client that did get replies may
-    # have closed only its sending side, and still be reading.
+    # The client gave up if these events happened in this order:
+    #
+    # 1. We last sent data, ``sent_ms`` ago.
+    # 2. The client sent a request, ``data_ms`` ago.
+    # 3. At least PROMPT_S later, the client closed the connection, ``acknowledgment_ms`` ago.
+    #
+    # If we have sent data since the request, the client may have only half-closed, and still be
+    # reading.
     return info.sent_ms >= info.data_ms >= info.acknowledgment_ms + 1000 * PROMPT_S

@@ -35,22 +35,24 @@ class ListenQueues:
     def __init__(self, sockets: Callable[[], Iterable[socket.socket]], backlog: int) -> None:
         """``backlog`` is the argument for ``listen()`` while there is no retry storm."""
         self._sockets, self._backlog = sockets, backlog
-        # Two times for each of the latest clients that gave up waiting. ``_left_s`` is when the
-        # client closed its connection, and ``_counted_s`` is when this server noticed.
+        # These two queues describe the most recent clients that timed out. ``_left_s`` holds when
+        # each client closed its connection, and ``_counted_s`` when this server noticed.
         self._counted_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
         self._left_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
-        # A *burst* is STORM_CLIENTS_MIN client timeouts within STORM_S. ``_last_burst_s`` is the
-        # time of the latest burst. ``_first_left_s`` is when the bursts began; it starts afresh
-        # after STORM_S without a burst.
+        # A *burst* is STORM_CLIENTS_MIN client timeouts within STORM_S. These two times mark the
+        # start of the current series of bursts, and its latest burst. A series ends after STORM_S
+        # without a burst.
         self._first_left_s = self._last_burst_s = -math.inf
         self._is_short = False
 
     def on_timed_out(self, now_s: float, *, served_s: float = 0.0, gone_s: float = 0.0) -> None:
-        """Count a client that gave up waiting for a reply, and closed ``gone_s`` seconds ago.
+        """Count a client that gave up waiting for a reply, and closed its connection.
 
-        ``served_s`` is the age of the connection when the client began to wait. Connections of age
-        STORM_S or more are not counted. A retry storm consists of new connections, and an old one
-        may have closed simply because its application was stopped.
+        ``gone_s`` is how long ago the client closed. ``served_s`` is how long it had been connected
+        before it began to wait.
+
+        Only new connections count, because clients that retry in a loop keep reconnecting. An old
+        connection may have closed just because its application was stopped.
         """
         if served_s >= STORM_S:
             return
@@ -68,15 +70,15 @@ class ListenQueues:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether the listen backlog is lowered now, so that ``cron`` must run to restore it."""
+        """Whether ``cron`` has work: a retry storm has lowered the listen backlog."""
         return self._is_short
 
     def cron(self, now_s: float) -> None:
-        """Restore the normal listen backlog once clients stop timing out. Called periodically."""
+        """Restore the listen backlog once a storm of client retries is over. Call periodically."""
         if self._is_short and now_s >= self._last_burst_s + STORM_S:
             self._is_short = False
-            # Act as if many clients had just timed out. If the timeouts resume, they then count as
-            # the same retry storm, and the backlog is lowered again without the usual delay.
+            # The storm may resume now that the backlog is back to normal. Record a burst of
+            # timeouts, so that the very next burst can lower the backlog again.
             self._last_burst_s = now_s
             self._listen(self._backlog)
 

@@ -27,9 +27,12 @@ class _Kind:
 
 
 class LogLimit(logging.Filter):
-    """Drops log lines that come too often. The next such line reports how many were dropped.
+    """Drops a log message that repeats too often.
 
-    Any thread may use it. There is no lock, because a race costs at most a line or a count.
+    When the message is next let through, it says how many repeats were dropped.
+
+    Any thread may use this filter. There is no lock, because a race costs at most a line or a
+    count.
     """
 
     def __init__(self, now_s: Callable[[], float]) -> None:

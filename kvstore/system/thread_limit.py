@@ -23,14 +23,14 @@ from raft.util.clock import REAL_CLOCK, Clock
 RESERVE_MAX: Final = 128
 # This fraction of the thread limit is reserved for the node's own work, up to RESERVE_MAX threads.
 RESERVE_SHARE: Final = 1 / 4
-# Reading a cgroup's task count for each new connection is slow. So while at least this many tasks
-# (threads or processes) are free, a cached count of the other processes' tasks is used.
+# Reading a cgroup's task count (threads and processes) for each new connection is slow. So the
+# count is only estimated while it is at least this far below the cgroup's limit.
 AMPLE_TASKS: Final = 1024
 REFRESH_S: Final = 1.0  # how often the limits are read again, since they can change
 
 
 def reserved_tasks(limit: int) -> int:
-    """Return how many threads under this limit are reserved for the node's own work."""
+    """Return how many of the ``limit`` allowed threads are reserved for the node's own work."""
     return min(RESERVE_MAX, int(limit * RESERVE_SHARE))
 
 
@@ -73,9 +73,10 @@ class TaskLimit:
         return True
 
     def _used_tasks(self, counter: Path | None, limit: int) -> int | None:
-        """Return the number of threads in the cgroup file ``counter``, or in this process if None.
+        """Return the number of threads that count against ``limit``.
 
-        While the number is far below ``limit``, it is estimated, to avoid reading the file.
+        ``counter`` is the cgroup file that holds this number. If it is None, only this process's
+        threads count. Far below the limit, the number is estimated, to avoid reading the file.
         """
         own = threading.active_count()
         if counter is None:

@@ -93,10 +93,10 @@ _uses_action_flag = False  # set by the main thread of kv-cluster, before it sta
 
 @contextmanager
 def action_flag_spelling(is_used: bool) -> Iterator[None]:
-    """Choose how hints spell kv-cluster commands inside the ``with`` block.
+    """Inside the ``with`` block, choose the syntax of commands that messages suggest.
 
-    If ``is_used``, hints say ``--action start`` instead of ``kv-cluster start``. A user who typed
-    ``--action`` gets hints in the same form, because that user's scripts may parse them.
+    If the user typed ``--action``, pass True. Messages then say ``--action start`` instead of
+    ``kv-cluster start``, because that user's scripts may parse them.
     """
     global _uses_action_flag
     _uses_action_flag = is_used
@@ -107,10 +107,10 @@ def action_flag_spelling(is_used: bool) -> Iterator[None]:
 
 
 def cluster_command(name: str, operand: str = "", operand_flag: str = "") -> str:
-    """Return the kv-cluster command line to show in a hint.
+    """Return a kv-cluster command to suggest in a message, like ``kv-cluster remove node4``.
 
-    That is ``kv-cluster <name> <operand>``. If the user typed ``--action``, it is ``--action <name>
-    <operand_flag> <operand>``.
+    A user who typed ``--action`` gets that syntax instead: ``--action remove``, followed by
+    ``operand_flag`` and ``operand``.
     """
     parts = ("--action", name, operand_flag) if _uses_action_flag else (CLUSTER, name)
     return " ".join(filter(None, (*parts, operand)))
@@ -124,8 +124,8 @@ def error_prefix() -> str:
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
     """Puts each option's help below the option.
 
-    In a source checkout, the help also says ``python cluster_manager.py`` for ``kv-cluster``, and
-    likewise for the other programs.
+    In a source checkout, it also replaces the names of installed programs: ``kv-cluster`` becomes
+    ``python cluster_manager.py``, for example.
     """
 
     def __init__(self, prog: str) -> None:

@@ -19,13 +19,16 @@ from raft.core.membership import Member
 
 
 class LoadingPeers:
-    """Keeps ``HealthMonitor.loading_members`` up to date."""
+    """Asks disconnected members whether they are still loading their data after a start.
+
+    The answers are stored in ``HealthMonitor.loading_members``.
+    """
 
     def __init__(self, service: Service) -> None:
         self._service = service
         self._thread: threading.Thread | None = None
-        # For each loading member, by name: the highest share of its keys that it has reported as
-        # loaded, and when it first reported that share.
+        # Member name -> (the largest fraction of its keys loaded so far, when that fraction last
+        # grew). This detects a member whose loading has stalled.
         self._furthest: dict[str, tuple[float, float]] = {}
 
     def check(self) -> None:

@@ -66,8 +66,8 @@ class PasswordChecks:
     def check(self) -> None:
         """Compare password fingerprints with the other nodes, and set or clear the alarms.
 
-        If all nodes agree, the primary also deletes the copies of their passwords that older
-        versions stored in the replicated user ``default``.
+        Old versions copied a node's configured passwords into the replicated user ``default``. If
+        all nodes have the same passwords, the primary also deletes those copies.
         """
         service, me = self._service, self._node.identity.member_id
         hashes = service.access.node_hashes

@@ -11,21 +11,20 @@ Rule 2: the nodes of a cluster never apply changed lines, because a node with an
 undo a revocation. They report each change as a problem until the user matches its line, for example
 after ``kv-cluster import``.
 
-Rule 3: a line may give a password to a user who had none. From its next start on, the node refuses
-that user without a password, even before the line is imported. But somebody must still be able to
-log in to do the import. So the node accepts logins by some lines that are not imported yet, called
-*early lines*. It honors them only for clients that could have used an account without a password.
-The early lines are:
+Rule 3: a line may give a password to a user who had none. After its next start, the node demands a
+password for that user, even before the line is imported. The operator must still be able to log in
+to run the import. So the node also accepts the passwords in some lines that are not imported yet,
+called *early lines*. These passwords work only for clients that could otherwise have logged in
+without one. The early lines are:
 
 - the line that gives the user a password;
 - the lines of new users, if the user who gets a password is ``default``, or if no administrator can
   log in otherwise;
 - the line of ``default``, if that user has no password left and no administrator can log in.
 
-Rule 4: an upgrade never leaves a node without a password. Before version 0.10.0, lines were read
-only at the first start, so an operator may have removed them as no longer needed. Suppose the line
-of ``default`` is missing at the upgrade, and applying that change would leave the user without a
-password. The change is then only reported.
+Rule 4: an upgrade never leaves a node without a password. Versions before 0.10.0 read the lines
+only at the first start, so an operator may have deleted the line of ``default`` as unneeded. If
+applying that deletion would remove the last password, the deletion is only reported.
 
 ``kvstore/access/file_users.py`` finds the changes. ``check`` runs on the thread ``watchdog``, and
 the work at the start on the thread ``main``.
@@ -69,7 +68,7 @@ class UserFiles:
     """Applies this node's ACL file to the replicated users, or reports where the two differ."""
 
     def __init__(self, service: Service, lines: Sequence[User]) -> None:
-        """``lines`` are the users in the ACL file or redis.conf. The node has not started yet."""
+        """Call before the node starts. ``lines`` are the users in the ACL file or redis.conf."""
         self._service = service
         settings, store = service.settings, service.store
         self._settings = settings
@@ -80,8 +79,8 @@ class UserFiles:
         self._applies = settings.redis.is_single_node and len(service.node.membership.members) <= 1
         self._is_upgrade = store.cluster_level.level < PASSWORD_SOURCES_LEVEL
         # An empty state has only the user ``default``, who needs no password. A client that
-        # connected now would stay logged in after the real users arrive. So a node with an empty
-        # state may have to catch up with the Raft log before it admits clients.
+        # connected now would stay logged in after the real users arrive. So if the state is empty
+        # and the cluster may have users, admit no client until the node has caught up with the log.
         is_empty = not store.system_value(PEER_AUTH_REQUIRED)
         if self._applies:
             self._must_wait = is_empty or self._is_upgrade or bool(lines or self._recorded_names())
@@ -89,8 +88,8 @@ class UserFiles:
             may_have_users = settings.has_first_users or settings.redis.is_single_node
             self._must_wait = is_empty and may_have_users and not settings.witness
         self._has_started = False
-        # The file's content, the users and the passwords at the last complete check. While they
-        # stay the same, the check is skipped.
+        # The inputs of the last complete ``check``: the ACL file's content, the users and the
+        # passwords. ``check`` does nothing while these are unchanged.
         self._checked: object = None
 
     # ---- Thread main ----
@@ -107,13 +106,14 @@ class UserFiles:
             outage = (each.text for each in alarms if each.kind is AlarmKind.NOT_SERVING)
             return "; ".join((_AWAITS_LOG, *outage))
         if self._must_wait and len(service.node.membership.members) > 1:
-            # The node is not standalone any more, so only report changes in the ACL file.
+            # Other nodes have joined. In a cluster, edits of the ACL file are reported but never
+            # applied automatically.
             self._applies = False
         is_due = self._must_wait and self._applies
         if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
-            # The ACL file can be applied only after a log entry has raised the cluster to
-            # PASSWORD_SOURCES_LEVEL. A full disk can block that entry. If writes are blocked and
-            # the file has no changes, start anyway, so that reads are served.
+            # The ACL file can't be applied until the cluster level has been raised, which takes a
+            # write. Normally, wait for that. But if writes are refused (a full disk, say) and the
+            # file has no edits to apply, go on, so that reads are served.
             if not (rejection := service.write_rejection()) or self._changes(self._lines):
                 why = rejection or "it is raising its level"
                 return f"this node can't apply the users of its files yet: {why}"
@@ -123,10 +123,10 @@ class UserFiles:
             except (KVError, RaftError) as error:
                 return f"this node can't apply the users of its files yet: {error}"
         if self._must_wait:
-            # Save the state to disk now that it has the ACL users. A node that restarts with an
-            # empty state admits no client until it has caught up with the cluster. If the majority
-            # were lost by then, nobody could ever connect to rescue this node's data.
-            with suppress(OSError):  # a failed save is reported anyway, as SAVE_FAILS
+            # Save the ACL users to disk now. Otherwise, after a restart, this node would again need
+            # the cluster before it admits clients. If the majority were lost, nobody could connect
+            # to rescue the node's data.
+            with suppress(OSError):  # a failed save raises the alarm SAVE_FAILS anyway
                 service.node.save_state()
         changes = self._changes(self._lines)
         service.access.early_lines = self._early_lines(changes)
@@ -152,18 +152,17 @@ class UserFiles:
             self._write(FILE_USER, each.name, _text(each.line))
 
     def _is_doubtful(self, change: LineChange) -> bool:
-        """Whether a change in the ACL file may be unintended, and so should only be reported.
+        """Whether an edit of the ACL file may be unintended, and should be reported, not applied.
 
         Versions before 0.10.0 read the file only at the first start, so the file may be long out of
-        date at the upgrade. A change that is judged doubtful then is not applied at later starts
-        either.
+        date at an upgrade. Once an edit has been held back, later starts hold it back too.
         """
         service = self._service
         if change.line is not None:
             has_lost_records = self._is_upgrade and service.store.system_value(OLD_DEFAULT_USER)
             return change.is_held or bool(has_lost_records and change.may_undo_a_command)
-        # The file has no line for this user any more. For ``default``, applying that during an
-        # upgrade must not leave the node without any password.
+        # The user's line was removed from the ACL file. Removing ``default`` is doubtful if this is
+        # an upgrade, and the node would be left without any password.
         if change.name == DEFAULT_USER:
             would_open = change.result is None and not service.access.node_hashes
             return would_open and (self._is_upgrade or change.is_held)
@@ -172,10 +171,9 @@ class UserFiles:
     # ---- Thread watchdog ----
 
     def check(self) -> None:
-        """Compare the ACL file with the replicated users, and report lines that are not applied.
+        """Raise an alarm if the ACL file has edits that the replicated users do not reflect.
 
-        If a user now matches its edited line, for example after ACL SETUSER or an import, the line
-        is recorded as applied.
+        An edit stops being reported once the user matches it, for example after ACL SETUSER.
         """
         service, settings = self._service, self._settings
         has_files = settings.has_first_users or settings.redis.is_given
@@ -191,15 +189,15 @@ class UserFiles:
         self._report_open_users()
 
     def _compare(self) -> str:
-        """Return an alarm text that lists the unapplied changes in the ACL file, or "" if none.
+        """Return an alarm text that lists the unapplied edits of the ACL file, or "" if none.
 
-        An edited line that agrees with the replicated user is recorded as applied. Raises KVError
-        or a RaftError.
+        If a user already matches its edited line, a write to the log marks that edit as done.
+        Raises KVError or a RaftError.
         """
         access, path = self._service.access, self._settings.acl_file
-        # ``early_lines`` are lines of the ACL file that allow logins before they are imported. Drop
-        # those that are not needed any more. Do that before reading the file, so that it also
-        # happens if the file is missing or invalid.
+        # Users in ``early_lines`` may log in although the cluster has not imported them from the
+        # ACL file yet. End that exception where it is not needed any more. Do this first, because
+        # the file may be missing or invalid.
         if access.early_lines:
             self._drop_early_lines(self._changes(self._lines))
         if path is not None and not self._applies and not os.path.exists(path):
@@ -225,10 +223,11 @@ class UserFiles:
         return f"these users are not as {path or 'redis.conf'} says: {', '.join(shown)}"
 
     def _drop_early_lines(self, unapplied: Sequence[LineChange]) -> None:
-        """Remove the items of ``access.early_lines`` that are not needed any more.
+        """Remove users from ``access.early_lines`` once they do not need to be there.
 
-        Those are lines of the ACL file that allow logins before they are imported. ``unapplied``
-        lists the changes that still await the import. Lines are added only when the node starts.
+        Those users may log in although the cluster has not imported them from the ACL file yet.
+        ``unapplied`` lists the file's edits that still await the import. This method never adds a
+        user; only a start of the node does.
         """
         access, still = self._service.access, self._early_lines(unapplied)
         access.early_lines = {
@@ -269,11 +268,11 @@ class UserFiles:
             return recorded_names(self._service.store)
 
     def _early_lines(self, unapplied: Sequence[LineChange]) -> dict[str, User]:
-        """Return the lines of the ACL file that must allow logins even before they are imported.
+        """Return the users of the ACL file who may log in before the cluster has imported them.
 
         If the file gives a password to a user who had none, the node demands a password at once.
-        Without these lines, the operator could not log in to run the import. See rule 3 in the
-        module's docstring.
+        The cluster does not know that password yet, so the operator could not log in to run
+        ``kv-cluster import``. See rule 3 in the module's docstring.
         """
         store, has_node_password = self._service.store, bool(self._service.access.node_hashes)
         if not unapplied:
@@ -288,14 +287,13 @@ class UserFiles:
         users = (
             replicated_user(name, store.system_value(USER + encode_arg(name))) for name in names
         )
-        # Check whether any administrator can still log in. An interrupted ``kv-cluster import`` may
-        # have restricted ``default`` before it added the new administrator.
+        # Check whether all administrators are locked out. That can happen if ``kv-cluster import``
+        # is interrupted after restricting ``default``, but before adding the new administrator.
         is_stuck = not (has_node_password or has_administrator(filter(None, users)))
         if is_stuck or any(each.name == DEFAULT_USER for each in closing):
             closing += [each for each in unapplied if each.is_new_user]
-        # Nobody can log in as ``default`` if it requires a password but has none. That happens when
-        # an upgrade removes a password that was copied from a node's configuration. So also accept
-        # the line for ``default`` from the ACL file.
+        # An upgrade can leave ``default`` requiring a password but having none, so that nobody can
+        # log in. In that case, accept the password that the ACL file gives for ``default``.
         if is_stuck:
             closing += [
                 each
@@ -308,10 +306,10 @@ class UserFiles:
         return line_changes(self._service.store, lines, self._recorded_names())
 
     def _write(self, prefix: bytes, name: str, text: bytes, level: int = USERS_LEVEL) -> bool:
-        """Replicate ``text`` as a user's ACL rules or ACL file line. Return whether it changed.
+        """Store ``text`` for the user ``name`` in the replicated state. True if it changed.
 
-        ``prefix`` selects which: USER for the rules in force, or FILE_USER for the line that was
-        last applied.
+        With the ``prefix`` USER, ``text`` is the user's ACL rules. With FILE_USER, it is a copy of
+        the user's line in the ACL file, kept to detect later edits.
         """
         return self._service.proposer.update_system_key(
             prefix + encode_arg(name),

@@ -6,8 +6,8 @@
    it is reloaded.
 3. If this node has a new address, it tells the cluster. If all addresses have changed, the nodes
    find each other through --join.
-4. If --join leads to another cluster, that is reported. If this cluster has no data yet, it also
-   refuses writes.
+4. If --join leads to another cluster, that is reported. While our own cluster is empty, writes are
+   also refused.
 5. If the node was removed from the cluster while it was down, the process exits.
 6. Once the log says that peers must authenticate, that is enforced, and the cluster secret is saved
    in the data directory.
@@ -15,7 +15,7 @@
 8. If the archived log takes disk space that the node needs, its oldest segments are deleted.
 9. If a ``save`` point is reached, a thread writes ``dump.rdb``.
 10. If the nodes' passwords differ, or the users do not match the ACL file, that is reported.
-11. If a member is not connected, it is asked whether it is still loading its data.
+11. If a member has no Raft connection, its client port is asked whether it is still loading data.
 
 The checks query other nodes through ``kvstore/bootstrap/admin_client.py``. During a network
 partition each query waits for its timeout, which delays all later checks. So periodic work that
@@ -94,7 +94,7 @@ class HealthChecks:
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
         # When this node last had a leader and was itself listed as a member.
         self._heard_s = self._service.clock.now_s()
-        # The last time at which this node had no word of its own removal from the cluster.
+        # The last time at which no primary was claiming that this node is removed from the cluster.
         self._unremoved_s = self._heard_s
 
     def stop(self) -> None:
@@ -186,8 +186,8 @@ class HealthChecks:
                 alarm = self._report_address(here)
         elif not (self._node.has_leader or self._node.membership.members):
             # This node has joined a cluster, but no member has contacted it yet. The members may
-            # have a wrong address for it, so send the address again. Raise an alarm if that fails,
-            # or if the silence lasts longer than FIRST_CONTACT_S.
+            # have a wrong address for it, so tell them the address again. Raise an alarm if they
+            # can't be told, or if nobody makes contact within FIRST_CONTACT_S.
             alarm = self._report_address(here)
             if not alarm and self._service.clock.now_s() - self._heard_s > FIRST_CONTACT_S:
                 alarm = (
@@ -232,8 +232,8 @@ class HealthChecks:
     def _discover_moved_members(self) -> None:
         """Look for other members at the addresses in --join, and connect to those found.
 
-        If all nodes have moved at once, no address in the log is right any more, but --join may
-        have the new ones.
+        If all nodes have changed their addresses at once, the addresses in the log are useless.
+        --join may have the new ones.
         """
         identity = self._node.identity
         for address in self._settings.join:
@@ -269,8 +269,8 @@ class HealthChecks:
         for address in named:
             answer = None if address in members else self._admin_client.request(address, "STATUS")
             if answer is not None and answer.get("cluster_id") is None:
-                # The node at ``address`` belongs to no cluster yet, and may not know that ours
-                # exists. Tell it by sending a join request.
+                # The node at ``address`` belongs to no cluster yet. A join request is how it learns
+                # that our cluster exists, so send one, although we are not really joining.
                 self._admin_client.request_join(address, joining_member(identity, self._settings))
             elif answer is None or answer["cluster_id"] == identity.cluster_id:
                 continue
@@ -304,9 +304,9 @@ class HealthChecks:
             self._discover_moved_members()
         if not is_cut_off or not self._primary_reports_removal():
             self._unremoved_s = self._service.clock.now_s()
-        # If only a primary's reply says that this node was removed, wait for an election timeout
-        # before exiting. That primary may be about to lose its leadership, and the entry that
-        # removes this node may then never be committed.
+        # Exit at once if our own log says that this node was removed. If we have merely heard it
+        # from a primary, wait for an election timeout first. That primary may lose its leadership
+        # before the removal is committed.
         if (
             self._node.internal.is_removed
             or self._service.clock.now_s() - self._unremoved_s > timeout_s

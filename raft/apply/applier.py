@@ -74,16 +74,15 @@ class Applier:
         # If True, other threads leave all applying to the thread raft-applier, until that thread
         # has caught up.
         self._is_slow = False
-        # The entry that may be only partly applied, if any. Until the thread raft-applier has
-        # finished it, ``_is_taken`` stays True, so that no thread can save a state with half an
-        # entry.
+        # The entry that ``apply`` may have left half done, if any. The state machine stays reserved
+        # until the thread raft-applier has finished the entry, so that no save captures half of it.
         self._unfinished: Sequence[Entry] = ()
         # Notified when the thread raft-applier has work to do.
         self._work_available = threading.Condition(lock)
         # Notified when the state machine is handed to the thread that waits in ``exclusive``.
         self._handed_over = threading.Condition(lock)
-        # The node's periodic task (``raft/driver/cron.py``), which ``run`` sets, and when it is due
-        # next.
+        # ``_cron`` is the node's periodic task (``raft/driver/cron.py``). It is a no-op until
+        # ``run`` is called. ``_next_cron_s`` is when the task is next due.
         self._cron: Callable[[], float] = lambda: math.inf
         self._next_cron_s = math.inf
 
@@ -97,7 +96,7 @@ class Applier:
 
     @property
     def is_applying(self) -> bool:
-        """Whether some thread is using the state machine, and committed entries are unapplied."""
+        """Whether the state machine is in use while committed entries are waiting for it."""
         return self._is_taken and self.applied_index < self._core.log.commit_index
 
     def apply_committed(self, *, may_take_long: bool = False) -> None:
@@ -123,8 +122,8 @@ class Applier:
                     or is_busy
                     or self._clock.now_s() > until_s
                 ):
-                    # This work could block the event loop, so leave it to the thread raft-applier.
-                    # The flag also makes ``has_work`` False, so that the loop can sleep meanwhile.
+                    # Applying these entries could block the event loop, so leave them to the thread
+                    # raft-applier. While ``_is_slow`` is set, the loop does not try again.
                     self._is_slow = True
                 if not entries or (self._is_slow and not may_take_long):
                     self._work_available.notify()
@@ -160,9 +159,9 @@ class Applier:
             if self._unfinished:
                 self._work_available.notify()
             elif self._is_wanted:
-                # Another thread is waiting to save or replace the state, so hand the state machine
-                # directly to it. If we only released the machine, then under load this thread would
-                # always take it again first.
+                # Another thread is waiting to save or replace the state. Pass ownership of the
+                # state machine straight to that thread. If we just cleared ``_is_taken``, this
+                # thread would retake it first under load, and starve the waiter.
                 self._is_wanted = False
                 self._handed_over.notify()
             else:
@@ -185,7 +184,7 @@ class Applier:
                 self._halt_locked(halt)
 
     def _sync_clock_locked(self) -> None:
-        """Give the cluster clock the state's newest timestamp and its offset to Unix time."""
+        """Copy the last timestamp and the Unix time offset from the state machine to the clock."""
         self._cluster_clock.advance_to(self._machine.last_stamp_ms)
         self._cluster_clock.agreed_offset_ms = self._machine.clock_offset_ms
 

@@ -14,10 +14,12 @@ import math
 from typing import Final
 
 PROMPT_ROUND_S: Final = 0.25
-# A node catches up in rounds: each applies the entries that were committed when the round began. A
-# round is *gainless* if it lasts at least GAINLESS_SHARE times as long as the shortest earlier one.
-# After GAINLESS_ROUNDS_MAX gainless rounds in a row, the node counts as caught up. Its remaining
-# lag comes from the current load, and waiting longer would only hold up a rolling restart.
+# A node catches up in rounds. Each round applies the entries that were committed when it began, so
+# the rounds should get shorter. A round is *gainless* unless it takes less than GAINLESS_SHARE of
+# the best time so far.
+#
+# After GAINLESS_ROUNDS_MAX gainless rounds in a row, the node counts as caught up. It can't get
+# closer under the current load, and waiting would only hold up a rolling restart.
 GAINLESS_SHARE: Final = 0.97
 GAINLESS_ROUNDS_MAX: Final = 3
 
@@ -27,20 +29,19 @@ class Backlog:
 
     def __init__(self) -> None:
         self.is_applied = False  # once True, it stays True
-        # The index that the node is trying to reach: the commit index at the time ``_began_s``.
-        # Once it is applied, the latest commit index becomes the next target. 0 until the first
-        # target is set.
+        # The current round of catching up ends when this index is applied. It was the commit index
+        # when the round began, at ``_began_s``. It is 0 before the first round.
         self._target_index = 0
         self._began_s = 0.0
         self._shortest_round_s = math.inf
         self._gainless_count = 0
 
     def update(self, commit_index: int, applied_index: int, now_s: float) -> None:
-        """Set ``is_applied`` if the node has caught up with the committed log.
+        """Check whether the node has caught up with the committed log; if so, set ``is_applied``.
 
-        Under load the commit index keeps moving, so progress is timed in rounds. A round notes the
-        commit index, and ends when that index is applied. The node has caught up when a round is
-        short, or when rounds stop getting shorter.
+        Under load, the node may never reach the moving commit index. So it times how long it takes
+        to reach a fixed commit index, again and again. It counts as caught up once that time is
+        short. It also does once that time stops improving, because waiting longer would not help.
 
         ``commit_index`` is the cluster's commit index, or 0 while this node does not know it.
         """

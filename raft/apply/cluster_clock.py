@@ -28,15 +28,15 @@ from raft.core.membership import MemberId
 from raft.core.messages import ClockReport
 from raft.util.clock import steady_ms, wall_ms
 
-# When a wall clock jumps, its node tells the peers, and the leader may log the new offset to Unix
-# time. Jumps smaller than this are ignored.
+# A wall clock that jumps by less than this is ignored. After a larger jump, its node tells the
+# peers, and the leader may log a new offset between the cluster's shared clock and Unix time.
 STEP_MS: Final = 250
 # A clock skew this large triggers a warning. Raft is not affected, but other software may be.
 SKEW_WARNING_S: Final = 5
 
 
 class _PeerClock(NamedTuple):
-    """The latest report of a member."""
+    """What a member's latest ``ClockReport`` has told us about its wall clock."""
 
     # The peer's wall clock in its last ``ClockReport``, minus our monotonic clock when that
     # arrived. Add our monotonic clock to estimate the peer's wall clock at any later time.
@@ -58,10 +58,10 @@ class ClusterClock:
         steady: Callable[[], float] = steady_ms,
         wall: Callable[[], int] = wall_ms,
     ) -> None:
-        """Start with an estimate of the cluster time, based on this machine's wall clock.
+        """Estimate the cluster time (the members' shared clock) from this machine's wall clock.
 
-        ``last_stamp_ms`` is the newest timestamp in the saved state, and the estimate is never
-        earlier. ``offset_ms`` is Unix time minus cluster time, as recorded in that state.
+        Two arguments come from the saved state. ``offset_ms`` is Unix time minus cluster time.
+        ``last_stamp_ms`` is the newest timestamp, and a lower bound for the estimate.
         """
         self._member_id = member_id
         self._steady = steady
@@ -97,19 +97,21 @@ class ClusterClock:
         offset_ms = report.wall_ms - report.cluster_ms if report.is_synchronized else None
         self._peer_clocks[report.sender] = _PeerClock(report.wall_ms - steady, offset_ms)
         if report.is_synchronized:
-            # Cluster time never goes back, so take the later of the sender's time and ours. But
-            # before we are synchronized, ours is a guess from the wall clock and may be too far
-            # ahead. In that case, the timestamp of the last applied entry stands in for ours.
+            # Cluster time never goes back, so take the later of the sender's time and ours. If we
+            # have just started, our time is only a guess, and may be too far ahead. Use the
+            # timestamp of the last applied entry instead of that guess.
             known = self._ahead_ms if self.is_synchronized else self._last_stamp_ms - steady
             self._ahead_ms = max(known, report.cluster_ms - steady)
             self.is_synchronized = True
 
     def become_authoritative(self, voters: Iterable[MemberId]) -> None:
-        """On a new leader that does not know the cluster's shared time yet: choose that time.
+        """Set the cluster's shared clock, if this new leader has not learned it from a peer.
 
-        It is derived from the median of the voters' wall clocks, and the other servers then adopt
-        it. Call this only after the leader has applied its log. The log supplies the latest
-        timestamp, and the agreed offset to Unix time (``agreed_offset_ms``).
+        The time is the median of the voters' wall clocks, minus ``agreed_offset_ms``. It is never
+        earlier than the last timestamp in the log. The other servers then adopt it.
+
+        Call this only after the leader has applied its log, which supplies the offset and the
+        timestamp.
         """
         if not self.is_synchronized:
             # Read the wall clock first. If the process pauses between the two reads, ``wall -
@@ -125,8 +127,8 @@ class ClusterClock:
     def report(self, to: MemberId, term: int) -> ClockReport:
         """Build the message that tells the member ``to`` our wall clock and cluster time."""
         if not self.is_synchronized:
-            # Until we are synchronized, our cluster time is a guess from the wall clock. Guess
-            # again, in case somebody has set the wall clock since the last guess.
+            # We have not learned the cluster's shared time yet, and can only guess it from our wall
+            # clock. Guess again, in case somebody has set the wall clock since.
             self._ahead_ms = self._estimate_cluster_offset_ms()
         now_ms, wall = self.now_ms(), self._wall()
         return ClockReport(self._member_id, to, term, now_ms, wall, self.is_synchronized)
@@ -149,7 +151,7 @@ class ClusterClock:
         return int(1000 * (self._steady() + self._ahead_ms + self.agreed_offset_ms))
 
     def offsets_ms(self, members: Iterable[MemberId]) -> Mapping[MemberId, int]:
-        """Return how far each member's wall clock is ahead of the clock that the cluster shares.
+        """Return each member's wall clock minus the cluster time (``now_ms``).
 
         Members that have not reported their clock are left out.
         """
@@ -162,15 +164,16 @@ class ClusterClock:
     def _offset_of(self, peer_clock: _PeerClock) -> int:
         if peer_clock.offset_ms is not None:
             return peer_clock.offset_ms
-        # The peer did not know the cluster time, so compare its wall clock with our cluster time.
-        # This can't be done in ``on_report``: when the report arrives, we may not know the cluster
-        # time ourselves.
+        # The peer had just started, and could not compute its own offset. Compute it here from the
+        # peer's wall clock. ``on_report`` would be too early for that, because this server may have
+        # just started too.
         return round(peer_clock.wall_ms - self._ahead_ms)
 
     def skews_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:
-        """Return how far each member's wall clock is ahead of the cluster's agreed Unix time.
+        """Return how far each member's wall clock is ahead of the cluster's idea of Unix time.
 
-        Members that have not reported their clocks are left out. This server is always included.
+        That reference follows the median of the voters' wall clocks. Members that have not reported
+        their clocks are left out. This server is always included.
         """
         offsets_ms = self.offsets_ms(members)
         return {member_id: ms - self.agreed_offset_ms for member_id, ms in offsets_ms.items()}
@@ -193,9 +196,9 @@ class ClusterClock:
         offsets = self.offsets_ms(voters).values()
         if 2 * len(offsets) <= len(voters):
             # Wait until a majority of the voters have reported their wall clocks. With fewer, a
-            # single wrong clock could decide the new offset.
+            # single wrong clock could decide the median.
             return None
-        # An even number of clocks has two medians. Choose the one closer to the current offset,
+        # An even number of offsets has two medians. Choose the one that is the smaller change from
         # ``agreed_ms``.
         medians = (median_low(offsets), median_high(offsets))
         offset_ms = min(medians, key=lambda ms: abs(ms - agreed_ms))

@@ -8,8 +8,9 @@ The file is named ``state`` and lies in the node's directory. It also serves as 
 sent to other nodes. Its sections are:
 
     checksum        BLAKE2b of what follows
-    protocol        "RAFT", the protocol that the members have agreed on, the number of buffered
-                    chunks of long commands, and those chunks, each prefixed with its length
+    protocol        the bytes "RAFT"; the protocol version that the members have agreed on; a count
+                    of chunks; the chunks, each prefixed with its length. Chunks are the pieces
+                    received so far of commands that are too long for one log entry.
     position        index, term, index of the membership, length of the membership; the membership
     state           what ``State.save`` returned
 
@@ -44,9 +45,9 @@ log = logging.getLogger(__name__)
 
 CHECKSUM_BYTES: Final = 16
 _POSITION: Final = struct.Struct(">QQQI")
-# These bytes mark the state file's optional protocol section. A file without that section has a log
-# index at the same offset. The two can't be confused, because no real index is high enough to begin
-# with these bytes.
+# Marks the start of the state file's optional section with the protocol version. Without that
+# section, a big-endian log index stands here. An index would have to exceed 2**62 to begin with
+# these bytes, so the two can't be confused.
 _MAGIC: Final = b"RAFT"
 _PROTOCOL: Final = struct.Struct(">4sII")
 _LENGTH: Final = struct.Struct(">I")
@@ -172,9 +173,9 @@ class StateFile(StateMachine):
                 elif entry.kind is EntryKind.PROTOCOL:
                     if int(entry.data) > PROTOCOL:
                         if results:
-                            # This entry enables a protocol that this library is too old for. Return
-                            # the earlier entries' results first. The next call starts at this
-                            # entry, and raises the error below.
+                            # This entry switches to a newer protocol than this library supports.
+                            # Before failing, return the results of the earlier entries. The next
+                            # call starts at this entry, and raises NewerProgramNeededError.
                             break
                         raise NewerProgramNeededError(_protocol_too_new_message(int(entry.data)))
                     self._protocol = max(self._protocol, int(entry.data))
@@ -285,7 +286,7 @@ def _encode(position: Snapshot, protocol: int, chunks: Sequence[bytes], data: by
 
 
 def _decode(file: bytes) -> _SavedState:
-    """Raises StateError."""
+    """Parse the contents of a state file. Raises StateError if it is damaged or too new."""
     at = CHECKSUM_BYTES
     if file[:at] != blake2b(memoryview(file)[at:], digest_size=CHECKSUM_BYTES).digest():
         raise StateError("the saved state is damaged: its checksum is wrong")

@@ -30,7 +30,9 @@ class HashCheck:
         self._me = me
         # why this node must not serve; "" if its state is not known to differ
         self.halt_reason = ""
-        self._is_halt_resumed = False  # True if ``halt_reason`` was already set before the restart
+        # True if this node had already stopped serving, for a state hash mismatch, before its last
+        # restart.
+        self._is_halt_resumed = False
         # On the leader: a message for the operator that names the nodes whose state differs.
         self.mismatch = ""
         # On the leader: the members whose hash differed from the majority's. They no longer serve.
@@ -45,7 +47,7 @@ class HashCheck:
         self.prompt_members: set[MemberId] = set()
 
     def resume_halt(self, reason: str) -> None:
-        """Begin in the halted state, because this node had halted before it was restarted."""
+        """At startup: refuse to serve, because the state hash was wrong before the restart."""
         self.halt_reason, self._is_halt_resumed = reason, True
 
     def start_check(
@@ -58,10 +60,10 @@ class HashCheck:
         return [HashReport(self._me, peer, term, index, state_hash, False) for peer in peers]
 
     def record_prompt_members(self) -> None:
-        """On the leader: note which members have sent their state hash for this check so far.
+        """On the leader: note which members have already answered the latest state hash request.
 
-        Call this shortly after ``start_check``. A member can answer only once it has applied the
-        requested index, so those that have answered are keeping up with applying.
+        Call this shortly after ``start_check``. A member can answer only after applying the
+        requested index, so a quick answer shows that the member is not lagging.
         """
         self.prompt_members = set(self._answers)
 

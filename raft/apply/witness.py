@@ -71,7 +71,10 @@ class WitnessMachine(StateFile):
     """The state machine of a witness: skips every entry, and saves only its position."""
 
     def __init__(self, directory: Path) -> None:
-        """Load the position saved in ``directory``. Raises StateError or OSError."""
+        """Load the last applied index, its term and the membership from ``directory``.
+
+        Raises StateError or OSError.
+        """
         super().__init__(directory, _EmptyState())
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:

@@ -33,8 +33,8 @@ class LatencyTrace:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # (last index, start time, infinity) of the disk write that began most recently. The real
-        # end time is recorded in ``_written`` when the write finishes.
+        # The most recently started disk write, as (last index, start time, end time). The end time
+        # here is always infinity; the real one goes into ``_written``.
         self._writing = -1, math.inf, math.inf
         self.clear()
 
@@ -64,9 +64,8 @@ class LatencyTrace:
         ``index``. Returns None if that entry's timestamps were discarded, or if the entry is older
         than ``began_s``.
         """
-        # Read ``_writing`` before ``_written``. In the other order, our entry's disk write could
-        # finish and the next one begin between the two reads. Neither field would then show our
-        # entry's disk write.
+        # The disk thread moves a finished write from ``_writing`` to ``_written``. Read the fields
+        # in that order, or a write that finishes between the two reads could be missed in both.
         writing = self._writing
         write = _event_for(index, self._written) or _event_for(index, [writing])
         commit = _event_for(index, self._committed)

@@ -79,7 +79,7 @@ def split_commands(
     replaced by its *end marker*: a short entry that joins the command's chunks and executes it.
     """
     rest: list[bytes] = []
-    # Each long command, with its offset in the concatenation of all long commands of this write.
+    # The long commands are treated as one byte stream. These are (offset in the stream, command).
     stream: list[tuple[int, memoryview]] = []
     size_bytes = 0
     for command in commands:
@@ -160,8 +160,8 @@ class ChunkAssembler:
     def saved(self) -> list[bytes]:
         """Return all buffered chunks, without copying their bytes, to be saved with the state.
 
-        The constructor needs each write's chunks back in order. A chunk begins with its write's id
-        and its offset, so the caller may store the chunks sorted bytewise.
+        To restore them, pass them to the constructor in this order, or sorted as byte strings.
+        Sorting is safe because a chunk begins with its write's id and its offset.
         """
         return [data for write in self._incomplete.values() for data in write.chunks]
 
@@ -178,14 +178,14 @@ class ChunkAssembler:
     ) -> Sequence[object]:
         """Pass entries to the state machine, reassembling commands that were split into chunks.
 
-        Only the first few ``entries`` may get applied. One result is returned for each of those,
-        and the caller passes the rest again.
+        This may stop early. It returns one result for each applied entry, and the caller passes the
+        rest again.
 
-        For the two callbacks, pass the state machine's methods ``apply`` and ``stamped``.
+        ``apply`` is ``StateMachine.apply``, and ``set_timestamp`` is ``StateMachine.stamped``.
         """
-        # A split command is reassembled at its END entry, which requires all earlier entries to be
-        # applied. So only ``entries[0]`` may be an END entry. Stop before any other; the caller
-        # will pass it again.
+        # An end marker joins the chunks of a split command, so those chunks must be applied before
+        # it. Therefore cut the batch before any end marker that is not its first entry. The caller
+        # will pass the rest again.
         others = takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])
         results = [*apply([self.reassemble(entries[0], set_timestamp), *others])]
         for at, (_, _, kind, data) in enumerate(entries[: len(results)]):
@@ -221,10 +221,10 @@ class ChunkAssembler:
         return write is not None and write.received_bytes == write.size_bytes
 
     def _on_applied(self, data: bytes, result: object) -> object:
-        """Update the chunk buffer for a CHUNK entry that was just applied, and return its result.
+        """Update the buffered chunks after a CHUNK entry was applied. Return the entry's result.
 
-        If the entry executed a reassembled command, that is the state machine's ``result``. For a
-        DATA entry, or a command with missing chunks, it is a ``ChunkOutcome``.
+        The state machine's ``result`` is passed through, with two exceptions that return a
+        ``ChunkOutcome``: a data chunk, and the end marker of a command whose chunks are missing.
         """
         kind, write_id, offset, size_bytes = _HEADER.unpack_from(data)
         if kind == _DATA:
@@ -234,8 +234,8 @@ class ChunkAssembler:
             if not self._is_complete(write_id):
                 return ChunkOutcome.MISSING
             if offset + size_bytes < self._incomplete[write_id].size_bytes:
-                # One write can hold several split commands, and this was not the last. Keep the
-                # chunks for the remaining commands.
+                # More split commands of the same write follow. They share one buffer of chunks, so
+                # keep it.
                 return result
         self._incomplete.pop(write_id, None)
         return result

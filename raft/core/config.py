@@ -23,24 +23,23 @@ class NodeConfig:
 
     ``async_replication``: writes with ``ack_before_apply`` (``RaftNode.propose_later``) are
     acknowledged once they are on the leader's disk. That is faster, but they can be lost if the
-    leader fails. ``Replica`` makes no such writes.
+    leader fails. This option has no effect on ``Replica.propose``.
 
     ``lease_reads``: reads need no message to the others, but may be stale if clocks run at
     different rates, or the leader's process is suspended.
 
-    ``log_bytes_max``: the size of the log on disk. The state is saved, and the log compacted, at
-    half of it at the latest.
+    ``log_bytes_max``: the size limit of the log on disk. By the time the log has grown by half this
+    size, the node saves its state and compacts the log.
 
-    ``program``: the application's version. Its level says which entries the state machine
-    understands (see ``StateMachine.level``).
+    ``program``: the application's version. It includes a number, ``level``, that says which
+    commands the state machine understands (see ``StateMachine.level``).
 
     ``early_failover``: while there are requests, a silent leader is replaced within about a second.
     A leader that is slow, or can't reach one of the voters, is replaced after some seconds.
 
-    ``silence_timeout_min_s``: the shortest wait before a silent leader is suspected. It applies
-    while the nodes answer promptly. After delayed answers the wait grows to a second, and further
-    on a distant link. Set it to 1 with ``async_replication``, where a needless election loses
-    writes.
+    ``silence_timeout_min_s``: the shortest wait before a silent leader is suspected. The wait grows
+    up to a second if the leader has been answering late, and beyond that if the network latency is
+    high. Set it to 1 with ``async_replication``, where a needless election loses writes.
 
     ``preferred_leader``: the id of the node that should lead whenever it is healthy.
 

@@ -100,9 +100,9 @@ class RaftCore:
         self.is_serving_leader = False
         self.leader_id: MemberId | None = None
         self._votes: dict[MemberId, bool] = {}  # the answers in the current campaign, by voter
-        # True if this campaign needs the pre-vote of every voter, not just of a majority. A leader
-        # never grants a pre-vote, so a unanimous result proves that nobody leads. A server that has
-        # just started can then skip the election timeout.
+        # True if this campaign needs the pre-vote of every voter, not just of a majority. That is
+        # so right after startup, when a server campaigns without waiting for the election timeout.
+        # A leader never grants a pre-vote, so such a campaign can't depose one.
         self._needs_unanimous = False
         self._memberships = MembershipLog(member_id, memberships)
         self.membership = self._memberships.latest
@@ -111,8 +111,8 @@ class RaftCore:
         if self.membership.voters == (member_id,):
             # The only voter campaigns at once, because no other server can be the leader.
             self._timer.timeout_ticks = 1
-        # The driver sets these two fields: whether this server is fit to lead, and how much free
-        # disk space it has.
+        # The driver sets these two fields. It clears ``may_campaign`` if this server should not
+        # lead, for example because its disk is bad.
         self.may_campaign = True
         self.disk_space = DiskSpace.PLENTY
         self._log_events: list[str] = []
@@ -128,9 +128,9 @@ class RaftCore:
         # The last term in which this server led. That is not saved, so after a restart assume that
         # it led the current term if it voted for itself.
         self._led_term = self.term if self.voted_for == member_id else 0
-        # Output for the next ``ready()``. ``_messages`` are to be sent. ``_log_base`` is set after
-        # a snapshot has replaced the log: the log on disk must then be emptied, and continue after
-        # that (index, term).
+        # These two fields collect output for the next ``ready()``. ``_log_base`` is the (index,
+        # term) of a snapshot that has just replaced the log. It tells the driver to empty the log
+        # on disk.
         self._messages: list[Message] = []
         self._log_base: tuple[int, int] | None = None
         # The Ready that the driver is writing to disk, if any.
@@ -144,12 +144,12 @@ class RaftCore:
         # The last term in which this server stopped following the leader, because the leader did
         # not answer the pings of a majority.
         self._given_up_term = 0
-        # Appends of this term are ignored, because its leader has stopped answering a majority of
-        # the voters. -1 if there is no such term.
+        # A term whose leader a majority can't reach, according to their pings; -1 if none. That
+        # leader's appends are ignored, so that they can't hold off a new election.
         self._ignored_term = -1
-        # ``lagging_ticks`` says for how long this follower has failed to keep up with a live
-        # leader. ``_lagging_index`` is its commit index at the last check, to see whether that
-        # moves.
+        # ``lagging_ticks`` is how long this follower has been stuck behind a live leader.
+        # ``_lagging_index`` is the follower's commit index at the last check; if that has advanced
+        # since, the follower is not stuck.
         self.lagging_ticks = self._lagging_index = 0
         self._is_transferee_notified = False  # whether the intended new leader was sent TimeoutNow
 
@@ -313,8 +313,8 @@ class RaftCore:
         """
         if self.leadership.steps_down_after_transfer:
             return
-        # Order the candidates for the next leader. If a leadership transfer is already running,
-        # keep its target as the first choice, because that server may have been sent TimeoutNow.
+        # If a leadership transfer is already running, keep its target as the first choice. That
+        # server may have been sent TimeoutNow.
         present = self.leadership.transferee
         transferees = sorted(self.list_transferees(), key=lambda each: each != present)
         if transferees and self.is_serving_leader and self.committed_in_own_term:
@@ -362,8 +362,8 @@ class RaftCore:
         match message:
             case VoteRequest() if self._has_live_leader and not message.transfer:
                 # Ignore the request, so that the candidate can't depose a live leader (thesis
-                # 4.2.3). The candidate may have been removed without knowing it. If this server
-                # leads, it sends the candidate the log, which tells it so.
+                # 4.2.3). The candidate may be a removed member that does not know of its removal. A
+                # leader replicates the log to it, so that it finds out.
                 self.leadership.replicate_to_non_member(message.sender)
                 return False
             case VoteRequest(pre_vote=True) | VoteReply(pre_vote=True, granted=True):
@@ -455,10 +455,11 @@ class RaftCore:
             self.term += 1
             # The own vote is counted only in ``advance``, once it is on disk.
             self.voted_for = self.member_id
-            # If this server has just started, postpone its next pre-vote until this election can
-            # finish. Deliberately leave the election timer running, unlike after voting for another
-            # server. With slow, bursty messages, two candidates could reset their timers at the
-            # same moment, and split the vote again and again.
+            # A newly started server repeats its pre-vote often. Postpone the next one, so that this
+            # election can finish.
+            #
+            # Do not reset the election timer here. If messages arrive in bursts, two candidates
+            # could reset their timers at the same moment, and split the vote again and again.
             self._timer.on_voted()
         self._request_votes(pre_vote=pre_vote, transfer=transfer)
 
@@ -489,9 +490,9 @@ class RaftCore:
                 self.voted_for = message.sender
                 self._timer.reset_elapsed()
                 self._timer.on_voted()
-        # After the leader's death, the servers take turns to campaign. In a cluster of two or
-        # three, a candidate needs the vote of every survivor. We have refused this candidate
-        # because its log is behind ours, so it can't win. Move our own turn forward.
+        # After the leader's death, the servers take turns to campaign. With two or three voters, a
+        # candidate needs every survivor's vote, so the one that we have just refused can't win.
+        # Campaign one turn sooner instead of waiting for it.
         if not up_to_date and len(self.membership.voters) - 1 <= self.membership.quorum:
             self._timer.on_candidate_lost()
         self._answer_vote(message, granted=granted)
@@ -515,9 +516,9 @@ class RaftCore:
     def _count_vote(self, voter: MemberId, granted: bool) -> None:
         self._votes[voter] = granted  # by voter, so that a repeated answer counts once
         if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):
-            # Just after startup, a majority is not enough: any voter that has not granted the
-            # pre-vote may be a live leader. Keep waiting for the remaining grants, or for the next
-            # attempt.
+            # This server has just started, and has not waited an election timeout to hear from a
+            # leader. Any voter that has not granted the pre-vote might be that leader, so keep
+            # waiting.
             return
         if self.membership.has_quorum(m for m, yes in self._votes.items() if yes):
             if self.role is Role.PRE_CANDIDATE:
@@ -667,8 +668,9 @@ class RaftCore:
     def propose(self, payloads: Sequence[bytes], *, mark: bytes = b"") -> int:
         """Append commands to the log, and return the index of the first one.
 
-        ``mark`` is given for commands that a follower has forwarded. It is logged as a MARK entry
-        just before them, so that the follower recognizes its commands when it applies the log.
+        If a follower has forwarded the commands, ``mark`` identifies that follower and its batch.
+        It gets its own entry just before the commands, so that the follower can find them in the
+        log.
 
         Raises NotLeaderError, NoLeaderError or BusyError; then nothing was appended.
         """
@@ -803,7 +805,7 @@ class RaftCore:
 
     @property
     def membership_is_settled(self) -> bool:
-        """Whether the latest change is committed, so that it can't be taken back."""
+        """Whether the latest membership change is committed."""
         return self._memberships.latest_index <= self.log.commit_index
 
     @property
@@ -841,8 +843,8 @@ class RaftCore:
     def may_take_over(self, member_id: MemberId) -> bool:
         """Whether this leader may transfer its leadership to the given server now.
 
-        The server must be another voter that has the data, is willing to campaign, and is neither
-        dead nor silent. Every kind of transfer uses this check.
+        The server must be another voter, and not a witness. It must be responsive and willing to
+        campaign, and must not have lost log entries. Every kind of transfer uses this check.
         """
         local = self.detector.local
         return (
@@ -895,10 +897,10 @@ class RaftCore:
         self._continue_leader_transfer()
 
     def _pass_over_transferee(self, transferee: MemberId) -> None:
-        """Redirect a leadership transfer to the next voter, because ``transferee`` has failed.
+        """The target of a leadership transfer has failed: try the next suitable voter.
 
-        If no other voter is suitable, end the transfer early where that is safe, so that writes can
-        resume.
+        If there is none, abort the transfer so that writes resume. The exception is a target that
+        may still act on a TimeoutNow; then the transfer runs until its deadline.
         """
         leadership = self.leadership
         if others := [*filter(self.may_take_over, leadership.next_transferees)]:
@@ -906,17 +908,15 @@ class RaftCore:
         elif not self._is_transferee_notified or transferee in self.detector.local.down_links:
             # End the leadership transfer now, so that writes resume.
             #
-            # Otherwise the target has been sent TimeoutNow and is still connected, only silent. It
-            # will campaign when it wakes up, and can win only if nothing new was written. So in
-            # that case the transfer runs until its deadline.
+            # We don't do this if the target was sent TimeoutNow and is still connected. That target
+            # will campaign when it wakes up, and new writes would make it lose the election.
             leadership.transfer_until_ticks = leadership.now_ticks
 
     def _continue_leader_transfer(self) -> None:
         """Send TimeoutNow to the intended new leader once it has the whole, committed log.
 
-        That server must also have answered very recently. If it hangs, it would read TimeoutNow
-        only when it wakes up. It would then depose the leader with an election that it can no
-        longer win.
+        The target must also have answered very recently. A hung target would read TimeoutNow much
+        later, when its log is out of date. Its campaign would depose the leader, and still fail.
         """
         if self.is_witness:
             successor = self.leadership.pick_witness_successor(self.list_transferees())
@@ -928,14 +928,13 @@ class RaftCore:
             return
         progress = self.leadership.progress[target]
         if self.leadership.now_ticks - progress.heard_ticks >= self.config.suspicion_ticks_min:
-            # The intended new leader has not answered recently. Check that it is alive with a
-            # heartbeat, unless one is already unanswered.
+            # The intended new leader has not answered recently. Send a heartbeat to check that it
+            # is alive, unless a heartbeat is already in flight.
             if progress.acked_round >= progress.due_round:
                 self.leadership.start_round()
         elif progress.match_index == self.log.last_index:
-            # If a disk write is in progress, send TimeoutNow without waiting for it, because the
-            # disk may hang. That is safe: the message carries only the term, which a leader already
-            # has on disk.
+            # Don't queue TimeoutNow behind a disk write in progress, because the disk may hang.
+            # That is safe: the message carries only the term, which a leader already has on disk.
             messages = self.immediate_messages if self.is_writing else self._messages
             messages.append(TimeoutNow(self.member_id, target, self.term))
             self._is_transferee_notified = True
@@ -963,7 +962,10 @@ class RaftCore:
         self.leadership.on_compacted()
 
     def membership_at(self, index: int) -> tuple[int, Membership]:
-        """Return (index of its entry, membership) as of the committed ``index``, for a snapshot."""
+        """Return (entry index, membership) for the membership in force at ``index``.
+
+        This is for snapshots, so ``index`` must be committed.
+        """
         assert self.log.first_index - 1 <= index <= self.log.commit_index
         return self._memberships.at(index)
 
@@ -1006,9 +1008,9 @@ class RaftCore:
             commit_index = self.log.commit_index
             self.truncated_count += max(0, self.log.last_index - index)
             if self.log.last_index > commit_index and self.log.last_term == self._led_term:
-                # The snapshot replaces our log, whose end has entries from our own time as leader.
-                # We never saw them commit, so tell the operator. The count is an upper bound,
-                # because the next leader may have committed some of them.
+                # The snapshot discards entries that we appended as leader and never saw committed.
+                # Tell the operator how many writes may be lost. The next leader may have committed
+                # some of them, hence "at most".
                 uncommitted = self.log.last_index - commit_index
                 self._log_events.append(f"rolled back entries={uncommitted} at most")
             self.log.reset(index, term)

@@ -6,11 +6,10 @@ this module can give up on a peer sooner than the failure detector does.
 
 Rule 1: a server is cut off in two cases:
 
-- It does not hear a majority. (It is excused if it hears the leader, and the leader hears a
-  majority.)
+- It hears neither a majority, nor a leader that hears a majority.
 - It does not hear the leader, although another voter does.
 
-Rule 2: a leader that nobody hears does not make its followers count as cut off. Their clients would
+Rule 2: if no follower hears the leader, that alone makes none of them cut off. Their clients would
 be no better off at another follower.
 
 Rule 3: time in which this server did not read its sockets does not count as a peer's silence, and a
@@ -37,13 +36,12 @@ LONGEST_ROUND_TRIPS: Final = 2
 # For this long after the leader has answered one of its pings, a server reports "I hear the leader"
 # to its peers.
 HEARD_MS: Final = 250
-# A peer's report "I hear the leader" can be stale by up to HEARD_MS plus a ping interval. This
-# server ignores such reports until it has had no answer from the leader for DOUBT_TICKS, which is
-# longer than that.
+# A server must go this long without an answer from the leader before it trusts a peer's claim "I
+# hear the leader". Any sooner, the claim might date from before the leader failed: it can be stale
+# by HEARD_MS plus a ping interval.
 DOUBT_TICKS: Final = 40
-# After DOUBT_TICKS without an answer from the leader, this server watches its peers for this much
-# longer. If a peer still gets answers from the leader, the leader is alive and this server is cut
-# off.
+# A server counts as cut off if, for this long, a peer hears the leader while the server itself does
+# not. The count begins only after the leader has been silent for DOUBT_TICKS.
 BYPASSED_TICKS: Final = 35
 
 
@@ -83,8 +81,8 @@ class Contact:
     ) -> None:
         """Decide anew whether this server is cut off, and whether the leader is silent.
 
-        ``ticks`` is the time since the last call. It must leave out any time in which this server
-        did not read its sockets, because answers may have been waiting there.
+        ``ticks`` is the time since the last call, minus any time in which this server did not read
+        its sockets. The peers' answers may have been waiting there unread.
         """
         for peer in peers.values():
             peer.unheard_ticks += ticks * peer.is_awaited
@@ -121,8 +119,9 @@ class Contact:
         if report is not None and report.is_in_long_work:
             limit_ticks = self._ticks_max
         elif is_busy or (report is not None and report.is_busy):
-            # Under load, raise the ping timeout to a multiple of the peer's longest round trip. Cap
-            # it at SILENT_TICKS, because that round trip may have spanned a hang or a partition.
+            # Under load, raise the ping timeout to a multiple of the peer's longest round trip.
+            # That round trip may be huge after a hang or a partition, so cap the result at
+            # SILENT_TICKS.
             busy_ticks = min(LONGEST_ROUND_TRIPS * peer.longest_ms // self._tick_ms, SILENT_TICKS)
             limit_ticks = max(limit_ticks, busy_ticks)
         return peer.unheard_ticks >= min(limit_ticks, self._ticks_max)

@@ -11,11 +11,10 @@ so a unanimous result proves that there is none. The server repeats this after s
 until it hears a leader. If a voter is down, the pre-vote fails, and the usual timeout applies.
 
 **Leader death.** With evidence that the leader's process is gone, nobody has to wait for the
-timeout. But all servers learn of it at once, and randomness would separate them by only a few
-milliseconds. So they take turns to campaign, in the order of their ids and some ticks apart. A
-server that has not won waits for the replies, then campaigns again with twice the spacing. After a
-few attempts it falls back to the usual timeout. The first candidate may be unable to win because
-its log is behind. A server that refuses it for that reason does not wait out that candidate's turn.
+timeout. But all servers learn of the death at once, and would split the vote. So they take turns to
+campaign, in the order of their ids and some ticks apart. If nobody wins, they try again with the
+turns twice as far apart. After a few attempts they fall back to the usual timeout. A server that
+refuses a candidate for an outdated log may take its own turn sooner.
 
 Time is a count of ticks, and the random generator is passed in. Only the core uses this module.
 """
@@ -26,8 +25,8 @@ import random
 
 from raft.core.ready import RaftConfig
 
-# After the leader's death, a server campaigns up to this many times with only short pauses. Then it
-# returns to the normal election timeout.
+# After the leader's death, a server tries this many campaigns in quick succession. Then it returns
+# to the normal election timeout.
 DEAD_LEADER_ATTEMPTS_MAX = 4
 
 
@@ -40,7 +39,8 @@ class ElectionTimer:
         # How many campaigns with a shortened timeout are left. It is 0 except after a leader's
         # death.
         self._attempts = 0
-        # After a leader's death the servers campaign in turn. This many go before this server.
+        # After a leader's death, the servers take turns to campaign. This is our place in that
+        # order, where 0 goes first.
         self._rank = 0
         self.elapsed_ticks = 0
         self.timeout_ticks = 0
@@ -123,10 +123,10 @@ class ElectionTimer:
         self.restart()
 
     def on_candidate_lost(self) -> None:
-        """Campaign one turn sooner, because a candidate ahead of this server can't win.
+        """Campaign sooner, because the server whose turn came earlier can't win the election.
 
-        After the leader's death, the servers take turns to campaign. This call has an effect only
-        while this server is waiting for its first turn.
+        After the leader's death, the servers take turns to campaign. This moves us up by one place,
+        but only if we are still waiting for our first turn.
         """
         if self._attempts == DEAD_LEADER_ATTEMPTS_MAX and self._rank > 0:
             self._rank -= 1

@@ -36,7 +36,7 @@ class EntryKind(IntEnum):
 class EntryChunk(bytes):
     """One piece of a command that is too long for a single log entry.
 
-    Proposing bytes of this subclass creates a CHUNK entry instead of a COMMAND entry.
+    The type matters: the leader logs an instance as a CHUNK entry, and plain bytes as a COMMAND.
     """
 
     kind = EntryKind.CHUNK
@@ -45,7 +45,7 @@ class EntryChunk(bytes):
 class AgreedProtocol(bytes):
     """The newest protocol version that all members support, in decimal digits.
 
-    Proposing bytes of this subclass creates a PROTOCOL entry instead of a COMMAND entry.
+    The type matters: the leader logs an instance as a PROTOCOL entry, and plain bytes as a COMMAND.
     """
 
     kind = EntryKind.PROTOCOL

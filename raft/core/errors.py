@@ -35,8 +35,8 @@ class NoLeaderError(RaftError):
 class AskAgainError(NoLeaderError):
     """The request had to wait for a leader, and was definitely not executed.
 
-    It is handed back instead of being executed late, because its caller may have given up. A caller
-    that still wants it can retry at once.
+    The caller may have given up during the wait, so the node does not execute the request unasked.
+    A caller that still wants it can retry at once.
     """
 
 
@@ -45,9 +45,10 @@ class BusyError(RaftError):
 
 
 class OutdatedError(RaftError):
-    """The state has changed since the caller checked the request, for example for permissions.
+    """The caller's check of a request, such as a permission check, is out of date.
 
-    Repeat the check, and retry. See ``RaftNode.reject_older_than``.
+    The state machine has changed since the check. Repeat the check, and retry. See
+    ``RaftNode.reject_older_than``.
     """
 
 

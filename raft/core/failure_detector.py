@@ -41,39 +41,40 @@ TICKS_AT_ONCE_MAX: Final = 12
 # Servers ping each other only while the cluster is in use, to detect failures fast. A server keeps
 # pinging its peers for this long after a client's last request.
 ACTIVE_TICKS: Final = 500
-# When a peer reports that it has client requests, an idle server also pings, for this long.
+# A server without clients pings for this long after hearing that a peer has client requests. A fast
+# failover needs the pings of a majority, not only of the servers in use.
 JOINED_TICKS: Final = 100
 # An idle server normally sends no pings. But if the application asks whether the server is cut off
 # from the cluster, the server pings to find out. This is the shortest interval between those pings.
 ASKED_TICKS: Final = 50
-# An idle server starts pinging every PING_TICKS if the application checks its availability while
-# the leader has been silent or unknown for this long.
+# Applies when the application asks an idle server whether it is available. If the server has heard
+# no leader for this long, it starts pinging at the full rate to find out why.
 ASKED_DOUBT_TICKS: Final = 20
 # Every fifth ping fills a packet, because some broken links lose only large ones.
 PADDED_EVERY: Final = 5
 PADDING: Final = bytes(1500)
 # A leader is not suspected until it has been silent for this many of its typical round trips.
 ROUND_TRIPS_MIN: Final = 10
-# If the leader reports high load, it is suspected only after a silence of this factor times its
-# longest recent round trip.
+# A leader that reports high load gets a longer ping timeout: at least this many times its longest
+# recent round trip.
 LONGEST_ROUND_TRIPS_MIN: Final = 4
 # A peer may be silent for one ping interval plus this many times its longest recent round trip
 # before it counts as failed.
 NOISE_FACTOR: Final = 2
-# A peer's ping timeout grows with its longest recent round trip (NOISE_FACTOR). This caps that
-# growth, so that a failover still fits within a client's timeout of one second.
+# A peer's ping timeout grows with its longest recent round trip. The growth is capped here, so that
+# a failover can still finish within a second.
 MARGIN_TICKS_MAX: Final = 60
-# A leader under load is given extra time to answer pings, based on the round trips that we have
-# measured. That time is capped at this value once another voter suspects the leader. Load on the
-# leader would delay all followers alike, so our longer round trips must have another cause.
+# A busy leader gets a longer ping timeout, derived from its longest round trip to us. If another
+# voter already suspects the leader, that timeout is capped at this value. The other voter evidently
+# sees no such long round trips, so ours were not caused by the leader's load.
 SECONDED_MS_MAX: Final = 1500
 # A link between two voters must work for this long to count as good, or fail for this long to count
 # as cut.
 LINK_EVIDENCE_MS: Final = 3000
-# A peer counts as slow if late answers came from it in at least this many of the last ten seconds,
-# while the fastest other peer was hardly ever late.
+# A peer counts as slow if it answered pings late in at least this many of the last ten seconds.
+# Some other peer must have been on time, which shows that the fault is not ours.
 LATE_SECONDS_MIN: Final = 4
-# To decide whether the leader is slow, count its late ping answers over the last this many seconds.
+# Only late ping answers within this many seconds count toward reporting the leader as slow.
 COMPLAINT_WINDOW_S: Final = 5
 
 
@@ -114,15 +115,14 @@ class FailureDetector:
         self.peers: defaultdict[MemberId, PeerHealth] = defaultdict(PeerHealth)
         self.local = LocalHealth()
         self.contact = Contact(core.member_id, core.config)
-        # Set when the application checks this server's availability. The next tick clears it, and
-        # pings the peers even if the server is idle. Any thread may set it.
+        # Set when the application asks whether this server is cut off. It makes even an idle server
+        # ping its peers to find out. Any thread may set it, and the next tick clears it.
         self.is_asked = False
-        self.now_ms = 0  # the time passed to the latest call
+        self.now_ms = 0  # the current time, as last given to ``tick`` or ``on_ping``
         # When this server last resumed after it had not run for a while, as after SIGSTOP.
         self._awake_since_ms = -math.inf
-        # A server pings only while one of these countdowns is positive. A request from its own
-        # clients restarts ``_active_ticks``. A peer's report that it has requests restarts
-        # ``_joined_ticks``.
+        # A server pings only while one of these countdowns is positive. ``_active_ticks`` restarts
+        # when this server has client requests, and ``_joined_ticks`` when a peer does.
         self._active_ticks = self._joined_ticks = 0
         self._ticks_since_ping = 0
         self._pings_count = 0
@@ -156,9 +156,9 @@ class FailureDetector:
         self.local = local
         ticks = min(ticks, TICKS_AT_ONCE_MAX)
         is_asked, self.is_asked = self.is_asked, False
-        # The application is checking this server's availability, and the leader is silent. Either
-        # the leader is down, or only our link to it is. The other voters can tell us which, so
-        # start pinging every PING_TICKS.
+        # The application has asked whether this server is cut off, and the leader is silent. Either
+        # the leader is down, or only our link to it is. Ping the other voters at the full rate,
+        # because their answers tell us which.
         is_in_doubt = is_asked and self.contact.leaderless_ticks >= ASKED_DOUBT_TICKS
         is_needed = local.has_requests or is_in_doubt
         self._active_ticks = ACTIVE_TICKS if is_needed else self._active_ticks - ticks
@@ -207,7 +207,10 @@ class FailureDetector:
         self.now_ms = now_ms
 
     def pings(self) -> list[Ping]:
-        """Update which peers are slow and which links are cut. Return a ping for each voter."""
+        """Return a ping for each other voter.
+
+        Also updates the lists of slow peers and broken links first.
+        """
         self._ticks_since_ping = 0
         self._pings_count += 1
         self._judge()
@@ -224,9 +227,9 @@ class FailureDetector:
             self.peers[ping.sender].on_report(ping, now_ms, self._awake_since_ms)
         # Start pinging if the sender has client requests.
         #
-        # A leader must also notice requests on a server that it can't reach. A sender that reaches
-        # all voters may be pinging because of such a server, so the leader joins in then too.
-        # Followers must not do that, or the servers would keep each other pinging forever.
+        # A leader also starts if the sender can reach every voter. The sender may be pinging
+        # because of requests on a third server, whose own pings don't reach the leader. Followers
+        # must not do the same, or the servers would keep each other pinging forever.
         if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):
             self._joined_ticks = JOINED_TICKS
         if not ping.is_answer:
@@ -315,9 +318,8 @@ class FailureDetector:
     def standing_report(self, member_id: MemberId) -> Ping | None:
         """Return the last ``Ping`` from a peer, or None if it is older than an election timeout.
 
-        Use this to learn of a peer's lasting problems, such as a bad disk. In an idle cluster, a
-        peer with a problem pings only once per heartbeat interval. ``reports()`` ignores pings
-        older than a second, so it would often miss the problem.
+        Use this to learn of lasting problems, such as a bad disk. In an idle cluster, pings can be
+        seconds apart, and ``reports()`` has only those of the last second.
         """
         config, peer = self._core.config, self.peers.get(member_id)
         age_ms_max = config.election_ticks_min * config.tick_ms
@@ -364,18 +366,17 @@ class FailureDetector:
         return max(min(ticks, config.suspicion_ticks), config.suspicion_ticks_min)
 
     def _suspicion_ticks(self, leader: PeerHealth) -> float:
-        """Return a ping timeout for the leader, in ticks, based on network latency and its load.
+        """Return a ping timeout for the leader, in ticks, that allows for latency and load.
 
-        ``_silence_ticks`` computes a second timeout. The leader is suspected after the longer one.
+        The caller uses this value or ``_silence_ticks``, whichever is longer.
         """
         config, report = self._core.config, leader.report
         if report is not None and report.is_in_long_work:
             return config.election_ticks_min
         wait_ms: float = ROUND_TRIPS_MIN * leader.distance_ms
         if report is not None and report.is_busy:
-            # A busy leader's timeout is a multiple of its longest round trip. Only round trips
-            # since its election count in full: it stayed leader through them, so they are normal
-            # for its load. An earlier long round trip may have been a hang.
+            # A busy leader's timeout is a multiple of its longest round trip. Leave out very long
+            # round trips from before its election, because they may have been hangs and not load.
             longest_ms = leader.longest_since_ms(max(self._led_since_ms, self._awake_since_ms))
             busy_ms = LONGEST_ROUND_TRIPS_MIN * longest_ms
             if busy_ms > SECONDED_MS_MAX and any(each.suspects_leader for each in self.reports()):
@@ -508,10 +509,10 @@ def failures_tolerated_despite(
     alive: Collection[MemberId],
     membership: Membership,
 ) -> int:
-    """Return how many of the ``alive`` voters may fail, given the links that are cut.
+    """Return how many of the ``alive`` voters may fail, taking broken links into account.
 
-    The cluster survives if some remaining voter can lead, which requires working links to a
-    majority. The witness can't be that leader, because it has no data.
+    The cluster survives if some remaining voter has working links to a majority, and so can lead. A
+    witness (a voter without data) does not qualify as that leader.
     """
 
     def can_serve(left: set[MemberId]) -> bool:

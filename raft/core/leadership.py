@@ -55,8 +55,8 @@ from raft.core.ready import DiskReadNeeded, RaftConfig, SnapshotDue
 # entries accumulate for the next. With a higher limit, most messages would carry a single entry.
 INFLIGHT_MESSAGES_MAX = 1
 # The limit on unanswered appends while pipelining. The leader pipelines to a follower that replies
-# late, because of distance or a slow disk. That follower can then apply committed entries from
-# memory while its disk catches up.
+# late, because of distance or a slow disk. The follower thus gets new entries without waiting for
+# its own disk.
 PIPELINED_MESSAGES_MAX = 4096
 # A follower can ask the leader to send it each new commit index without the usual delay. Such a
 # subscription lasts this long. See raft/requests/commit_subscription.py.
@@ -96,16 +96,17 @@ class Progress:
         # True if the follower needs entries that this leader has dropped, and this leader is a
         # witness. A witness stores only the log, so it has no snapshot to send instead.
         self.is_stranded = False
-        # The tick at which this follower was last sent TimeoutNow. Used only while a witness is the
-        # leader.
+        # The tick at which this follower was last sent TimeoutNow by a witness. A witness has no
+        # data, so if it wins an election, it asks the followers in turn to take over.
         self.asked_ticks = -math.inf
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
-        # Commits up to this index are sent to the follower without the usual delay, because one of
-        # its clients is waiting for them. Infinity means all commits (a ``CommitSubscription``).
+        # A client of the follower is waiting for this index to commit. Up to here, the leader
+        # reports each new commit index at once instead of batching. Infinity means that all commits
+        # are awaited.
         #
-        # The initial value is this term's first entry. Once that entry commits, the follower knows
-        # which of the writes that it forwarded to earlier leaders were lost.
+        # It starts at this term's first entry. The follower needs that commit to learn whether the
+        # writes that it forwarded to the previous leader have survived.
         self.awaited_index: float = next_index
         self.subscribed_until_ticks = 0
         # True if the last commit reached a majority without this follower. Such a *spare* gets its
@@ -133,8 +134,8 @@ class Progress:
         # ``catch_up_since_ticks``. It ends when the learner has the entry at ``catch_up_index``.
         self.catch_up_index = next_index - 1
         self.catch_up_since_ticks = now_ticks
-        # Since when a learner has been trying to catch up. This restarts when it has installed its
-        # first snapshot, so that the transfer does not count against its time limit.
+        # The start of a learner's time limit for catching up. It is reset after the learner's first
+        # snapshot, so that the time for the transfer does not count.
         self.followed_since_ticks = now_ticks
         self.has_installed_snapshot = False
         # The unanswered appends: for each, the index of its last entry and its size in bytes.
@@ -229,7 +230,9 @@ class Progress:
 
 
 class Leadership:
-    """The leader's state for one term. A server that does not lead has an empty one, of term 0.
+    """The leader's state for one term.
+
+    On a server that is not the leader, this object is an empty placeholder with term 0.
 
     The leader replicates to all other members. For a limited time it also replicates to servers
     that were removed or are about to be added.
@@ -261,18 +264,19 @@ class Leadership:
         self.round = 0  # the newest heartbeat round that has begun
         # The tick at which the last heartbeat round to all followers began.
         self._round_began_ticks = 0
-        # The value that ``round`` had at the last tick.
+        # The number of the newest heartbeat round, as of the last tick.
         self._round_at_tick = 0
-        # ``unconfirmed_ticks`` is how long the leader has been waiting in vain for a majority to
-        # answer a heartbeat. ``_confirmed_at_tick`` is ``confirmed_round`` as of the last tick, to
-        # detect progress.
+        # ``unconfirmed_ticks`` is how long the leader has been waiting for a majority to answer a
+        # heartbeat. ``_confirmed_at_tick`` is the newest heartbeat that a majority had answered at
+        # the last tick.
         self.unconfirmed_ticks = self._confirmed_at_tick = 0
-        # A read needs a heartbeat round that a majority answers. These are the newest round that
-        # was started for reads, and the newest round that a read waits for.
+        # A read waits until a majority has answered a new round of heartbeats. ``_read_round`` is
+        # the last round started for that purpose. ``_wanted_round`` is the round that the newest
+        # read needs, which may not have started yet.
         self._read_round = self._wanted_round = 0
-        # Non-members that are still sent the log, because they were just removed or are about to be
-        # added. Each maps to (the tick at which sending stops, its match_index when that deadline
-        # was set). A higher match_index at the deadline shows that the server is making progress.
+        # Servers that get the log although they are not members: they were just removed, or are
+        # about to be added. The values are (deadline tick, match_index when the deadline was set).
+        # The deadline may be extended if the match_index has grown.
         self._non_members: dict[MemberId, tuple[int, int]] = {}
         # For each uncommitted proposal: the index of its last entry, and its size in bytes.
         self._uncommitted: deque[tuple[int, int]] = deque()
@@ -290,8 +294,8 @@ class Leadership:
         # A witness that leads keeps asking other voters to take over. This is the earliest tick at
         # which it may send the next TimeoutNow.
         self._next_successor_ticks = 0
-        # The commit index is sampled once per election timeout, and these are the last two samples,
-        # the older first. So the older one was taken between one and two election timeouts ago.
+        # The commit index at two earlier times, one election timeout apart, the older first. A
+        # follower that lacks even the older index is lagging (``is_keeping_up``).
         self._earlier_commits = log.commit_index, log.commit_index
 
     # ---- Uncommitted entries ----
@@ -305,14 +309,13 @@ class Leadership:
     def record_committed(self, index: int) -> None:
         """Update the followers' progress just before the commit index moves to ``index``.
 
-        Sets ``is_spare`` on followers that lack the entry. The majority did not need them, so their
-        next entries may be delayed and batched. Sets ``has_awaited_commit`` if any follower must be
-        told of this commit at once.
+        A follower that lacks the entry was not needed for the majority. It is marked ``is_spare``,
+        and gets its next entries in delayed batches. Also sets ``has_awaited_commit`` if a client
+        of some follower is waiting for this commit.
         """
-        # Entries for a spare are delayed and batched to save work, so a spare lags slightly. If
-        # there is a witness (a voter with a log but no data), only the witness may be a spare.
-        # Otherwise the witness could have the longest log after a failure and win the election,
-        # although it can't serve clients.
+        # A *spare* is a follower that gets its entries in delayed batches. If there is a witness (a
+        # voter without data), no other follower may be a spare. A follower that lagged behind the
+        # witness could lose the next election to it, and a witness can't serve clients.
         witness_id = self.membership.witness_id
         for member_id, progress in self.progress.items():
             progress.is_spare = progress.match_index < index and witness_id in (None, member_id)
@@ -329,9 +332,9 @@ class Leadership:
     # ---- Followers where somebody waits ----
 
     def await_commit(self, member_id: MemberId, index: int) -> None:
-        """Record that a client of this follower waits until the follower has applied ``index``.
+        """Record that a client of the follower ``member_id`` is waiting for ``index`` to commit.
 
-        The follower is then sent the entries and the commit index up to there without delay.
+        Up to that index, the follower is sent entries and the commit index without delay.
         """
         if (progress := self.progress.get(member_id)) is not None:
             progress.awaited_index = max(progress.awaited_index, index)
@@ -339,10 +342,10 @@ class Leadership:
                 self.has_awaited_commit = True
 
     def subscribe(self, subscription: CommitSubscription) -> None:
-        """Stop delaying commit notifications to the follower that sent ``subscription``.
+        """For the next SUBSCRIPTION_TICKS, tell the requesting follower of each commit at once.
 
-        This lasts for SUBSCRIPTION_TICKS. If ``subscription.is_for_all`` is set, it applies to all
-        followers.
+        Normally these notifications are batched. With ``subscription.is_for_all``, every follower
+        is told at once.
         """
         for member_id, progress in self.progress.items():
             if subscription.is_for_all or member_id == subscription.sender:
@@ -366,8 +369,8 @@ class Leadership:
         for member_id in self.progress:
             if membership.get(member_id) is None and member_id not in self._non_members:
                 self._extend_non_member_deadline(member_id)
-        # Reads wait until a majority has answered a heartbeat. Removing a silent voter may have
-        # just completed such a majority. If so, start the heartbeat for the next waiting reads.
+        # With fewer voters, the answers to the current heartbeat may now be a majority. If so,
+        # start the next heartbeat for the reads that are waiting.
         self._start_read_round()
 
     def _add_follower(self, member_id: MemberId) -> None:
@@ -376,11 +379,10 @@ class Leadership:
             self.progress[member_id].due_round = self.round
 
     def replicate_to_non_member(self, member_id: MemberId) -> None:
-        """Send the log to this server for a while, if it is not a member.
+        """If ``member_id`` is not a member, replicate the log to it for a while anyway.
 
-        A non-member that contacts the leader either is about to be added, or was removed and does
-        not know it. It can learn that only from the log. A removed server would otherwise request
-        votes forever.
+        Such a server is about to be added, or was removed without knowing it. Only the log can tell
+        it which. A removed server would otherwise request votes forever.
         """
         if self.term and self.membership.get(member_id) is None:
             self._add_follower(member_id)
@@ -401,8 +403,8 @@ class Leadership:
             if self.now_ticks < until_ticks or progress.is_receiving_snapshot:
                 continue
             if match_before < progress.match_index < membership_index:
-                # The server has not received the latest membership entry yet, but it is catching
-                # up. Keep replicating to it for another period.
+                # This non-member is catching up, but has not reached the entry that tells it of the
+                # membership change. Extend its deadline.
                 self._extend_non_member_deadline(member_id)
             else:
                 del self._non_members[member_id], self.progress[member_id]
@@ -418,12 +420,11 @@ class Leadership:
     def round_for_read(self) -> int:
         """Return the number of the heartbeat round that a read arriving now must wait for.
 
-        Once a majority has answered that round, this server is known to have led when the read
-        arrived. The round begins at once, or as soon as a majority has answered the previous round
-        for reads.
+        A majority's answer to that round proves that this server still led when the read arrived.
+        If earlier reads are still waiting for their round, the new round starts after theirs.
         """
-        # The round has to begin after the read arrived. An answer to an earlier heartbeat would
-        # prove that this server led then, and a newer leader may have answered writes since.
+        # The read needs a heartbeat that is sent after the read arrived. Since any earlier
+        # heartbeat, a new leader may have been elected and acknowledged writes.
         self._wanted_round = self.round + 1
         self._start_read_round()
         return self._wanted_round
@@ -457,9 +458,9 @@ class Leadership:
             self.transferee = None  # the transfer timed out: resume (thesis 3.10)
         for progress in self.progress.values():
             if progress.subscribed_until_ticks == self.now_ticks:
-                # The follower's request to be told of all commits without delay has expired. Its
-                # clients may still be waiting for entries that are already in the log, so keep the
-                # fast notifications up to the last of those.
+                # The follower's subscription to immediate commit notifications has expired. Keep
+                # notifying it at once for the entries already in the log, because its clients may
+                # be waiting for those.
                 progress.awaited_index = self.log.last_index
         confirmed_round = self.confirmed_round
         is_stuck = self._confirmed_at_tick == confirmed_round < self._round_at_tick
@@ -468,8 +469,8 @@ class Leadership:
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
             self.start_round()
         elif confirmed_round < self._round_at_tick:
-            # A heartbeat that confirms reads first goes only to as many followers as a majority
-            # needs. No majority has answered within a tick, so now send it to the rest too.
+            # To save messages, a heartbeat for reads is sent to just enough followers for a
+            # majority. Some have not answered within a tick, so send it to the other followers too.
             self._include_all_in_round()
         self._round_at_tick = self.round
 
@@ -481,15 +482,16 @@ class Leadership:
         is_late: bool = False,
         is_delaying: bool = False,
     ) -> AppendEntries | DiskReadNeeded | SnapshotDue | None:
-        """Return the next append for this follower, with the entries that have accumulated for it.
+        """Return the next append for this follower, or None if there is nothing to send.
 
-        Return DiskReadNeeded or SnapshotDue if the driver has to act first, and None if there is
-        nothing to send.
+        Return DiskReadNeeded if the caller must first read entries from disk, and SnapshotDue if it
+        must send a snapshot.
 
         - ``send_commit``: send a new commit index even if there are no entries.
-        - ``is_late``: send entries although earlier appends are unanswered.
-        - ``is_delaying``: withhold the new commit index, so that the follower later applies a
-          larger batch. If the last commit did not need this follower, withhold the entries too.
+        - ``is_late``: the follower's reply is overdue, so send more entries without waiting for it.
+        - ``is_delaying``: hold back the new commit index, so that the follower later applies a
+          larger batch. If the follower is not needed for a majority (``is_spare``), hold back the
+          entries too.
         """
         progress = self.progress.get(member_id)
         if progress is None:
@@ -534,14 +536,15 @@ class Leadership:
     def _append(
         self, member_id: MemberId, progress: Progress, entries: tuple[Entry, ...], commit_index: int
     ) -> AppendEntries:
-        # Reads wait until a majority has echoed the latest heartbeat number (``round``). Include
-        # the number if a heartbeat is due for this follower. Also include it whenever entries are
-        # sent, because the follower has to reply to those anyway.
+        # An append can double as a heartbeat, by carrying the current heartbeat number for the
+        # follower to echo. Do that if a heartbeat is due. Also do it if there are entries, since it
+        # then costs no extra reply.
         is_due = progress.sent_round < (self.round if entries else progress.due_round)
         heartbeat = self.round if is_due else 0
         progress.sent_round = max(progress.sent_round, heartbeat)
         if progress.state is ProgressState.SNAPSHOT:
-            # Send a bare heartbeat, because the leader does not know where the logs agree.
+            # The follower is waiting for a snapshot, so there is no ``prev_index`` that it could
+            # match. Send a heartbeat without a log position.
             return AppendEntries(self._member_id, member_id, self.term, 0, 0, (), 0, heartbeat)
         prev_index = progress.next_index - 1
         progress.record_sent(prev_index, entries, commit_index)
@@ -647,9 +650,9 @@ class Leadership:
         if reply.success:
             return progress.record_match(reply.match_index, self.round)
         if reply.prev_index <= progress.match_index:
-            # The follower rejects an index that it has already acknowledged. Usually the rejection
-            # is just a delayed message. But if it answers a heartbeat that was sent after the
-            # acknowledgement arrived, the follower has lost entries.
+            # The follower rejects an index that it has already acknowledged. Usually this is an
+            # old, delayed reply. But if its heartbeat number shows that it is newer than the
+            # acknowledgement, the follower has lost entries.
             if reply.round > progress.matched_round:
                 self._record_lost_entries(reply.sender, progress)
         elif progress.state is ProgressState.REPLICATE or (
@@ -663,9 +666,9 @@ class Leadership:
     def _record_lost_entries(self, member_id: MemberId, progress: Progress) -> None:
         """Mark a follower that has lost entries which it had acknowledged, and warn the operator.
 
-        Such a server is dangerous, because it may vote for a candidate that lacks committed
-        entries. The leader does not repair it in this term. Its match_index stays too high, so all
-        appends start beyond the end of its log, and it rejects them.
+        Such a follower is dangerous, because it may vote for a candidate that lacks committed
+        entries. It is not repaired in this term: match_index never decreases, so the lost entries
+        are not resent.
         """
         if not progress.has_lost_entries and (member := self.membership.get(member_id)) is not None:
             progress.has_lost_entries = True
@@ -704,8 +707,8 @@ class Leadership:
     def failures_tolerated(self) -> int:
         """How many more voters may fail while a majority can still commit.
 
-        Only voters that can acknowledge entries now are counted. The witness counts like any other
-        voter, although it has no data: every majority also includes a voter that does.
+        Only voters that can acknowledge entries now are counted. The witness, which has no data,
+        counts too, because every majority includes at least one voter with data.
         """
         serving = filter(self._can_acknowledge, self.active_members)
         return max(0, sum(map(self.membership.is_voter, serving)) - self.membership.quorum)
@@ -718,14 +721,15 @@ class Leadership:
         return self.is_keeping_up(member_id) and not (progress.has_lost_entries or is_full)
 
     def is_keeping_up(self, member_id: MemberId) -> bool:
-        """Whether this follower's log is no more than one or two election timeouts behind.
+        """Whether this follower has all entries that were committed a short while ago.
 
-        A follower that needs a snapshot is not keeping up.
+        That cutoff is sampled, so its age varies between one and two election timeouts. A follower
+        that needs a snapshot is not keeping up.
         """
         progress = self.progress[member_id]
         receives_entries = progress.state is not ProgressState.SNAPSHOT
-        # Between two attempts to send a snapshot, ``progress.state`` is PROBE and not SNAPSHOT. To
-        # catch that case, also require that the follower has every entry that we have compacted.
+        # A follower that lacks compacted entries needs a snapshot, so it is not keeping up either.
+        # ``progress.state`` can miss that, because it is PROBE between two attempts to send one.
         needed_index = max(self._earlier_commits[0], self.log.first_index - 1)
         return receives_entries and progress.match_index >= needed_index
 
@@ -748,9 +752,9 @@ class Leadership:
     def pick_witness_successor(self, voters: Sequence[MemberId]) -> MemberId | None:
         """On a witness that leads: return the voter to transfer the leadership to now, or None.
 
-        A witness has no data to serve, so it hands over as soon as a voter has its whole log.
-        Waiting for that log to commit could deadlock: the majority may need a voter that needs a
-        snapshot, and a witness can't send snapshots.
+        A witness has no data to serve, so it hands over as soon as a voter has its whole log. It
+        does not wait for that log to commit. A commit may be impossible until some follower gets a
+        snapshot, which a witness can't send.
 
         Repeated calls return the suitable voters in turn, since one of them may refuse to campaign.
         """
@@ -795,7 +799,7 @@ class Leadership:
 
     @property
     def alarms(self) -> dict[str, str]:
-        """Advice for an operator about members that have lost acknowledged entries, by name."""
+        """Node name -> warning text, for each member that has lost acknowledged entries."""
         return {
             member.node_id: _lost_entries_message(member)
             for member in self.membership.members

@@ -44,8 +44,8 @@ def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
     """
     if progress.match_index < progress.catch_up_index or not progress.match_index:
         return False
-    # The learner has caught up if it reached its target index within an election timeout. It must
-    # also have answered within that time, because promoting a dead server would make a majority
+    # Both the start of this round and the learner's last reply must be less than an election
+    # timeout ago. The second test avoids promoting a dead server, which would make a majority
     # harder to reach.
     oldest = min(progress.catch_up_since_ticks, progress.heard_ticks)
     if oldest > leadership.now_ticks - leadership.config.election_ticks_min:
@@ -59,8 +59,8 @@ def _reason_to_drop(leadership: Leadership, member: Member, progress: Progress) 
     """Return why this learner should be removed from the cluster, or "" if it may keep trying."""
     now_ticks, config = leadership.now_ticks, leadership.config
     if progress.heard_ticks <= now_ticks - config.learner_ticks_max:
-        # Most often the learner's address was mistyped. An unreachable learner does no harm, but
-        # while it is a member, no other node can be added under its name.
+        # Remove a learner that has been unreachable for long; usually its address was mistyped.
+        # Keeping it would block adding another node under the same name.
         return (
             f"it could not be reached for too long. If {member.host} with peer port "
             f"{member.peer_port} is not its address, add it again"

@@ -23,11 +23,12 @@ SLOW_STEP_S: Final = 2 * STEP_S_MAX
 # applies at most this many bytes of small entries.
 STEP_BYTES_MAX: Final = 64 * 1024
 # The application may pack several commands into one entry, up to this size. The limit is a little
-# below what the event loop applies in one step, so that a few small entries fit into the same step.
+# below STEP_BYTES_MAX, so that the event loop can apply such an entry and a few small ones in one
+# go.
 SHARED_ENTRY_BYTES_MAX: Final = STEP_BYTES_MAX * 3 // 4
-# The largest single request or entry that the event loop handles itself, instead of passing it to
-# another thread. Such an item is usually cheap despite its size: it holds one long value, and
-# copying that is faster than waking a thread.
+# The event loop handles a single request or entry of up to this size itself, and passes larger ones
+# to another thread. The limit is generous because a large request usually holds just one long
+# value. Copying that value is faster than waking a thread.
 STEP_ITEM_BYTES_MAX: Final = 8 * STEP_BYTES_MAX
 
 # ---- One append, behind which a heartbeat may have to wait ---------------------------------------
@@ -46,10 +47,12 @@ LOG_CHUNK_BYTES: Final = APPEND_BYTES_MAX // 4
 PIPELINED_BYTES_MAX: Final = 8 * APPEND_BYTES_MAX
 # This much of the log stays in memory, so appends in flight can be resent without a disk read.
 WINDOW_BYTES_MAX: Final = 2 * PIPELINED_BYTES_MAX
-# The total size of the application's messages queued for a slow peer. Further ones are dropped.
+# The most bytes of application messages that may be queued for a slow peer. Beyond this, new
+# messages are dropped.
 APP_MESSAGES_BYTES_MAX: Final = 16 * APPEND_BYTES_MAX
 
-# Each piece of a split command must be small enough to be applied on the event loop's own thread.
+# The event loop must be able to apply a chunk of a split command without help from another thread.
+# Any command that is long enough to be split is too long for the loop.
 assert LOG_CHUNK_BYTES < STEP_ITEM_BYTES_MAX < CHUNK_THRESHOLD_BYTES
 # While the log keeps old entries for a lagging follower, it may grow on disk to this many times its
 # normal size limit.

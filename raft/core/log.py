@@ -25,9 +25,9 @@ from collections.abc import Sequence
 from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry
 from raft.core.limits import WINDOW_BYTES_MAX
 
-# Unapplied entries may stay in memory until they take this many times the entry cache's normal
-# size. Beyond that they are evicted, and read from disk when needed. By default this equals the
-# limit on uncommitted entries, so it is reached only if applying is very slow or has halted.
+# The entry cache may grow to this many times its normal size to keep unapplied entries in memory.
+# Beyond that, they are evicted and later read from disk. By default the enlarged cache fits all
+# uncommitted entries, so it overflows only if applying is very slow or has halted.
 UNAPPLIED_FACTOR = 8
 
 
@@ -233,7 +233,7 @@ class RaftLog:
 
     @property
     def is_applying_behind(self) -> bool:
-        """Whether the entry cache is over its limit, and has committed but unapplied entries."""
+        """Whether the entry cache is over its limit while committed entries wait to be applied."""
         is_over = self._window_bytes > self._window_bytes_max
         return is_over and self._applied_index < self.commit_index
 

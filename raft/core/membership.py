@@ -89,8 +89,8 @@ class Membership:
     def added_or_moved(self, former: Membership) -> list[Member]:
         """Return the members that are new since ``former``, or have a new peer address.
 
-        The caller reconnects only to these members. For the others, it may have discovered a newer
-        address than the one in the membership, and must not overwrite that.
+        The caller reconnects only to these members. Other links are left alone, because they may
+        use a discovered address that is newer than the membership's.
         """
         known = {(m.member_id, m.host, m.peer_port) for m in former.members}
         return [m for m in self.members if (m.member_id, m.host, m.peer_port) not in known]
@@ -189,8 +189,7 @@ class MembershipLog:
         self._member_id = member_id  # this server's id
         self._changes = sorted(dict(changes).items())
         # The index of a committed membership entry that lists this server, or None if none is
-        # known. If this server is not a member now, an index means "was removed" and None means
-        # "not added yet".
+        # known. It lets a non-member tell whether it was removed, or has not been added yet.
         self.admitted_index: int | None = None
 
     @property
@@ -204,7 +203,7 @@ class MembershipLog:
         return self._changes[-1][0] if self._changes else 0
 
     def at(self, index: int) -> tuple[int, Membership]:
-        """Return (index of its entry, membership) for the membership in force at ``index``."""
+        """Return the last membership change at or before ``index``, as (log index, membership)."""
         return next((c for c in reversed(self._changes) if c[0] <= index), _NO_MEMBERSHIP)
 
     def is_removed(self, commit_index: int) -> bool:
@@ -248,8 +247,8 @@ class MembershipLog:
     def restore(self, snapshot: Snapshot, commit_index: int) -> None:
         """Replace the memberships up to ``snapshot.index`` with the snapshot's membership.
 
-        Before the old memberships are dropped, note whether a committed one listed this server.
-        ``commit_index`` is the commit index from before the snapshot.
+        Remember first whether this server has been a member, so that it can tell if the snapshot
+        removes it. ``commit_index`` is the commit index from before the snapshot.
         """
         self._record_own_join_index(commit_index)
         later = [change for change in self._changes if change[0] > snapshot.index]

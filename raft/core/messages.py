@@ -34,7 +34,7 @@ class ImpossibleMessageError(Exception):
 class PeerVersion(NamedTuple):
     """The version of the application and of this library that a server runs."""
 
-    level: int  # grows with each version whose state machine knows more commands
+    level: int  # the application raises this number whenever a release adds commands
     version: str  # human-readable
     protocol: int = PROTOCOL  # the library's protocol number: see ``raft/core/version.py``
 
@@ -240,9 +240,9 @@ class Proposal(NamedTuple):
     number: int
     # The data of the log entries to append. An ``EntryChunk`` is one piece of a split command.
     commands: tuple[bytes, ...]
-    # The caller may have checked each command against the state, for example for permissions. This
-    # is the lowest applied index at which such a check was made. The leader rejects the proposal if
-    # that is too old: see ``RaftNode.reject_older_than``.
+    # The follower's applied index at the time when it checked the commands, for example for
+    # permissions. If the checks were made at different indexes, this is the lowest. The leader
+    # rejects the proposal if the checks are outdated: see ``RaftNode.reject_older_than``.
     admitted_index: int = 0
 
 
@@ -252,13 +252,13 @@ class RejectReason(IntEnum):
     The number is the byte on the wire.
     """
 
-    NONE = 0  # no rejection: the reply only reports ``last_accepted``
+    NONE = 0  # nothing was rejected
     NOT_NOW = 1
     NO_SPACE = 2
 
 
 class ProposalReply(NamedTuple):
-    """Leader to follower: the last proposal that it accepted, and why it rejected the next."""
+    """Leader to follower: which forwarded writes were accepted, and why the rest were not."""
 
     sender: MemberId
     to: MemberId
@@ -279,8 +279,8 @@ class CommitSubscription(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    # If True, all followers get entries and commits without delay, not only the one that sent this
-    # message. That is for a client that waits until more than a majority has its write.
+    # If True, the leader stops batching for every follower, not only for the sender. This serves a
+    # client that waits until more than a majority has its write.
     is_for_all: bool = False
 
 
@@ -308,14 +308,16 @@ class Ping(NamedTuple):
     term: int
     sent_ms: int  # when the ping was sent, by its sender's clock; the answer repeats it
     commit_index: int = 0
-    unreachable_bits: int = 0  # bit n: the sender can't reach voter n of its membership
+    # A bit mask over the membership's list of voters. A bit is set if the sender can't reach that
+    # voter.
+    unreachable_bits: int = 0
     # Nonzero while the sending leader is transferring the leadership automatically, for example
     # because it is slow. No server may start another automatic transfer for this many seconds.
     transfer_pause_s: int = 0
     is_answer: bool = False
     is_leader: bool = False
-    # The sender has had client requests lately. Idle servers don't ping, so this tells the receiver
-    # to start: failures must be detected fast while the cluster is in use.
+    # The sender has had client requests lately. This makes an idle receiver start pinging too,
+    # because failures must be detected fast while the cluster is in use.
     has_requests: bool = False
     # The sender is doing work that may hold the GIL, so it may not answer for seconds.
     is_in_long_work: bool = False
@@ -325,8 +327,8 @@ class Ping(NamedTuple):
     finds_leader_slow: bool = False
     reaches_all: bool = False  # all other voters have answered the sender promptly for some seconds
     padding: bytes = b""  # zeros
-    # The sender's ``Contact.hears_leader``: it is in touch with a leader that reaches a majority.
-    # Versions before 0.10.0 never set this.
+    # True if the sender gets answers from the leader, and that leader reaches a majority. Versions
+    # before 0.10.0 never set this.
     hears_leader: bool = False
 
 
@@ -362,8 +364,8 @@ class LegacyChunkReply(NamedTuple):
 
     It answers a ``LegacyChunk`` from an older leader. A count of 0 asks that leader to start over.
 
-    The message doubles as a keepalive, if ``digest`` is NO_PAYLOAD. While a long message from the
-    leader is still arriving, a follower has nothing to reply to, so it sends keepalives.
+    The message has a second use. While a long message from the leader is still arriving, the
+    follower shows that it is alive by sending this with ``digest`` set to NO_PAYLOAD.
     """
 
     sender: MemberId
@@ -371,8 +373,7 @@ class LegacyChunkReply(NamedTuple):
     term: int
     digest: bytes
     received_bytes: int
-    # How many of the received bytes the leader may count as stored. In this version it always
-    # equals ``received_bytes``.
+    # Always equal to ``received_bytes``. Older leaders read it as the number of bytes stored.
     kept_bytes: int
 
 
@@ -394,12 +395,12 @@ class AppendReference(NamedTuple):
     round: int
 
     def to_append(self, data: bytes) -> AppendEntries:
-        """Build the full AppendEntries, by adding the entry's ``data`` that was sent separately."""
+        """Build the AppendEntries that this message stands for, given its one entry's ``data``."""
         entry = Entry(self.prev_index + 1, self.entry_term, EntryKind.COMMAND, data)
         return AppendEntries(*self[:5], (entry,), self.commit_index, self.round)
 
     def without_entry(self) -> AppendEntries:
-        """Reduce this message to a heartbeat, for when the separately sent entry data was lost."""
+        """Return a plain heartbeat to use instead, if the referenced entry's data is missing."""
         return AppendEntries(self.sender, self.to, self.term, 0, 0, (), 0, self.round)
 
 

@@ -1,15 +1,16 @@
-"""One server's ping measurements of one peer: round trips, silence, and the peer's own report.
+"""One server's ping measurements of one peer: round trips, silence, and the status it sent.
 
 Silence is counted in ticks, so that time in which this server did not run is not blamed on the
 peer. Round trips need a finer clock, whose milliseconds the caller passes in. Used by
 ``raft/core/failure_detector.py``.
 
-A *stall* is a pause of either server (SIGSTOP, a paused VM). A round trip that spans a stall says
-nothing about the network, so it is left out of the median and the minimum. It is still included in
-the maximum, and in the count of late answers.
+A *stall* is a pause of either server (SIGSTOP, a paused VM). A *hang* is a stall so long that it
+counts as a failure. The statistics treat them differently:
 
-``noise_ms`` is a slowly decaying maximum of the round trips, from which ping timeouts are derived.
-It includes short stalls of the peer. It excludes *hangs*: stalls so long that they are failures.
+- The median and minimum round trip describe the network, so they leave out all stalls.
+- The maximum and the count of late answers include all stalls.
+- ``noise_ms``, a slowly decaying maximum from which ping timeouts are derived, includes the peer's
+  stalls but not its hangs.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ LATE_FACTOR: Final = 3
 # that lasts longer becomes the new normal.
 BASELINE_SAMPLES: Final = 6000
 PROMPT_MS: Final = 500  # a peer counts as well connected only while it answers within this time
-# A gap this long counts as a stall (a paused process, as by SIGSTOP). For this server, that is the
-# gap between two ticks. For a peer, it is our wait for its next answer.
+# A pause this long counts as a stall of the process, as by SIGSTOP. We detect our own stall by the
+# gap between two ticks, and a peer's by the wait for its answer.
 STALL_MS: Final = 500
 STALL_TICKS: Final = 50  # STALL_MS in ticks, for comparing with a peer's silence
 # After a stall, a server needs this long to read the messages that have piled up. Round trips in
@@ -43,8 +44,8 @@ NOISE_SAMPLES_MIN: Final = 10
 # The decay of a peer's longest recent round trip (``noise_ms``). The factor is applied at each
 # answered ping, so an old peak halves in two minutes of pinging.
 NOISE_DECAY: Final = 0.5 ** (1 / 1200)
-# Once a peer's answers have all been quick for this long, its earlier slow answers no longer raise
-# ``distance_ms``.
+# The estimate of a peer's typical round trip is capped at the longest one within this time. So the
+# estimate drops quickly once a slow link has recovered.
 HEALED_MS: Final = 1000
 REPORT_MS_MAX: Final = 1000  # how long the status reported in a peer's ping stays valid
 
@@ -53,19 +54,20 @@ class PeerHealth:
     """The measurements of one peer."""
 
     def __init__(self) -> None:
-        # For how long our ping to the peer has been unanswered. Receiving part of a long message
-        # from the peer resets this too.
+        # For how long our ping to the peer has been unanswered. An answer resets it, and so does
+        # part of a long message from the peer.
         self.silent_ticks = 0
-        # Like ``silent_ticks``, but used to decide whether this server is cut off
-        # (``raft/core/contact.py``). There are two differences. The peer's replies to appends reset
-        # it too, and it does not advance while our own event loop is running late.
+        # A second count of the peer's silence, used to decide whether this server is cut off
+        # (``raft/core/contact.py``). Unlike ``silent_ticks``, it is also reset by replies to
+        # appends, and it pauses while our own event loop is running late.
         self.unheard_ticks = 0
         self.is_awaited = False  # a ping was sent after the last answer
-        self.report: Ping | None = None  # the peer's last ping or answer
+        self.report: Ping | None = None  # the last Ping received, which holds the peer's status
         self._reported_ms = -math.inf
         # The recent round trips, oldest first, each as (arrival time, duration) in milliseconds.
         self._round_trips: deque[tuple[int, int]] = deque()
-        # The round trips during which neither server stalled. Only these show the link's speed.
+        # Like ``_round_trips``, but without those that were delayed by a pause of either process.
+        # Only these show the link's speed.
         self._link_trips: deque[tuple[int, int]] = deque()
         # The time by which the peer should have processed the messages that piled up during its
         # last pause.
@@ -86,10 +88,10 @@ class PeerHealth:
         self.sick_ms = -math.inf  # when the peer was last seen to be slow or to have a bad disk
 
     def on_report(self, ping: Ping, now_ms: int, awake_since_ms: float = -math.inf) -> None:
-        """Record a ping from this peer, or its answer to ours, and measure the answer's round trip.
+        """Store the peer's status from ``ping``. If it answers our ping, record the round trip.
 
-        ``awake_since_ms`` is when this server itself last resumed after a pause. A round trip that
-        spans such a pause says nothing about the link.
+        ``awake_since_ms`` is when our own process last resumed after being suspended. A round trip
+        that spans the suspension says nothing about the link.
         """
         self.report, self._reported_ms = ping, now_ms
         if ping.has_bad_disk:
@@ -108,9 +110,9 @@ class PeerHealth:
         if max(took_ms, now_ms - self._answered_ms) > PROMPT_MS:
             self._prompt_since_ms = now_ms
         if ends_stall:
-            # The peer has just resumed after a stall. Normally, exclude the next RECOVERY_MS of
-            # round trips from the network statistics. But don't if this stall directly followed
-            # another, because back-to-back stalls point to a congested link.
+            # The peer's process seems to have been paused. Its answers in the next RECOVERY_MS will
+            # be slow too, so leave them out of the link statistics. But if one such pause directly
+            # follows another, the link is probably congested, so keep them.
             if ping.sent_ms >= self._recovered_ms:
                 self._excused_until_ms = now_ms + RECOVERY_MS
             self._recovered_ms = now_ms + RECOVERY_MS
@@ -142,7 +144,7 @@ class PeerHealth:
                 trips.popleft()
 
     def fresh_report(self, now_ms: int, age_ms_max: int = REPORT_MS_MAX) -> Ping | None:
-        """The peer's last report, unless it is stale."""
+        """The last Ping received from the peer, or None if it is older than ``age_ms_max``."""
         return self.report if now_ms - self._reported_ms <= age_ms_max else None
 
     def has_answered(self, within_ms: int, now_ms: int) -> bool:
@@ -201,17 +203,18 @@ class PeerHealth:
     def longest_since_ms(self, since_ms: float) -> float:
         """Return the longest round trip of the last ten seconds, in milliseconds.
 
-        A round trip that began before ``since_ms`` may have been a hang of the peer. So it is
-        capped at ``noise_ms``, the longest round trip without hangs.
+        Round trips that began before ``since_ms`` are capped at ``noise_ms``, the peer's longest
+        ordinary delay. That keeps an earlier hang of the peer out of the result.
         """
         later = (took_ms for at, took_ms in self._round_trips if at - took_ms >= since_ms)
         return max(min(self.longest_ms, self._noise_ms), *later, 0)
 
     def late_seconds(self, usual_ms: int, now_ms: int) -> set[int]:
-        """Return the seconds in which late ping answers arrived: 0 is the last second, and so on.
+        """Return how many whole seconds ago each late ping answer arrived, as a set.
 
-        An answer is late if it took much longer than ``usual_ms``. After a single stall, all
-        delayed answers arrive together, so they add only one element to the set.
+        An answer is late if it took much longer than ``usual_ms``. For example, {0, 3} means late
+        answers in the last second, and three seconds before. A single pause of the peer counts only
+        once, because the delayed answers arrive together.
         """
         limit_ms = LATE_MS + LATE_FACTOR * max(usual_ms, self.baseline_ms)
         return {(now_ms - at) // 1000 for at, took_ms in self._round_trips if took_ms > limit_ms}

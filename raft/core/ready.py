@@ -26,8 +26,8 @@ class RaftConfig:
     # A server that has just started repeats a pre-vote to find out whether anybody leads. The
     # interval between those pre-votes is random, from this many ticks to twice as many.
     startup_prevote_ticks: int = 10
-    # At startup and after a leader's death, servers campaign without waiting for the election
-    # timeout. A server then waits only this long for one election to finish before it tries again.
+    # How long a server gives an election to finish before it campaigns again. This replaces the
+    # election timeout at startup and after a leader's death.
     vote_ticks: int = 50
     # If True, servers use pings to replace a silent or slow leader before the election timeout. See
     # raft/core/failure_detector.py and raft/core/transfer_policy.py.
@@ -46,8 +46,8 @@ class RaftConfig:
     append_bytes_max: int = APPEND_BYTES_MAX
     chunk_threshold_bytes: int = CHUNK_THRESHOLD_BYTES
     chunk_bytes: int = LOG_CHUNK_BYTES
-    # A long command is logged in chunks. If no further chunk of it is applied for this long, the
-    # leader has the chunks discarded.
+    # A long command is logged in chunks. If its next chunk does not come within this time, the
+    # leader tells all servers to discard the chunks so far.
     stalled_ticks_max: int = 3000
     # New proposals are refused while this many bytes are uncommitted, so that memory stays bounded.
     uncommitted_bytes_max: int = 128 * 1024 * 1024
@@ -55,7 +55,7 @@ class RaftConfig:
     # up within catch_up_ticks_max. That does not apply to a member that is meant to stay a learner.
     learner_ticks_max: int = 6000
     catch_up_ticks_max: int = 60_000
-    # The lower bound of the leader's ping timeout. It holds even if ``suspicion_ticks`` is smaller.
+    # The leader's ping timeout is never shorter than this, whatever the other settings say.
     suspicion_ticks_min: int = 30
 
     def __post_init__(self) -> None:

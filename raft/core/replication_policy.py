@@ -4,16 +4,15 @@
 them. A delay lets entries accumulate, so that the follower wakes up, syncs and applies only once
 for all of them.
 
-Rule 1: nothing is delayed for a follower while one of its clients waits for a commit
-(``Progress.awaited_index``). Nothing is delayed during a leadership transfer either. So no client
-waits for a timer.
+Rule 1: a delay must never slow down a client. So nothing is delayed for a follower while one of its
+clients waits for a commit (``Progress.awaited_index``), or during a leadership transfer.
 
-Rule 2: otherwise, a follower that the last commit did not need is a *spare*. It gets its entries
-once per DELAY_S. The role can move: if the spare acknowledges an entry before follower B does, B
-becomes the spare instead.
+Rule 2: otherwise, a follower that was not part of the last commit's majority is a *spare*. It gets
+its entries once per DELAY_S. Each commit decides anew which followers are spares.
 
-Rule 3: a commit index that nobody waits for is sent along with entries, once per DELAY_S. It gets a
-message of its own if no further commit has followed for that long.
+Rule 3: if no client waits for a new commit index, the follower is told at most once per DELAY_S.
+The index normally travels with the next entries. It is sent alone only after DELAY_S without
+another commit.
 
 Rule 4: if a commit is late, or the previous one was, every follower gets the entries and the commit
 index at once. If a follower's answer is late, its entries are pipelined.
@@ -42,19 +41,20 @@ from raft.core.ready import DiskReadNeeded, SnapshotDue
 # sends that follower more entries without waiting for it. If a commit is late, the leader stops
 # delaying entries for batching, and sends them to all followers at once.
 LATE_S: Final = 0.003
-# How long entries or a commit index may be held back from a follower. The follower then applies an
-# entry at most 2 * DELAY_S after its commit.
+# How long entries or a commit index may be held back from a follower. The two delays can add up, so
+# a follower applies an entry at most 2 * DELAY_S after its commit.
 DELAY_S: Final = 0.01
-# A commit that takes too long makes the leader stop batching entries. A CPU-bound leader needs the
-# batching, so it tolerates slower commits. The tolerance is WORK_FACTOR times its busy time between
-# the last two commits, clamped between LATE_S and DELAY_S.
+# A slow commit suggests a slow follower, so the leader stops holding entries back from the others.
+# But on a CPU-bound leader, commits are slow anyway, and batching helps. So a commit may take this
+# many times the leader's own work for the previous commit. The result is clamped between LATE_S and
+# DELAY_S.
 WORK_FACTOR: Final = 4
 
 Due = AppendEntries | DiskReadNeeded | SnapshotDue
 
 
 class LinkState(Protocol):
-    """What only the driver knows of the connection to a follower."""
+    """The state of the network connection to a follower, supplied by the I/O layer."""
 
     @property
     def is_up(self) -> bool: ...
@@ -69,12 +69,13 @@ class ReplicationPolicy:
         self._log = log
         # The commit index, and when it was last seen to move.
         self._commit_index, self._committed_s = 0, 0.0
-        # The deadline for the next commit. Once it has passed, entries are sent to all followers
-        # without delay. It is infinite while all entries are committed.
+        # If the next commit has not happened by this time, the leader stops holding entries back
+        # for batching. It is infinite while all entries are committed.
         self._commit_late_s = math.inf
         self._was_commit_late = False
-        self._busy_s = 0.0  # the leader's total time spent working, as of the last commit
-        self._commit_s_max = LATE_S  # how long a commit may take before batching is suspended
+        self._busy_s = 0.0  # the ``busy_s`` that ``due_appends`` was given at the last commit
+        # If a commit takes longer than this, all followers are sent their entries at once.
+        self._commit_s_max = LATE_S
 
     def due_appends(
         self,
@@ -86,7 +87,10 @@ class ReplicationPolicy:
         """Return what to send to each follower now, and the time at which to call again.
 
         That time is infinite if nothing will become due without a new event. The returned appends
-        are recorded as sent. ``busy_s`` is the total time that this server has spent working.
+        are recorded as sent.
+
+        ``busy_s`` is this server's total working time so far. It shows whether commits are slow
+        just because the leader is short of CPU.
         """
         log, next_s = self._log, math.inf
         due_by_follower: dict[MemberId, Due] = {}
@@ -100,10 +104,10 @@ class ReplicationPolicy:
             pipeline_due_s = progress.sent_s + LATE_S
             if progress.sent_commit < progress.awaited_index or leadership.transferee:
                 if progress.next_index <= log.commit_index:
-                    # A client of this follower is waiting, and the follower lacks committed
-                    # entries. Send them now, without waiting for replies to earlier appends. Those
-                    # replies wait for the follower's disk, but the follower can apply committed
-                    # entries straight from memory.
+                    # The follower lacks committed entries that are urgently needed, usually by one
+                    # of its clients. Send them without waiting for replies to earlier appends. The
+                    # follower replies only after a disk sync, but it can apply committed entries
+                    # before that.
                     pipeline_due_s = now_s
             else:
                 commit_due_s = self._committed_s + DELAY_S
@@ -132,10 +136,10 @@ class ReplicationPolicy:
         return due_by_follower, next_s
 
     def _track_commit(self, now_s: float, busy_s: float) -> float:
-        """Track the commit index, and return the deadline for the next commit.
+        """Return the time until which entries may be held back from followers for batching.
 
-        Past the deadline, entries are not delayed for batching. If the previous commit missed its
-        deadline, the result is minus infinity, so nothing is delayed.
+        Batching stops when a commit is overdue, so this is the time by which the next commit is
+        expected. If the previous commit was overdue, the result is minus infinity.
         """
         log = self._log
         if log.commit_index != self._commit_index:

@@ -63,7 +63,7 @@ class StateMachine(Protocol):
         ...
 
     def is_busy(self, wait_s: float) -> bool:
-        """Whether readers hold the state for longer than ``wait_s``, so that ``apply`` would block."""
+        """Whether ``apply`` would have to wait longer than ``wait_s``, as for a reader's lock."""
         return False
 
     def throttle(self, entries: Sequence[Entry]) -> None:
@@ -72,12 +72,12 @@ class StateMachine(Protocol):
         Only the thread ``raft-applier`` calls this method. To keep the event loop from applying
         entries in the meantime, return True from ``is_busy``.
 
-        A save can't begin while entries are being applied. So this method is also called with no
-        entries, between two batches, if ``is_busy`` is true and so is ``wants_save`` or
-        ``wants_save_retry``. Sleeping then lets the save begin.
+        A save can't begin while entries are being applied. So if a save is wanted and ``is_busy``
+        is true, this method is also called between two batches, with no entries. Sleep then, to let
+        the save begin.
 
-        Other threads may use the state machine during that call. So this method and the two
-        ``wants_`` properties must be cheap and thread-safe.
+        Other threads may use the state machine during that call. So this method, ``wants_save`` and
+        ``wants_save_retry`` must be cheap and thread-safe.
         """
         return
 
@@ -143,10 +143,10 @@ class StateMachine(Protocol):
         return False
 
     def may_refuse(self, command: bytes) -> bool:
-        """Whether ``command`` might be refused instead of executed, if it were applied now.
+        """Whether ``apply`` might refuse to execute ``command``, given the current state.
 
-        With asynchronous replication, Raft may acknowledge a write before applying it. It does not
-        if this returns True. Called with the node's lock held.
+        If so, asynchronous replication waits for the result instead of acknowledging the write
+        early. Called with the node's lock held.
         """
         return self.refuses
 
@@ -160,10 +160,10 @@ class StateMachine(Protocol):
 
     @property
     def level(self) -> int:
-        """The format version of the current state. An older application can't read this state.
+        """The lowest application version that can use the current state, as a number.
 
-        The application raises its level with each release that adds commands, and announces it in
-        ``raft.core.messages.PeerVersion``.
+        The application raises this number with each release that adds commands. Each node announces
+        the number that it supports in ``raft.core.messages.PeerVersion``.
         """
         return 1
 
@@ -171,8 +171,8 @@ class StateMachine(Protocol):
     def protocol(self) -> int:
         """The Raft library's protocol version that all members support, as recorded in the state.
 
-        See ``raft/core/version.py``. From protocol 7 on, long commands are logged in chunks. The
-        state machine must then save the buffered chunks (``parts``) with its state.
+        See ``raft/core/version.py``. From version 7 on, a long command is split across several log
+        entries. The state machine must then also save ``parts``, the pieces received so far.
         """
         return 1
 
@@ -185,14 +185,14 @@ class StateMachine(Protocol):
         return ChunkAssembler()
 
     def require_program(self) -> None:
-        """Raise NewerProgramNeededError if this version can't continue from the loaded state."""
+        """Raise NewerProgramNeededError if the loaded state needs a newer application version."""
         return None
 
     @property
     def refused_when_short(self) -> str:
-        """Which writes are refused while a disk is almost full, such as "all but deletions".
+        """A phrase for error messages that says which writes an almost full disk blocks.
 
-        The phrase is used in messages. It is "" if the application refuses none.
+        An example is "all but deletions". It is "" if this state machine accepts all writes.
         """
         return ""
 

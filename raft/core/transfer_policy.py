@@ -27,8 +27,8 @@ PAUSE_S_MIN: Final = 60
 PAUSE_S_MAX: Final = 3600
 # A voter that was slow or had a bad disk is not chosen as a transfer target for this long.
 SICK_MS: Final = 600_000
-# Automatic leadership transfers have a cooldown, which doubles with each transfer. The cooldown is
-# reset to PAUSE_S_MIN once it has been over for this long without another transfer.
+# The cooldown between automatic leadership transfers doubles with each transfer. If this much time
+# passes after a cooldown without a new transfer, the next cooldown is PAUSE_S_MIN again.
 HELPED_MS: Final = 600_000
 # For this long after the leader was under high load, it ignores its followers' reports that it is
 # slow. Another leader would be just as slow under that load.
@@ -43,7 +43,8 @@ class Transfer(NamedTuple):
 
     target: MemberId
     reason: str
-    # True if a majority finds the leader slow. It then steps down even if the transfer fails.
+    # True if a majority finds the leader slow. Such a leader steps down even if ``target`` fails to
+    # take over.
     is_leader_sick: bool
 
 
@@ -64,7 +65,7 @@ class TransferPolicy:
         self._preferred_since: tuple[int, int] | None = None
 
     def on_ping(self, ping: Ping) -> None:
-        """If a peer's ping announces an automatic leadership transfer, adopt its cooldown."""
+        """If a peer announces an automatic leadership transfer, start no other for a while."""
         if ping.transfer_pause_s:
             self._pause_for(min(ping.transfer_pause_s, PAUSE_S_MAX))
 
@@ -122,9 +123,9 @@ class TransferPolicy:
         return None
 
     def _misses_full_voter(self, leadership: Leadership) -> bool:
-        """Whether this leader has lost contact with some voter other than the witness.
+        """Whether some voter has answered neither pings nor appends for LINK_EVIDENCE_MS.
 
-        That means no answer to pings or appends for LINK_EVIDENCE_MS.
+        A witness (a voter without data) does not count.
         """
         ticks_min = LINK_EVIDENCE_MS // leadership.config.tick_ms
         return any(
@@ -144,9 +145,8 @@ class TransferPolicy:
         members = leadership.membership.members
         preferred = next((each.member_id for each in members if each.node_id == name), None)
         report = self._detector.standing_report(preferred or "")
-        # A leader that can't reach some voter hands the leadership to a better connected node. So
-        # don't transfer to the configured ``preferred_leader`` if it misses a voter that we reach:
-        # it would only transfer the leadership away again.
+        # Don't transfer to the preferred leader if there is a voter that we can reach and it can't.
+        # As leader it would notice that, and hand the leadership to a better connected node again.
         misses_more = (
             report is not None and report.unreachable_bits & ~self._detector.unreachable_bits
         )

@@ -25,12 +25,12 @@ VERSION: Final = "0.13.0"
 PROTOCOL: Final = 9
 
 FORWARDING_PROTOCOL: Final = 6
-# The protocol version that introduced chunked commands. A version that adds kinds of log entries
-# may be used only once all members support it. Later versions add only messages, so they need no
-# such agreement.
+# The protocol version that introduced chunked commands. It adds a kind of log entry, so it may be
+# used only once all members support it. Versions 8 and 9 add only messages, and need no such
+# agreement.
 CHUNKS_PROTOCOL: Final = 7
 PINGS_PROTOCOL: Final = 8
 SUBSCRIPTIONS_PROTOCOL: Final = 9
-# Up to this protocol version, a server's handshake has no protocol field. For those servers, the
-# handshake's ``level`` field serves as the protocol version too.
+# Up to this protocol version, the handshake carries a single version number, ``level``. That number
+# stands for both the application's version and the protocol version.
 IMPLICIT_PROTOCOL_MAX: Final = 6

@@ -94,10 +94,9 @@ def reconcile_log(disk: ReplicationLog, position: Snapshot) -> bool:
 
 def reset_log_after(disk: ReplicationLog, index: int, term: int) -> None:
     """Empty the log, and continue it after the saved state's last entry (``index``, ``term``)."""
-    # The saved state can have a newer term than the hard state on disk, because a server may apply
-    # committed entries before it has written them. The log's term must never exceed the hard
-    # state's, so save the newer term first. Save it with no vote: any vote in that term would
-    # already be on disk.
+    # ``term`` may be newer than the current term on disk, because a server can apply entries before
+    # it has written them. The log must never be ahead of the current term, so save the term first.
+    # Save no vote with it: if we had voted in this term, the term would be on disk already.
     if term > disk.hard_state.term:
         disk.append(HardState(term, None), [])
     disk.reset(index, term)

@@ -1,8 +1,8 @@
 """Proposes periodic commands, such as expiry, and compares the nodes' state hashes.
 
-Both tasks run ten times a second on the thread ``raft-applier``. An idle node runs them less often.
-An idle follower runs them every IDLE_INTERVAL_S, and when the leader asks for its hash. An idle
-leader pauses only while the application says that it has nothing to propose.
+Both tasks run ten times a second on the thread ``raft-applier``. An idle follower runs them only
+every IDLE_INTERVAL_S, and when the leader asks for its hash. An idle leader slows down too, but
+only if the application has no command coming due (``may_pause_cron``).
 
 The leader proposes the state machine's own commands, such as expiring keys. There may be many, so
 they come in batches. The next batch is built once the previous one is applied: so batches stay
@@ -30,14 +30,14 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.1
 IDLE_INTERVAL_S: Final = 3.0  # the longest pause between runs on an idle node
 BATCH_POLL_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
-# A follower counts as lagging if it takes longer than this to send the state hash that the leader
-# has asked for. A healthy follower may be a few entries behind, and then answers at its next
-# periodic run. So the limit is several times the interval between those runs.
+# A follower counts as lagging if it takes longer than this to answer the leader's request for its
+# state hash. Even a healthy follower may answer only at its next check, up to INTERVAL_S later, so
+# the limit is several times that.
 PROMPT_REPLY_S: Final = 0.4
 
 
 class Cron:
-    """Proposes the state machine's periodic commands, and runs the hash check."""
+    """Proposes periodic commands, such as key expiry, and compares the nodes' state hashes."""
 
     def __init__(
         self, driver: Driver, due_commands: Callable[[], Iterable[Sequence[bytes]]]
@@ -54,8 +54,8 @@ class Cron:
         # The deadline for the followers' replies to the last state hash request. Followers that
         # miss it count as lagging.
         self._replies_due_s = math.inf
-        # The batches of periodic commands that are still to be proposed. If it is None, the next
-        # run asks ``due_commands`` for new ones.
+        # What ``due_commands`` has returned and is not proposed yet. None means that it must be
+        # called again.
         self._batches: Iterator[Sequence[bytes]] | None = None
         # The (term, index) at which the most recently proposed batch ends.
         self._proposed = (0, 0)

@@ -30,17 +30,18 @@ class HealthProbe:
 
     def __init__(self, driver: Driver, cpu_clock: Callable[[], float] = time.process_time) -> None:
         self._driver = driver
-        # Read this clock only when needed. Linux adds up the CPU times of all threads for it, which
-        # takes a millisecond with ten thousand threads.
+        # Read this clock only when needed. Each reading makes Linux add up the CPU times of all
+        # threads, which takes a millisecond with ten thousand threads.
         self._cpu_clock = cpu_clock
         self._window_start = driver.clock.now_s(), cpu_clock(), 0
         self._is_busy = False
-        # Used to detect a long call of ``apply``: the applied index, and the process's CPU time
-        # when that index was first seen. None while nothing is being applied.
+        # (applied index, the process's CPU time when we first saw that index), or None while
+        # nothing is being applied. If much CPU time passes and the index stays the same, one
+        # ``apply`` is running long.
         self._applying: tuple[int, float] | None = None
 
     def measure_locked(self, now_s: float) -> LocalHealth:
-        """Return this node's present state."""
+        """Return this node's load, disk health and link states, for the failure detector."""
         driver, links = self._driver, self._driver.links
         began_s, began_cpu_s, began_bytes = self._window_start
         if (window_s := now_s - began_s) >= LOAD_WINDOW_S:

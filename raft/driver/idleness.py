@@ -26,9 +26,9 @@ class Idleness:
         self.is_idle = False
         # Functions to call when the node stops being idle. They run with the node's lock held.
         self.on_end: list[Callable[[], None]] = []
-        # Set by the application. ``may_pause_cron(seconds)`` returns True if an idle leader may
-        # skip its periodic task for that long, because no command (such as an expiry) will become
-        # due.
+        # Set by the application. ``may_pause_cron(seconds)`` returns True if the application has
+        # nothing to propose for that long, for example because no key will expire. An idle leader
+        # then skips its periodic task.
         self.may_pause_cron: Callable[[float], bool] = lambda _: False
         self._has_activity = False  # whether ``note_activity`` was called since the last tick
         # The core's term, leader and last index at the last tick. A change counts as activity.
@@ -36,7 +36,7 @@ class Idleness:
         self._active_s = 0.0  # when the node was last seen to be active
 
     def note_activity(self) -> None:
-        """Keep the node from being idle, because of activity that does not show in the Raft core.
+        """Record activity that the Raft core can't see, so that the node does not go idle.
 
         Any thread may call this, with any lock held.
         """

@@ -98,9 +98,9 @@ class Inbox:
             self._links.dead.discard(member_id)
             if (link := self._links.get(member_id)) is not None:
                 self._links.versions[member_id] = link.peer_version
-            # Send our cluster time, the clock that all members share, before anything else. If the
-            # peer has just started and is a candidate, it then knows that time before our vote
-            # makes it leader.
+            # Send the time of the cluster's shared clock before any vote. A peer that has just
+            # restarted does not know that time. If our vote made it leader first, it would have to
+            # guess the time from wall clocks.
             self._driver.send_clock_reports_locked([member_id])
             self._core.leadership.on_connected(member_id)
             self._links.put(self._core.detector.on_connected(member_id))
@@ -170,16 +170,15 @@ class Inbox:
         clock.on_report(report)
         leads = self._core.role is Role.LEADER
         if leads and clock.due_offset_ms(voters, clock.agreed_offset_ms) is not None:
-            # The log records the offset between the cluster's shared clock and Unix time. The
-            # voters' wall clocks now show a different offset. Run the application's periodic task
-            # at once, which proposes the new value.
+            # The voters' wall clocks have moved relative to the cluster's shared clock. Run the
+            # periodic task now, because that task logs the new difference between the two.
             self._driver.applier.wake_cron_locked()
 
     def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
-        """Stop delaying commits to an old-version follower that has forwarded a write or a read.
+        """Tell an old-version follower of each commit at once, since it has forwarded a request.
 
-        Newer followers ask for that with a CommitSubscription when they need it. Older ones can't,
-        so any request from them counts as such a subscription.
+        The leader normally batches commit notifications. A newer follower can turn that off with a
+        CommitSubscription, but an old one does not know that message.
         """
         if self._links.version_of(request.sender).protocol < SUBSCRIPTIONS_PROTOCOL:
             self._core.leadership.subscribe(CommitSubscription(*request[:3]))
@@ -187,7 +186,7 @@ class Inbox:
     def _dispatch_chunk_message_locked(self, message: Message) -> None:
         """Hand a snapshot message to the snapshotter, or a ``LegacyChunk`` to its buffer.
 
-        The core has seen these messages already, but has only counted them as signs of life.
+        ``RaftCore`` has already seen the message, but has only noted that the sender is alive.
         """
         if message.term != self._core.term:
             return
@@ -269,9 +268,9 @@ class Inbox:
         If the peer is our leader, also tell it that this node is alive.
         """
         with self._driver.core_lock:
-            # Make an exception for a leader of version 0.1.0. It does not understand our
-            # keepalives, so it will soon step down for lack of answers. A new election will be
-            # needed then, so let our election timer run.
+            # A partial message normally resets our election timer, but not if the leader runs
+            # version 0.1.0. That leader does not understand our keepalives, so it will soon step
+            # down, and an election will be needed.
             if not self._links.version_of(
                 member_id
             ).is_protocol_1 and self._core.on_partial_message(member_id):

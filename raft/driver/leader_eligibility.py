@@ -24,8 +24,8 @@ from raft.requests.tracker import APPLY_LAG_MAX
 
 log = logging.getLogger(__name__)
 
-# The pause after a leadership transfer for lack of disk space, before another is tried. Each
-# attempt holds up writes.
+# A leader that is short of disk space tries to transfer its leadership. It waits this long between
+# attempts, because each attempt holds up writes.
 TRANSFER_RETRY_S: Final = 10.0
 
 

@@ -29,8 +29,9 @@ HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 # A follower drops the buffered chunks of a large entry if it hears nothing more about that entry
 # for this long. The leader has then failed, or abandoned the write.
 HELD_S_MAX: Final = 30.0
-# Buffered chunks are kept this much longer after their ``AppendReference`` has arrived. If our
-# reply is lost, the leader resends only that message, without the chunks.
+# An older leader sends a large entry's data in chunks, and then a short ``AppendReference`` that
+# appends the entry. The chunks are kept for this long after the reference has arrived. If our reply
+# is lost, the leader resends the reference but not the chunks.
 HELD_AFTER_S: Final = 3.0
 
 

@@ -74,12 +74,13 @@ class Peers:
         dial()
 
     def broadcast(self, data: bytes, *, level: int = 0, defer: bool = False) -> None:
-        """Send ``data`` to the application on every connected node.
+        """Send ``data`` to the application on every connected node, except a witness.
 
-        Messages keep their order, but may be lost. A witness does not get it, nor does a node whose
-        application version has a ``PeerVersion.level`` below ``level``. With ``defer``, the message
-        may stay queued until ``flush``. This method does not take the node's lock, so the caller
-        may hold it.
+        ``level`` is the lowest application version (``PeerVersion.level``) that understands the
+        message. Older nodes are skipped.
+
+        Messages keep their order, but may be lost. With ``defer``, the message may stay queued
+        until ``flush``. This method does not take the node's lock, so the caller may hold it.
         """
         me, term = self._me, self._core.term
         witness_id = self._core.membership.witness_id
@@ -90,7 +91,7 @@ class Peers:
                     link.send()
 
     def flush(self) -> None:
-        """Send the deferred broadcasts, with few system calls."""
+        """Send the messages that ``broadcast(defer=True)`` has queued, with few system calls."""
         for link in list(self._links.values()):
             link.send()
 
@@ -105,8 +106,8 @@ class Peers:
     def other_nodes(self) -> dict[MemberId, str]:
         """The other nodes' names by member id, except the witness and nodes known to be dead.
 
-        This includes peers that have a link to this node but are not in its membership. A node that
-        has just joined needs that: the members connect to it before its log tells it who they are.
+        Linked peers are included even if our membership does not list them. A node that has just
+        joined is contacted by the members before its log lists them.
         """
         known = {member.member_id: member.node_id for member in self._core.membership.members}
         known |= {member_id: link.peer.node_id for member_id, link in list(self._links.items())}
@@ -118,11 +119,11 @@ class Peers:
         }
 
     def send(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
-        """Send ``data`` to the application on one node. The message may be lost.
+        """Send an application message to one node. The message may be lost.
 
         ``level`` is the lowest application version (``PeerVersion.level``) that understands the
-        message. Return False, and send nothing, if the node is older than that or is not connected
-        in both directions.
+        message. Return False, and send nothing, if the node is older than that. Do the same if our
+        connection to the node, or its connection to us, is down.
         """
         link = self._links.get(member_id)
         can_answer = link is not None and link.is_up and member_id in self._links.connected
@@ -158,7 +159,8 @@ class Peers:
     def versions(self) -> Sequence[PeerVersion]:
         """The versions of the other members.
 
-        A member that may be down is reported as the oldest possible version, FIRST_VERSION.
+        A member that may be down could come back with any version. To be safe, it is reported as
+        the oldest, FIRST_VERSION.
         """
         with self._lock:
             return [

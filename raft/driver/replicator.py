@@ -39,8 +39,8 @@ class Replicator:
         ``on_snapshot_due(member_id, match_index)`` is called when a follower needs entries that
         have been compacted.
         """
-        # A context manager for the node's lock. On exit, the driver acts on whatever has changed in
-        # the ``RaftCore``, such as its role.
+        # A context manager for the node's lock. Leaving it also handles any change in the
+        # ``RaftCore``, such as a new role.
         self._core_lock = core_lock
         self._core = core
         self._disk = disk

@@ -38,9 +38,9 @@ class SendWindow:
         self._chunks_max = 1
         self._in_flight: deque[_Chunk] = deque()
         self._quickest_s = math.inf
-        # Each recent round trip yields a suggested window size: the slower the trip, the smaller
-        # the size. The maximum is used, so the window shrinks only if all trips are slow. That
-        # indicates a real queue, whereas a busy moment at either node delays only a few chunks.
+        # A window size for each recent round trip: the slower the trip, the smaller the size. The
+        # largest is used, so the window shrinks only if all recent trips were slow. A few slow
+        # trips may just mean that a node was briefly busy.
         self._suggested: deque[int] = deque(maxlen=CHUNKS_MAX)
         # The chunks before this offset may have been sent twice. An acknowledgement does not say
         # which copy it answers, so their round trips are not measured (Karn's algorithm).

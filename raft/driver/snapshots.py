@@ -63,12 +63,13 @@ RETRY_S: Final = 5.0
 # A transfer is given up after this much silence. The leader then frees its copy of the state and
 # the entries kept for the follower, and the follower deletes what it has received.
 TRANSFER_TIMEOUT_S: Final = 120.0
-# While a follower receives a snapshot, the log is not compacted past that snapshot. Otherwise the
-# follower would soon need another one. The log may meanwhile grow to PINNED_FACTOR times its usual
-# size limit.
+# While a follower receives a snapshot, the log is not compacted past that snapshot, or the follower
+# would soon need another one. If the disk has room, the log may meanwhile grow to PINNED_FACTOR
+# times the largest of:
 #
-# That is too little if the snapshot is large, or the limit small. So if the disk has room, the cap
-# is PINNED_FACTOR times the largest of: the usual limit, the snapshot's size, and PINNED_BYTES_MIN.
+# - the log's usual size limit;
+# - the snapshot's size;
+# - PINNED_BYTES_MIN.
 PINNED_BYTES_MIN: Final = 64 * 1024 * 1024
 # After a follower has installed a snapshot, it needs the entries that follow. They are protected
 # from compaction for this long.
@@ -127,9 +128,9 @@ class SnapshotHost(Protocol):
         """Drop the entries before ``index``, on disk and in the core."""
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
-        """Report that this follower has installed the snapshot at ``index``.
+        """Tell the Raft core that the follower ``member_id`` has installed a snapshot.
 
-        An ``index`` of None means that the transfer failed.
+        ``index`` is the snapshot's last index, or None if the transfer failed.
         """
 
     def post(self, message: Message) -> None:
@@ -156,10 +157,9 @@ class _OutgoingTransfer:
     snapshot_id: int
     began_s: float
     sent_s: float
-    # How often a chunk was resent since the follower last answered. The transfer times out by this
-    # count, not by the clock, because a follower speaks only in reply to a chunk. Our thread
-    # state-flusher does the resending, and can be busy for long. A clock would blame the follower
-    # for that silence.
+    # The number of resends since the follower last answered. The transfer times out by this count
+    # and not by elapsed time. A follower only ever replies to chunks, so it is also silent while we
+    # are too busy to send any.
     resends_count: int = 0
     window: SendWindow = field(default_factory=SendWindow)  # The snapshotter's lock guards it.
 
@@ -213,10 +213,10 @@ class Snapshotter:
         # keep up.
         self._behind_s: dict[MemberId, float] = {}
         self._incoming: _IncomingTransfer | None = None
-        # set by ``wake``: state-flusher must not sleep before its next check
+        # Set by ``wake``, to make the thread ``state-flusher`` skip its next sleep.
         self._is_woken = False
         self._stopping = False
-        # Tasks that snapshot-transfer runs in order; None stops it.
+        # The work queue of the thread ``snapshot-transfer``. None makes the thread exit.
         self.transfer_tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         # Held while the state is saved or replaced. Guards the following fields. Taken before any
         # other lock.
@@ -249,7 +249,7 @@ class Snapshotter:
                 self._due.notify()
 
     def wake(self) -> None:
-        """Make state-flusher check whether a save is due, as soon as it is free."""
+        """Wake the thread that saves the state, so that it checks whether a save is due."""
         with self._lock:
             self._is_woken = True
             self._due.notify()
@@ -327,7 +327,7 @@ class Snapshotter:
     def _send_chunk(self, outgoing: _OutgoingTransfer, term: int, offset: int) -> None:
         try:
             data = outgoing.reader.read(offset, CHUNK_BYTES)
-        except OSError as error:  # The reader is closed if the transfer has ended.
+        except OSError as error:  # for example, the transfer has ended and closed the file
             log.debug("snapshot not sent: %s", error)
             return
         self._host.post(
@@ -354,9 +354,9 @@ class Snapshotter:
             outgoing.resends_count = 0
             index, size_bytes = None, outgoing.reader.size_bytes
             if reply.outcome is SnapshotOutcome.INSTALLED:
-                # The follower will need the entries after the snapshot next. _compact_log keeps
-                # them while the follower is in _outgoing or _installed, so add it to _installed
-                # before it is removed from _outgoing.
+                # The follower now needs the log entries that follow the snapshot. They are safe
+                # from compaction only while the follower is in _outgoing or _installed. So add it
+                # to _installed before removing it from _outgoing.
                 index = outgoing.reader.index
                 self._installed[reply.sender] = (index, self._clock.now_s())
             if reply.outcome is not SnapshotOutcome.MORE:
@@ -386,7 +386,8 @@ class Snapshotter:
     def left_behind(self, membership: Membership) -> tuple[str, ...]:
         """Return the names of members that needed another snapshot soon after installing one.
 
-        The log is too short for them to catch up. The caller may hold the node's lock.
+        The log is compacted faster than those members can catch up. This may be called with or
+        without the node's lock.
         """
         latest_s = self._clock.now_s() - BEHIND_S
         with self._lock:
@@ -399,8 +400,8 @@ class Snapshotter:
             incoming = self._incoming
             is_installing = incoming is not None and incoming.is_complete
         if incoming is not None and is_installing:
-            # While installing, answer only chunks of the same transfer. A chunk of another transfer
-            # is ignored, and the leader will resend it later.
+            # A snapshot is being installed. Acknowledge resent chunks of that snapshot, and ignore
+            # chunks of any other. The leader will resend those later.
             if incoming.last_chunk.snapshot_id == chunk.snapshot_id:
                 self._host.reply_to_snapshot_chunk(
                     chunk, incoming.writer.received_bytes, SnapshotOutcome.MORE
@@ -523,9 +524,9 @@ class Snapshotter:
             return True
         if (growth_bytes := self._disk.size_bytes - self._saved_log_bytes) > 0:
             log_bytes = self._save_share * self._affordable_log_bytes() / 2
-            # Save when the log has grown enough. Don't count the pieces of split commands that are
-            # still arriving: a save would only move those bytes from the log into the state file,
-            # and free nothing.
+            # Save when the log has grown enough. A long command is logged in chunks; don't count
+            # those of an incomplete command. A save would have to copy them into the state file,
+            # and so free nothing.
             if growth_bytes > log_bytes + sum(self._machine.parts.progress().values()):
                 return True
         interval_s = self._save_share * SAVE_INTERVAL_S
@@ -540,8 +541,8 @@ class Snapshotter:
         to be logged too.
         """
         free_bytes = self._disk.bytes_free()
-        # Use the full limit if there is enough free space. A witness always uses it, because its
-        # log is all the data that it has.
+        # Keep the configured limit if there is enough free space. A witness always keeps it,
+        # because its log is all the data that it has.
         if free_bytes >= DISK_WARNING_BYTES or self._disk.is_witness:
             return self._log_bytes_max
         shortest_bytes = self._log_bytes_max // SHORT_LOG_DIVISOR

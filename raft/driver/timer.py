@@ -153,14 +153,15 @@ class Ticker:
     def _monitor_locked(self, ticks: int, now_s: float) -> None:
         """Check the peers, the disk and the pending requests.
 
-        An idle node skips most calls, and the skipped ticks are never made up. That is harmless,
-        because nothing can time out on an idle node.
+        On an idle node this is called rarely, and ``ticks`` does not include the time skipped. That
+        is harmless, because an idle node has nothing that could time out.
         """
         driver, core = self._driver, self._core
         core.check_invariants()
         core.monitor(ticks, int(now_s * 1000), self._probe.measure_locked(now_s))
-        # Stay out of idle mode while a split command is only partly in the log. An idle node skips
-        # ticks, and the ticks are needed to time out that command if its proposer has died.
+        # A long command is logged in chunks, and its proposer may die midway. Timing out such a
+        # command takes ticks, and an idle node skips ticks. So stay active while any command is
+        # incomplete.
         if driver.machine.parts.progress():
             driver.idleness.note_activity()
         self._eligibility.tick_locked(ticks)
@@ -179,8 +180,8 @@ class Ticker:
     def _report_clock_locked(self, now_s: float) -> None:
         """Send the peers our clock readings, each heartbeat interval or if the wall clock jumps.
 
-        Two other jobs share that schedule. A leader that is short of disk space tells its followers
-        again. And a log line is written when the warning about this machine's clock begins or ends.
+        On the same schedule, a leader that is short of disk space reminds its followers of the
+        shortage. This also logs when a clock skew warning begins or ends.
         """
         driver, clock = self._driver, self._driver.cluster_clock
         if clock.poll_wall_clock_jump():

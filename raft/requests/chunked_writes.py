@@ -61,9 +61,9 @@ class ChunkedWrites:
         write: Callable[[PendingRequest], None],
         deadline_s: Callable[[int], float],
     ) -> None:
-        """Both callbacks are methods of ``RequestTracker``.
+        """``write`` and ``deadline_s`` are methods of ``RequestTracker``.
 
-        ``write`` proposes a request as it is, one log entry for each command, or raises RaftError.
+        ``write`` proposes a request without splitting its commands, or raises RaftError.
         ``deadline_s`` returns the deadline for a write of a given size.
         """
         self._config = config
@@ -92,8 +92,8 @@ class ChunkedWrites:
         its_chunks, rest = chunks.split_commands(
             write_id, pending.commands, config.chunk_threshold_bytes, config.chunk_bytes
         )
-        # Never acknowledge a split write before it is applied. Nodes may discard its buffered
-        # pieces, for example after a stall, and the write is then not executed.
+        # Never acknowledge a chunked write before it is applied, because it can still fail. For
+        # example, the nodes discard its chunks if the next one takes too long to arrive.
         pending.ack_before_apply = False
         if pending.preserve_order:
             pending.commands, pending.on_done = (
@@ -104,15 +104,15 @@ class ChunkedWrites:
             return
         write = _ChunkedWrite(write_id, pending, size_bytes, next(its_chunks), its_chunks)
         pending.on_done = partial(self._on_write_done, write, pending.on_done)
-        # The entries that execute the commands are proposed only after all their data chunks, which
-        # takes time. So give them a fresh timestamp at that point.
+        # ``rest`` is proposed only after all chunks are applied, which takes time. So its commands
+        # need a fresh timestamp at that point.
         pending.commands, pending.needs_timestamp = rest, True
         self.waiting.append(write)
 
     def advance(self) -> Sequence[PendingRequest]:
-        """Propose the oldest write's next chunk, or the write itself once all chunks are applied.
+        """Take the next step of the oldest chunked write, and return any writes that have failed.
 
-        Return the writes that have failed.
+        Each step proposes one chunk. The last step proposes the entries that execute the commands.
         """
         failed: list[PendingRequest] = []
         while self.waiting and (self._sent is None or self._is_chunk_done):
@@ -153,8 +153,8 @@ class ChunkedWrites:
             admitted_index=pending.admitted_index,
         )
         self._write(sent)
-        # Forget the failed writes only after ``_write`` has accepted their DROP entries, because it
-        # may raise.
+        # Forget the ids only now. If ``_write`` had raised, their drop markers would have to be
+        # proposed again.
         for _ in drops:
             self._failed_ids.popleft()
         self._sent, self._is_chunk_done = sent, False
@@ -186,11 +186,11 @@ class ChunkedWrites:
     def abort_markers_for_stalled(
         self, progress: Mapping[int, int], ticks: int
     ) -> Sequence[EntryChunk]:
-        """On the leader: return entries that discard the chunks of long writes which have stalled.
+        """On the leader: return a drop marker for each chunked write that has stalled.
 
-        A write has stalled if none of its chunks was applied for too long. ``progress`` maps the id
-        of each incomplete write to the bytes applied so far. ``ticks`` is the time since the last
-        call.
+        Once logged, a drop marker makes all nodes discard that write's chunks. ``progress`` maps
+        the id of each incomplete write to the bytes applied so far. ``ticks`` is the time since the
+        last call.
         """
         idle = {each: self._idle_ticks.get(each, 0) + ticks for each in progress.items()}
         ticks_max = self._config.stalled_ticks_max
@@ -204,7 +204,9 @@ def _on_chunk_result(write: _ChunkedWrite, sent: PendingRequest) -> None:
     Raises RaftError if the write can't continue.
     """
     if isinstance(sent.error, AskAgainError) and write.has_begun:
-        return  # the chunk waited for a leader and was never appended, so propose it again
+        # The chunk was never appended. Leave ``write.chunk`` as it is, so that it is proposed
+        # again.
+        return
     if sent.error is not None:
         raise sent.error
     if sent.results[-1] is not chunks.ChunkOutcome.KEPT:
@@ -225,7 +227,7 @@ def _finish_write(on_done: Callable[[PendingRequest], None], pending: PendingReq
     ]
     if lacks_chunks and pending.error is None:
         text = "a long command was given up before it was whole"
-        # One command of this write was not executed. If there are results, the write's other
-        # commands were, so a retry is unsafe: report an unknown outcome instead of BusyError.
+        # One command of this write was not executed. If other commands of the write were executed,
+        # a retry would repeat them, so report an unknown outcome. Otherwise a retry is safe.
         pending.error = OutcomeUnknownError(text) if pending.results else BusyError(text)
     on_done(pending)

@@ -50,18 +50,21 @@ class CommitSubscriber:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether ``expect_commits`` was called within the last RENEWAL_TICKS."""
+        """Whether a client of this node has recently been waiting for others' writes to commit."""
         return self._now_ticks < self._wanted_until_ticks
 
     def tick(self, ticks: int) -> None:
         self._now_ticks += ticks
 
     def resync(self) -> None:
-        """Make the ``CommitSubscription`` due again, after a leader change or a reconnect."""
+        """Have the subscription resent without delay, after a leader change or a reconnect."""
         self._due_ticks = 0
 
     def next_message(self) -> CommitSubscription | None:
-        """On a follower: the message to send now, if any. The caller sends it at once."""
+        """On a follower: return a subscription to send to the leader, or None if none is due.
+
+        The caller must send it at once.
+        """
         core = self._core
         if not self._due_ticks <= self._now_ticks < self._wanted_until_ticks or not core.leader_id:
             return None

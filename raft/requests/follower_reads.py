@@ -7,21 +7,15 @@ request serves all reads that arrived before it was sent, so read throughput gro
 Rule 1: a reply counts only for reads that arrived before its request was sent. A read that arrives
 while a request is in flight waits for the next one.
 Rule 2: the leader takes its commit index after the request has arrived. It must also make sure that
-no other leader was elected before the request was sent. It does so with a heartbeat round or its
-lease, as for its own reads (``raft/requests/read_index.py``). It needs neither if it and the
-requesting follower are a majority, as among three voters: the follower was in the leader's term
-when it sent the request, the leader still is, and a newer leader would have needed the vote of one
-of them.
-Rule 3: the read must happen in the term of the request. In a later term, the follower's state may
-hold writes that the old leader lacks, and the old leader may still serve reads under its lease.
-Rule 4: messages may be lost, so an unanswered request is resent. Its number is never reused, not
-even after a restart.
+no other leader was elected before the request was sent. Normally a heartbeat round or its lease
+proves that (``raft/requests/read_index.py``). Among three voters, the request itself is the proof.
+A newer leader would have needed the vote of this leader or of the requesting follower, and both
+were still in the old term. The same holds whenever those two are a majority.
 
-**Time.** The reply also carries the leader's time, which decides what has expired. But the leader
-may die, and the next leader's clock may be behind. So data is reported as expired only if a
-timestamp in the log proves it, because that binds every later leader. If data has expired by the
-leader's time but not by the log's, the reader retries with ``needs_timestamp``. The leader then
-logs a timestamp first.
+**Time.** The reply also carries the leader's time, which decides what has expired. But the next
+leader's clock may be behind, and expired data would then reappear. No leader's clock is ever behind
+a timestamp in the log. So data is reported as expired only if such a timestamp proves it. If there
+is none yet, the reader retries with ``needs_timestamp``, which makes the leader log one.
 
 No I/O: ``raft/requests/tracker.py`` sends the requests.
 """
@@ -43,14 +37,15 @@ class ReadIndexClient:
     def __init__(self, core: RaftCore, last_number: int) -> None:
         """Number the requests from ``last_number`` + 1.
 
-        The number must be random, so that a reply meant for an earlier process matches no request.
+        Pass a random ``last_number``, so that a reply to a request from before a restart is not
+        mistaken for a current one.
         """
         self._core = core
         self._number = last_number
         self._request: ReadIndexRequest | None = None  # the request in flight
         self._silent_ticks = 0  # ticks since the request was last sent
-        # ``_is_request_due``: reads have arrived since the last ReadIndex request was made.
-        # ``_needs_timestamp``: one of those reads needs the leader to log the current time first.
+        # Two flags for the next ReadIndex request: whether any read is waiting for it, and whether
+        # any of those reads has set ``PendingRequest.needs_timestamp``.
         self._is_request_due = self._needs_timestamp = False
 
     def register_read(self, *, needs_timestamp: bool = False) -> int:
@@ -63,7 +58,7 @@ class ReadIndexClient:
         return self._number + 1
 
     def tick(self, ticks: int) -> None:
-        """Count the time since the ReadIndex request was sent, to resend it if unanswered."""
+        """Advance the timer for resending an unanswered ReadIndex request."""
         self._silent_ticks += ticks
 
     def next_request(self) -> ReadIndexRequest | None:

@@ -1,14 +1,17 @@
 """Forwards proposals from followers to the leader, each at most once and in order.
 
-A follower forwards its callers' commands to the leader, which appends them after a *mark*: an entry
-that identifies their origin. The follower applies all entries, so it finds its own there, with
-their results (``raft/requests/pending_writes.py``).
+A follower forwards its callers' commands to the leader in batches. Before each batch, the leader
+logs a *mark*: an entry that names the follower's process and the batch. When the follower applies
+the log, the mark tells it which results belong to its callers
+(``raft/requests/pending_writes.py``).
 
 Messages may be lost, delayed or duplicated, and nothing may be executed twice. So batches are
-numbered from 1 in each term, and the leader accepts each number once, in order. If a batch may have
-been lost, the follower *resyncs*: it starts a new *stream*, and asks for the last number accepted.
-From then on the leader accepts nothing from an older stream. So a batch that was not accepted by
-then never will be, and the follower may renumber it, forward it to the next leader, or fail it.
+numbered from 1 in each term, and the leader accepts each number once, in order.
+
+If a batch may have been lost, the follower *resyncs*: it asks the leader for the last number
+accepted. The question carries a new *stream* number, and the leader ignores older streams from then
+on. So a delayed batch can't be accepted after the answer. The follower may safely renumber that
+batch, forward it to the next leader, or fail it.
 
 Rule 1: a proposal names the term of its leader, and only that leader accepts it.
 Rule 2: batch numbers belong to one process, identified by its boot id. After a restart, a node has
@@ -48,7 +51,7 @@ class ForwardingState(Enum):
     """
 
     OPEN = auto()  # normal operation: writes are forwarded to the leader
-    REFUSED = auto()  # the leader has rejected some writes; go to RESYNC_DUE at the next tick
+    REFUSED = auto()  # the leader has rejected some writes; becomes RESYNC_DUE one tick later
     RESYNC_DUE = auto()  # must ask the leader which of our forwarded writes it has accepted
     RESYNCING = auto()  # waiting for the leader to say which writes it has accepted
 
@@ -61,19 +64,21 @@ class Forwarder:
         self._core = core
         self._writes = writes
         self._boot = boot
-        self._term = 0  # the term of the last forwarded batch; numbering restarts in each term
+        # The term of the last forwarded batch. ``_number`` restarts in each new term.
+        self._term = 0
         self._number = 0  # the sequence number of the last forwarded batch of writes
         self._stream = 0
         self._state = ForwardingState.OPEN
         self._has_no_space = False  # whether the leader rejected a batch because its disk is full
-        self._silent_ticks = 0  # ticks since a batch was last sent, or ``resync`` was called
+        # How long we have waited for the leader. Sending a batch or calling ``resync`` resets it.
+        self._silent_ticks = 0
 
     @property
     def is_open(self) -> bool:
         """Whether writes may be forwarded to the leader now.
 
-        False from a loss or rejection of forwarded writes until the leader has said which ones it
-        accepted.
+        Forwarding pauses when a batch is rejected or may be lost. It resumes once the leader has
+        said which batches it accepted.
         """
         return self._state is ForwardingState.OPEN or self._term != self._core.term
 
@@ -108,8 +113,9 @@ class Forwarder:
     def next_messages(self) -> Sequence[Proposal]:
         """Return the messages to send to the leader now. The caller must send them at once.
 
-        Normally these carry the queued writes. After a loss or a rejection, the only message is an
-        empty proposal, which asks the leader how many batches it has accepted.
+        Normally these carry the queued writes. If earlier writes were rejected or may be lost,
+        there is just one message, without commands. It asks the leader which writes it has
+        accepted.
         """
         core, writes = self._core, self._writes
         if core.serving_id is None or core.role is Role.LEADER:
@@ -146,9 +152,11 @@ class Forwarder:
     def on_reply(self, reply: ProposalReply) -> Sequence[PendingRequest]:
         """Handle the leader's reply to forwarded writes, and return the writes that have failed.
 
-        A rejection pauses forwarding. The reply to a ``resync`` names the last batch that the
-        leader accepted; the writes of later batches are then queued again. But if the rejection was
-        for a full disk, all queued writes fail instead.
+        There are two kinds of replies:
+
+        - A rejection pauses forwarding, until we have asked the leader which batches it accepted.
+        - The answer to that question resumes forwarding, and requeues the unaccepted writes. If the
+          leader's disk was full, all queued writes fail instead.
         """
         if (reply.term, reply.boot, reply.stream) != (self._term, self._boot, self._stream):
             return ()
@@ -183,11 +191,11 @@ class ProposalReceiver:
     ) -> ProposalReply | None:
         """Append the commands that a follower has forwarded, unless they are out of sequence.
 
-        Return a reply only if the proposal was rejected, or if the follower has asked which
-        proposal was accepted last.
+        Success needs no reply, so the result is usually None. A reply is returned for a rejection,
+        and when the follower asks which batches were accepted.
 
-        ``propose(mark, commands)`` does the appending, or raises RaftError. It logs ``mark`` before
-        the commands, so that the follower can recognize them in the log.
+        ``propose(mark, commands)`` does the appending, or raises RaftError. ``mark`` is a label by
+        which the follower finds its batch in the log.
         """
         if self._core.role is not Role.LEADER or proposal.term != self._core.term:
             return None
@@ -215,9 +223,9 @@ class ProposalReceiver:
 
 
 def encode_origin_entry(boot: int, number: int) -> bytes:
-    """Return the data of the MARK entry that precedes a follower's batch of commands in the log.
+    """Return the label that the leader logs just before a batch of forwarded commands.
 
-    It holds the follower's boot id and the batch's number, by which the follower recognizes its
-    batch.
+    The label holds the follower's boot id and the batch's number. It lets the follower find its
+    batch in the log.
     """
     return boot.to_bytes(8, "big") + number.to_bytes(8, "big")

@@ -69,20 +69,19 @@ class PendingRequest:
         # change. If False, the request fails if this node is not the leader, or loses the
         # leadership.
         self.forward_to_leader = forward_to_leader
-        # For a write: the commands must be given the current time when they are appended. For a
-        # read: the leader must first append an entry with the current time.
+        # If True for a write, its commands are stamped with the current time when they are
+        # appended. If True for a read, the leader logs the current time before the read is served.
         self.needs_timestamp = needs_timestamp
-        # For a write: the applied index when the caller checked the write's permissions or other
-        # preconditions. See ``RaftNode.reject_older_than``.
+        # For a write: the caller has checked permissions or other preconditions against the state
+        # as of this log index. See ``RaftNode.reject_older_than``.
         self.admitted_index = admitted_index
-        # A write occupies the log up to ``last_index``, and ``next_index`` is its first entry that
-        # is not applied yet.
+        # For a write, the entries from ``next_index`` to ``last_index`` are still to be applied.
         #
-        # A read uses only ``last_index``, as its read index. Its ``next_index`` stays 0.
+        # For a read, ``last_index`` is the read index, and ``next_index`` stays 0.
         self.next_index = self.last_index = 0
-        # For a read on the leader: the number of the heartbeat round that a majority must answer
-        # first. On a follower: the number of the ReadIndex request that the leader must answer
-        # first. It is 0 if the read needs no such answer.
+        # What a read must wait for, or 0 if nothing. On the leader, it is the number of a heartbeat
+        # round that a majority must answer. On a follower, it is the number of a ReadIndex request
+        # that the leader must answer.
         self.read_round = 0
         # For a read on a follower: the leader's time, from its ReadIndex reply, which decides what
         # has expired. None on the leader, which uses its own clock.
@@ -90,7 +89,8 @@ class PendingRequest:
         # These options of a write are explained in ``RaftNode.propose_later``.
         self.ack_before_apply = self.preserve_order = False
         self.only_in_term = 0
-        # True if the write had to wait for a leader. Its caller may have given up by now.
+        # True if the write had to wait for a leader. Its caller may have given up by now, so the
+        # write fails with AskAgainError instead of being executed late.
         self.was_held = False
         self.results: list[Any] = []
         self.error: RaftError | None = None

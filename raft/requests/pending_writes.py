@@ -181,7 +181,8 @@ class PendingWrites:
     def _on_own_origin_entry(self, mark: Entry, number: int) -> None:
         """Record where in the log the leader has put a batch of writes that this node forwarded.
 
-        ``number`` is the batch's sequence number. The writes directly follow the entry ``mark``.
+        ``mark`` is the log entry that announces the batch, and the writes are the entries right
+        after it. ``number`` is the batch's sequence number.
         """
         if not self._forwarded or self._forwarded[0][:2] != (mark.term, number):
             return  # the batch's writes have already failed, for example by timing out
@@ -207,7 +208,8 @@ class PendingWrites:
     def on_durable(self, stable_index: int) -> list[PendingRequest]:
         """Remove and return the writes that may be acknowledged now that they are on our disk.
 
-        Those are the writes with ``ack_before_apply``, up to ``stable_index``.
+        This applies only to asynchronous replication, where a write need not wait for its commit.
+        ``stable_index`` is the last index on disk.
         """
         done = [p for p in self._appended if p.ack_before_apply and p.last_index <= stable_index]
         for pending in done:
@@ -246,14 +248,13 @@ class PendingWrites:
         return _with_definite_error(refused, error)
 
     def fail_held_writes_for_retry(self) -> list[PendingRequest]:
-        """Hand back the writes that had to wait for a leader, by failing them with AskAgainError.
+        """Fail the writes that had to wait for a leader with AskAgainError, and return them.
 
         During the wait, a client may have timed out and sent its write to another node. Executing
-        it here too would run it twice. A caller whose client is still waiting simply proposes it
-        again.
+        the write here too would run it twice. A caller whose client is still waiting simply
+        proposes it again.
 
-        A write whose first commands were already executed stays queued, because the rest must be
-        executed too.
+        A partly executed write is not failed, because its remaining commands must run too.
         """
         recalled = [p for p in self.queued if p.was_held and not p.results]
         if not recalled:
@@ -267,10 +268,10 @@ class PendingWrites:
             self.queued_bytes -= pending.size_bytes
 
     def reject_admitted_before(self, admitted_index: int) -> list[PendingRequest]:
-        """Fail and return the queued writes whose permission checks or the like are outdated.
+        """Fail with OutdatedError, and return, the queued writes whose checks are too old.
 
-        Those are the writes that their callers checked before the entry ``admitted_index`` was
-        applied. They get OutdatedError: see ``RaftNode.reject_older_than``.
+        Callers check a write against the state, for example for permissions. A check is too old if
+        the state had not yet reached ``admitted_index``. See ``RaftNode.reject_older_than``.
         """
         outdated = [pending for pending in self.queued if pending.admitted_index < admitted_index]
         if not outdated:
@@ -279,18 +280,20 @@ class PendingWrites:
         return _with_definite_error(outdated, OutdatedError("the state has changed; try again"))
 
     def reject_for_other_terms(self, led_term: int) -> list[PendingRequest]:
-        """Fail and return the queued writes whose ``only_in_term`` is set, but is not ``led_term``.
+        """Fail and return the queued writes that are tied to a term which this node is not leading.
 
-        ``led_term`` is the current term if this node is the leader, and 0 otherwise.
+        A caller ties a write to a term with ``only_in_term``. ``led_term`` is the current term if
+        this node is the leader, and 0 otherwise.
         """
         others = [pending for pending in self.queued if pending.only_in_term not in (0, led_term)]
         self._remove(others)
         return _with_definite_error(others, AskAgainError()) if others else []
 
     def on_step_down(self, committed_index: int, error: RaftError) -> list[PendingRequest]:
-        """After losing the leadership: fail the uncommitted writes without ``forward_to_leader``.
+        """After losing the leadership: fail and return the uncommitted writes.
 
-        Committed writes stay pending. They only have to be applied, which needs no leadership.
+        Writes that have ``forward_to_leader`` set stay pending, because they survive a leader
+        change. So do committed writes, which only have to be applied.
         """
         failed = [
             p for p in self._appended if not p.forward_to_leader and p.last_index > committed_index
@@ -300,8 +303,8 @@ class PendingWrites:
                 p for p in self._appended if p.forward_to_leader or p.last_index <= committed_index
             )
         for pending in self._appended:
-            # The next leader may overwrite these entries, so being on this node's disk is not
-            # enough any more. Acknowledge the writes only once they are applied.
+            # The next leader may overwrite these entries. So acknowledge the writes only once they
+            # are applied, and not as soon as they are on this node's disk.
             pending.ack_before_apply = False
         return with_error(failed, error)
 

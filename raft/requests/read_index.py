@@ -37,10 +37,9 @@ class PendingReads:
 
     def __init__(self) -> None:
         self.waiting: list[PendingRequest] = []
-        # (confirmed heartbeat round, applied index) at the last ``take_ready``. While both are
-        # unchanged, no read can have become ready, so ``take_ready`` skips its scan. The exception
-        # is a new read that needs no confirmation of the leadership (``read_round`` is 0); ``add``
-        # then resets this field.
+        # (confirmed heartbeat round, applied index) at the last ``take_ready``, which skips its
+        # scan while both are unchanged. ``add`` resets this to None for a read that may be ready at
+        # once.
         self._last_checked: tuple[int, int] | None = None
 
     def add(self, reader: PendingRequest) -> None:
@@ -77,12 +76,11 @@ class PendingReads:
 class Lease:
     """The time for which this leader may answer reads without asking its followers (thesis 6.4.1).
 
-    The lease begins when heartbeats are sent that a majority then answers, and not when the answers
-    arrive.
+    A majority's answer to a heartbeat grants a lease. The lease is counted from when the heartbeat
+    was sent.
 
-    When a leader seems dead, its followers elect another one without waiting for the election
-    timeout. The old leader's lease may then still be valid. So a new leader answers nothing for one
-    election timeout.
+    Followers may replace a leader that seems dead before the election timeout, while its lease is
+    still valid. To let that lease expire, a new leader answers no client for one election timeout.
 
     The caller holds the node's lock. If leases are disabled, no lease is ever valid.
     """
@@ -104,7 +102,10 @@ class Lease:
         self._wait_until_s = 0.0
 
     def on_new_leader(self) -> None:
-        """Invalidate this node's lease, and start waiting for the previous leader's to expire."""
+        """Called on every node when a new leader is known.
+
+        Drops this node's own lease, and starts the wait for the previous leader's lease to expire.
+        """
         self._started.clear()
         self._noted_round = 0
         self._valid_until_s = 0.0
@@ -112,9 +113,9 @@ class Lease:
             self._wait_until_s = self._clock() + self._election_timeout_min_s
 
     def update(self, leadership: Leadership) -> None:
-        """Record when a new heartbeat round starts, and extend the lease for confirmed rounds.
+        """Extend the lease if a majority has answered another round of heartbeats.
 
-        Call this before the new round's messages are sent.
+        This also records when each round starts, so call it before a new round's messages are sent.
         """
         if not self.is_enabled or not leadership.term:
             self._valid_until_s = 0.0

@@ -59,9 +59,9 @@ APPLY_LAG_MAX: Final = 20_000
 FORWARDING_LAG_TICKS_MAX: Final = 30
 # A request's deadline grows with its size, assuming this rate for the trip to the leader and back.
 SLOW_BYTES_PER_S: Final = 1024 * 1024
-# A read waits until a majority has answered the heartbeat with the number ``read_round``. This
-# unreachable number parks a read that the leader can't start yet, for example just after its
-# election. ``tick`` restarts such reads.
+# A placeholder in ``read_round`` for a read that the leader can't start yet, for example just after
+# its election. No heartbeat round ever reaches this number, so the read waits until ``tick``
+# restarts it.
 _NOT_BEGUN: Final = sys.maxsize
 
 
@@ -109,7 +109,7 @@ class RequestTracker:
         self._wake = wake
         self._clock = clock
         self._is_closed = False
-        self._has_had_requests = False  # whether a request came since ``take_has_requests``
+        self._has_had_requests = False  # Set by each request, and cleared by ``take_has_requests``.
         self._leaderless_since_s: float | None = clock.now_s()  # None while a leader is known
         self.reads = PendingReads()
         rng = random.Random(boot_id)
@@ -118,12 +118,13 @@ class RequestTracker:
         self._chunked_writes = ChunkedWrites(
             core.config, rng, self._write_unchunked, self.deadline_s
         )
-        # A write is rejected as outdated if its permission check, or a similar check, is older than
-        # this log index. See ``RaftNode.reject_older_than``.
+        # Callers check writes against the state, for example for permissions. A write is rejected
+        # if the state had not reached this log index when it was checked. See
+        # ``RaftNode.reject_older_than``.
         self.min_admitted_index = 0
-        # The last log index that may hold a command which causes later writes to be refused, such
-        # as a permission change (``StateMachine.may_refuse_others``). Until this index is applied,
-        # asynchronous replication acknowledges no write before applying it.
+        # Asynchronous replication's early acknowledgements are suspended until this index is
+        # applied. An entry up to here, such as a permission change, could make later writes fail
+        # (``StateMachine.may_refuse_others``).
         self._refusing_index = 0
         # Applied writes that can't be acknowledged until the previous leader's lease has expired.
         self._held_for_lease: list[PendingRequest] = []
@@ -157,7 +158,7 @@ class RequestTracker:
 
     @property
     def has_requests(self) -> bool:
-        """Whether this node has pending requests, or had any since ``take_has_requests`` ran."""
+        """Whether a request is pending, or has come since the last ``take_has_requests`` call."""
         return self._has_had_requests or not self.is_empty
 
     def take_has_requests(self) -> bool:
@@ -167,7 +168,7 @@ class RequestTracker:
 
     @property
     def leaderless_s(self) -> float:
-        """For how many seconds this node has known no leader that serves; 0 if it knows one."""
+        """For how many seconds this node has been without a usable leader; 0 if it has one."""
         since_s = self._leaderless_since_s
         return 0.0 if since_s is None else self._clock.now_s() - since_s
 
@@ -186,9 +187,9 @@ class RequestTracker:
             self._leaderless_since_s = self._clock.now_s()
         self.leader_disk_space = DiskSpace.PLENTY
         self.commit_subscriber.resync()
-        # Asynchronous replication acknowledges a write before applying it, but only if the write
-        # can't be refused. An entry from an earlier leader, such as a permission change, could
-        # cause a refusal. So suspend those acknowledgements until the current log is applied.
+        # Earlier leaders may have logged an entry, such as a permission change, that makes new
+        # writes fail. So asynchronous replication must not acknowledge writes early until the
+        # present log is applied.
         self._refusing_index = self._core.log.last_index
         if has_stepped_down:
             # Writes that were not committed when this node stepped down have an unknown outcome.
@@ -203,16 +204,15 @@ class RequestTracker:
                 self.writes.add(pending)
             else:
                 self._finish_failed(with_error([pending], self._core.not_leader_error()))
-        # Restart the reads that have ``forward_to_leader`` under the new leader. Fail the other
-        # reads.
+        # Reads that may be forwarded start over with the new leader. The other reads fail.
         self.read_index_client.clear()
         self._restart_reads(self.reads.take())
 
     def on_new_leader_link(self) -> None:
         """Recover from messages that were lost when the connection to the leader broke.
 
-        Ask the leader which forwarded writes it has accepted, and send the subscription to commits
-        again.
+        Ask the leader which forwarded writes it has accepted, and resend our
+        ``CommitSubscription``.
         """
         self.forwarder.resync()
         self.commit_subscriber.resync()
@@ -231,8 +231,8 @@ class RequestTracker:
         leads = self._core.role is Role.LEADER
         begun = self._machine.parts.progress() if leads else {}
         if drops := self._chunked_writes.abort_markers_for_stalled(begun, ticks):
-            # A failure is harmless. The stalled writes will time out again, and a later tick will
-            # repeat this proposal.
+            # Propose to discard the chunks of stalled long writes. If that fails, the writes time
+            # out again, and a later tick retries.
             with suppress(RaftError):
                 self._core.propose(drops)
         text = "no majority has confirmed it in time"
@@ -373,11 +373,11 @@ class RequestTracker:
     def writable_leader(self) -> WritableLeader | None:
         """Return the leader that a write would go to now, or None if the write would have to wait.
 
-        The leader may be this node. This is for an application that sends requests to the leader
-        with ``peers.send`` instead of proposing them.
+        The leader may be this node. This is for an application that sends its own requests to the
+        leader with ``peers.send``.
 
-        Keep calling this while such a request is unanswered. Each call counts as activity, and an
-        idle node does not ping the leader, so it would be slow to notice a failure.
+        Call this repeatedly until such a request is answered. The calls keep this node pinging the
+        leader, so that a failure is noticed quickly.
 
         Raises NotLeaderError or NoLeaderError if a write would be refused.
         """
@@ -404,20 +404,19 @@ class RequestTracker:
     def _is_success_certain(self, commands: Sequence[bytes]) -> bool:
         """Whether the state machine is sure to accept ``commands`` when it applies them.
 
-        Asynchronous replication needs this to acknowledge a write before applying it. A refusal
-        could be caused by the current state, or by an unapplied entry such as a permission change.
+        Only then may a write be acknowledged early, before it is applied. The answer is False while
+        the log has an unapplied entry that could matter, such as a permission change.
         """
-        # Check the applied index first, and ask the state machine second. In the other order, an
-        # entry such as a permission change could be applied in between. The state machine would not
-        # have known of it yet, and the index would no longer show it as pending.
+        # Check the applied index first, and ask the state machine second. In the other order, both
+        # checks would miss a permission change that is applied between them.
         is_applied = self._applier.applied_index >= self._refusing_index
         return is_applied and not any(map(self._machine.may_refuse, commands))
 
     def _track_refusing_commands(self, commands: Sequence[bytes]) -> None:
-        """Check newly appended commands for one that may cause later writes to be refused.
+        """Suspend early acknowledgements if one of these new commands could make later writes fail.
 
-        A permission change is an example. Until such a command is applied, asynchronous replication
-        must not acknowledge any write before applying it.
+        A permission change is an example. Until it is applied, writes are acknowledged only once
+        their result is known, even with asynchronous replication.
         """
         if any(map(self._machine.may_refuse_others, commands)):
             self._refusing_index = self._core.log.last_index
@@ -484,9 +483,9 @@ class RequestTracker:
             return
         while self.writes.queued and self._propose_first():
             pass
-        # Accept no writes from followers while this leader is behind in applying. A follower
-        # answers its clients as soon as it has applied their writes itself. So nothing else would
-        # slow those clients down, and the leader would fall further and further behind.
+        # Backpressure: accept no writes from followers while this leader is behind in applying. A
+        # follower's clients wait only for the follower to apply their writes. Without this check,
+        # they could keep writing faster than the leader can apply.
         while self.proposals and not self._core.log.is_applying_behind:
             proposal = self.proposals.popleft()
             if reply := self._proposal_receiver.receive(
@@ -509,7 +508,7 @@ class RequestTracker:
     def _append_forwarded(self, proposal: Proposal, mark: bytes, commands: Sequence[bytes]) -> None:
         """Append the commands that a follower has forwarded. Raises RaftError if it can't now.
 
-        ``mark`` is logged just before the commands, so that the follower can recognize them.
+        ``mark`` is a label that is logged before the commands, so that the follower can find them.
         """
         self._check_writable(commands)
         if self._core.membership.get(proposal.sender) is None:
@@ -556,7 +555,9 @@ class RequestTracker:
     def read(self, reader: PendingRequest, *, asked_by: MemberId | None = None) -> None:
         """Start a linearizable read on this leader, for a client or the follower ``asked_by``.
 
-        If the read has ``needs_timestamp``, an entry with the current time is appended first.
+        With ``reader.needs_timestamp``, the current time is logged first. Data that the read finds
+        expired then stays expired under any later leader.
+
         Raises NotLeaderError or NoLeaderError, and with ``needs_timestamp`` also BusyError or
         NoSpaceError.
         """
@@ -567,7 +568,7 @@ class RequestTracker:
         if reader.needs_timestamp:
             reader.last_index = self._propose_timestamp()
         # With asynchronous replication, a write may be acknowledged before it is committed. A read
-        # must still see it, so it waits for the whole log.
+        # must see such a write, so the read waits until the whole log is applied.
         least = core.log.last_index if self._config.async_replication else core.read_index()
         reader.last_index = max(reader.last_index, least)
         if asked_by is not None:
@@ -575,9 +576,8 @@ class RequestTracker:
         # Confirm the leadership with a round of heartbeats. Two cases need no heartbeats:
         #
         # - The lease is valid.
-        # - This leader and the asking follower together are a majority. Both are still in this
-        #   term, so no newer leader was elected before the follower asked. See rule 2 in
-        #   raft/requests/follower_reads.py.
+        # - The read comes from a follower, and that follower and this leader are a majority. Its
+        #   request then serves as the confirmation. See rule 2 in raft/requests/follower_reads.py.
         needs_round = not self._lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))
         )

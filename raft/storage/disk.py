@@ -117,8 +117,8 @@ def disk_ops_for(directory: Path) -> DiskOps:
     if not hasattr(os, "RWF_DSYNC"):  # missing from the Python builds of conda-forge and uv
         return DiskOps(pwrite_durably=load_durable_pwrite())
 
-    # Linux can write and sync in one call. After each system call a thread has to queue for
-    # Python's interpreter lock, and under load that takes longer than the disk.
+    # Write and sync in one system call instead of two. After each call the thread has to retake the
+    # GIL, which under load takes longer than the disk write.
     def pwrite_durably(fd: int, data: bytes, offset: int) -> int:
         return os.pwritev(fd, [data], offset, os.RWF_DSYNC)
 

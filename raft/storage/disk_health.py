@@ -31,7 +31,8 @@ DISK_WARNING_SHARE: Final = 1 / 2
 DISK_RESERVE_SHARE: Final = 1 / 4
 DISK_FLOOR_SHARE: Final = 1 / 32
 # A disk that was almost full counts as recovered only when its free space is this many times the
-# threshold. Otherwise two nodes near the threshold would pass the leadership back and forth.
+# threshold. A leader with an almost full disk gives up its leadership. Without this margin, two
+# nodes near the threshold would pass it back and forth.
 RECOVERY_FACTOR: Final = 1.25
 # A disk counts as slow when SLOW_WRITES_MIN small writes in a row have each taken SLOW_WRITE_S or
 # longer. It stops counting as slow after one fast write, or SLOW_FOR_S after the last slow one.
@@ -134,8 +135,8 @@ class DiskHealth:
         before = self._severity
         total_bytes = self._disk.bytes_total()
         self._warning_bytes = warning_bytes(total_bytes)
-        # Ask the state machine before measuring the disk, because it may free some space during the
-        # call.
+        # Call the state machine's ``bytes_free`` first. That call may release disk space, which the
+        # log's measurement should include.
         state_free_bytes = self._machine.bytes_free()
         log_free_bytes = self._disk.bytes_free()
         self._free_bytes = free_bytes = min(log_free_bytes, state_free_bytes)
@@ -154,10 +155,7 @@ class DiskHealth:
 
     @property
     def _severity(self) -> tuple[DiskSpace, bool]:
-        """The disk space level, and whether free space is below the warning threshold.
-
-        A change of either is logged.
-        """
+        """The values whose change is logged: ``disk_space``, and whether a warning is due."""
         return self.disk_space, self._free_bytes < self._warning_bytes
 
     # ---- The thread that writes to the log, without the lock -----------------------------------

@@ -24,10 +24,9 @@ from typing import Any, BinaryIO, Final
 from raft.util.libc import IS_LINUX, write_back
 
 WRITE_STEP_BYTES: Final = 256 << 10
-# ``written_back_in_steps`` makes repeated passes over a file that is being written, and flushes it
-# to disk piece by piece. These are the size of a piece and the pause between passes. Pieces are
-# larger than WRITE_STEP_BYTES to save calls: most are already flushed, and each call has to take
-# the GIL.
+# ``written_back_in_steps`` repeatedly flushes a growing file, from its start, in pieces of
+# PASS_STEP_BYTES. It sleeps for PASS_PAUSE_S between passes. The pieces are large because most of
+# the file is already flushed, and each piece costs a system call and a wait for the GIL.
 PASS_STEP_BYTES: Final = 1 << 20
 PASS_PAUSE_S: Final = 0.1
 FREE_STEP_BYTES: Final = 8 << 20
@@ -93,10 +92,10 @@ def written_back_in_steps(path: Path) -> Iterator[None]:
 
 @contextmanager
 def freed_in_steps(path: Path) -> Iterator[None]:
-    """Free the disk space of ``path`` in steps, if the ``with`` block deletes or replaces it.
+    """Wrap the deletion or replacement of ``path``, to free its disk space gradually.
 
-    The old file is freed by truncating it. A power failure could undo the deletion but not the
-    truncation, leaving a partial file. To prevent that, sync the directory inside the block.
+    After the ``with`` block, the old file is truncated bit by bit. Sync the directory inside the
+    block. Otherwise a power failure could bring the file back, partly truncated.
     """
     fd = None
     with suppress(OSError):

@@ -5,12 +5,12 @@ the directory under another name. Any process may read all of them, while the me
 writing.
 
 Rule 1: an archived segment's file name gives the range of its valid entries. Any other entries in
-the file were later overwritten, and must never be used. That holds even if the archive lacks the
-entries that replaced them, which can happen after ``ReplicationLog.reset``.
+the file were later overwritten. Never use them, not even to fill a gap that
+``ReplicationLog.reset`` has left in the archive.
 
 Rule 2: members may differ at the end of their logs, where entries are not committed. Of two entries
-with the same index, the one with the higher term counts (paper 5.4.3). So the log that would win an
-election is read first. The others only fill its gaps, with entries that are known to be committed.
+with the same index, the one with the higher term is used (paper 5.4.3). So the most up-to-date log
+is read first. Where that log has a gap, committed entries from the other members' logs fill it.
 """
 
 from __future__ import annotations
@@ -66,7 +66,10 @@ def archived_ranges(directory: Path) -> list[SegmentRange]:
 
 
 def first_contiguous_index(directory: Path) -> int:
-    """The index from which this member has the log without gaps. Raises OSError."""
+    """Return the index at which this member's log begins, including its archived segments.
+
+    Archived segments that lie before a gap don't count. Raises OSError.
+    """
     first = min(_first_index(path) for path in directory.glob("log-*.seg"))
     for segment_range in reversed(archived_ranges(directory)):
         if segment_range.end < first:
@@ -102,8 +105,8 @@ def scan_member_log(directory: Path) -> MemberLog | None:
             ranges.append(SegmentRange(first, end, path))
         if _header_of(path).is_reset:
             break
-        # Earlier segments are valid only below this segment's first index, because it replaces any
-        # entries that they hold from there on.
+        # This segment overwrites all entries from ``first`` on. So older segments are valid only
+        # below that index.
         end = min(end, first)
     return MemberLog(last, sorted([*kept, *ranges]))
 
@@ -140,8 +143,8 @@ def _range_at(logs: Sequence[MemberLog], index: int) -> SegmentRange | None:
         if at and index < (end := min(log.ranges[at - 1].end, end_max)):
             return SegmentRange(index, end, log.ranges[at - 1].path)
         if at < len(log.ranges):
-            # This log has a gap at ``index``. The remaining, less up-to-date logs may fill the gap,
-            # but must not be used beyond its end.
+            # This log has a gap at ``index``. Less up-to-date logs may fill the gap, but only up to
+            # where this log resumes.
             end_max = min(end_max, log.ranges[at].first)
     return None
 

@@ -83,9 +83,11 @@ from raft.storage.wal_format import (
 from raft.storage.wal_recovery import Segment, WalRecovery, torn_tail_path
 
 # A segment is extended with zeros, up to a multiple of this size. Overwriting zeros leaves the
-# file's length unchanged, so a sync need not write the file system's journal, which would cost more
-# than the data. etcd preallocates too (wal/wal.go). No zeros are added after a record of a quarter
-# of this size or more, because writing such large records twice would cost more than the journal.
+# file's length unchanged, so a sync can skip the file system's costly journal write. etcd
+# preallocates too (wal/wal.go).
+#
+# Large records, of a quarter of this size or more, get no preallocation. For them, writing the
+# zeros would cost more than it saves.
 _PREALLOCATE_BYTES = 256 << 10
 # A longer append is split into several records, because a reader has to read a whole record even if
 # it wants only one entry.
@@ -183,8 +185,8 @@ class ReplicationLog:
         fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # Write our pid into the lock file. If the file ends with a blank line, keep that: the
-            # application uses the blank line to store a flag.
+            # Write our pid into the lock file. Keep a trailing blank line if there is one, because
+            # the server uses it as a marker (``kvstore/daemon/last_flags.py``).
             end = "\n\n" if os.pread(fd, 32, 0).endswith(b"\n\n") else "\n"
             os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}{end}".encode(), 0))
         except BlockingIOError as error:
@@ -290,10 +292,9 @@ class ReplicationLog:
         offset = next_record_offset(last.records_end)
         size_bytes = offset + len(record)
         is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
-        # Start a new segment if the last one is full. Also start one if these entries begin below
-        # the last segment's first index, because a segment can't hold such entries. Check that even
-        # if the last segment is empty: it may have been created for a failed append with a higher
-        # index.
+        # Start a new segment if the last one is full. Also start one if these entries overwrite the
+        # log from before the last segment's first index. That applies even to an empty segment,
+        # which a failed append may have left behind.
         if first < last.first_index or is_full:
             last = self._create_segment(first, self.term_at(first - 1))
             offset = next_record_offset(last.records_end)

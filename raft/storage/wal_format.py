@@ -125,8 +125,9 @@ class TornRecordError(Exception):
 
 # ---- The format --------------------------------------------------------------------------------
 
-# Magic, format version, sequence, is reset (0 or 1), first index, base term; the hard state's
-# term and voted_for (empty: nobody); CRC32. All of it fits into one sector.
+# A segment's header, which fits into one sector: the magic bytes, the format version, the fields of
+# ``SegmentHeader`` in their order, and a CRC32. The hard state is stored as the term and voted_for,
+# which is empty for no vote.
 _SEGMENT_HEADER = struct.Struct(">4sIIIQQQ64pI")
 SEGMENT_HEADER_BYTES = _SEGMENT_HEADER.size
 _VOTED_FOR_BYTES_MAX = 63  # the "64p" field uses one byte for the length
@@ -159,9 +160,8 @@ class SegmentHeader(NamedTuple):
 
     sequence: int  # the segment's number, which grows by 1 with each new file
     is_reset: bool  # True if all earlier segments are obsolete: see ReplicationLog.reset
-    # The index of the first entry that was written to the segment. The segment holds no lower
-    # index. The next segment's first index may be lower than this, if a new leader has overwritten
-    # entries that far back.
+    # The index of the segment's first entry, and its lowest. It need not grow from one segment to
+    # the next, because a new leader can overwrite older entries.
     first_index: int
     base_term: int  # the term of the entry before first_index
     hard_state: HardState
@@ -294,8 +294,8 @@ def scan_records(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, in
                 raise _classify_bad_payload(path, offset + at, payload, data_end)
             yield offset + at, end - at, kind, payload
             at = next_record_offset(offset + end) - offset
-        # The buffer holds no complete record. Either the file ends within the record, or a larger
-        # read is needed.
+        # Not even one whole record fit into the buffer. If the buffer reaches the end of the file,
+        # the record is torn. Otherwise read again with a larger buffer.
         if at == 0:
             if offset + len(buffer) >= size_bytes:
                 raise TornRecordError(offset, "the file ends within a record")
@@ -341,8 +341,8 @@ def _classify_bad_payload(path: Path, offset: int, payload: bytes, data_end: int
     """Return the error for a payload with a wrong checksum: torn or corrupt.
 
     The record is torn only if it is the last one and one of its sectors is all zeros. etcd has the
-    same rule (wal/decoder.go, isTornEntry). The header is intact, so the sector in which it ends
-    was written, and only later sectors are checked.
+    same rule (wal/decoder.go, isTornEntry). The sector that the payload shares with the header is
+    not checked, because the valid header proves that it was written.
     """
     start = offset + RECORD_HEADER_BYTES
     if start + len(payload) >= data_end:

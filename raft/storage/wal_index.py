@@ -23,8 +23,8 @@ class ContiguousRecords(NamedTuple):
 
     sequence: int  # the segment's sequence number
     offsets: array[int]
-    # For each record: the exclusive upper bound on the log indexes to read from it. Entries from
-    # that bound on were overwritten later, or are outside the requested range.
+    # For each record: read only its entries whose index is below this bound. The others were
+    # overwritten later, or were not requested.
     bounds: array[int]
     end: int  # offset at which the last record ends
 
@@ -33,8 +33,10 @@ class WalIndex:
     """Maps log indexes to the file positions of their records, and to their terms.
 
     Four parallel arrays hold one row of 24 bytes for each record. Invariant: the rows are sorted
-    both by first index and by file position. A record is valid up to the first index of the next
-    row. Any later entries in it have been replaced.
+    both by first index and by file position.
+
+    A later record overrides an earlier one. If one record holds entries 5 to 9 and the next begins
+    at 8, only 5 to 7 of the first are valid.
     """
 
     def __init__(self) -> None:
@@ -84,10 +86,10 @@ class WalIndex:
         offset: int,
         size_bytes: int,
     ) -> None:
-        """Register a record (one append), written at ``offset`` in the segment ``sequence``.
+        """Add a newly written record to the index.
 
-        If the new entries overwrite earlier ones, the earlier ones and all after them are
-        forgotten.
+        The record lies at ``offset`` in the segment file numbered ``sequence``. Its entries replace
+        any indexed entries from ``entries[0].index`` on.
         """
         self.hard_state = hard_state
         if not entries:

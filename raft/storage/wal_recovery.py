@@ -77,8 +77,9 @@ class WalRecovery:
         self.index = WalIndex()
         self.segments: dict[int, Segment] = {}  # by sequence, in their order
         self.last_sequence = 0
-        self.memberships: list[tuple[int, Membership]] = []  # by index
-        # Segments that are obsolete because the log was reset.
+        self.memberships: list[tuple[int, Membership]] = []  # (log index, membership), in log order
+        # Segments from before the log was last emptied (``ReplicationLog.reset``), as for a
+        # snapshot.
         self.obsolete: list[Path] = []
 
         for path in directory.glob("ahead-*.tmp"):  # versions up to 0.5.0 may leave such files
@@ -89,10 +90,9 @@ class WalRecovery:
             self._replay(is_last=header is headers[-1])
         last = self.segments.get(self.last_sequence)
         if last is not None and len(headers) > 1 and last.records_end == SEGMENT_HEADER_BYTES:
-            # The last segment is empty, so the node crashed right after creating it. It may have
-            # been meant for entries that overwrite older ones. Those entries were never written, so
-            # its first index would not fit the next append. Delete it; a new segment is created
-            # when one is needed.
+            # The last segment is empty, so the node crashed right after creating it. The next
+            # append may not begin at the first index in its header. So delete the segment; a new
+            # one is created when needed.
             disk.unlink(self.segments.pop(self.last_sequence).path)
             self.last_sequence -= 1
 
@@ -104,9 +104,9 @@ class WalRecovery:
         paths = sorted(self._directory.glob("log-*.seg"))
         if self._identity is not None and not paths:
             raise CorruptLogError(self._directory, 0, "the log of this member is missing")
-        # An incomplete last segment means a crash during its creation, so remove it. The exception
-        # is the log's only segment, if identity.json exists. That file is written after the first
-        # segment is durable, so an incomplete segment is then corruption.
+        # An incomplete last segment means a crash during its creation, so remove it. But never
+        # remove the only segment if identity.json exists. That file proves that the segment was
+        # once complete, so the damage is corruption.
         if (len(paths) > 1 or (paths and self._identity is None)) and is_incomplete_segment(
             paths[-1]
         ):
@@ -132,9 +132,9 @@ class WalRecovery:
         """Move on to this segment, after checking that it continues the earlier ones."""
         _sequence, _is_reset, first, base_term, hard_state = header
         path = self.segments[header.sequence].path
-        # The log begins at this segment's first entry in two cases: this is the oldest segment, or
-        # it starts below all entries found so far and so overwrites them. In both cases, the
-        # entries before ``first`` have been compacted.
+        # Start the index afresh at ``first`` if this is the oldest segment. Do the same if this
+        # segment overwrites every entry read so far. In both cases, the entries before ``first``
+        # have been compacted.
         if self.last_sequence == 0 or first < self.index.first:
             self.index.reset(first, base_term)
         if self.last_sequence == 0:

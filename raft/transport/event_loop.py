@@ -56,15 +56,14 @@ class Step:
     def __init__(self, loop: EventLoop, run: Callable[[], None]) -> None:
         self._loop, self.run = loop, run
         self.is_due = False
-        # A timer that calls ``schedule``. It is initially off. The creator of this ``Step`` sets it
-        # to run the task at a later time.
+        # To run the task at a later time, the owner sets this timer. It starts out disabled.
         self.timer = loop.call_at(math.inf, self.schedule)
 
     def schedule(self) -> None:
         """Have the event loop run this task soon. Any thread may call this.
 
-        Each iteration runs the scheduled tasks once, in a fixed order. If this task's turn is over,
-        it runs in the next iteration.
+        Each iteration runs the scheduled tasks once, in a fixed order. If the current iteration is
+        already past this task, the next iteration runs it.
         """
         if not self.is_due:
             self.is_due = True
@@ -75,7 +74,7 @@ class EventLoop:
     """An epoll event loop. ``start`` it, then ``register`` sockets from any thread."""
 
     def __init__(self, on_fatal: Callable[[BaseException], None], clock: Clock) -> None:
-        """``on_fatal`` gets any exception from a callback, just before it kills the thread."""
+        """If a callback raises, ``on_fatal`` is called with the exception, and the thread dies."""
         self.clock = clock
         # Called in each iteration, after the callbacks of sockets and timers. It returns the most
         # seconds that the loop may then sleep, or None to sleep until the next event.
@@ -113,9 +112,9 @@ class EventLoop:
         self._thread.start()
 
     def wake(self) -> None:
-        """Request an iteration. Makes a system call only if the loop is sleeping.
+        """Make the loop run another iteration. Costs a system call only if the loop is sleeping.
 
-        On the loop's own thread this does nothing: the current iteration does the work.
+        On the loop's own thread this does nothing, because an iteration is already running.
         """
         if threading.get_ident() == self._ident:
             return
@@ -204,8 +203,8 @@ class EventLoop:
             ):
                 return
             blocked, self._ident = self._thread, None
-            # Have the new thread run an iteration at once, because the blocked thread will not
-            # finish the current one.
+            # The current iteration will never be finished, so the replacement thread must begin one
+            # at once.
             self._is_due = True
             # Assign ``_thread`` before starting it. A thread leaves the loop as soon as it sees
             # that it is not ``_thread``, and the new one must not do so.
@@ -281,10 +280,9 @@ class EventLoop:
             began_s = self.end_step(timer.callback, began_s)
 
     def run_steps(self) -> None:
-        """Run each recurring task in ``steps`` that is scheduled. Call this within an iteration.
+        """Run the tasks in ``steps`` that have been scheduled. Call this within an iteration.
 
-        This also clears any pending wakeup. The rest of this iteration does the work for which
-        ``wake`` was called, so no extra iteration is needed.
+        Earlier calls of ``wake`` count as served by this, and cause no extra iteration.
         """
         self._is_due = False
         for step in filter(_is_due, self.steps):
@@ -302,10 +300,10 @@ class EventLoop:
             return since_s
 
     def exit_blocking(self, since_s: float) -> bool:
-        """Mark the end of work that may block the loop.
+        """End the section begun by ``enter_blocking``. True if this thread still runs the loop.
 
-        If the work took too long, another thread now runs the loop, and the result is False. The
-        calling thread must then return at once, without doing the rest of its iteration.
+        If the section took too long, a new thread has taken over the loop. The caller must then
+        return at once, without finishing its iteration.
         """
         with self._blocking_lock:
             if self._blocking_since_s != since_s:
@@ -314,10 +312,9 @@ class EventLoop:
             return True
 
     def end_step(self, step: str | Callable[[], object], began_s: float) -> float:
-        """Log a piece of the loop's work if it was slow, and return the current time.
+        """Log a line if the work that began at ``began_s`` was slow. Return the current time.
 
-        The work began at ``began_s``. ``step`` identifies it in the log line, and is a name or a
-        callback.
+        ``step`` names the work in that line. It is a string, or the callback that ran.
         """
         now_s = self.clock.now_s()
         if now_s - began_s > SLOW_STEP_S:

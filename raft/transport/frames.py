@@ -3,8 +3,9 @@
     length 4 | version 1 | type 1 | cluster id 8 | sender 8 | receiver 8 | body | CRC32 4
 
 Each node connects to each other node, and a connection carries messages one way. First both sides
-send a HELLO with their boot id, read mode, level and protocol, so that no node is sent a frame that
-it can't decode. Entries have the same format in a message as on disk.
+send a HELLO. It holds the sender's boot id, whether it uses lease reads, and its application and
+protocol versions. The versions ensure that no node is sent a frame that it can't decode. Entries
+have the same format in a message as on disk.
 
 Rule 1: every frame has a length, a format version, a checksum, and the ids of the cluster, the
 sender and the receiver. So a damaged message is detected, and so is a message for another cluster

@@ -373,18 +373,17 @@ class PeerLink:
     def _is_from_successor(self, answer: Refused) -> bool:
         """Whether we were refused because the peer has rejoined with a new member id.
 
-        That is routine after a node loses its data: it keeps its name and address, but gets a new
-        id. Until its log shows that the old id was removed, the node even connects to itself,
-        looking for the old member.
+        That is routine: a node that loses its data keeps its name and address, but gets a new id.
+        The peer may even be this very node, if our log still lists our old id as a member.
         """
         other = _OTHER_MEMBER.match(answer.reason)
         return other is not None and other["name"] == self.peer.node_id
 
     def _explain_refusal(self, answer: Refused) -> str:
-        """Return the peer's reason for refusing us, or a clearer one if another node answered.
+        """Return the text to show for a refused connection.
 
-        A node that answers at the peer's address can't know the name of the node that we meant to
-        reach.
+        That is normally the peer's own reason. But if the wrong node answered at the address, build
+        a text that names both nodes. Only this side knows the name of the intended node.
         """
         peer = self.peer
         other = _OTHER_MEMBER.match(answer.reason)
@@ -422,8 +421,9 @@ class PeerLink:
     def _detect_peer_death(self, boot_id: str) -> None:
         """After a reconnect attempt, report the peer as dead if its former process is gone.
 
-        ``boot_id`` is the random id of the process that answered, or "" if the connection was
-        refused. The former process is gone if that differs from the id that we knew.
+        ``boot_id`` identifies the process that answered. A new id means that the peer has
+        restarted, and "" means that its port refused the connection. Both prove that the former
+        process is gone.
 
         Don't call this after a timeout, which proves nothing: a dying process may accept one more
         connection and then say nothing.
@@ -534,7 +534,7 @@ def _disconnect_reason(sock: socket.socket) -> str:
 
 
 class PeerLinks(dict[MemberId, PeerLink]):
-    """The outbound links by member id, and what is known about whether the peers' processes run.
+    """The outbound links by member id. Also tracks which peers are connected or known to be dead.
 
     It has no lock of its own, so the caller must hold the node's lock. Methods that would start,
     stop or redial a link return a function that does so. Call that function after releasing the
@@ -556,9 +556,9 @@ class PeerLinks(dict[MemberId, PeerLink]):
     def is_alive(self, member_id: MemberId, *, except_boot_id: str) -> bool:
         """Whether there is a live connection to or from this peer.
 
-        A connection from the process with the id ``except_boot_id`` is ignored. A peer in ``dead``
-        is never alive, even with an open connection: after a power loss, a connection can look open
-        for a long time.
+        Returns False if the peer is connected with the boot id ``except_boot_id``, which lets the
+        caller rule out one process. Also returns False if the peer is known to have died, because a
+        connection can look open long after a power loss.
         """
         if member_id in self.dead:
             return False
@@ -572,7 +572,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
         return self.versions.get(member_id, FIRST_VERSION)
 
     def seems_dead(self, member_id: MemberId) -> bool:
-        """Whether a reconnect has found the peer's process gone, and it has not connected to us."""
+        """Whether the peer's process is known to have died, and no new one has connected to us."""
         return member_id in self.dead and member_id not in self.connected
 
     def is_process_running(self, member_id: MemberId, boot_id: str) -> bool | None:
@@ -585,7 +585,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
         return None if connected is None else connected == boot_id
 
     def ensure_link(self, peer: Member) -> Callable[[], None]:
-        """Create or update the link to ``peer``. Return a function that makes the link dial."""
+        """Create or update the link to ``peer``. Call the returned function to start connecting."""
         link = self.get(peer.member_id)
         if link is None:
             link = self[peer.member_id] = self._make(peer)
@@ -624,8 +624,8 @@ class PeerLinks(dict[MemberId, PeerLink]):
         lock.
         """
         if len(self) < len(membership.members):
-            # Shortcut for the usual case, with one link for each other member and so none to
-            # remove.
+            # Shortcut: normally there is exactly one link for each other member, and no extra link
+            # to remove.
             return []
         others = [i for i in self if i not in needed and membership.get(i) is None]
         return [self.pop(member_id).stop for member_id in others]

@@ -171,9 +171,8 @@ class PeerListener:
     ) -> None:
         """Start answering probes and admin requests. Raft traffic is not handled until ``start``.
 
-        To add a new node, a cluster first probes it, and then the leader connects to it. When that
-        happens, ``on_invited`` is called with the leader's cluster id. The callback is allowed to
-        call ``start``.
+        ``on_invited(cluster_id)`` is called when a leader connects in order to add this node to its
+        cluster. The callback may itself call ``start``.
         """
         self._me = me
         self._on_invited = on_invited
@@ -291,13 +290,11 @@ class PeerListener:
                 raise FrameError("a refusal instead of a Hello")
             if hello.cluster_id == NO_CLUSTER:
                 answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
-                # Two kinds of callers name no cluster. An admin request sets ``hello.to`` to
-                # NO_CLUSTER as well. A probe, which only asks who listens at an address, sets it to
-                # a member id.
+                # A Hello without a cluster id is either an admin request or a probe, which only
+                # asks who listens here. An admin request has ``hello.to == NO_CLUSTER``.
                 #
-                # The check keeps a probe from being used as an admin request. Nodes probe untrusted
-                # addresses, and an attacker there could relay the probe's authenticated handshake
-                # to this port.
+                # Never serve a probe as an admin request, even if it is authenticated. Nodes probe
+                # untrusted addresses, and an attacker there could relay the handshake to this port.
                 if (
                     self.auth.server_handshake(sock, hello, answer, timeout_s)
                     and hello.to == NO_CLUSTER
@@ -367,9 +364,9 @@ class PeerListener:
         if hello.cluster_id != me.cluster_id:
             return f"{mine}, not of cluster {hello.cluster_id}; check the addresses of both"
         if hello.to != me.member_id:
-            # The caller expected a different member here. We know only that member's id, not its
-            # name. The caller knows the name, and rewrites this text: see
-            # ``PeerLink._explain_refusal``.
+            # The connecting node expected a different member at this address. We don't know that
+            # member's name, so ``PeerLink._explain_refusal`` on the other side parses this text and
+            # adds the name.
             return (
                 f"{mine}, not member {hello.to}. If that member is another node, check DNS and its "
                 f"address. If it was {me.node_id} with an earlier data directory, the new member replaces it"
@@ -472,7 +469,8 @@ class PeerListener:
                 inbound.sock.close()
                 hello = inbound.hello
                 if hello is None or self._by_sender.get(hello.sender) is not inbound:
-                    # The handler was never told of this connection, or a newer one has replaced it.
+                    # There is no disconnect to report: the handshake never finished, or the peer
+                    # already has a newer connection.
                     return
                 del self._by_sender[hello.sender]
                 if self._closing or self._handler is None:

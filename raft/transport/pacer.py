@@ -18,13 +18,13 @@ from typing import Final
 from raft.transport.event_loop import EventLoop, Step
 
 TOKENS_MAX: Final = 64
-# How many queued calls the pacer runs each second. A call typically wakes a thread. At this rate
-# the woken threads hold the GIL about half of the time, which leaves the other half to the event
-# loop. The rate is based on elapsed time, so long loop iterations do not lower it.
+# The rate at which ``Pacer`` runs the callbacks in its queue. A callback typically wakes a thread.
+# At this rate those threads hold the GIL about half of the time, which leaves the other half to the
+# event loop. Tokens accrue by elapsed time, so long loop iterations do not lower the rate.
 TOKENS_PER_S: Final = 4000
 ITERATION_TOKENS_MIN: Final = 4
-# The pause after each group of queued calls. It lets the threads that those calls have woken take
-# the GIL.
+# ``Pacer`` runs its queued callbacks in batches, with this pause in between. The pause lets the
+# threads that they have woken take the GIL.
 PAUSE_S: Final = 0.001
 
 
@@ -39,8 +39,8 @@ class Pacer:
         self._iteration_tokens_min = iteration_tokens_min
         self._refilled_s = loop.clock.now_s()  # owner: raft-loop
         self._lock = threading.Lock()  # guards the fields below
-        # How many more calls may run immediately, without being queued. It is 0 while the queue is
-        # not empty, so that a new call can't overtake a queued one.
+        # The token bucket: each token lets one callback run at once instead of being queued. It is
+        # 0 while the queue is not empty, so that a new callback can't overtake a queued one.
         self._tokens = TOKENS_MAX
         self._queued: deque[Callable[[], None]] = deque()
         self._is_closed = False

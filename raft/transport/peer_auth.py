@@ -118,8 +118,9 @@ class PeerAuth:
                     return replace(answer, is_authenticated=secret == known[0])
         if require_auth or self.is_required():
             raise PeerAuthError(f"{answer.node_id or 'it'} has another cluster secret{self.hint}")
-        # The peer has not proved that it knows any of our secrets, but authentication is optional.
-        # If the peer is waiting for our proof, send an empty proof to finish the handshake.
+        # The peer is not authenticated, but that is allowed here. If both sides began the
+        # challenge, the peer expects one more message from us. Send it with an empty proof, to
+        # finish the handshake.
         if known and answer.nonce:
             sock.sendall(encode_handshake(replace(hello, proof="")))
         return answer

@@ -16,7 +16,7 @@ class Timer:
 
     def __init__(self, timers: Timers, callback: Callable[[], object]) -> None:
         self._timers, self.callback = timers, callback
-        self.when_s = math.inf  # infinite unless it is pending
+        self.when_s = math.inf  # when the timer fires; infinite while it is not set
 
     def reschedule(self, when_s: float) -> None:
         """Set the time at which the callback runs next; infinity means never.

@@ -8,9 +8,9 @@ Rule 1: a reader must be given everything that can be decrypted, because epoll d
 that are buffered here.
 
 Rule 2: ``send`` returns how many bytes were sent, like a plain socket. But encryption can't be
-undone. Suppose ``send`` has encrypted 100 bytes, and the socket accepts only part of the result.
-``send`` then keeps the rest and returns 99, so that the caller calls again with the last byte. That
-second call sends the kept data, and discards the byte, which is already encrypted.
+undone. Suppose ``send`` has encrypted 100 bytes, and the socket takes only part of the ciphertext.
+``send`` buffers the remaining ciphertext, and needs another call to flush it. To get that call, it
+returns 99. The caller then sends the 100th byte again; ``send`` ignores that byte and flushes.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ class TlsSocket(socket.socket):
         self._lock = threading.Lock()  # guards ``_engine``, the ``ssl.SSLObject``
         self._sending = threading.Lock()  # held during a whole send, including network I/O
         self._rest = b""  # encrypted, and yet to be sent
-        # True if the last ``send`` could not pass all encrypted bytes to the socket. It then
-        # reported one byte less than it had encrypted, to make the caller call again with that
-        # byte. The next ``send`` must skip the byte, because it is already encrypted.
+        # True if the next ``send`` must skip its first byte, because that byte is already
+        # encrypted. When encrypted data is left unsent, ``send`` reports one byte too few, so that
+        # the caller calls again. See rule 2 in the module's docstring.
         self._is_byte_owed = False
 
     def handshake(self, timeout_s: float) -> None:
@@ -110,8 +110,8 @@ class TlsSocket(socket.socket):
         self._flush(flags)
         if not is_complete:
             return False
-        # A resumed session skips the certificate check and gets a new ticket, so it could be
-        # resumed forever. Check the expiry here.
+        # Resuming a TLS session skips the certificate check, and a session can be resumed forever.
+        # So check here that the peer's certificate has not expired.
         shown = self._engine.getpeercert() if self._engine.session_reused else None
         if shown and _expiry_s(shown) < time.time():
             raise ssl.SSLCertVerificationError("the certificate of a resumed session has expired")
@@ -305,8 +305,8 @@ class Certificates:
     def loaded_server_context(self, mode: ssl.VerifyMode) -> ssl.SSLContext:
         """Like ``server_context``, but without checking the certificate files for changes.
 
-        Renewed certificates are still picked up, because each call of ``alarm`` reloads changed
-        files.
+        Renewed certificates still take effect, because the periodic expiry check (``alarm``)
+        reloads the files.
         """
         return self._contexts[ssl.PROTOCOL_TLS_SERVER, mode, True]
 
@@ -352,11 +352,8 @@ class Certificates:
     def _ca_expiry_warnings(self, issuer: object, now_s: float) -> Iterator[str]:
         """Yield a warning for each CA certificate that expires soon.
 
-        ``issuer`` names the CA that signed this node's certificate. This node depends on that CA's
-        whole chain, so those warnings continue after the expiry.
-
-        Other CAs in the file may have signed client certificates, or may be unused. Their warnings
-        stop once they have expired.
+        ``issuer`` names the CA that signed this node's certificate. An already expired CA is
+        reported only if it is in that CA's chain. Any other expired CA may simply be unused.
         """
         # The newest certificate of each CA, by subject. During a renewal the file may hold two.
         latest = {each["subject"]: each for each in sorted(self._authorities, key=_expiry_s)}
@@ -484,7 +481,10 @@ def _missing_pem_block(path: Path, label: str) -> str:
 
 
 def _describe_ssl_error(error: OSError) -> str:
-    """Describe OpenSSL's error for files that have the right PEM blocks."""
+    """Put into plain words why OpenSSL could not load a certificate or key file.
+
+    This assumes that the file has a PEM block of the right type; see ``_missing_pem_block``.
+    """
     reason = getattr(error, "reason", None) or ""
     if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
         return "the key belongs to another certificate"

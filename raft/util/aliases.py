@@ -1,4 +1,4 @@
-"""Keeps released names working after a rename: import paths, members and keyword arguments.
+"""Backward compatibility: keeps the old names of renamed modules, attributes and arguments working.
 
 The tables for this package are below. A module with an old name is created when it is first
 imported, and forwards attribute lookups to the module that replaced it.
@@ -111,15 +111,15 @@ NODE_KEYWORDS: Final = {
 NODE_INIT_KEYWORDS: Final = {"on_notice": "on_app_message", "upkeep": "cron"}
 # The old keyword arguments of Replica.
 REPLICA_KEYWORDS: Final = {"look": "query"}
-# The old fields of PendingRequest, which RaftNode returns.
+# Old field name -> new name, for PendingRequest. That class is public, because RaftNode returns it.
 REQUEST_FIELDS: Final = {
     **NODE_KEYWORDS,
     "last": "last_index",
     "next": "next_index",
     "ticket": "read_round",
 }
-# Old name -> new name, for PeerListener and PeerAuth. They are covered because an application needs
-# both classes to construct a RaftNode.
+# Old name -> new name, for PeerListener and PeerAuth. Both classes are public, because an
+# application needs them to construct a RaftNode.
 LISTENER_MEMBERS: Final = {"introduce": "start_accepting"}
 LISTENER_FIELDS: Final = {"on_question": "on_admin_request", "trust": "auth"}
 LISTENER_KEYWORDS: Final = {"program": "own_version", "trust": "auth"}
@@ -131,7 +131,8 @@ AUTH_MEMBERS: Final = {
 }
 AUTH_KEYWORDS: Final = {"must_prove": "require_auth"}
 BOOTSTRAP_KEYWORDS: Final = {"founder": "first_member"}
-# Old attribute name -> new name, for the types that RaftNode, NodeConfig and StateMachine return.
+# The following tables map old names to new names, for other types that the public API exposes.
+# CONFIG_FIELDS is for RaftConfig.
 CONFIG_FIELDS: Final = {
     "ask_all_ticks": "startup_prevote_ticks",
     "long_bytes": "chunk_threshold_bytes",
@@ -172,7 +173,7 @@ class OldModules:
         return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
 
     def get_code(self, name: str) -> CodeType:
-        """Return code that runs the replacing module, so that ``python -m <old name>`` works.
+        """Return code that runs the module under its new name, so ``python -m <old name>`` works.
 
         A node that is still running an old version starts its child processes by the old names,
         even after its files were upgraded.
@@ -197,8 +198,9 @@ def alias_members(
 ) -> None:
     """Make methods and properties of ``cls`` available under their old names too.
 
-    The old name looks up the new one on each use, so it also reaches a subclass's override. Under
-    its old name, a method also accepts the old ``keywords``.
+    The old name looks up the new one on each use, so it also reaches a subclass's override.
+    ``keywords`` maps old argument names to new ones. It applies only to calls by a method's old
+    name.
     """
     for old, new in renamed.items():
         member = getattr(cls, new)

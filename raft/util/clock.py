@@ -23,9 +23,8 @@ _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", None) or time.CLOCK_MONOTONIC_R
 def steady_ms() -> float:
     """Return the milliseconds since boot, including time in suspend, as a float.
 
-    The fraction matters. Members exchange whole milliseconds, rounded down, and adopt the latest
-    time. If this clock were rounded too, each message could push the cluster time ahead by a
-    millisecond.
+    Do not round this. Members keep adopting whichever member's time is the latest. A rounding error
+    can make a time look up to a millisecond later than it is, and those errors would add up.
     """
     return time.clock_gettime_ns(_STEADY) / 1_000_000
 

@@ -32,7 +32,7 @@ def parse_json(
 
 
 def _is_too_deep(text: str, depth_max: int) -> bool:
-    """Whether arrays and objects lie more than ``depth_max`` deep. Empty ones do not count."""
+    """Whether the JSON text is nested deeper than ``depth_max``. ``[]`` and ``{}`` add no depth."""
     if text.count("[") + text.count("{") <= depth_max:
         return False
     depth = 0

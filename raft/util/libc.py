@@ -99,7 +99,8 @@ def file_system_type(path: str) -> int:
             return 0
     except (OSError, AttributeError):
         return 0
-    return int.from_bytes(status.raw[:4], sys.byteorder)  # the rest of a longer field is zero
+    # The field may have 8 bytes, but every file system type fits into the first 4.
+    return int.from_bytes(status.raw[:4], sys.byteorder)
 
 
 _PR_FUTEX_HASH: Final = 78
