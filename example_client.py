@@ -447,7 +447,8 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
         else:
             lines = None if sys.stdin.isatty() else sys.stdin
             is_legacy_script = lines is not None and options.demo == "interactive"
-            # Use a plain print, because the prompt escapes its output itself and then adds colors.
+            # Don't use ``say`` here: it would escape the color codes in the output. ``interact``
+            # escapes the replies itself, before it colors them.
             output = partial(print, flush=True)
             interact(client, lines, output, node=options.node, is_legacy_script=is_legacy_script)
     return 0

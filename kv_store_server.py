@@ -152,12 +152,12 @@ SINGLE_NODE_GRACE_S: Final = 2.0
 IN_USE_TIMEOUT_S: Final = 10.0
 
 # The GIL switch interval. Python's default of 5 ms is too long: the server can do ten writes in
-# that time. While one client lists keys, the others wait three times longer with 5 ms than with
-# this value.
+# that time. While one client lists keys, this shorter interval cuts the other clients' wait to a
+# third.
 GIL_SWITCH_INTERVAL_S: Final = 0.0005
 
-# The errors that keep a node from starting. IN_USE_ERRORS may pass by themselves, when the process
-# that holds the port or directory exits. The others need an operator.
+# The errors that keep a node from starting. IN_USE_ERRORS are worth a retry, because the process
+# that holds the port or directory may exit. The other errors need an operator.
 IN_USE_ERRORS: Final = (PortTakenError, SocketTakenError, DataDirLockedError)
 SETTING_ERRORS: Final = (ConfigError, PasswordFileError, SecretFileError, CertificateError)
 STARTUP_ERRORS: Final = (
@@ -234,7 +234,7 @@ def _check_config(settings: Settings) -> int:
 def _check_addresses(settings: Settings) -> None:
     """Raise AddressError if one of the node's ports, or its Unix socket, is taken.
 
-    If this node is already running, the addresses that it may be using itself are not an error.
+    An address does not count as taken if a running instance of this same node may be using it.
     """
     is_running = is_locked(settings.data_dir)
     own_ports = ports_of_lock_holder(settings.data_dir / "lock") if is_running else set()
@@ -310,7 +310,7 @@ class Server:
                 f"This node uses {self._secret.path}. Each node logs the name of its file when it starts"
             ),
         )
-        # The data directory.
+        # Open the data directory, and read this node's identity from it.
         self._disk = wait_for_host(self._open_directory)
         self._has_redis_data = self._check_redis_files()
         self._settings = settings = with_default_save_points(settings)
@@ -330,7 +330,7 @@ class Server:
         # authentication from the start.
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
             self._auth_policy.require()
-        # The ports.
+        # Open the ports for clients, peers and HTTP.
         self._clients = self._open_client_sockets()
         self._peers = wait_for_host(self._open_peer_port)
         self._open_unix_socket()
@@ -437,7 +437,10 @@ class Server:
         )
 
     def _enter_cluster(self, identity: Identity) -> Identity:
-        """Join or bootstrap a cluster. Meanwhile both ports report what this node waits for."""
+        """Join or bootstrap a cluster.
+
+        Until that is done, the client port and the peer port report what this node waits for.
+        """
         me = joining_member(identity, self._settings)
         bootstrap_listener = UnjoinedNodeListener(me, self._settings, self._clock)
         load = partial(self._load_redis_data, bootstrap_listener)
@@ -579,7 +582,7 @@ class Server:
         self._health_checks.stop()
         self._backups.stop()
         with suppress(RaftError):
-            # With a leadership transfer, clients wait only briefly instead of for an election.
+            # Transfer the leadership first, so that clients don't have to wait for an election.
             self._node.transfer_leadership(None)
         if self._clients.move_clients():
             service.feeds.changes.send_final_progress()
@@ -639,12 +642,12 @@ def node_config(settings: Settings) -> NodeConfig:
 
 
 def _remove_stale_memory_dir(directory: Path) -> None:
-    """Remove the in-memory data directory that an earlier process left, unless it still runs."""
+    """Remove a leftover in-memory data directory, unless a running process has locked it."""
     with suppress(FileNotFoundError), (directory / "lock").open("rb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            return  # opening the log will report that the directory is locked
+            return  # The directory is in use. Startup reports that later, when it opens the log.
         shutil.rmtree(directory)
 
 

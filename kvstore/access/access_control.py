@@ -71,8 +71,8 @@ AUTH_THROTTLE_WAIT_S_MAX: Final = 5.0
 OPEN_USERS_SHOWN_MAX: Final = 5
 ADDRESSES_MAX: Final = 10_000
 
-# The permissions of an unauthenticated client: Sentinel queries, and the setup commands that client
-# libraries send with them. It may subscribe only to Sentinel's channels about nodes.
+# The permissions of an unauthenticated client. It may send SENTINEL queries, and setup commands
+# such as CLIENT SETNAME. It may subscribe only to Sentinel events such as ``+switch-master``.
 SENTINEL_CLIENT_USER: Final = with_rules(
     new_user("nobody"),
     (
@@ -123,7 +123,7 @@ class AclSocket(Protocol):
 
 
 class AclClient(Protocol):
-    """The part of a client used here: see ``kvstore/client_state/client.py``."""
+    """The attributes of ``Client`` that access control uses."""
 
     user: User | None
 
@@ -151,7 +151,8 @@ class DenialRecord:
     user: str
     client: str
     count: int
-    began_s: float  # the monotonic time of the first denial that this entry counts
+    # An entry counts repeats of the same denial. This is the monotonic time of the first one.
+    began_s: float
 
 
 @dataclass
@@ -163,15 +164,14 @@ class _AuthFailures:
 
 
 class AuthThrottle:
-    """Throttles password guessing, for each pair of user and client address.
+    """Throttles password guessing, separately for each pair of user and client address.
 
     After AUTH_FAILURES_FREE wrong passwords, only one password is checked every
-    AUTH_THROTTLE_INTERVAL_S. A correct password waits too. If it were accepted at once, an attacker
-    would know from any delay that a guess is wrong. Other addresses and other users are not
-    delayed.
+    AUTH_THROTTLE_INTERVAL_S. A correct password waits too. Otherwise any delay would tell an
+    attacker that the guess is wrong.
 
-    Repeats of the last wrong passwords are not throttled. So an application that retries an old
-    password all day delays nobody.
+    Repeating a recent wrong password is not a new guess, and is not throttled. An application that
+    keeps retrying an outdated password therefore does not delay other logins.
 
     This class is not thread-safe, so the caller holds a lock.
     """
@@ -274,17 +274,17 @@ def disabling_rules(commands: Iterable[str]) -> list[bytes]:
 
 
 def _with_early_line(user: User | None, line: User) -> User:
-    """Merge a user from this node's ACL file (``line``) with the cluster's ``user`` of that name.
+    """Return the user to enforce while this node's ACL file and the cluster disagree.
 
-    This applies until the cluster has imported the file's definition. The first case that matches
-    decides:
+    ``line`` is the user as the ACL file defines it, and ``user`` is the replicated user of the same
+    name. The first case that matches decides:
 
-    1. The cluster has no such user: the file's definition is used.
-    2. The cluster's user has a password, or is locked out: the file is ignored. A ``default`` that
-       only waits for its first password does not count as locked out.
-    3. The cluster's user may run ACL SETUSER: the file's definition is used, because that user
-       could grant itself those permissions anyway.
-    4. Otherwise only the passwords are taken from the file.
+    1. There is no replicated user: use ``line``.
+    2. ``user`` has a password, or is locked out: use ``user``. A ``default`` user that has not been
+       given its first password yet does not count as locked out.
+    3. ``user`` may run ACL SETUSER: use ``line``, because ``user`` could grant itself those
+       permissions anyway.
+    4. Otherwise use ``user``, with the passwords of ``line``.
     """
     if user is None:
         return line
@@ -315,14 +315,13 @@ class AccessControl:
         self._is_protected = settings.redis.is_protected
         self._is_single_node = settings.redis.is_single_node
         self._disabling_rules = disabling_rules(settings.redis.disabled_commands)
-        # This node's ACL file may set passwords that the cluster has not imported yet. The node
-        # must enforce them even before the import. ``kvstore/watchdog/user_files.py`` sets the next
-        # two fields for that purpose.
-        #
-        # The users for whom this node demands a password, even if the cluster does not.
+        # The users who have a password in this node's ACL file, but none in the replicated state
+        # yet. This node demands a password from them anyway. Set by
+        # ``kvstore/watchdog/user_files.py``.
         self.locked_names: frozenset[str] = frozenset()
-        # The users from this node's ACL file, by name, who may log in although the cluster has not
-        # imported them yet. Remote clients that protected mode refuses can't use these logins.
+        # The users who may log in as this node's ACL file defines them, before the file is imported
+        # into the replicated state. Protected mode still applies to these logins. Set by
+        # ``kvstore/watchdog/user_files.py``.
         self.early_lines: Mapping[str, User] = {}
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
@@ -330,7 +329,8 @@ class AccessControl:
         # file.
         self.node_hashes: tuple[str, ...] = self._requirepass_hashes
         self.denials: deque[DenialRecord] = deque(maxlen=DENIALS_MAX)  # the newest last
-        # Held while clients are assigned their users, so that none misses a change.
+        # Held while ``client.user`` is set, so that a client that is logging in can't miss an ACL
+        # change.
         self._lock = threading.Lock()
         # A cache of parsed users by name. Each is stored with the inputs that it was built from, so
         # that ``find_user`` can tell when it is outdated.
@@ -357,8 +357,8 @@ class AccessControl:
     def find_user(self, name: str) -> User | None:
         """Return the user called ``name`` as this node sees it, or None if there is none.
 
-        The user comes from the replicated state. This node's own passwords and its disabled
-        commands are then applied to it. Needs no store lock.
+        The result is the replicated user, adjusted to this node's settings: local passwords are
+        added, and disabled commands are denied. Needs no store lock.
         """
         text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
         hashes = self.node_hashes if name == DEFAULT_USER else ()
@@ -380,7 +380,7 @@ class AccessControl:
         return user
 
     def _preload_users(self, names: Iterable[str]) -> None:
-        """Fill the cache of ``find_user``, so that no large user is parsed under the login lock."""
+        """Parse and cache these users now, so that slow parsing does not hold ``_lock``."""
         for name in names:
             self.find_user(name)
 
@@ -467,12 +467,12 @@ class AccessControl:
     def on_users_changed(self, clients: Sequence[AclClient]) -> None:
         """Refresh each client's user after an ACL change, and disconnect clients that lost access.
 
-        A client is disconnected if its user was deleted, or has lost the permission for one of the
-        client's subscriptions.
+        A client is disconnected if its user was deleted, or may no longer use one of the client's
+        subscriptions.
 
-        A node that is still catching up with the log applies old ACL changes. A client may have
-        logged in only because the node had not applied such a change yet. So during the catch-up, a
-        client is also disconnected if its user is disabled, loses a password or begins to need one.
+        A node that is still catching up with the log may have accepted an outdated login. So during
+        the catch-up, a client is also disconnected if its user is disabled, loses a password or
+        begins to need one.
         """
         self._preload_users({user.name for client in clients if (user := client.user) is not None})
         is_replay = not (self._is_optional or self._has_caught_up())
@@ -483,7 +483,8 @@ class AccessControl:
                 user = self.find_user(client.user.name)
                 is_revoked = is_replay and user is not None and _admits_fewer(user, client.user)
                 client.user = None if is_revoked else user
-                # A client that deletes its own user still gets the reply.
+                # Don't cut off a client that is closing anyway. It may have deleted its own user,
+                # and must still get the reply.
                 if client.user is None and not client.is_closing:
                     client.socket.disconnect("its user or its password was removed")
         # Check the subscriptions outside the lock, because compiling channel patterns may be slow.
@@ -494,8 +495,8 @@ class AccessControl:
     def check_subscriptions(self, client: AclClient) -> None:
         """Disconnect a client that has a subscription without the permission for it.
 
-        This is called both when the client's user changes and when the client subscribes, so a race
-        between the two is harmless.
+        An ACL change may race with a SUBSCRIBE. Both call this method afterwards, so the later call
+        catches a forbidden subscription.
         """
         if not client.is_unrestricted and any(
             self.refusal(client, argv) for argv in client.subscription_commands()

@@ -146,10 +146,10 @@ def has_administrator(users: Iterable[User]) -> bool:
 
 
 def is_default_without_password(user: User) -> bool:
-    """Return whether ``user`` is a ``default`` that still waits for its password.
+    """Return whether ``user`` is the ``default`` user, and has not been given a password yet.
 
-    Such a user may change other users, and requires a password, but has none. Nobody can log in as
-    that user until a password file supplies one.
+    That means that it may run ACL SETUSER, and is not ``nopass``, but its password list is empty.
+    Nobody can log in as this user until a password file supplies a password.
     """
     has_no_login = user.needs_password and not user.passwords
     return user.name == DEFAULT_USER and has_no_login and may_change_users(user)
@@ -233,8 +233,8 @@ def _describe_wrong_rule(user: User, rules: Sequence[bytes]) -> str:
             with_rules(user, rules[:count])
         except BadRequestError as error:
             # The error message quotes the rule, which may be a password. So return only the reason
-            # that follows the quote. Ignore an unmatched parenthesis, because one of the rules
-            # after ``count`` may close it.
+            # that follows the quote. An unmatched "(" is no error here, because we parse only the
+            # beginning of the line.
             return "" if str(error).startswith("Unmatched") else str(error).rpartition("': ")[2]
         return ""
 

@@ -35,7 +35,8 @@ CATEGORIES: Final[Sequence[str]] = [
     *("hyperloglog", "geo", "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous"),
     *("connection", "transaction", "scripting"),
 ]
-# A command's ACL category is normally the name of its group. These commands and groups differ.
+# A command's ACL category normally has the same name as the command's group. This table lists the
+# exceptions, by command or by group.
 _OWN_CATEGORIES: Final = {
     **dict.fromkeys(("SORT", "SORT_RO"), "list"),
     "generic": "keyspace",
@@ -63,8 +64,7 @@ def categories_of(spec: CommandSpec, subcommand: str = "") -> set[str]:
         found.add("write")
     found |= spec.extra_categories
     # A HELP subcommand normally loses categories such as @admin, so that ordinary users may run it.
-    # Operator commands with the flag ``reads_all``, such as HANDOVER, are the exception: their HELP
-    # is as restricted as the command.
+    # Commands that expose all data (flag ``reads_all``) keep their categories even for HELP.
     return found - _NOT_FOR_HELP if subcommand == "HELP" and "reads_all" not in flags else found
 
 
@@ -86,14 +86,14 @@ def _build_rule_target_table() -> dict[str, frozenset[str]]:
     return {target: frozenset(names) for target, names in covered.items()}
 
 
-# The commands and subcommands that each rule target covers. Targets with a first argument, such as
-# ``select|0``, are not listed.
+# Maps each name that can follow + or - in an ACL rule, such as ``@read`` or ``config``, to the
+# commands and subcommands that it covers. Names like ``select|0``, which match an argument, are not
+# listed.
 _COVERED: Final[Mapping[str, frozenset[str]]] = _build_rule_target_table()
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
-# Newer commands and categories, each with the cluster level (feature version) that an ACL rule
-# needs in order to name it. An older member would ignore such a rule, and any selector that
-# contains it. A new command gets its level from its declaration, but a new subcommand must be added
-# here.
+# An older node would ignore an ACL rule that names a command or category unknown to it, and any
+# selector with that rule. So each name here may be used only from the given cluster level (feature
+# version) on. Add new subcommands by hand. New commands get their level from their ``CommandSpec``.
 _TARGET_LEVELS: Final[Mapping[str, int]] = {
     **dict.fromkeys(("@array", *map(str.lower, NEWER_COMMANDS)), 8),
     **dict.fromkeys(("top", "memory|overview", "memory|scan"), 9),
@@ -182,7 +182,7 @@ def is_allowed(allowed: set[str], spec: CommandSpec, first_argument: bytes) -> b
     if name in allowed and not spec.subcommands:
         return True
     full_name = f"{name}|{decode_arg(first_argument.lower())}"
-    # An unknown subcommand has the permission of its command.
+    # An unknown subcommand is allowed if its parent command is allowed.
     return full_name in allowed or (name in allowed and full_name not in _COVERED)
 
 

@@ -1,12 +1,12 @@
-"""Finds stored passwords of ``default`` that may be copies from a node's password file.
+"""Finds passwords of the ``default`` user that an old version may have replicated by mistake.
 
-In versions up to 0.9.0, ``ACL SETUSER default`` also copies the node's own passwords into the
-replicated state. The copies look just like passwords that were set on purpose. Any password that an
-old version has stored is therefore a *suspect*.
+A node's password file is meant to be local. But in versions up to 0.9.0, ``ACL SETUSER default``
+copies its passwords into the replicated state. The copies look just like passwords that were set on
+purpose. So every password that an old version has stored is a *suspect*.
 
-To remember which passwords those are, the store saves the rules of ``default`` under the system key
-``OLD_DEFAULT_USER``. It does so once no member runs an old version (cluster level
-PASSWORD_SOURCES_LEVEL). A password stays a suspect until it is removed, or a command sets it again.
+When the last member has been upgraded (cluster level PASSWORD_SOURCES_LEVEL), the store takes a
+snapshot of the ``default`` user, under the system key ``OLD_DEFAULT_USER``. The passwords in that
+snapshot are the suspects. Each stays a suspect until it is removed, or a command sets it again.
 
 This module does no I/O. ``kvstore/watchdog/password_checks.py`` removes the suspects that are
 certainly copies, and reports the others.
@@ -26,10 +26,10 @@ _DEFAULT: Final = DEFAULT_USER.encode()
 
 
 def suspects(store: KeyValueStore) -> set[str]:
-    """Return the hashes of ``default``'s passwords that an old version may have stored by mistake.
+    """Return the password hashes of the ``default`` user that may be accidental copies.
 
-    In versions up to 0.9.0, ``ACL SETUSER default`` also copies the passwords from the node's
-    password file into the replicated state.
+    A node's password file is meant to be local. But in versions up to 0.9.0, ``ACL SETUSER
+    default`` copies its passwords into the replicated state.
     """
     stored = _hashes(store.system_value(USER + _DEFAULT))
     if store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:

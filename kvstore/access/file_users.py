@@ -27,21 +27,21 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import FILE_USER, USER
 
-# The replicated state records the last seen ACL file line of each user. A record begins with this
-# prefix if the line was seen, but on purpose not applied. A record that is only this prefix means
-# that the line was removed from the file, but the user was kept on purpose.
+# The cluster stores a copy of each user's line in the ACL file, to detect edits. This prefix marks
+# the copy of a line that the cluster chose not to apply. The prefix alone marks a user whom the
+# cluster chose to keep after the line was removed.
 HELD: Final = b"? "
 
 
 class LineChange(NamedTuple):
-    """A user's line in an ACL file that was added, edited or removed since it was last applied."""
+    """A pending change to one user in the ACL file: its line was added, edited or removed."""
 
     name: str
     line: User | None  # the user as the ACL file defines it now; None if its line was removed
-    # The user as the ACL file defined it when the cluster last looked; None if the line is new.
+    # The user as the previous version of its line defined it; None if the line is new.
     record: User | None
     stored: User | None  # the user as the cluster has it now; None if it is not stored
-    # True if the cluster has seen this edit of the file before, and chose not to apply it.
+    # True if this change was already detected earlier, and deliberately left unapplied.
     is_held: bool
 
     @property
@@ -49,10 +49,10 @@ class LineChange(NamedTuple):
         return self.stored or replicated_user(self.name, None)
 
     def has_effect(self, node_hashes: Collection[str]) -> bool:
-        """Return whether the cluster's user already matches its definition in the ACL file.
+        """Return whether this change is already in effect: the stored user matches the file.
 
-        ``node_hashes`` are the hashes of this node's own passwords. They count as passwords of
-        ``default``, although the cluster does not store them.
+        ``node_hashes`` are the hashes of this node's local passwords. They count as passwords of
+        the ``default`` user, although they are not stored.
         """
         wanted, current = self.line or replicated_user(self.name, None), self._current
         if wanted is None or current is None:
@@ -72,7 +72,7 @@ class LineChange(NamedTuple):
 
     @property
     def is_harmless(self) -> bool:
-        """Whether the user was removed from the ACL file, but is disabled in the cluster anyway."""
+        """Whether this change only deletes a user who is already disabled."""
         return self.line is None and self.stored is not None and not self.stored.is_on
 
     @property
@@ -84,21 +84,21 @@ class LineChange(NamedTuple):
     def may_undo_a_command(self) -> bool:
         """Whether applying this line of the ACL file might undo an ACL SETUSER.
 
-        Versions before 0.10.0 apply lines without recording them. A line without a record therefore
-        looks new, but may be old. ACL SETUSER may have changed its user since the line was applied.
+        Versions before 0.10.0 don't record which lines they have applied. So a line that looks new
+        may have been applied long ago, and ACL SETUSER may have changed the user since.
         """
         return self.line is not None and self.record is None and not self.is_open
 
     @property
     def result(self) -> User | None:
-        """The user to store in order to apply this change, or None to delete the stored user."""
+        """The user as it will be stored after this change, or None if it is to be deleted."""
         if self.line is not None or self.name != DEFAULT_USER:
             return self.line
         if self.stored is None or self.record is None or _is_same(self.stored, self.record):
             return None
-        # ``default`` was removed from the ACL file, but ACL SETUSER has also changed that user.
-        # Resetting the user would leave the node without a password. So remove only the passwords
-        # that came from the file.
+        # The line for ``default`` was removed from the ACL file. Normally that resets the user, so
+        # that it needs no password. But ACL SETUSER has changed this user too, so remove only the
+        # passwords that came from the file.
         kept = (each for each in self.stored.passwords if each not in self.record.passwords)
         return replace(self.stored, passwords=tuple(kept))
 
@@ -106,10 +106,10 @@ class LineChange(NamedTuple):
 def line_changes(
     store: KeyValueStore, lines: Iterable[User], named: Iterable[str]
 ) -> list[LineChange]:
-    """Return the changes in an ACL file that the cluster has not applied yet.
+    """Return the edits to an ACL file that have not been applied to the replicated users yet.
 
-    ``lines`` are the users that the file defines now. ``named`` are the names of the users that the
-    file defined earlier, as ``recorded_names`` returns them.
+    ``lines`` are the users that the file defines now. ``named`` is the result of
+    ``recorded_names``, and is needed to detect users that were removed from the file.
     """
     by_name: dict[str, User | None] = dict.fromkeys(named)
     # Convert the lines to their stored form, so that two spellings of the same rules are equal.
@@ -130,8 +130,8 @@ def line_changes(
 def recorded_names(store: KeyValueStore) -> list[str]:
     """Return the names of the users that the cluster has taken from an ACL file so far.
 
-    The users that were created together with the cluster have no record of their line in the file.
-    They are included for as long as they are unchanged. The caller holds the store lock.
+    This includes the cluster's initial users, unless they have been changed since. The caller holds
+    the store lock.
     """
     first = filter(store.is_first_user, store.user_names())
     return sorted(map(decode_arg, {*first, *store.file_user_names()}))
@@ -142,8 +142,8 @@ def first_text(store: KeyValueStore, name: bytes) -> bytes:
 
     Returns b"" if the user was added or changed later, because only the current rules are stored.
     """
-    # Read the rules first, and call ``is_first_user`` afterwards. In the other order, another
-    # thread could change the user in between, and we would return the changed rules.
+    # ``is_first_user`` checks that the user has never been changed. Call it after reading the
+    # rules, so that it also catches a change that another thread makes during the read.
     text = store.system_value(USER + name)
     return text if text and store.is_first_user(name) else b""
 

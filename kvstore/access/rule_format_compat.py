@@ -1,11 +1,11 @@
-"""Converts ACL rules to and from their stored form, which is what version 0.6.0 understands.
+"""Converts ACL rules to and from the format in which users are stored.
 
-Some commands have moved to other ACL categories since 0.6.0. A rule such as ``+@read`` therefore
-allows different commands in the two versions. But a stored user must keep its permissions, and
-nodes of both versions must agree on them.
+Stored rules use the ACL categories of version 0.6.0, so that old and new nodes agree on a user's
+permissions. But some commands have moved to other categories since 0.6.0. A rule such as ``+@read``
+therefore covers different commands in the two versions.
 
-The conversion appends a rule such as ``-memory|stats`` for each command that would differ. It runs
-both when a user is stored and when it is loaded.
+To make up for that, the conversion appends an explicit rule, such as ``-memory|stats``, for each
+affected command.
 
 This module does no I/O. ``kvstore/access/command_rules.py`` has the current categories.
 """
@@ -46,37 +46,37 @@ _CURRENT_CATEGORIES: Final[_Categories] = {
 
 
 def to_stored(rules: Sequence[str]) -> list[str]:
-    """Convert ACL rules to their stored form, which uses the categories of version 0.6.0.
+    """Convert ACL rules for storage, so that they allow the same commands in version 0.6.0.
 
-    The result allows the same commands as ``rules``.
+    That version puts some commands into other ACL categories, so ``+@read`` alone would differ.
     """
     return [*rules, *_category_fixup_rules(rules, _CURRENT_CATEGORIES, _STORED_CATEGORIES)]
 
 
 def from_stored(rules: Sequence[str]) -> list[str]:
-    """Convert ACL rules from their stored form, which uses the categories of version 0.6.0.
+    """Convert stored ACL rules so that they allow the same commands in this version.
 
-    The result uses the current categories, and allows the same commands. The only difference is
-    that it may also allow subcommands such as CONFIG HELP.
+    Stored rules are written for version 0.6.0, which puts some commands into other ACL categories.
+    As an exception, the result may allow more HELP subcommands, such as CONFIG HELP.
     """
     added = _category_fixup_rules(rules, _STORED_CATEGORIES, _CURRENT_CATEGORIES)
-    # In 0.6.0, -@dangerous also denies four HELP subcommands, such as CONFIG HELP. Denying them
-    # here too would add four rules like ``-config|help`` to every user with -@dangerous. So leave
-    # those rules out.
+    # Drop added rules like ``-config|help``. In 0.6.0, -@dangerous denies four HELP subcommands,
+    # and reproducing that would add four rules to every user with -@dangerous.
     return [*rules, *(rule for rule in added if rule[0] == "+" or not rule.endswith("|help"))]
 
 
 def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categories) -> list[str]:
-    """Return the rules to append so that ``rules`` allow the same commands in another version.
+    """Return the extra ACL rules that keep the meaning of ``rules`` in another version.
 
-    ``meant`` has each command's ACL categories in the version for which ``rules`` were written.
-    ``read`` has the categories in the version that will interpret them.
+    Two versions may put a command into different ACL categories. The argument ``meant`` has the
+    categories that ``rules`` were written for. The argument ``read`` has the categories of the
+    other version.
     """
     positions = {rule[1:]: at for at, rule in enumerate(rules)}
 
     def deciding(name: str, categories: _Categories) -> int:
         targets = (name, name.partition("|")[0], *(f"@{each}" for each in categories[name]))
-        # The last matching rule decides. If none matches, the first rule (+@all or -@all) does.
+        # The last matching rule decides. The fallback is rule 0, which is +@all or -@all.
         return max(positions.get(target, 0) for target in targets)
 
     added = []
@@ -84,8 +84,8 @@ def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categ
         at, read_at = deciding(name, meant), deciding(name, read)
         if rules[at][0] != rules[read_at][0]:
             added.append(rules[at][0] + name)
-        # The lines above may have appended ``-cmd``. That would override an exception such as
-        # ``+cmd|arg`` in ``rules``, so repeat those exceptions after it.
+        # If we have just appended ``-select``, it would override an earlier ``+select|0``. So
+        # repeat such narrower rules after it.
         if at != read_at and rules[at][0] == "-":
             added += [rule for rule in rules[at:] if rule.startswith(f"+{name}|")]
     return added

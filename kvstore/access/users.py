@@ -242,7 +242,10 @@ class User:
 
     @cached_property
     def _key_matchers(self) -> Mapping[str, Sequence[Matcher]]:
-        """For each kind of access ("", "R", "W", "RW"), the matchers of the patterns that grant it."""
+        """The compiled key patterns that grant each kind of access: "R", "W" or "RW".
+
+        The entry for "" has all patterns.
+        """
         compiled = [(access, compile_glob(pattern)) for access, pattern in self.keys]
         return {
             needed: [matches for access, matches in compiled if needed in access]
@@ -268,7 +271,7 @@ class User:
 
     @property
     def level(self) -> int:
-        """The cluster level (feature version) that members need to parse this user's rules."""
+        """The lowest cluster level (feature version) that supports all of this user's rules."""
         rules = [rule for each in (self, *self.selectors) for rule in each.command_rules]
         return max([SELECTORS_LEVEL if self.selectors else USERS_LEVEL, *map(level_of_rule, rules)])
 
@@ -291,12 +294,12 @@ class User:
 
     @property
     def text(self) -> str:
-        """The rules that build this user from a new one, as ACL LIST shows them."""
+        """The user's rules, as ACL LIST shows them."""
         return self._text_with_permissions(self.permissions_text(list))
 
     @property
     def stored_text(self) -> str:
-        """The user's rules as the state stores them. ``parse_stored_user`` reads them."""
+        """The user's rules in their storage format, which ``parse_stored_user`` parses."""
         return self._text_with_permissions(self.stored_permissions)
 
     def _text_with_permissions(self, permissions: str) -> str:
@@ -367,9 +370,9 @@ def parse_stored_user(name: str, text: str) -> User:
             # trailing "|". Remove that character.
             builder.apply(_EMPTY_SUBCOMMAND.sub(rb"\1", rule))
         except BadRequestError:
-            # Another version stored this rule. An unknown command rule can be skipped, because that
-            # command can't be sent here either. Skipping a selector only removes permissions. Any
-            # other unknown rule disables the user.
+            # Another version stored a rule that we can't parse. Two kinds are safe to skip: a rule
+            # for a command that this node does not have, and a selector, which only grants
+            # permissions. For any other rule, disable the user.
             if rule[:1] not in (b"+", b"-", b"("):
                 return User(name)
     return builder.build()
@@ -435,7 +438,7 @@ _HASH: Final = re.compile(r"[0-9a-f]{64}")
 
 
 class _UserBuilder:
-    """Builds a User rule by rule. The time for one rule does not depend on the rules before it."""
+    """Builds a User rule by rule, in time that is linear in the number of rules."""
 
     def __init__(self, user: User, *, is_stored: bool = False) -> None:
         # True if the rules come from the replicated state, and not from a command or a file.
@@ -450,7 +453,8 @@ class _UserBuilder:
         self._passwords = dict.fromkeys(user.passwords)
         self._keys = {pattern: access for access, pattern in user.keys}
         self._channels = dict.fromkeys(user.channels)
-        self._command_rules = {rule[1:]: rule for rule in user.command_rules}  # by target
+        # The key is the rule without its + or -.
+        self._command_rules = {rule[1:]: rule for rule in user.command_rules}
         self._selectors = list(user.selectors)
         # The size of what the rules have added so far, by kind: "passwords", "keys" and so on.
         # ``with_rules`` checks these sizes to reject a huge ACL SETUSER without parsing all of it.
@@ -504,8 +508,8 @@ class _UserBuilder:
             case b"reset":
                 self._load(User(self._name))
             case b"sanitize-payload" | b"skip-sanitize-payload" | b"alldbs":
-                # These rules are accepted, but have no effect. RESTORE always checks its payload
-                # here, and every user may use all databases anyway.
+                # Accept these rules, but ignore them. This server always sanitizes RESTORE
+                # payloads, and lets every user use all databases.
                 pass
             case _ if _is_database_rule(token):
                 raise BadRequestError(
@@ -571,7 +575,7 @@ class _UserBuilder:
             return
         if rule[1:] == "@all":
             self._command_rules, self.added_bytes["commands"] = {}, 0
-        # The rule overrides an earlier one with the same target, and moves to the end.
+        # Drop any earlier rule for the same command or category, so that the new rule comes last.
         if self._command_rules.pop(rule[1:], None) is None:
             self.added_bytes["commands"] += len(token) + 1
         self._command_rules[rule[1:]] = rule

@@ -51,8 +51,8 @@ class BackupCommand:
 
     def __init__(self, settings: Settings, node: RaftNode, clock: Clock) -> None:
         self._settings, self._node, self._clock = settings, node, clock
-        # The backup that the command is copying now; None if it is not running. While this is set,
-        # only the thread ``backup-command`` changes the fields below.
+        # The backup that ``--backup-command`` is copying right now, if any. While this is set, only
+        # the thread ``backup-command`` changes the fields below.
         self.in_use: Path | None = None
         self._failure = ""  # why the last run failed; "" if it succeeded
         self._failed: Path | None = None  # the backup that the last run failed to copy
@@ -119,8 +119,8 @@ class BackupCommand:
             draft = self._record.with_suffix(f".{self._node.identity.member_id}")
             try:
                 draft.write_text(f"{backup.name}\n")
-                # This record of the last copied backup needs no fsync. If a crash loses the record,
-                # the worst result is that the backup is copied a second time.
+                # This file names the last backup for which ``--backup-command`` succeeded. It needs
+                # no fsync: if a crash loses it, the command just runs a second time.
                 draft.replace(self._record)
             except OSError as error:
                 failure = f"ran, but that could not be recorded: {error.strerror}"

@@ -1,19 +1,24 @@
 """``BackupFolder``: lists the scheduled backups in ``--backup-to``, and chooses which to delete.
 
-Rule 1: a backup is deleted only if it has the kind of name that scheduled backups get. That name
-includes the cluster's id, so that several clusters can share a folder. Rule 2: backups are ordered
-by their log index and not by date, so that a wrong clock can't get the newest ones deleted. A
-damaged backup counts as the oldest. A backup that this node may not read, or whose format is too
-new for it, is not counted. Rule 3: a node that no longer makes the backups does not keep its old
-ones for ever. It deletes a backup once two things hold. The nodes together have ``--backup-keep``
-newer backups, and the backup's age exceeds ``--backup-keep`` times ``--backup-every``. Rule 4: the
-only thing that may *displace* backups, which means deleting them for lack of space, is a new
-backup. It displaces as few as it needs, the oldest first, and never the newest good one. If the new
-backup then fails, the next attempt may displace more only if the data has grown. To detect that
-growth, the file ``kv-CLUSTER.displaced`` records how large the data was at the deletion. Restarted
-nodes, and other nodes that share the folder, read it too. Rule 5: after a restore, the folder may
-still have backups of the old cluster, which had another id. Under rule 4 they are displaced before
-this cluster's good backups. Nothing else deletes them.
+Rule 1: only files that are named like scheduled backups are deleted. The name includes the
+cluster's id, so that several clusters can share a folder.
+
+Rule 2: backups are ordered by their log index and not by date, so that a wrong clock can't get the
+newest ones deleted. A damaged backup counts as the oldest. A backup that this node may not read, or
+whose format is too new for it, is not counted.
+
+Rule 3: a node still deletes its old backups after another node has taken over making them. A backup
+is deleted when the nodes together have ``--backup-keep`` newer ones, and it is older than
+``--backup-keep`` times ``--backup-every``.
+
+Rule 4: backups are deleted for lack of space (*displaced*) only to make room for a new backup. As
+few as possible go, the oldest first, and never the newest good one. If the new backup fails anyway,
+repeated attempts must not delete all the others. So a later attempt deletes more only if the data
+has grown. The file ``kv-CLUSTER.displaced`` records the data's size for that comparison. It also
+informs restarted nodes, and other nodes that share the folder.
+
+Rule 5: after a restore, the folder may still have backups of the old cluster, which had another id.
+Under rule 4 they are displaced before this cluster's good backups. Nothing else deletes them.
 
 Only the thread ``backups`` uses this module, because the folder may be on another machine, and any
 access to it may hang.
@@ -115,9 +120,9 @@ class BackupFolder:
     def list_replaced(self) -> list[Path]:
         """Return the backups of the old cluster that a restore has replaced, the oldest first.
 
-        A cluster on another machine can look like that old cluster, if both use addresses such as
-        127.0.0.1. So a cluster is skipped if it has a backup newer than our oldest one, which shows
-        that it still runs. Raises OSError.
+        A cluster that has made a backup since our oldest one is still running, so its backups are
+        left out. Addresses alone can't tell, because clusters on different machines may all use
+        127.0.0.1. Raises OSError.
         """
         own_dates = [_split_name(path.name)[0] for path in self.list_paths()]
         foreign = {path: _split_name(path.name) for path in self.list_foreign()}
@@ -126,20 +131,19 @@ class BackupFolder:
         return [*filter(self._is_of_replaced_cluster, stopped)]
 
     def _is_of_replaced_cluster(self, path: Path) -> bool:
-        """Whether the backup at ``path`` is of a cluster that this one has replaced by a restore.
+        """Whether the backup at ``path`` was made by the cluster that our restore replaced.
 
-        The two clusters must have data of the same origin, and share a member's address. Either
-        alone is not enough: a staging copy has the same data at other addresses, and a new cluster
-        at the same addresses has other data.
+        Our data must descend from that cluster's data, and the two clusters must share a member's
+        address. Either test alone is not enough: a staging copy has the same data at other
+        addresses, and a new cluster at the same addresses has other data.
         """
         try:
             if (header := read_backup_header(path)) is None:
                 return False
             former = Membership.decode(header.membership).members
-            # Identify the origin of the data by the revision at which PEER_AUTH_REQUIRED was set.
-            # That internal key is set once, when a cluster is created, and restores keep it. A new
-            # cluster's revisions start at the current time, so unrelated clusters have different
-            # numbers here.
+            # The version of the internal key PEER_AUTH_REQUIRED is a fingerprint of the data. It is
+            # derived from the time at which the original cluster was created, and a restore keeps
+            # it.
             origin = read_system_version(path, PEER_AUTH_REQUIRED)
         except (OSError, ValueError, StateDbError):
             return False
@@ -166,18 +170,18 @@ class BackupFolder:
         return [*damaged, *good][:-1]
 
     def growth_since_displacement(self, size_bytes: int) -> int | None:
-        """Return by how many bytes the data has grown since old backups were deleted for space.
+        """Return how many bytes the data has grown since we deleted backups to free space.
 
-        ``size_bytes`` is the data's size now. Returns None if no backups were deleted for space
-        since the last successful backup. Raises OSError.
+        ``size_bytes`` is the data's size now. Returns None if there was no such deletion, or if a
+        backup has succeeded since. Raises OSError.
         """
         try:
             return max(0, size_bytes - int(self._displaced_mark.read_bytes()))
         except FileNotFoundError:
             return None
         except ValueError:
-            # The ``.displaced`` file should hold the data's size at the deletion, but version
-            # 0.12.0 leaves it empty. Use the size of the newest good backup instead.
+            # The file should hold the data's earlier size, but version 0.12.0 leaves it empty.
+            # Compare with the size of the newest good backup instead.
             sizes = [each.file.size_bytes for each in self.list_backups() if each.is_good]
             return max(0, size_bytes - sizes[-1]) if sizes else 0
 
@@ -186,8 +190,8 @@ class BackupFolder:
 
         Their space is free when this returns. Raises OSError.
         """
-        # Create the ``.displaced`` file before deleting anything, so that a restarted node knows of
-        # the deletion. Write its content only afterwards, because until then the disk may be full.
+        # Create the marker file first, so that even after a crash we know that backups were
+        # deleted. Write the size into it only afterwards, because until then the disk may be full.
         self._displaced_mark.write_bytes(b"")
         for path in paths:
             path.unlink(missing_ok=True)
@@ -198,8 +202,8 @@ class BackupFolder:
     def on_verified(self) -> None:
         """Record that a backup has succeeded. Raises OSError.
 
-        After a failed backup, deleting more old backups for space is restricted, so that repeated
-        failures don't delete them all. This call lifts that restriction.
+        This removes the marker file that keeps a failing backup from deleting ever more old backups
+        to free space.
         """
         self._displaced_mark.unlink(missing_ok=True)
 
@@ -227,9 +231,9 @@ def find_superseded(
     A backup is returned if all of this holds:
 
     - It is older than ``oldest_unix_s``.
-    - It is not among the ``keep`` newest backups, counting those of all nodes.
-    - No other node lists it. A backup that two nodes list is in a shared folder, and the node that
-      makes the next backup deletes it.
+    - It is not among the ``keep`` newest backups of all nodes.
+    - It is not also in ``others``. If it is, the nodes share the folder, and cleaning up is left to
+      the node that makes the next backup.
     """
     newest = sorted({*others, *(each.known for each in own)})[-keep:]
     return [

@@ -74,13 +74,17 @@ class BackupHost(Protocol):
     health: HealthMonitor
     statistics: Statistics
     peer_backups: PeerBackups
-    # ``BackupSchedule`` sets the next two fields, and STATUS reports them.
+    # ``BackupSchedule`` sets the next two fields, for STATUS. They are the state of the scheduled
+    # backups, and the earliest Unix time that a point-in-time restore can reach.
     backup_state: BackupState | None
     restorable_since_ms: int | None
 
 
 class BackupSchedule:
-    """Makes a backup whenever the newest one is too old, and deletes what has expired."""
+    """Makes a backup whenever the newest one is too old.
+
+    It also deletes expired backups and archived log segments.
+    """
 
     def __init__(self, host: BackupHost) -> None:
         self._host = host
@@ -93,8 +97,8 @@ class BackupSchedule:
         # The folder's backups as last listed, the oldest first.
         self._backups: Sequence[Backup] = ()
         self._is_on_data_disk = False
-        # Set when a new backup does not fit and the backup disk is full. Cleared as soon as a check
-        # finds free space on that disk.
+        # Whether the backup disk has been completely full at every check since a backup last failed
+        # to fit.
         self._has_stayed_full = False
         self._command = BackupCommand(host.settings, host.node, host.clock)
         # When the last good backup was made. With --backup-command, only a copied backup counts.
@@ -194,7 +198,10 @@ class BackupSchedule:
         return text
 
     def is_due(self) -> bool:
-        """Whether the folder has no backup, by any node, from the last ``--backup-every``."""
+        """Whether the newest backup in the folder, by any node, is ``--backup-every`` old.
+
+        An empty folder is due too.
+        """
         every_s, now_s = self._settings.backup_every_s, time.time()
         # Check this node's own last backup by the monotonic clock first. File times come from the
         # machine that has the folder, and its clock may be off by more than the backup interval.
@@ -239,7 +246,7 @@ class BackupSchedule:
         return path
 
     def _has_had_keys(self, draft: Path) -> bool:
-        """Whether the new backup, or any earlier backup of this cluster, contains keys."""
+        """Whether ``draft`` or any earlier backup of this cluster contains keys."""
         if read_header(draft).keys:
             return True
         known = chain((each.known for each in self._backups), self._host.peer_backups.list_all())
@@ -262,11 +269,10 @@ class BackupSchedule:
             yield
 
     def _choose_displaced(self, size_bytes: int, missing_bytes: int) -> dict[Path, int]:
-        """Choose the old backups to delete so that a new one fits, with the bytes that each frees.
+        """Choose old backups to delete so that a new one fits. Return {path: bytes freed}.
 
-        Raises NoRoomError if deleting would not free enough. Also raises it if deleting seems
-        unwise: an earlier deletion did not help, or the disk may be full only briefly. May also
-        raise another OSError.
+        Raises NoRoomError in three cases: deleting would not free enough, an earlier deletion did
+        not help, or the disk may be full only briefly. May also raise another OSError.
         """
         chosen: dict[Path, int] = {}
         for path in self._folder.list_displaceable():
@@ -274,9 +280,9 @@ class BackupSchedule:
                 break
             if path != self._command.in_use and (freed_bytes := _bytes_freed_by_deleting(path)):
                 chosen[path] = freed_bytes
-        # A backup that keeps failing must not delete all old backups. So after a failed attempt,
-        # delete more only if the data's growth explains the missing space. Allow for twice the
-        # growth, because both the backup and the state file may have grown on this disk.
+        # If an earlier attempt deleted backups and still failed, deleting more could destroy them
+        # all. So delete more only if the data has grown enough to explain the shortage. The growth
+        # counts twice, because the backup and the state file may share this disk.
         growth_bytes = self._folder.growth_since_displacement(size_bytes)
         has_lost_room = growth_bytes is not None and missing_bytes > 2 * growth_bytes
         # Another program may fill the disk for just a few seconds, which should not cost us several
@@ -289,7 +295,7 @@ class BackupSchedule:
         return chosen
 
     def _is_disk_full(self) -> bool:
-        """Whether the backup folder's disk is full even without a new backup. Raises OSError."""
+        """Whether the backup disk is already below its minimum of free space. Raises OSError."""
         if self._is_on_data_disk:
             return self._missing_bytes(0) > 0
         folder = self._settings.backup_to
@@ -337,7 +343,7 @@ class BackupSchedule:
             self._list_backups()
 
     def check_retention(self) -> None:
-        """Set alarms if the disk is too small for the backups and log that the settings ask for.
+        """Set alarms if the disk is too small for the configured retention of backups and log.
 
         Raises OSError.
         """
@@ -376,11 +382,11 @@ class BackupSchedule:
     # ---- The copy off the machine, and STATUS ----
 
     def copy_if_due(self) -> None:
-        """Start ``--backup-command`` for the newest backup, if that is this node's task."""
+        """Start ``--backup-command`` for the newest backup, unless another node is responsible."""
         if not self._settings.backup_command:
             return
-        # The node that made a backup runs the command for it, even if another node makes the
-        # backups by now. The file may exist only on the node that made it.
+        # A backup may exist only on the node that made it. So that node runs ``--backup-command``
+        # for it, even if another node has since taken over making backups.
         is_maker = self._host.clock.now_s() - self._made_s < self._settings.backup_every_s
         is_responsible = is_maker or is_backup_node(self._host.node.status())
         # If the folder stays unreachable, that shows in the growing age of the last good backup.

@@ -13,7 +13,8 @@ from raft.node import RaftNode
 from raft.status import NodeStatus
 
 BACKUPS_MESSAGE: Final = b"BACKUPS"  # the type of the message in which a node lists its backups
-# A node's announcement of its backups counts as recent for this long.
+# Each node regularly sends the other nodes a list of its backups. Such a list counts as current for
+# this long.
 ANNOUNCEMENT_S: Final = 30.0
 
 

@@ -4,10 +4,11 @@ The Raft log keeps its old segments as an archive instead of deleting them
 (``raft/storage/log_archive.py``). A restore starts from a backup, and replays the archived log from
 there. This module deletes the segments that no restore needs any more.
 
-Rule 1: a restore to any time within the retention period must be possible. It starts from the last
-backup before that time, which may be on any node. So all log since the last backup before the
-period is kept, and older segments are deleted. If backups keep failing, the archive therefore keeps
-growing. Rule 2: if the disk is short of space, segments are deleted sooner
+Rule 1: a restore to any time within the retention period must be possible. A restore to the very
+start of the period needs the last backup before it, which may be on any node. So the log is kept
+from that backup on. If backups keep failing, the archive therefore keeps growing.
+
+Rule 2: if the disk is short of space, segments are deleted sooner
 (``kvstore/persistence/disk_budget.py``). The node then reports LOG_ARCHIVE_SHORT until those
 segments would have expired anyway.
 """
@@ -40,9 +41,9 @@ def remove_expired_segments(
     if not clock.is_synchronized:
         return
     oldest_ms = clock.now_ms() + clock.agreed_offset_ms - int(1000 * retention_s(settings))
-    # An unreachable node never reports that it has deleted a backup, so we would keep the log for
-    # that backup for ever. Therefore consider only the backups within the retention period, and the
-    # --backup-keep newest.
+    # Ignore backups that should have been deleted by now. We keep the log for every backup that we
+    # know of, and an unreachable node's list of backups is never updated. Its stale entries would
+    # make us keep the log for ever.
     newest = sorted({*backups})[-settings.backup_keep :]
     backups = [each for each in backups if each in newest or each.unix_ms > oldest_ms]
     oldest = min(backups, key=lambda base: base.unix_ms, default=None)
@@ -52,9 +53,9 @@ def remove_expired_segments(
         disk.forget_cut(needed.applied_index + 1)
     ranges = archived_ranges(settings.data_dir)
     unneeded = [each for each in ranges if needed is None or each.end <= needed.applied_index + 1]
-    # A segment's modification time can make it look too new, if this host's clock was ahead. So a
-    # segment also counts as expired in two more cases. Either a later segment has expired, or the
-    # segment is older than a backup that was made before the retention period.
+    # Keep the segments that were modified within the retention period. But a file's time is too new
+    # if this host's clock was ahead, so don't trust it where the log's order proves it wrong. A
+    # segment has expired if a later segment or a later backup dates from before the period.
     is_before_period = needed is not None and needed.unix_ms < oldest_ms
     while unneeded and not is_before_period and unneeded[-1].written_ms() >= oldest_ms:
         unneeded.pop()
@@ -77,11 +78,8 @@ def promised_archive_bytes(disk: DataDisk, settings: Settings) -> int:
     """Estimate the size of an archived log that covers the whole retention period.
 
     Normally that is the archive's present size. If segments were deleted for lack of space, the
-    estimate is the average write rate times the period. The rate counts both the deleted and the
-    kept segments.
-
-    The period is extended by one backup interval, because a restore starts from the last backup
-    before the period. Raises OSError.
+    size is extrapolated from the average write rate. One backup interval is added to the period,
+    because a restore starts from the last backup before it. Raises OSError.
     """
     kept_bytes = disk.measure_archive()
     if (cut := disk.archive_cut) is None:

@@ -37,16 +37,16 @@ from raft.storage.log_archive import (
 )
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
-# A point-in-time restore tells the operator of the last write that deleted many keys. Such a write
-# deleted at least _LARGE_SHARE of all keys. Unless it was a FLUSHDB or FLUSHALL, it must also have
-# deleted at least _LARGE_KEYS keys.
+# A point-in-time restore reports the most recent mass deletion. A write counts as one if it deleted
+# at least _LARGE_SHARE of all keys, and at least _LARGE_KEYS keys. The second condition does not
+# apply to FLUSHDB and FLUSHALL.
 _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
 MANUAL_BACKUPS_SHOWN: Final = 3
 _SCHEDULED: Final = "kv-*.backup"
-# If a cluster is started empty by mistake, its empty backups must not look like the newest ones in
-# the off-site bucket. So backups get this prefix, which sorts before every dated name, until the
-# cluster has made its first backup with keys.
+# The name prefix for backups of a cluster whose backups have all been empty so far. It sorts before
+# every dated name. So if a cluster is started empty by mistake, its backups don't look like the
+# newest ones.
 EMPTY_PREFIX: Final = "kv-0_empty_"
 _NON_CLIENT_COMMANDS: Final = {*INTERNAL, b"SESSION", b"ONCE"}
 
@@ -103,7 +103,8 @@ class ClusterHistory(NamedTuple):
     # has since been replaced, it is the time of its last write.
     end_ms: int
     members: Collection[MemberId]  # the members whose logs were found
-    committed_index: int  # the entries of ``logs[0]`` up to this index are known to be committed
+    # The most up-to-date log, ``logs[0]``, is known to be committed up to this index.
+    committed_index: int
     saved: StateHeader  # the header of the state file that belongs to ``logs[0]``
     # True if the running cluster has confirmed that ``logs`` contain every committed write.
     is_confirmed: bool = False
@@ -119,8 +120,10 @@ class ClusterHistory(NamedTuple):
     def needs_confirmation(self, unix_ms: int) -> bool:
         """Whether a restore to ``unix_ms`` has to ask the running cluster what was committed.
 
-        There is no need to ask if the logs of a majority of the members were found. Nor is there if
-        ``unix_ms`` is before the last write in the state file, which holds only committed writes.
+        It need not ask in two cases:
+
+        - We have the logs of a majority of the members.
+        - The saved state, which holds only committed writes, is newer than ``unix_ms``.
         """
         saved_ms = self.saved.last_stamp_ms + self.saved.cluster_level.clock_offset_ms
         return saved_ms <= unix_ms and not self.last_membership().has_quorum(self.members)
@@ -139,7 +142,7 @@ class ClusterHistory(NamedTuple):
         last_index = self.logs[0].last[1]
         for index, unix_ms, _ in self.bases:
             if index <= reached:
-                continue  # the last range in ``spans`` already covers this backup
+                continue  # this backup lies within the previous time range
             reached, segment_range = index, None
             for segment_range in ranges_after(self.logs, index):
                 reached = segment_range.end - 1
@@ -178,8 +181,8 @@ class Replay:
         # All writes up to this Unix time are known to be committed. It rises during the replay, and
         # starts at 0.
         self.certain_ms = 0
-        # The first client write that may not be committed. It would be lost if the operator
-        # restored only up to ``certain_ms``, the last time that is known to be committed.
+        # The first client write that is not known to be committed. A restore to ``certain_ms``
+        # would omit it.
         self.first_uncertain_write: WriteSummary | None = None
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
@@ -221,12 +224,10 @@ class Replay:
     def _ends_at_last_committed(self, header: StateHeader, store: KeyValueStore) -> bool:
         """Whether the replay should end now, at the last entry that is known to be committed.
 
-        This matters if we have the logs of only a minority, so that later entries may be
-        uncommitted. If the entry just applied has exactly the target time, the replay ends, and
-        omits later writes of the same millisecond.
-
-        Refusing the restore would be worse. The operator would have to choose an earlier
-        millisecond, and would lose this committed entry too.
+        With the logs of only a minority, later entries may be uncommitted, and a restore that needs
+        them is refused. But if this entry has exactly the target time, we stop here instead, and
+        omit later writes of the same millisecond. Otherwise the operator would have to choose an
+        earlier time, and would lose this entry too.
         """
         is_last = store.applied_index == self._history.committed_index
         return is_last and _last_unix_ms(store) == self._unix_ms and not self._has_quorum(header)
@@ -240,17 +241,17 @@ class Replay:
         return Membership.decode(header.membership).has_quorum(self._history.members)
 
     def _check_committed(self, header: StateHeader, index: int) -> None:
-        # If we have the logs of only a minority, their last entries may never have been committed.
-        # Only entries up to ``committed_index`` are safe: they are in a node's saved state, or the
-        # running cluster has confirmed them.
+        # Entries after ``committed_index`` may never have been committed. Trust them only if we
+        # have the logs of a majority of the members.
         if index > self._history.committed_index and not self._has_quorum(header):
             raise CommitUnconfirmedError(
                 "it is not sure yet that the last writes before that moment were committed"
             )
 
     def _record_first_excluded(self, entries: Sequence[Entry], store: KeyValueStore) -> None:
-        # A long command is split over several log entries, and the store collects the pieces. These
-        # entries must not change the store, so join the pieces in a copy.
+        # A long command is split over several log entries, and its first pieces may already be in
+        # the store. ``entries`` lie after the target time and must not change the store, so
+        # reassemble the command in a copy.
         chunks = ChunkAssembler(store.parts.saved())
         for entry in entries:
             joined = chunks.reassemble(entry, with_timestamp)
@@ -395,7 +396,8 @@ def _scheduled_backups(
             header = read_header(path)
         except (StateDbError, OSError):
             continue  # the file belongs to another user, or was just deleted
-        # Older versions put no cluster id into the file name. Then go by the backup's members.
+        # Older versions put no cluster id into the file name. For their backups, identify the
+        # cluster by the member ids in the header.
         found[owner or _owning_cluster(header, members)].append(BaseBackup.of(path, header))
     return found
 
@@ -405,7 +407,8 @@ def _owning_cluster(
 ) -> str:
     """Return the id of the cluster that made the backup with this header; "" if it is unknown.
 
-    A cluster matches if one of its member ids appears in the backup's membership.
+    ``members`` has the members of each candidate cluster. The result is the first cluster that
+    shares a member with the backup.
     """
     with suppress(ValueError):
         theirs = {member.member_id for member in Membership.decode(header.membership).members}

@@ -43,9 +43,10 @@ class AdminClient:
     auth: PeerAuth
 
     def request(self, address: Address, line: str) -> dict[str, object] | None:
-        """Send a plain-text command to the node with this client address, and return its reply.
+        """Send a plain-text command to a node's peer port, and return the reply.
 
-        The node's client port is first asked for its peer port. Returns None if no node answers.
+        ``address`` is the node's client address, at which we first ask for the peer port. Returns
+        None if no node answers.
         """
         found = request_as_client(address, "STATUS")
         return None if isinstance(found, Silence) else self.request_at(address, found, line)

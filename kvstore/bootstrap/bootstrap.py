@@ -55,7 +55,7 @@ RESTORE_WAIT_S: Final = 45.0
 # difference is tolerated: if a shared file is replaced, the nodes notice that at different times.
 BACKUPS_DIFFER_S: Final = 5.0
 CALLERS_MAX: Final = 64
-_NONCE_DIGITS: Final = 8  # the random half of a restored cluster's id
+_NONCE_DIGITS: Final = 8  # A restored cluster's id begins with this many random digits.
 
 
 def restored_cluster_id(random_id: str, backup: str) -> str:
@@ -86,13 +86,14 @@ class LocalFiles:
     """
 
     disk: Disk = Disk.EMPTY
-    # The digest of the --restore-from file, or "" if there is no readable one. Having a backup
-    # affects which node gets to create the cluster, and that must not change while a node runs. So
-    # a "" stays "", and a digest never becomes "".
+    # The digest of the --restore-from file, or "" if there is no readable one. This never switches
+    # between empty and non-empty while the node runs, because it affects which node creates the
+    # cluster.
     backup: str = ""
     backup_error: str = ""  # why the --restore-from file can't be read
-    # An error message, set if a stopped node's data is inside or beside this node's data directory.
-    # This node exits with that message rather than help to create an empty cluster.
+    # An error message, set if a stopped node's data lies inside or beside our data directory. The
+    # operator probably meant to use that data. So instead of forming an empty cluster, this node
+    # exits with the message.
     unused_data_error: str = ""
 
 
@@ -120,9 +121,9 @@ class Join:
 
     address: Address
     cluster_id: str
-    # True if this node has --restore-from, but the cluster was restored before this start, and may
-    # have newer writes than the backup. We infer that from never having met another node that had a
-    # backup and was still waiting for a cluster.
+    # True if this node has --restore-from, but joins a cluster that seems to have been restored
+    # earlier. That cluster may have newer writes than the backup. We assume this if we never saw
+    # another node waiting to restore a backup.
     is_earlier_restore: bool = False
 
 
@@ -145,14 +146,14 @@ class Wait:
     """Decision: pause, and then ask all addresses again."""
 
     reason: str
-    # Set if this node can't restore its backup, because the node at this address still belongs to a
-    # cluster that may have other data.
+    # The address of a node that blocks our restore, if any. That node still belongs to a cluster,
+    # whose data may differ from the backup.
     old_member: Address | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Decision: exit with an error, because only an operator can resolve the situation."""
+    """Decision: exit with an error, because starting needs an operator's intervention."""
 
     reason: str
     is_wrong_setting: bool = False
@@ -194,19 +195,20 @@ class Bootstrap:
             backup=files.backup,
             restores_alone=restores and settings.primary,
         )
-        self._elapsed_s = 0.0  # the time from the start of the first round to this round
-        # When another node first reported a backup that conflicts with ours, as a value of
-        # ``_elapsed_s``. It is reset to None when the conflict ends.
+        # The node asks all addresses repeatedly, in *rounds*. This is the time from the first round
+        # to the current one.
+        self._elapsed_s = 0.0
+        # The value of ``_elapsed_s`` when we first heard that another node has a different
+        # --restore-from file. None while there is no such conflict.
         self._differs_since_s: float | None = None
         self._answers: dict[Address, Answer] = {}  # the answers in the current round
-        # The next three dicts are keyed by member id. Unlike ``_answers``, they are not cleared
-        # when the node asks all addresses again.
-        # The advertised address of each node that has sent us MEMBER JOIN.
+        # The advertised address of each node that has asked to join us (MEMBER JOIN), by member id.
+        # This dict and the next two are kept from round to round.
         self._callers: dict[str, Address] = {}
-        # The nodes that have a cluster or may create one (*rivals*), each with the address at which
-        # it answered. If we could not learn a node's member id, its address serves as the key.
+        # The address of each *rival*: a node that has a cluster, or may create one. The key is the
+        # node's member id, or its address if the id is unknown.
         self._rivals: dict[str, Address] = {}
-        # The latest reply to MEMBER JOIN of each node that has no cluster yet, but may create one.
+        # The latest reply of each rival that has no cluster yet, by member id.
         self._heard: dict[str, UnjoinedNode] = {}
 
     # ---- Input ----
@@ -234,13 +236,13 @@ class Bootstrap:
                 self._remember(address, answer)
 
     def on_request(self, member_id: str, address: Address) -> UnjoinedNode:
-        """Handle another node's MEMBER JOIN: note its address, and return our side of the reply."""
+        """Record a node that asks to join us (MEMBER JOIN), and describe this node to it."""
         fits = member_id in self._callers or len(self._callers) < CALLERS_MAX
         if fits and address != self._here:
             self._callers[member_id] = address
-        # A node creates a cluster only once all other nodes list it in their ``heard``. If we
-        # object to an empty cluster, we therefore leave out the nodes that have no --restore-from.
-        # That even stops versions before 0.9.0, which don't check whether another node wants a
+        # A node creates a cluster only once every other node lists it in the reply field ``heard``.
+        # So we can veto an empty cluster by listing only the nodes that have --restore-from. This
+        # also works against versions before 0.9.0, which don't check whether another node wants a
         # restore.
         allows_empty = not (self._me.restores or self._files.unused_data_error)
         heard = (node.boot_id for node in self._heard.values() if node.restores or allows_empty)
@@ -263,9 +265,9 @@ class Bootstrap:
             del self._callers[former]
         for former in _ids_at(address, self._rivals) - {member_id}:
             if former in self._callers:
-                # ``former`` is not gone: it advertises another address. So ``address`` leads to
-                # several nodes, as a load balancer does. Ask ``former`` at its own address from now
-                # on.
+                # The node ``former`` advertises a different address, so it probably still exists,
+                # and ``address`` is something like a load balancer. From now on, ask that node at
+                # its advertised address.
                 self._rivals[former] = self._callers[former]
             else:
                 self._forget_rival(former)
@@ -317,16 +319,16 @@ class Bootstrap:
     def _has_wanted_data(self, member: ClusterMember) -> bool:
         """Return whether this node may join the cluster of ``member``.
 
-        A node with --restore-from may join only a cluster that was restored from that backup. If
-        the node can't read its backup file, it accepts any backup that another node has reported.
+        A node with --restore-from may join only a cluster that was restored from the same backup.
+        If our own file is unreadable, the --restore-from file of any other node stands in for it.
         """
         me = self._me
         if not me.restores:
             return True
         heard = self._backups()
-        # This node has --primary, and no other node is expected to restore the backup: none has
-        # reported the same file, and none comes before us in --join. So the existing cluster comes
-        # from an earlier restore at best, and its data may have changed since.
+        # This node has --primary, so it expects to do the restore itself. Another node could have
+        # just done it only if that node has the same backup, or precedes us in --join. If neither
+        # holds, the cluster is an older one, and its data may differ from the backup.
         if me.restores_alone and me.backup not in heard and not self._follows_in_join():
             return False
         return any(
@@ -349,10 +351,10 @@ class Bootstrap:
         return next((Ask(each) for each in addresses if each not in self._answers), None)
 
     def _heard_of(self) -> list[Address]:
-        """Return the addresses of the nodes that we have met, or that other nodes have named.
+        """Return the addresses of the other nodes that we know of, directly or from replies.
 
-        A node that has just answered at one address need not be asked at a second one. So its
-        advertised address is left out.
+        If a node has already answered in this round, its advertised address is left out, to avoid
+        asking the node twice.
         """
         answers = self._answers.values()
         answered = {a.member_id for a in answers if isinstance(a, UnjoinedNode | ClusterMember)}
@@ -365,7 +367,7 @@ class Bootstrap:
         return {at: each for at, each in self._answers.items() if isinstance(each, ClusterMember)}
 
     def _others(self) -> list[UnjoinedNode]:
-        """Return the other nodes whose latest answer says that they have no cluster, each once."""
+        """Return the other nodes that have answered and have no cluster, without duplicates."""
         nodes = (each for each in self._answers.values() if isinstance(each, UnjoinedNode))
         return [*{node.boot_id: node for node in nodes if not self._is_me(node)}.values()]
 
@@ -452,10 +454,10 @@ class Bootstrap:
         return ""
 
     def _if_data_is_unused(self) -> Refuse | None:
-        """Refuse to start if an empty cluster would be created beside a stopped node's data.
+        """Refuse to form an empty cluster if a stopped node's data lies near our data directory.
 
-        Don't refuse until all known nodes have answered. A node that has not answered may belong to
-        a cluster, which we could join instead.
+        Returns None while any known node has yet to answer, because that node may have a cluster
+        for us to join.
         """
         nodes = (self._me, *self._others())
         would_be_empty = any(n.may_found for n in nodes) and not any(n.restores for n in nodes)
@@ -544,9 +546,9 @@ class Bootstrap:
         if not self._me.backup:
             return Found()
         silent = self._silent_in_join()
-        # All nodes may have been started with --primary and the same backup. The first node in
-        # --join then restores at once, even if it can't reach us. If we restored too, there would
-        # be two clusters, so wait for that node for a while.
+        # If all nodes have --primary and the same backup, each could restore its own cluster. The
+        # first node in --join restores without waiting for the others. So give that node some time
+        # to answer before we restore too.
         awaits_first = self._follows_in_join() and self._settings.join[0] in silent
         if awaits_first and self._elapsed_s <= RESTORE_WAIT_S:
             return Wait(

@@ -32,10 +32,10 @@ class UnjoinedNode:
     member_id: str  # a random id, stored in the node's data directory
     boot_id: str  # identifies the node's process, and changes at each start
     may_found: bool  # whether it may create a cluster: it has --primary or --bootstrap-expect
-    # The addresses of the nodes that have sent MEMBER JOIN to this node.
+    # The addresses of the nodes that have asked to join this node.
     known: tuple[Address, ...] = ()
-    # The boot ids of the other nodes that this node has heard from, and that it allows to create
-    # the cluster.
+    # The boot ids of the nodes that have this node's consent to create the cluster. A node needs
+    # the consent of all others.
     heard: tuple[str, ...] = ()
     restores: bool = False  # whether it was started with --restore-from
     # The digest of its --restore-from file, or "" if it has no readable one. None if the node is
@@ -48,10 +48,7 @@ class UnjoinedNode:
 
     @classmethod
     def from_reply(cls, reply: Mapping[str, object], member_id: str) -> UnjoinedNode | None:
-        """Parse a reply to MEMBER JOIN from a node that has no cluster either.
-
-        Returns None for any other reply.
-        """
+        """Parse the reply to MEMBER JOIN. Returns None unless its sender has no cluster yet."""
         match reply.get("waiter"):
             case {
                 "node_id": str(node_id),

@@ -71,9 +71,9 @@ log = logging.getLogger(__name__)
 # The status of a restoring node. Don't change it: nodes of version 0.9.0 match this text.
 RESTORING: Final = "this node restores a backup"
 _BAD_BACKUP_ADVICE: Final = "Nothing was restored: give --restore-from another backup"
-# A restored cluster must not reuse revision numbers of the old cluster. If the clock is behind the
-# backup, it skips a random number of revisions, up to this many. Revisions are based on Unix time
-# in microseconds, so the limit corresponds to about eleven days.
+# A restored cluster must not reuse the old cluster's revisions (write numbers). Normally it starts
+# counting at the Unix time in microseconds. If that is below the backup's last revision, the
+# cluster jumps past that revision by a random amount, up to this limit (about eleven days).
 REVISION_JITTER_US: Final = 10**12
 
 
@@ -143,9 +143,10 @@ def wrong_role_error(settings: Settings) -> JoinError:
 def check_restore(settings: Settings, identity: Identity) -> None:
     """Check for an unfinished restore, and for an unreadable --restore-from file.
 
-    While ``kv-cluster`` is restoring this cluster, only the node that loads the backup may start.
-    For any other node this raises JoinError. Raises ConfigError if a node with --primary can't read
-    its backup.
+    Raises JoinError if ``kv-cluster`` is in the middle of restoring this cluster, unless this node
+    is the one that loads the backup.
+
+    Raises ConfigError if this node has --primary, but can't read its backup.
     """
     data_dir = settings.data_dir
     if (identity.cluster_id or settings.restore_from is None) and is_being_restored(data_dir):
@@ -164,8 +165,8 @@ def check_restore(settings: Settings, identity: Identity) -> None:
             identity.cluster_id,
         )
     elif settings.primary:
-        # A node with --primary must be able to read the backup itself. A node with
-        # --bootstrap-expect need not, because another node may restore the backup.
+        # A node with --primary restores the backup itself, so it must be able to read the file.
+        # With --bootstrap-expect, another node may do the restore instead.
         check_file("--restore-from", settings.restore_from)
 
 
@@ -332,10 +333,10 @@ def await_decision(
 
 
 def _neighbors(settings: Settings) -> list[Address]:
-    """Return the addresses to check for a running cluster before this node restores a backup.
+    """Return the addresses at which an old cluster may still run, to ask before a restore.
 
     They come from the ``cluster.json`` beside the data directory. The result is empty if the node
-    has no --restore-from, or if --join already names the nodes to check.
+    has no --restore-from, or if --join already names the nodes to ask.
     """
     if settings.restore_from is None or settings.join_is_given:
         return []
@@ -363,7 +364,7 @@ def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
         if node := UnjoinedNode.from_reply(reply, member_id):
             return node
         if reply.get("status") == "OK":
-            # The node had no cluster when it answered STATUS, but has one now, and has admitted us.
+            # Between our two requests, the other node got a cluster. It has admitted us.
             return _with_admission(ClusterMember(member_id, ""), reply)
     if not reply and "peer_port" in public:
         reply = {"message": "nothing on its peer port: let that port through the firewall"}
@@ -371,9 +372,9 @@ def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
 
 
 def _with_admission(member: ClusterMember, reply: Mapping[str, object] | None) -> ClusterMember:
-    """Return a copy of ``member`` that says whether it has admitted us to its cluster.
+    """Return a copy of ``member``, updated with the outcome of our request to join its cluster.
 
-    ``reply`` is the member's reply to our MEMBER JOIN, or None if it did not answer.
+    ``reply`` is the reply to that request (MEMBER JOIN), or None if there was no answer.
     """
     if reply is None:
         return replace(member, admission=Admission.DEFERRED, message="nothing, when asked to join")
@@ -398,9 +399,10 @@ class _FileReader:
         self._hashed: tuple[int, ...] = ()
 
     def read(self) -> LocalFiles:
-        """Hash the --restore-from file again, and look for the data of stopped nodes.
+        """Return the current state of the local files that affect how this node gets a cluster.
 
-        Raises ConfigError or OSError if an earlier call could read that file, but this one can't.
+        Those are the --restore-from file, and any data of stopped nodes nearby. Raises ConfigError
+        or OSError if the --restore-from file has become unreadable since an earlier call.
         """
         if (path := self._settings.restore_from) is not None and not self._backup_error:
             try:
@@ -454,8 +456,8 @@ def _restore(
 def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
     """Return the first log entries of a new cluster that has these ACL users.
 
-    The users come before the entry that sets the system key PEER_AUTH_REQUIRED. So a node that sees
-    that key knows that it has applied the first users too.
+    The users come before the entry that sets the internal key PEER_AUTH_REQUIRED. That key
+    therefore marks the point from which a node has all initial users.
     """
     now_ns = time.time_ns()
     level, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
@@ -466,14 +468,14 @@ def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
 
 
 def _restored_revision_base_ns(revision: int) -> int:
-    """Return the Unix time from which a restored cluster's revision counter starts.
+    """Return the start value for a restored cluster's revisions, as a Unix time in nanoseconds.
 
-    Revisions start at the Unix time in microseconds, so normally this returns the current time.
+    Revisions number the writes, and must never be reused: a watcher that resumes from a reused one
+    would miss changes. Normally they start at the current time in microseconds.
 
-    If the clock is behind ``revision``, the backup's last revision, the counter must start above
-    that number instead. It skips a large random amount, because the old cluster or another restore
-    may have used the next numbers. If those numbers were reused, a watcher that resumes from one
-    would miss changes.
+    If the clock is slow, that could be below ``revision``, the backup's last one. The start is then
+    above ``revision`` by a large random amount, to avoid the numbers that the old cluster or
+    another restore has used.
     """
     now_ns = time.time_ns()
     if now_ns // 1000 > revision:

@@ -60,14 +60,14 @@ class UnjoinedNodeListener:
         self.is_loading = False  # whether this start loads the data files of a Redis
         # Returns the progress of any slow work, such as loading a backup. Any thread may call it.
         self.progress: Callable[[], StepProgress | None] = lambda: None
-        # True if the node is already a cluster member and has a log. It still can't serve clients,
-        # because it has not got the cluster's ACL users yet.
+        # True if the node is already a cluster member with a log, and only waits for the cluster's
+        # ACL users before it serves clients.
         self.has_log = False
-        # The address of a node that blocks this node's restore, because it belongs to another
-        # cluster.
+        # The address of a member of another cluster, if that member is blocking our restore.
         self.old_member: Address | None = None
-        # The handler for MEMBER JOIN. It takes the sender's member id and address, and returns what
-        # to tell the sender about this node. It runs on the thread of the sender's connection.
+        # Called when another node asks to join us (MEMBER JOIN), with that node's member id and
+        # address. Returns a description of this node for the reply. Runs on the connection's
+        # thread.
         self.on_join_request: Callable[[str, Address], UnjoinedNode] | None = None
         self._began_s = clock.now_s()
         self._closing = False
@@ -162,9 +162,9 @@ class UnjoinedNodeListener:
                 is_loading=self.is_loading,
                 progress=self.progress(),
             )
-            # This reply has an empty list of members, which clients would trust if it came with a
-            # cluster id. So the id is left out, even if this node has one. Tools read ``has_data``
-            # to tell such a node from an empty one.
+            # Don't report a cluster id, even if this node has one. With an id, clients would
+            # believe this reply's empty member list. ``has_data`` tells tools instead that the node
+            # is not empty.
             fields["has_data"] = self.has_log or self.is_loading
             if self.old_member is not None:
                 fields["restore_waits_for"] = str(self.old_member)
@@ -187,10 +187,9 @@ class UnjoinedNodeListener:
         return encode_line({"status": "ERROR", "code": error.code, "message": str(error), **more})
 
     def _describe_self(self, request: Sequence[bytes]) -> Mapping[str, object]:
-        """Return the fields that describe this node to the sender of a MEMBER JOIN.
+        """Return the fields that describe this node, for the error reply to a MEMBER JOIN.
 
-        This node has no cluster to join, so it answers with an error. These fields are added to
-        that error.
+        The reply is an error because this node has no cluster yet that the sender could join.
         """
         try:
             member_id = request[3].decode()

@@ -41,7 +41,10 @@ class UnusedDataDir(NamedTuple):
 
 
 def unused_data_in(parent: Path) -> list[UnusedDataDir]:
-    """Return the data directories of stopped members, among ``parent`` and its subdirectories."""
+    """Return the data directories whose node belongs to a cluster, but is not running.
+
+    Only ``parent`` itself and its direct subdirectories are searched.
+    """
     found = (
         UnusedDataDir(directory, node_id)
         for directory in (
@@ -90,10 +93,10 @@ def data_dir_naming_warning(settings: Settings) -> str:
 
 
 def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
-    """Return the unused data directories that this node may have had under an earlier address.
+    """Return the unused data directories that may be this node's own, under an old name.
 
-    This applies only to a node that is named after its address. Directories of the other nodes in
-    --join that run on this machine are left out.
+    A node without --node-id is named after its address, so a new address gives it a new name.
+    Directories of the other nodes in --join that run on this machine are left out.
     """
     if not settings.bootstrap_expect or settings.learner or "node-id" in settings.origins:
         return []
@@ -105,9 +108,8 @@ def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
         for address in settings.join
         if is_local_address(address.host)
     }
-    # Also skip a directory whose data belongs to a node with our current name. An operator must
-    # have renamed that directory on purpose, so that this node starts empty and copies the data
-    # from its cluster.
+    # Also skip data that has our current node id. It can be outside our data directory only because
+    # an operator moved it aside, so that this node starts empty and copies the cluster's data.
     return [each for each in found if each.node_id not in {settings.node_id, *peers}]
 
 
@@ -131,9 +133,10 @@ def explain_empty_start_refusal(settings: Settings, found: Sequence[UnusedDataDi
 
 
 def _rebuild_advice(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
-    """Return advice on rebuilding a node whose data directory an operator has renamed.
+    """Return advice for an operator who has moved a node's data aside to rebuild that node.
 
-    An example is ``node1`` renamed to ``node1.broken``. Returns "" if no directory was renamed.
+    A renamed directory, such as ``node1.broken``, suggests that intent. Returns "" if no directory
+    was renamed.
     """
     names = dict.fromkeys(
         shlex.quote(each.node_id)
@@ -172,7 +175,8 @@ def _member_name(directory: Path) -> str:
     except OSError:
         return ""
     except DataDirError:
-        # The file is damaged or from a newer version, but the directory may still hold data.
+        # The identity file is damaged or from a newer version. The directory may still hold data,
+        # so guess that it is named after its node.
         return directory.name
     return identity.node_id if identity.cluster_id and not is_witness_identity(content) else ""
 

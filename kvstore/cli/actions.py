@@ -69,8 +69,8 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
 
 def _warn_of_tiny_memory(server_args: Sequence[str] | None) -> None:
     """Warn if the memory limit is very small. The nodes warn too, but only in their logs."""
-    # These flags may look invalid here, because we parse them without the ones saved in
-    # cluster.json. So a parse error just means that there is no warning.
+    # Ignore parse errors. ``server_args`` may be valid only together with the flags that are saved
+    # in cluster.json, which we don't read here.
     with suppress(ConfigError):
         if warning := tiny_memory_warning(parse_settings(server_args or (), {}).memory_bytes_max):
             print_error(f"Warning: {warning}")
@@ -151,9 +151,9 @@ def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> i
     elif creates_cluster_by_restore(options):
         _restore(manager, options)
     else:
-        # If there is no cluster, `kv-cluster status` fails with a message that says so. The forms
-        # that scripts parse, `--action status` and `--json`, don't fail in this way. They print the
-        # default nodes as down.
+        # If there is no cluster, `kv-cluster status` fails with a message that says so. Scripts use
+        # `--action status` or `--json` and expect a list of nodes, so those forms show a default
+        # cluster with all nodes down.
         is_report = options.action == "status" and not (
             options.json or options.wait or options.watch
         )
@@ -189,7 +189,7 @@ def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:
 
 
 def _restore_online(operator: ClusterOperator, options: argparse.Namespace) -> None:
-    """Run a restore that leaves the cluster running: of selected keys, or into a backup file."""
+    """Restore selected keys, or write a past state to a backup file. The cluster keeps running."""
     report, progress = print_line, progress_printer()
     directories = _source_directories(options) or operator.restore_places or [options.data_dir]
     if options.keys:
@@ -253,9 +253,10 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
 
 
 def _acl_file(source: str) -> Path:
-    """Return the path of the ACL file to import.
+    """Return the path of the ACL file to import with --cluster-secret-file.
 
-    Raises ConfigError if ``source`` is a URL or a data file, because importing keys needs a login.
+    Raises ConfigError if ``source`` is a URL or a data file. Importing keys needs a user's login,
+    and the cluster secret is not one.
     """
     if "://" in source or (Path(source).is_file() and not is_acl_file(Path(source))):
         raise ConfigError("--cluster-secret-file imports only an ACL file. Keys need a login")

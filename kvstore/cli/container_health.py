@@ -25,7 +25,8 @@ from kvstore.settings.parsing import parse_settings
 
 TIMEOUT_S: Final = 4.0
 _LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "": "127.0.0.1"}
-# The number of lines in a node's reply to ONCE PROXY. The last line says whether the node serves.
+# The health check sends a node the command ONCE PROXY, whose reply has this many lines. The last
+# line says whether the node serves clients.
 _PROXY_REPLY_LINES: Final = 6
 
 
@@ -93,9 +94,9 @@ def _mount_namespace(pid: int | str) -> Path | None:
 
 
 def container_problem() -> str:
-    """Return the problem of the first node or proxy process in this container, or "" if none.
+    """Find this container's node or proxy process, and return why it is unhealthy.
 
-    Raises OSError or ConfigError.
+    Returns "" if it is healthy, or if there is no such process. Raises OSError or ConfigError.
     """
     mounts = _mount_namespace("self")
     for process in psutil.process_iter():

@@ -63,9 +63,9 @@ POLL_S: Final = 1.0
 # outages are shorter: an election takes seconds, and an updated Secret reaches all pods in about a
 # minute.
 OUTAGE_S_MAX: Final = 120.0
-# How long the hooks ``before-upgrade`` and ``before-rollback`` wait for the nodes to be ready.
-# Kubernetes kills these jobs after 240 s, so that they can't remove a member after Helm has given
-# up. This limit is shorter, which leaves time to report which node is not ready, and why.
+# How long the hooks ``before-upgrade`` and ``before-rollback`` wait for the nodes to be ready. This
+# must leave time to report a failure before Kubernetes kills the hook at 240 s. (That deadline
+# keeps a hook from removing a member after Helm has given up.)
 JOB_WAIT_S_MAX: Final = 180.0
 _NO_CLUSTER: Final = "There is no cluster yet, so nothing is checked."
 _SKIP: Final = "skip this hook (helm: --no-hooks; Argo CD: sync with --strategy apply)"
@@ -91,8 +91,8 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
     identity = decode_identity(path, path.read_bytes()) if path.exists() else None
     is_member = identity is not None and bool(identity.cluster_id)
     if identity is not None and is_member:
-        # Scaling down never removes the first SIZE_MIN pods, so they don't wait for the list of
-        # members. After a full restart they would wait in vain, because the cluster can't answer
+        # Ask the cluster whether this pod was removed by scaling down. The first SIZE_MIN pods
+        # never are, so they don't wait for an answer. After a full restart there would be none
         # until they have started.
         may_be_removed = is_beyond(pod, pod.rpartition("-")[0], SIZE_MIN)
         status = _await_members(cluster, MEMBERS_WAIT_S if may_be_removed else 0)
@@ -182,9 +182,9 @@ def shrink(
     if has_no_cluster(status):
         report(_NO_CLUSTER)
         return
-    # A Helm rollback may be what repairs a cluster that has no primary, so it should not wait for
-    # one. It waits only if the cluster has more than ``size`` voters, or if we can't find out how
-    # many it has.
+    # If the cluster has no primary, a Helm rollback may be the repair, and should go ahead at once.
+    # Wait for a primary only if members may have to be removed: there are more than ``size``
+    # voters, or their number is unknown.
     is_hidden = not status.is_known or dns_failure(status)
     may_shrink = is_hidden or any((node.voters or 0) > size for node in status.nodes)
     seen = deque([status], maxlen=1)
@@ -241,7 +241,11 @@ def is_first_sync(cluster: ClusterOperator, stateful_set: str, env: Mapping[str,
 
 
 def check_password_is_kept(password_file: Path, stateful_set: str, env: Mapping[str, str]) -> None:
-    """Raise ManagerError if an Argo CD sync would replace the password with a new random one."""
+    """Raise ManagerError if this deployment would replace the cluster's password.
+
+    The Helm chart generates a random password unless it can look up the existing one. Under Argo
+    CD, that lookup does not work.
+    """
     if "PASSWORD_IS_RANDOM" in env and password_file.exists():
         raise ManagerError(
             "nothing was changed, because this sync would replace the password with a random one: "

@@ -33,8 +33,8 @@ _ROOT: Final = Path(MANUAL_ROOT)
 _SECONDARY: Final = re.compile(
     r"changelog|adr/|examples/|deploy/(?!readme)|file_m|impl|archit|testing_g|tests/|bench"
 )
-# Searches rank developer pages lower. This section of such a page is exempt, because it is meant
-# for users.
+# The heading of a section that is meant for users, although it is on a developer page. Searches
+# don't rank it lower, as they do the rest of that page.
 _FOR_USERS: Final = "Test your application"
 # An HTML anchor, which keeps links to a heading's former name working.
 _ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')
@@ -58,8 +58,8 @@ OTHER_SECTIONS_MAX: Final = 6
 class Section:
     """One heading of a page, with its text.
 
-    ``text`` ends at the next heading. ``with_subsections`` also includes the deeper sections that
-    follow, unless this is the page's title.
+    ``text`` ends at the next heading. ``with_subsections`` is ``text`` plus all subsections. For
+    the page's title, the two are the same.
     """
 
     page: str
@@ -256,8 +256,8 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
         points = sum(scores) * sum(map(bool, scores))
         points *= 1 + _PHRASE_WEIGHT * _measure_phrase_overlap(query, section.heading)
         points *= _SECONDARY_WEIGHT if _is_secondary(section) else 1
-        # If several headings of the one page searched equal the query, give them all the same
-        # score. They then appear in page order, which in the changelog is newest first.
+        # When only one page is searched, all exact matches of a heading get the same score. That
+        # keeps them in page order, which in the changelog is newest first.
         is_tied = is_named and len(page_names) == 1
         return is_named, not section.page.startswith("adr/"), 0 if is_tied else points
 

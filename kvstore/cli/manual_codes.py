@@ -15,8 +15,8 @@ _WIDTH: Final = 80
 
 def explain_problem(typed: str) -> str:
     """Return the summary and remedy for a problem code such as NODE_DOWN, or "" if unknown."""
-    # Ignore case only if the text has an underscore. A plain lowercase word such as "certificate"
-    # is meant as a search, although CERTIFICATE is a code.
+    # Ignore case only if the text has an underscore. Someone who types "certificate" wants to
+    # search the manual, and does not mean the problem code CERTIFICATE.
     code = Code.__members__.get(typed.upper() if "_" in typed else typed)
     if code is None:
         return ""

@@ -61,7 +61,10 @@ _SYNONYMS: Final = {
 
 
 def significant_stems(text: str) -> set[str]:
-    """Return the text's word stems. Stopwords and versions count only if it has nothing else."""
+    """Return the text's word stems, without stopwords and version numbers.
+
+    Those are kept if nothing else would be left.
+    """
     words = tokens(_VERSION.sub("", text)) or tokens(text)
     return {*map(_stem, set(words) - _STOPWORDS or words)}
 

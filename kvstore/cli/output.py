@@ -38,7 +38,10 @@ def watch_status(operator: ClusterOperator) -> int:
 
 
 def show_monitor(operator: ClusterOperator) -> None:
-    """Run the monitor and print its events with timestamps. On a terminal, add a live status."""
+    """Run ``kv-cluster monitor``: watch the cluster, and print its events with timestamps.
+
+    On a terminal, also show a live status.
+    """
     console = stdout_console()
 
     def report(event: str) -> None:

@@ -229,7 +229,8 @@ def check_single_node(parser: argparse.ArgumentParser, options: argparse.Namespa
     if options.action not in ("start", "stop", "restart"):
         return
     if options.node_id == "":
-        # A script may have passed an unset variable. That must not select all nodes.
+        # An empty name may come from an unset shell variable. Don't treat it like an omitted name,
+        # which means all nodes.
         parser.error("--node-id is empty")
     if options.force and not options.node_id:
         parser.error(f"--force goes with the name of a node: {options.action} needs none for all")
@@ -290,8 +291,8 @@ def _apply_endpoints_variable(
     except argparse.ArgumentTypeError as error:
         parser.error(f"{ENDPOINTS_VARIABLE}: {error}")
     options.expected_endpoints = endpoints
-    # Without --from, a restore reads the local data directory. Its data must not be written to a
-    # different cluster that KV_ENDPOINTS happens to name.
+    # A restore without --from reads the local data directory. Ignore KV_ENDPOINTS for such a
+    # restore, because it may name a different cluster, which must not get this data.
     needs_data_dir = options.action == "restore" and (
         creates_cluster_by_restore(options) or not getattr(options, "from")
     )

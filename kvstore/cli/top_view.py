@@ -37,7 +37,7 @@ REFRESH_S: Final = 1.0
 KEY_WAIT_S: Final = 0.1
 ROWS_MAX: Final = 10  # the most rows to show in each list
 PROBLEMS_MIN: Final = 3  # Show this many problems in full, even on a small terminal.
-# If the lists are cut to this many rows or fewer, the empty lines between them are dropped too.
+# If there is room for only this many rows per table, omit the blank lines between the tables.
 COMPACT_ROWS_MAX: Final = 4
 TWO_COLUMNS_WIDTH: Final = 80  # the terminal width needed to put two lists side by side
 _PHASES: Final = ("queue", "disk", "majority", "apply")
@@ -285,7 +285,8 @@ class _Lists:
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Table | None:
     """Return a table with one line for each row, or None if there are no rows.
 
-    A title that begins with ``<`` marks a text column, which is left-aligned and may be truncated.
+    ``titles`` are the column headers. Prefix one with ``<`` to make its column left-aligned text,
+    which may be truncated.
     """
     if not rows:
         return None

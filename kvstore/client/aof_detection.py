@@ -51,8 +51,8 @@ def _seems_newer(log: Path, written_s: float, dump: Path) -> bool:
     if dump.name.endswith(".base.rdb") and log.name.endswith(".incr.aof"):
         return True  # incremental files are always newer than their base file
     if log.suffix != ".aof":
-        # The file time of a base file or of a compressed AOF tells when it was rewritten or
-        # compressed, not when the last write happened.
+        # This is an AOF's base RDB file, or a compressed AOF. Its modification time is not the time
+        # of its last write command, so we can't tell whether it is newer.
         return False
     with dump.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         began_s = rdb_file_reader.creation_time_s(data)

@@ -43,27 +43,24 @@ class SessionHandle:
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self._serials = itertools.count(1)
-        # The last serial number issued, or a slightly older one if threads race to set it. Either
-        # way, all future numbers are higher.
+        # The serial number of the latest write. If threads race to set it, it may be slightly too
+        # low. That is harmless, because it only has to be below all future numbers.
         self._last_serial = 0
-        # Writes are numbered, and a retry sends the same number again. For each client call in
-        # progress, this has the lowest number that the call may still send. The key is the
-        # ``caller`` object that identifies the call.
+        # For each call in progress, the lowest serial number that it may still send or retry.
         self._lowest: dict[object, int] = {}
 
     def begin(self, caller: object, lowest: int) -> int:
-        """Register a call, and return the lowest write number that may still be sent or retried.
+        """Register a call, and return the lowest serial number that any call may still send.
 
-        The result covers all calls in progress. It is sent with each write, so that the cluster can
-        drop its cached replies to writes with lower numbers.
+        The result is sent with each write. The cluster can then drop its cached replies for all
+        lower numbers.
 
-        ``caller`` identifies the call. ``lowest`` is the serial number of the call's first write,
-        or 0 if that write has no number yet.
+        ``caller`` identifies the call. ``lowest`` is the number of this call's oldest unanswered
+        write, or 0 if it has no number yet.
         """
         self._lowest[caller] = lowest or self._last_serial + 1
-        # Copy the dict, because other threads may change it during the iteration. The copy may miss
-        # a call that begins right now. That can't affect the minimum, because a new call gets
-        # higher serial numbers than this one.
+        # Copy the dict, because other threads may change it. Missing a call that begins right now
+        # is harmless, because its serial numbers will be higher than ours.
         return min(self._lowest.copy().values())
 
     def next_serial(self) -> int:
@@ -72,9 +69,10 @@ class SessionHandle:
         return serial
 
     def end(self, caller: object) -> None:
-        """Unregister a call that has ended, and so will not retry any of its writes.
+        """Unregister a finished call.
 
-        Later writes then tell the cluster that it may drop the cached replies to this call.
+        The call will not retry its writes, so later writes let the cluster drop their cached
+        replies.
         """
         self._lowest.pop(caller, None)
 
@@ -100,8 +98,8 @@ class Call:
         self._writes = [each for each in (before, argv, after) if each]
         # The index of the reply to ``argv`` within the reply to EXEC.
         self._answer_at = 1 if before else 0
-        # How many replies come before the final one. A transaction has two writes, and each is
-        # answered with QUEUED before EXEC replies.
+        # The number of replies to skip. With ``before`` or ``after``, the two commands are sent in
+        # a MULTI, so two QUEUED replies precede the reply to EXEC.
         self.more_replies = 2 if before or after else 0
         # ``wait_s`` is how long a command such as BLPOP may block. It is added to the timeout.
         self._reads, self.in_session, self.repeatable, self.wait_s = _classify_request(argv)
@@ -120,7 +118,7 @@ class Call:
 
     @property
     def argv(self) -> list[bytes]:
-        """The main command, as opposed to an extra write that is sent before or after it."""
+        """The main command, without the constructor's ``before`` or ``after`` command."""
         return self._writes[self._answer_at]
 
     @property
@@ -157,7 +155,7 @@ class Call:
             self.data += _EXEC
 
     def on_reply(self, reply: Reply) -> None:
-        """Record a node's reply. Afterwards ``open`` is True if the request should be retried."""
+        """Record a node's reply, and set ``self.open`` to whether the request needs a retry."""
         if self.more_replies and isinstance(reply, list):
             reply = reply[self._answer_at]
         self.reply = reply
@@ -202,11 +200,11 @@ class Call:
         reply = self.reply
         if not self._maybe_done or not isinstance(reply, KVError) or not reply.definite:
             return
-        # This error says that the last attempt was not applied, but an earlier attempt may have
-        # been. So report an unknown outcome.
+        # The last attempt was certainly not applied, but an earlier attempt may have been. So
+        # report an unknown outcome.
         #
-        # That does not apply if a write in a session got an error such as WRONGTYPE. The cluster
-        # executes that write only once, so the error is its real result.
+        # The exception is an error such as WRONGTYPE for a deduplicated write (``in_session``). All
+        # attempts of such a write share one result, so the error is final.
         if not (self.in_session and isinstance(reply, MismatchError | BadRequestError)):
             message = f"An earlier attempt may have been done. The last one was not: {reply}"
             self.reply = OutcomeUnknownError(message)
@@ -287,13 +285,13 @@ def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
     # since the first attempt.
     kills = spec.name == "CLIENT" and argv[1].upper() in (b"KILL", b"UNBLOCK")
     reads = not (changes or kills or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
-    # A blocking command such as BLPOP can be retried like a read. A lost reply does not lose the
-    # element, because the server puts the element back once it knows of the loss.
+    # A blocking command such as BLPOP can be retried like a read. If the reply does not reach the
+    # client, the server puts the popped element back.
     wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
     if wait_s and spec.name == "XREADGROUP" and _has_noack(argv):
         # Never retry a blocking XREADGROUP with NOACK. If its reply was lost, the entries count as
-        # delivered but are not pending, so a retry would skip them. A session would cache the reply
-        # for the retry, but commands in a session can't block.
+        # delivered but are not pending, so a retry would skip them. The cluster's cache of replies
+        # for retries can't help, because it does not cover blocking commands.
         return False, False, False, wait_s
     reads |= wait_s > 0
     in_session = "write" in spec.flags and spec.name != "SESSION" and not reads

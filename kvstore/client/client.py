@@ -88,9 +88,9 @@ from kvstore.text.manual_links import cluster_command
 Argument = str | bytes | int
 
 DEFAULT_NODES: Final = ("127.0.0.1:6379", "127.0.0.1:6380", "127.0.0.1:6381")
-# The timeout for the first request on a new connection, which checks that the node is alive. A node
-# that does not answer in time may be hung, so it is skipped for a while, even if other nodes
-# redirect to it. The timeout doubles for each further try, in case the node is merely slow.
+# How long a node has to answer the first request on a new connection. A node that misses this
+# timeout may be hung, so the client avoids it for a while, despite any redirects. The timeout
+# doubles with each try, in case the node is merely slow.
 PROBE_S_MAX: Final = 1.0
 BACKOFF_S_MIN: Final = 0.020
 BACKOFF_S_MAX: Final = 0.500
@@ -147,7 +147,7 @@ def _to_bytes(argument: object) -> bytes:
 
 
 def _check_suitable(argv: Sequence[bytes]) -> None:
-    """Raises BadRequestError for a request that this client does not send."""
+    """Raise BadRequestError if this client does not support the command."""
     name, why = argv[:1], UNSUITABLE_COMMANDS.get(argv[0].upper())
     if argv[0].upper() == b"CLIENT" and argv[1:]:
         subcommand = argv[1].upper()
@@ -185,12 +185,13 @@ class KVStoreClient:
     in time. Scripts, published messages and administrative commands are never sent again if they
     may have been executed.
 
-    A value is a ``JSONValue``, and comes back as it was stored. What other clients have stored is read
-    as JSON if it is JSON, and otherwise as text. A stored ``1.10`` becomes a subclass of ``float``, for
-    which orjson needs ``default=float``.
+    A value is a ``JSONValue``, and comes back as it was stored. What other clients have stored is
+    read as JSON if it is JSON, and otherwise as text. A number such as ``1.10`` is returned as a
+    subclass of ``float``. To serialize it with orjson, pass ``default=float``.
 
-    A user whose ACL allows only individual commands also needs these permissions:
+    The client sends some extra commands. If a user's ACL lists individual commands, add these:
 
+        to use                                  the user needs
         any call                                +cluster
         writes                                  +session
         incr, decr, append or cas with ttl_s    +multi +exec +set
@@ -598,7 +599,7 @@ class KVStoreClient:
     ) -> Reply:
         """Execute ``argv`` and a second write in one transaction, and return the reply to ``argv``.
 
-        Pass the second write as either ``before`` or ``after``, depending on when it must run.
+        Give exactly one of ``before`` and ``after``. That command runs before or after ``argv``.
         """
         requests = [[_to_bytes(arg) for arg in args] for args in (argv, before, after)]
         for request in filter(None, requests):
@@ -612,10 +613,9 @@ class KVStoreClient:
         return reply
 
     def _run_with_caller_cleanup(self, work: Callable[[object], None]) -> None:
-        """Run ``work(caller)``, and afterwards free whatever that work still holds in the pool.
+        """Run ``work``, and afterwards release any connection and retry state that it has left.
 
-        ``caller`` is a new object that serves as the id of this call. The connection pool tracks
-        the call's connection and its unanswered writes under that id.
+        ``work`` gets a unique token, ``caller``, under which the connection pool tracks both.
         """
         caller = object()
         try:
@@ -674,9 +674,8 @@ class KVStoreClient:
             address = pool.directory.pick_node(failures)
             if address in failures:
                 time.sleep(min(next(backoff), max(0.0, deadline - time.monotonic())))
-            # Do not send anything after the deadline, because there is no time to wait for the
-            # reply. Right now we may know that a write was not applied. Sending it again would make
-            # its outcome unknown.
+            # Do not send anything after the deadline. With no time left to read the reply, a write
+            # that has definitely failed would become one with an unknown outcome.
             if time.monotonic() >= deadline:
                 why = _timeout_message(
                     len(calls) - len(waiting), len(calls), self._timeout_s, failures
@@ -742,7 +741,8 @@ class KVStoreClient:
             if calls[0].more_replies:  # the call is a transaction, which is never pipelined
                 hung_at = time.monotonic() + self._idle_timeout_s
                 connection.begin_transaction(min(deadline, hung_at))
-            # If the send fails midway, the node may have received every request but the last.
+            # If the send fails, at least the last request is incomplete. Assume that the node has
+            # received all the others.
             sent = len(calls) - 1
             try:
                 connection.send(b"".join(call.data for call in calls), deadline)
@@ -795,9 +795,9 @@ class KVStoreClient:
             raise call.reply if call.reply.definite else NoPrimaryError(str(call.reply))
         session = SessionHandle(expect_type(int, call.reply))
         if self._pool is not pool:
-            # While we waited for the reply, another thread found that the cluster was replaced, as
-            # by a restore. We can't tell whether the old or the new cluster opened this session.
-            # Leave the session unused, and it will expire.
+            # While we waited for the reply, another thread found a new cluster at our addresses, as
+            # after a restore. The session may belong to the old cluster, so don't use it. It will
+            # expire.
             return
         if pool.session is None:
             pool.session = session
@@ -837,13 +837,12 @@ class KVStoreClient:
     ) -> tuple[NodeConnection, Address | None]:
         """Get a connection to ``address``, and check that the node is alive and in our cluster.
 
-        Return the connection and a redirect. The redirect is the primary's address if the check
-        shows that the primary is another node, and otherwise None. Raises OSError.
+        Returns (connection, primary). ``primary`` is None unless the check has found that another
+        node is the primary. Raises OSError.
 
-        The check is a CLUSTER request. A new connection needs it, because the kernel accepts
-        connections even for a hung process. A pooled connection gets it only when the client's list
-        of members is due for a refresh. ``wait_s_min`` raises the timeouts for connecting and for
-        the check.
+        The check sends CLUSTER. Every new connection needs it, because the kernel accepts
+        connections even for a hung process. A pooled connection is checked only if our member list
+        is stale. ``wait_s_min`` is a minimum for the timeouts of connecting and checking.
         """
         directory = pool.directory
         connection = pool.take_idle(caller, address)
@@ -888,7 +887,7 @@ class KVStoreClient:
 
 
 def _needs_session(waiting: Iterable[Call]) -> bool:
-    """Whether the next CHUNK_REQUESTS_MAX calls include a write, which needs a session."""
+    """Whether the next pipeline to be sent has a write that needs a session for safe retries."""
     return any(call.in_session for call in itertools.islice(waiting, CHUNK_REQUESTS_MAX))
 
 
@@ -932,9 +931,9 @@ def _next_pipeline_batch(
             if not call.open:
                 waiting.popleft()
                 continue
-            # Tell the session the number of our oldest unanswered write, so that the cluster keeps
-            # the replies from there on. The calls are in sending order, so the first write in this
-            # loop is the oldest.
+            # Each write carries the serial number of the oldest unanswered write, so that the
+            # cluster knows which cached replies it must keep. Among these calls, the first write is
+            # the oldest.
             first_unanswered = first_unanswered or session.begin(caller, call.serial)
             call.prepare(first_unanswered)
         size += len(call.data)

@@ -30,8 +30,8 @@ from kvstore.version import VERSION
 T = TypeVar("T")
 
 DEFAULT_HOST: Final = "127.0.0.1"
-# A blank login, which ``parse_endpoints`` fills in from a URL. The database is -1 to distinguish a
-# URL without a database from one that names database 0.
+# Empty connection options, for ``parse_endpoints`` to fill in from a URL. The database is -1, so
+# that a URL without a database can be told from one with database 0.
 _NOTHING_NAMED: Final = Login(database=-1)
 # Only these may be abbreviated, so that a new flag never makes an abbreviation ambiguous.
 _ABBREVIATED_FLAGS: Final = ("--help", "--version", "--demo", "--load", "--key-field", "--nodes")

@@ -66,8 +66,8 @@ def to_json(content: RdbValue) -> dict[str, object]:
         case ExpiringHashValue():
             return {
                 "hash": _pairs_to_json((name, _bytes_to_json(value)) for name, value, _ in content),
-                # The import rejects an expiry before UNIX_MS_MIN (1973) as a likely mistake. So
-                # raise earlier expiries to that time, which is in the past too.
+                # Loading this JSON would reject an expiry before UNIX_MS_MIN (1973) as a likely
+                # mistake. So write UNIX_MS_MIN instead, which has also expired.
                 FIELD_EXPIRIES_FIELD: _pairs_to_json(
                     (name, max(ms, UNIX_MS_MIN)) for name, _, ms in content if ms
                 ),
@@ -207,7 +207,10 @@ def _read_pairs(value: object) -> Iterator[tuple[bytes, object]]:
 
 
 def _read_mapping(value: object, read: Callable[[object], T]) -> dict[bytes, T]:
-    """Parse a JSON object or a list of pairs. A repeated name must have the same value."""
+    """Parse a JSON object or a list of (name, value) pairs.
+
+    Raises ValueError if a name occurs twice with different values.
+    """
     found: dict[bytes, T] = {}
     for name, raw in _read_pairs(value):
         if found.setdefault(name, its_value := read(raw)) != its_value:

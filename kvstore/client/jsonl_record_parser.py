@@ -142,9 +142,9 @@ def _extract_known_fields(
     names: dict[str, str] = {}
     for name, value in all_pairs(found):
         field, resembles = _resolve_field_name(name)
-        # Ignore an unknown field. If the line has both "value" and a variant spelling such as
-        # "Value", ignore the variant. Variants of an option such as expires_ms are not ignored: the
-        # next branch checks that they have the same value.
+        # Ignore an unknown field. Also ignore a misspelling such as "Value" if the line has "value"
+        # too. But two spellings of an option such as expires_ms must agree, which the next branch
+        # checks.
         if field is None or (field != name and field in found and field not in _OPTIONS):
             hint = f" If it is meant as {resembles}, rename it." if resembles else ""
             notes.add(_ignored_field_note(name) + hint)
@@ -224,8 +224,8 @@ def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
 def _parse_key(key: object) -> bytes:
     """The key as bytes. Raises BadRequestError or ValueError."""
     if isinstance(key, float):
-        # For NaN and Infinity, ``parse_number`` raises ValueError. The key then stays a float, and
-        # the type check below refuses it.
+        # Accept a JSON key such as 12.0 as the integer 12. NaN and Infinity raise ValueError here,
+        # and are then refused by the type check below.
         with suppress(ValueError):
             number = lenient_json_parsers.parse_number(key)
             if abs(number) >= _EXACT_FLOAT_LIMIT:

@@ -88,7 +88,10 @@ def _check_format(path: Path, beginning: bytes) -> None:
 
 @contextmanager
 def _temporary_file(path: Path) -> Iterator[BinaryIO]:
-    """Create a temporary file beside ``path``. It is closed only if the block raises."""
+    """Create a temporary file beside ``path``.
+
+    The file stays open after the ``with`` statement, unless an exception is raised.
+    """
     with ExitStack() as on_error:
         yield (file := on_error.enter_context(TemporaryFile(dir=path.parent)))
         file.flush()
@@ -129,7 +132,10 @@ def _as_utf8(file: BinaryIO, path: Path) -> BinaryIO | None:
 
 
 def _convert_to_jsonl(file: BinaryIO, path: Path) -> BinaryIO | None:
-    """Convert a JSON array or indented JSON to one object per line. Otherwise return None."""
+    """Return a JSONL copy of a file that holds a JSON array or indented JSON.
+
+    Returns None if the file should be read line by line as it is.
+    """
     if not _read_head(file):
         return None
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:

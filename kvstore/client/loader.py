@@ -131,9 +131,8 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         lines = _rdb_items(file, position) if is_dump else parsed
         for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
-            # If the cluster has no database of this number, the batch's items are already marked as
-            # rejected. Nothing will be sent, but the code below needs some client, so use database
-            # 0.
+            # Items for a database that the cluster lacks are already rejected, and will not be
+            # sent. ``_store_batch`` still needs a client, so use the one for database 0.
             number = there if there < databases else 0
             is_long = len(batch[0].raw) > LOAD_BATCH_BYTES_MAX
             which = number, is_long
@@ -275,10 +274,10 @@ def _parse_json_line(raw: bytes, key_field: str | None, database: int) -> _LoadI
 def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:
     """Group the items into batches, each of which is sent as one pipeline.
 
-    A repeated key starts a new batch. The last line for a key must win, but retries after a
-    failover may reorder the requests within a pipeline.
+    A key never occurs twice in a batch. Retries after a failover may reorder a pipeline, so the
+    earlier value could overwrite the later one.
 
-    If a dump is damaged, all readable items are yielded before RdbError is raised.
+    If an RDB file is damaged, all readable items are yielded before RdbError is raised.
     """
     batch: list[_LoadItem] = []
     keys: set[bytes] = set()

@@ -74,8 +74,8 @@ class Login:
     def of(cls, settings: Settings) -> Self:
         """Return the login for tools that run on a node's host, built from the node's settings.
 
-        If the settings have no password, the user and password come from the environment. A tool
-        can then log in as a user that was created with ``ACL SETUSER``.
+        If the settings have no password, the user and password come from the environment. That lets
+        a tool log in as a user created with ``ACL SETUSER``.
         """
         login = cls.from_environment()
         if settings.password_file is not None:

@@ -233,7 +233,7 @@ class NodeDirectory:
         # the cluster reports may be unreachable from here.
         self.seeds = tuple(seeds)
         self._view: ClusterView | None = None  # the latest view; None until a node has answered
-        self._learned_s = -math.inf  # the monotonic time at which the view was received
+        self._learned_s = -math.inf  # the monotonic time at which ``_view`` was last updated
         self._primary: Address | None = None  # only a guess, until that node serves a request
         # Nodes that did not answer when last tried, and until when (monotonic) each is skipped.
         self._unreachable: dict[Address, float] = {}
@@ -305,8 +305,8 @@ class NodeDirectory:
         That happens after a restore, for example. The new cluster must have a primary, and members
         at more than half of our voters' addresses.
         """
-        # Requiring a primary protects against a single forgotten node of some old cluster. That
-        # node may list the same addresses as our cluster, but can't elect a primary alone.
+        # A view without a primary does not count. It may come from a leftover node of an old
+        # cluster, which lists the same addresses as ours but can't win an election alone.
         ours = self._view
         if ours is None or ours.cluster_id == view.cluster_id or view.primary is None:
             return False
@@ -407,7 +407,7 @@ class ConnectionPool:
         return self._in_use.pop(caller)
 
     def release_caller_resources(self, caller: object) -> None:
-        """Clean up after a call: close any connection it holds, and unregister its writes."""
+        """Clean up after a call: close any connection it holds, and end its session retries."""
         self.discard(caller)
         session = self.session  # read once, because another thread may set it to None
         if session is not None:

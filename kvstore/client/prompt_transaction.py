@@ -1,10 +1,12 @@
-"""WATCH, MULTI and EXEC at the prompt.
+"""WATCH, MULTI and EXEC at the interactive prompt.
 
 Rule 1: the prompt queues the commands itself, and sends them only at EXEC. So a failover while the
 user types loses nothing, except a WATCH.
-Rule 2: after a failed WATCH, or any error since MULTI, EXEC does nothing. A command that was meant for a
-transaction never runs outside of it, or without its WATCH.
-Rule 3: EXEC is never repeated.
+
+Rule 2: EXEC does nothing if WATCH returned an error, or if there was any error since MULTI. A
+command that was meant for a transaction never runs outside of it, or without its WATCH.
+
+Rule 3: the prompt never retries an EXEC.
 """
 
 from __future__ import annotations
@@ -70,7 +72,10 @@ class PromptTransaction:
             self.reset()
 
     def on_refused_line(self, line: str = "") -> None:
-        """Handle an invalid input line: if it is inside MULTI or is a WATCH, make EXEC fail."""
+        """Handle an input line that could not be parsed.
+
+        If the line is inside MULTI, or begins with WATCH, the next EXEC will fail.
+        """
         if self.queued is not None:
             self._abort_reason = "of previous errors"
         elif line.lstrip().upper().startswith("WATCH"):

@@ -87,13 +87,11 @@ def interact(
     If ``lines`` is None, they are read from the terminal. Commands about one node, such as INFO, go
     to ``node``, or to the primary if it is None.
 
-    ``is_legacy_script`` means that a script pipes the lines into ``kv-client --demo interactive``.
-    Such scripts expect a hash to be printed as a flat list. SUBSCRIBE is refused for them, because
-    it would never end.
+    Set ``is_legacy_script`` for input that is piped into ``kv-client --demo interactive``. Hashes
+    are then printed as flat lists. SUBSCRIBE is refused, because it would never end.
     """
-    # Choose the commands whose replies are shown as "name: value" lines. If the input is piped,
-    # only HGETALL is shown that way, and for a legacy script no command is. Existing scripts parse
-    # the other replies as flat lists.
+    # The commands whose replies are shown as "name: value" lines. Piped input gets fewer of them or
+    # none, because existing scripts expect flat lists.
     paired = _MAP_COMMANDS if lines is None else () if is_legacy_script else (b"HGETALL",)
     on_terminal = lines is None and sys.stdout.isatty()
     with ExitStack() as clients_to_close:
@@ -516,14 +514,14 @@ def _as_map(reply: Reply) -> Reply:
 
 
 def _mark_reply_as_key_names(reply: Reply) -> Reply:
-    """Encode key names so that ``format_reply`` shows them as text, even if they look like JSON."""
+    """Make ``format_reply`` show key names literally, even if a name looks like JSON."""
     if isinstance(reply, bytes) and isinstance(json_or_text(reply), str):
         return text_or_json_bytes(reply.decode("utf-8", "surrogateescape"))
     return [*map(_mark_reply_as_key_names, reply)] if isinstance(reply, list) else reply
 
 
 def format_reply(reply: Reply) -> str:
-    """A reply for a person: values as JSON, documents over several lines."""
+    """Format a reply for display. Values are shown as JSON, which may span several lines."""
     match reply:
         case None | NullArray():
             return "(nothing)"
@@ -536,7 +534,8 @@ def format_reply(reply: Reply) -> str:
         case DeduplicatedReply():
             return format_reply(reply.reply)
         case EncodedReply() | LazyReply() | ChunkedList():
-            return repr(reply)  # never reached in practice: only a server creates these types
+            # A client never gets these reply types, which exist only inside the server.
+            return repr(reply)
         case dict():
             return "\n".join(_format_field(key, value) for key, value in reply.items())
         case _:

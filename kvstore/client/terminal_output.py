@@ -35,7 +35,7 @@ def escaped(text: str) -> str:
 
 
 def escaped_line(text: str) -> str:
-    """A name for one line of output: like ``escaped``, but line breaks are escaped too."""
+    """Escape all control characters, including line breaks, so that the text stays on one line."""
     return _CONTROL.sub(_json_escape, text).replace("\n", "\\n")
 
 

@@ -26,10 +26,11 @@ _ELEMENT_BYTES: Final = 16  # estimated overhead of an element, for its lengths 
 
 
 def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[Request]:
-    """Return the requests that replace a key. Each must be answered before the next is sent.
+    """Return the commands that set ``key`` to ``content``, replacing any old value.
 
-    Only a collection that is too large for one RESTORE needs several requests. ``expires_ms`` is
-    Unix time, or 0 if the key does not expire. Raises TooLargeError.
+    A collection that is too large for one RESTORE needs several commands. Their order matters, so
+    wait for each reply before sending the next. ``expires_ms`` is Unix time, or 0 if the key does
+    not expire. Raises TooLargeError.
     """
     if isinstance(content, bytes):
         return [("SET", key, content, *(("PXAT", expires_ms) if expires_ms else ()))]
@@ -50,9 +51,8 @@ def split_restore_payload(
         first, requests = _stream_in_chunks(key, content)
     else:
         first, *others = [*_split_into_chunks(content)] or [content]
-        # The value needs several requests, so split it again in sorted order. The server can then
-        # append each chunk at the end of the collection, which is faster than inserting at
-        # scattered positions.
+        # If there are several chunks, redo the split with the elements sorted. The server can then
+        # append each chunk at the end, which is faster than inserting at scattered positions.
         if others:
             first, *others = _split_into_chunks(canonical_form(content))
         requests = [_request_to_add(key, chunk) for chunk in others]

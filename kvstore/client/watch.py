@@ -74,7 +74,8 @@ class Changes(Iterator[Change]):
         # backslash. It still matches the same key.
         self._patterns = [b"\\" + each if each.upper() == b"SINCE" else each for each in patterns]
         self._timeout_s = timeout_s
-        self._received_revision = since  # everything up to this revision has arrived
+        # All changes up to this revision (write number) have arrived.
+        self._received_revision = since
         self._is_closed = False
         self._process_id = os.getpid()
         # The changes that were received but not yet returned, as (change, revision). One write can

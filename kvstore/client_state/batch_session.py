@@ -4,8 +4,8 @@ The client groups its requests into numbered batches. This module gives each com
 (session, batch, attempt and position), by which the store recognizes a retry. See docs/adr/0038.
 
     ONCE HELLO
-        Begins session mode. Returns the lowest batch number to use, which is cluster time in ns.
-        From then on every write must be in a batch, and WATCH answers ``OK token``.
+        Begins session mode. Returns the cluster's current time in ns. Batch numbers must not be
+        lower. From then on every write must be in a batch, and WATCH answers ``OK token``.
     ONCE BATCH session batch count
         Has no reply. ``count`` ordinary requests follow, within the limits of
         ``kvstore/protocol/limits.py``. The session is a random number below 2^62. Batch numbers
@@ -19,14 +19,15 @@ The client groups its requests into numbered batches. This module gives each com
         Makes the next EXEC fail as if a watched key had changed. A client sends this if it has
         repeated a WATCH after reconnecting, and got a different token.
     ONCE ACK session batch
-        Acknowledges a blocking pop from a list or sorted set. The client sends it as its next
-        batch, before it uses the element. Returns 1, or 0 if the element was requeued, in which
-        case the client must pop again.
+        Acknowledges a blocking pop from a list or sorted set. The ACK must be the client's next
+        batch, and the client uses the element only afterwards. Returns 1, or 0 if the element was
+        requeued, in which case the client must pop again.
     ONCE NACK session batch
         Requeues the popped element if the application did not get it. Returns 1, or 0 if nothing
         was requeued. The arguments name the pop, and the client sends the NACK in a different
         session. A NACK works even after the ACK, until the pop's session begins its next batch.
-        That is limited to the newest 64 MiB of pops, or 3 % of ``--max-memory`` if that is less.
+        Only the newest acknowledged elements are kept for this: up to 64 MiB, or 3 % of
+        ``--max-memory`` if that is less.
 
 Every logged-in user may send these commands, even during CLIENT PAUSE. A request in a batch can get
 three additional errors:
@@ -35,8 +36,8 @@ three additional errors:
     EXPIRED     Neither this request nor any later one was executed. Reconnect, and send them as a
                 new batch.
     REPLYLOST   The reply was not kept, because it was over the batch's limit, or came from KEYS,
-                SCAN or a long SORT. Unless the text says "was executed once", the request took
-                effect once or not at all.
+                SCAN or a long SORT. The request may or may not have taken effect. It certainly did
+                if the error's text says "was executed once". It never takes effect twice.
 
 ``kvstore/server_commands/once_commands.py`` has the other subcommands. They check connections,
 cancel the batches of disconnected clients, cache scripts and list the nodes.
@@ -84,7 +85,7 @@ _ACKS: Final = ([b"ONCE", b"ACK"], [b"ONCE", b"NACK"])
 
 
 class _Role(Enum):
-    """The kind of a command, which decides whether it needs an id (*tag*) to be retried safely."""
+    """How a command affects the ids (*tags*) that make a batch of requests safe to retry."""
 
     WRITE = auto()  # includes scripts that may write
     READ = auto()
@@ -121,15 +122,16 @@ def _role_of(item: ParsedRequest | Argv) -> _Role:
 
 
 class BatchHeader(NamedTuple):
-    """The announcement that a batch of requests follows, in a session with safe retries.
+    """The header that a client sends before a batch of requests, to make them safe to retry.
 
-    A client sends it as ONCE BATCH for the first attempt, and as ONCE RESUME for a retry.
+    It is the command ONCE BATCH for the first attempt, and ONCE RESUME for a retry.
     """
 
     session: int
     batch: int
     attempt: int  # 0 for the first attempt, and from 1 for retries
-    # A retry skips the requests that were answered. This is how many of them it skips.
+    # The index in the batch of the first request that follows. A retry begins at the first
+    # unanswered request.
     position: int
     requests_count: int
 
@@ -146,7 +148,7 @@ class BatchHeader(NamedTuple):
 
 
 def _parse_header(argv: Argv) -> BatchHeader | None:
-    """Parse ONCE BATCH or ONCE RESUME; None if it is malformed."""
+    """Parse a batch's header command (ONCE BATCH or ONCE RESUME); None if it is malformed."""
     if not all(arg.isdigit() and len(arg) < 20 for arg in argv[2:]):
         return None
     numbers = [*map(int, argv[2:])]
@@ -168,7 +170,7 @@ class ResumeRequest(list[bytes]):
     def __init__(self, header: BatchHeader, *, has_writes: bool) -> None:
         super().__init__((b"ONCE", b"RESUME"))
         self.header = header
-        self.has_writes = has_writes  # whether the requests that follow may change anything
+        self.has_writes = has_writes  # whether the retried requests include a write
 
 
 class ConnectionState(Protocol):
@@ -186,9 +188,9 @@ class BatchSessionMode:
     """
 
     def __init__(self, scripts_added_count: int = 0) -> None:
-        # The script cache measures time by counting the scripts added to it. This is that count at
-        # the start of the session. If a script was last used at a lower count, this connection
-        # can't have sent it.
+        # How many scripts had been added to the script cache when this session began. The cache
+        # uses that count as its clock. A script that was last used at a lower count can't have come
+        # from this connection.
         self.scripts_added_count = scripts_added_count
         # True once the client has sent an invalid batch. The connection is then closed.
         self.is_broken = False
@@ -250,10 +252,9 @@ class BatchSessionMode:
         return ready
 
     def release_held(self, client: ConnectionState) -> list[ParsedRequest]:
-        """Return the requests held back so far, without waiting for the rest of their batch.
+        """Return the buffered requests of the current batch, even if the batch is incomplete.
 
-        The batch is the group of requests that the client announced with ONCE BATCH. Each request
-        that needs one gets an id (*tag*), by which the store recognizes a retry.
+        Where necessary, the requests are given *tags*: ids by which the store recognizes a retry.
         """
         header, items = self._next_header, self._held
         self._next_header, self._held, self._held_bytes = None, [], 0
@@ -298,8 +299,8 @@ def _tag_commands(
             found.append((at, role))
             last_write, exec_writes = at, True
         elif role is _READ:
-            # A read inside MULTI needs no id of its own for retries, because the id of the EXEC
-            # covers the whole transaction.
+            # A read inside MULTI needs no retry tag, because the EXEC gets one for the whole
+            # transaction.
             if not is_queued:
                 found.append((at, role))
         elif role is _Role.MULTI and not is_queued:
@@ -350,8 +351,8 @@ def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
         elif _role_of(argv) in (_WRITE, _Role.EXEC):
             raise ProtocolError("a write is not part of a batch")
         if tag is not None and bool(tag.flags & IS_RESP3) != (protocol == 3):
-            # The tag records the RESP version in which to reply. An earlier HELLO in the same
-            # pipeline has switched that version, so correct the tag.
+            # A tag includes the RESP version for the command's reply. A HELLO earlier in the
+            # pipeline has changed the version since this tag was made, so update it.
             tag = tag._replace(flags=tag.flags ^ IS_RESP3)
         tags.append(tag)
     return tags

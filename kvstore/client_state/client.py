@@ -48,10 +48,7 @@ from raft.requests.pending import PendingRequest
 
 
 class LastRequest:
-    """A client's most recent command, and when it arrived.
-
-    CLIENT LIST shows both. ``leader_changes`` reveals whether there has been a failover since.
-    """
+    """A client's most recent command, and when it arrived. CLIENT LIST shows both."""
 
     def __init__(self, at_s: float) -> None:
         self.command = ""  # for example CONFIG|GET
@@ -69,8 +66,8 @@ class Activity:
     __slots__ = ("is_executing", "pushed_s", "received_bytes", "sent_bytes", "token")
 
     def __init__(self) -> None:
-        # The id by which a probe names this connection. It is empty until the client asks for it
-        # with ONCE ID.
+        # This connection's unique id, which the client gets with ONCE ID; empty until then. With
+        # it, the client can ask over another connection whether this one is still being served.
         self.token = b""
         # Whether the node owes a reply that it has not produced yet.
         self.is_executing: Callable[[], bool] = lambda: False
@@ -127,7 +124,8 @@ class Client:
         self.protocol = 2  # the version of RESP
         self.is_cluster_aware = False  # set once the client has sent CLUSTER
         self.is_probing = False  # set once the client has sent ONCE PROBE, which needs no login
-        # Set by ONCE PROXY. Discovery commands then hide the other nodes from this client.
+        # Set once kv-proxy has identified itself on this connection. Commands such as ROLE and INFO
+        # then hide the other nodes.
         self.is_proxied = False
         self.is_readonly = False  # set by READONLY; a secondary may then answer its reads
         # Whether the client's commands count in the statistics. The status page turns this off for
@@ -142,7 +140,8 @@ class Client:
         self.state = OPEN
         self.command_state = ON_THREAD
         self._state_lock = threading.Lock()  # guards changes to state and command_state
-        # A read barrier that the event loop has already waited for, on behalf of the next command.
+        # Set while the event loop resumes a command that had to wait for this node to catch up with
+        # the log. It keeps the command from waiting again.
         self.passed_barrier: Barrier | None = None
         self.writes = WriteHistory()
         self.replies_to_skip: float = 0  # set by CLIENT REPLY SKIP or OFF
@@ -151,7 +150,7 @@ class Client:
         self.activity = activity = Activity()
         self.blocked: BlockedClient | None = None  # set during a blocking command
         self.delivery: Delivery | None = None  # the popped element in the reply that is being sent
-        self.watcher: Watcher | None = None  # set by FOLLOW
+        self.watcher: Watcher | None = None  # set while the client streams key changes (FOLLOW)
         self.unacked_pops = UnackedPops(
             self.socket, lambda: activity.sent_bytes, service.pop_acks, service.memory.popped_bytes
         )
@@ -278,9 +277,9 @@ class Client:
 
     @property
     def may_be_served_by_any_node(self) -> bool:
-        """Like ``is_served_by_any_node``, but also true while the answer is not known yet.
+        """Whether a secondary may serve this client, or might once the node has started.
 
-        Just after its start, a node does not know whether secondaries may serve clients.
+        Just after its start, a node does not know yet whether secondaries may serve clients.
         """
         return self.is_served_by_any_node or (
             self.wire_protocol != "lines" and self.service.is_starting
@@ -292,12 +291,10 @@ class Client:
         return self.command_state >= PAUSED or self.blocked is not None
 
     def update_blocked_index(self) -> None:
-        """Do the bookkeeping after the client has become blocked or unblocked.
+        """Add this client to ``Service.blocked`` if it is blocked, and otherwise remove it.
 
-        ``Service.blocked`` lists the blocked clients, so that INFO can count them without a scan.
-
-        Under ``--max-memory``, a client reserves memory before it reads a request. A client that
-        blocks gives up that reservation, because other clients may be waiting for the memory.
+        A blocked client also releases the memory that it has reserved for reading requests, because
+        other clients may be waiting for that memory.
         """
         if self.is_blocked:
             self.service.request_budget.on_idle(self, keeps=self.command_state is PAUSED)
@@ -348,7 +345,7 @@ class Client:
             )
 
     def update_output_buffer(self) -> None:
-        """Open or drop the output buffer, depending on whether push messages may come.
+        """Open the output buffer if the client can get push messages, or drop it if unneeded.
 
         All earlier replies must have been sent.
         """

@@ -30,7 +30,7 @@ class ClientSocket:
 
     def __init__(self, sock: socket.socket, address: str, loop: EventLoop) -> None:
         self.sock = sock
-        self.address = address  # a proxy may replace this with its own client's address
+        self.address = address  # A proxy may replace this with the address of the real client.
         self._peer_address = address
         # Whether this node closed the connection deliberately, as with CLIENT KILL. A proxy must
         # then pass the close on to its own client, instead of reconnecting to another node.
@@ -121,7 +121,9 @@ class ClientSocket:
         self.is_closed_on_purpose |= on_purpose
         if not self._has_logged_close:
             self._has_logged_close = True
-            text = f"closed a client: {reason} from=%s"  # each reason has its own rate limit
+            # Put the reason into the format string, because the log's rate limit is per format
+            # string.
+            text = f"closed a client: {reason} from=%s"
             log.info(text, self.origin)
 
     def sleep_while_connected(self, duration_s: float) -> bool:
@@ -142,7 +144,8 @@ class ClientSocket:
     def start_probing(self, timeout_s: int) -> None:
         """Send frequent TCP keepalives, to notice within seconds if the client's host vanishes.
 
-        Probing stays on after the blocking command, because a queue worker will soon block again.
+        This is called for commands such as BLPOP. It is never turned off again, because such a
+        client is usually a queue worker that will soon block again.
         """
         if not self._is_probed:
             self._is_probed = True

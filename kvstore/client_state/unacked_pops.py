@@ -1,7 +1,8 @@
-"""Tracks the elements that a client has popped with blocking commands, until they reach it.
+"""Tracks each element that a command such as BLPOP has popped, until the client has received it.
 
-An element that never arrives is requeued. A client with a batch session acknowledges its element
-with ONCE ACK. For an ordinary (*plain*) Redis client, the node infers the arrival from TCP.
+An element that never arrives is requeued. This project's failover clients and kv-proxy confirm each
+element with the command ONCE ACK. For an ordinary (*plain*) Redis client, the node infers the
+arrival from TCP.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ from kvstore.protocol.timeouts import POP_TIMEOUT_S
 from kvstore.state.unacked_pops import batch_of_delivery
 from kvstore.system.keepalive import HOST_GONE, TransitWatch
 
-# A popped element stays in memory until its client confirms it. It counts toward --max-memory only
-# if it is at least this large. A smaller element takes less memory than the connection itself.
+# The node keeps an element popped by BLPOP in memory until the client has received it. An element
+# below this size is not counted toward --max-memory, because the connection's own overhead is
+# larger.
 COUNTED_BYTES_MIN: Final = 16 * 1024
 
 
@@ -46,29 +48,28 @@ class UnackedPops:
         pop_acks: PopAcks,
         held_bytes: dict[object, int],
     ) -> None:
-        """Start with no pops.
+        """``sent_bytes`` returns the total size of the client's output so far.
 
-        ``sent_bytes`` returns the total size of the client's output so far. ``held_bytes`` is
-        shared by all clients, and its values count toward ``--max-memory``. While this object keeps
-        a popped element, it stores the element's size in ``held_bytes[self]``.
+        ``held_bytes`` is a dict that all clients share. Each reports in it the size of the popped
+        element that it holds, to be counted toward ``--max-memory``.
         """
         self._sent_bytes = sent_bytes
         self._held_bytes = held_bytes
         self._socket = client_socket
         self._pop_acks = pop_acks
-        # The unconfirmed pops of an ordinary Redis client. Each is paired with the offset in the
-        # client's output at which its reply ends.
+        # For a client that does not send ONCE ACK: the popped elements that it may not have
+        # received yet. Each is paired with the offset in the client's output at which its reply
+        # ends.
         self._unacked: list[tuple[Delivery, int]] = []
         # Some clients confirm each popped element with the command ONCE ACK. This is the pop for
         # which that confirmation is still expected, if any.
         self._awaiting_ack: Delivery | None = None
-        # For a client that confirms its pops with a command (ONCE ACK): its latest pop, the output
-        # offset at which that pop's reply ends, and the timer for the confirmation. The thread
-        # server-cron reads this field.
+        # The client's latest pop, if it confirms its pops with ONCE ACK. The tuple is (pop, output
+        # offset at which the reply ends, timer for the ACK). The thread server-cron reads this
+        # field.
         self._latest: tuple[Delivery, int, PopTimer] | None = None
         self._transit_watch = TransitWatch()  # owned by thread server-cron
-        # Whether, at the last periodic check, a reply with a popped element had not yet reached the
-        # client's host.
+        # Whether the last periodic check found a popped element still on its way to the client.
         self._was_in_transit = False
 
     def __len__(self) -> int:
@@ -87,8 +88,8 @@ class UnackedPops:
     def is_in_doubt(self, delivery: Delivery) -> bool:
         """Return whether the primary may have put this popped element back into its key.
 
-        If this node stalls for long, the primary takes it for dead, and puts back the elements that
-        it has not delivered. If the result is True, call ``confirm`` before sending the element.
+        The primary does that with all of a node's undelivered elements if the node stalls for long.
+        If the result is True, call ``confirm`` before sending the element.
         """
         return not delivery.is_acked_by_client and self._pop_acks.may_be_requeued(
             delivery.checked_s
@@ -119,12 +120,14 @@ class UnackedPops:
 
     @property
     def needs_check(self) -> bool:
-        """Whether the cron must still call ``requeue_if_overdue`` or ``disconnect_if_gone``."""
+        """Whether this client's pops still need periodic checks for a timeout or a dead host.
+
+        Those checks are ``requeue_if_overdue`` and ``disconnect_if_gone``.
+        """
         if (latest := self._latest) is not None and self._is_outstanding(latest[0]):
             return True
-        # The socket option TCP_USER_TIMEOUT is turned off while a reply with a popped element is on
-        # its way. ``disconnect_if_gone`` turns it on again, so that method must run once more after
-        # the reply has arrived.
+        # ``_was_in_transit`` asks for one more check after a popped element has arrived. That check
+        # restores the socket option TCP_USER_TIMEOUT, which is off during the delivery.
         return self._was_in_transit or any(not each.is_settled for each, _ in self._unacked[-1:])
 
     def _is_outstanding(self, delivery: Delivery) -> bool:
@@ -159,8 +162,8 @@ class UnackedPops:
     def stall_limit_s(self, unsent: Delivery | None, usual_s: float) -> float:
         """Return how long a send may block because the client does not read its replies.
 
-        ``usual_s`` is the normal limit. Other limits apply while a blocking command such as BLPOP
-        is delivering an element. ``unsent`` is that element, if it is in the replies being sent.
+        The limit is ``usual_s``, unless an element from a command such as BLPOP is being delivered.
+        ``unsent`` is that element, if it is in the replies being sent.
         """
         if self._is_plain_pop_in_transit(unsent):
             # Wait as long as the client's host is alive. ``disconnect_if_gone`` detects a dead
@@ -180,16 +183,16 @@ class UnackedPops:
     def has_reply_in_transit(self) -> bool:
         """Whether the last popped element has yet to reach the client's host.
 
-        If so, ``on_disconnect`` may block.
+        If so, ``on_disconnect`` may block while it waits for the element to arrive.
         """
         return any(
             not (each.is_settled or self._has_arrived(end)) for each, end in self._unacked[-1:]
         )
 
     def _stop_awaiting_ack(self) -> None:
-        """Stop waiting for the client to confirm that it has received its last popped element.
+        """Stop waiting for the client's ONCE ACK for its last popped element.
 
-        Unless the confirmation (ONCE ACK) has arrived, a periodic task will put the element back.
+        A periodic task will requeue the element if it is still unacknowledged.
         """
         if self._awaiting_ack is not None:
             self._pop_acks.disown(self._awaiting_ack)
@@ -197,11 +200,10 @@ class UnackedPops:
             self._held_bytes.pop(self, None)
 
     def unack_if_disconnected(self, ack: BatchTag, pop_batch: int) -> bool:
-        """Put a popped element back if the client disconnected right after confirming it.
+        """Requeue a popped element if the client sent ONCE ACK for it, and then disconnected.
 
-        A client confirms an element with ONCE ACK, but uses the element only after it has the reply
-        to that command. A disconnected client never gets the reply, so the element would be lost.
-        Returns whether the element is put back.
+        A client hands the element to its application only after the reply to ONCE ACK. Without that
+        reply, the element would be lost. Returns whether the element is requeued.
         """
         delivery = self._awaiting_ack
         if delivery is None or batch_of_delivery(delivery.name) != (ack.session, pop_batch):
@@ -226,9 +228,8 @@ class UnackedPops:
         An element that the client has certainly not read is put back. All others count as
         delivered.
 
-        ``was_reset`` says that a call on the socket has raised ConnectionResetError. The kernel
-        raises that error only once, and the thread that sends from ``output_buffer`` may have got
-        it instead. So this method asks the buffer too.
+        ``was_reset`` says whether the caller got ConnectionResetError. The kernel reports a reset
+        to only one thread, so this method also checks whether ``output_buffer`` has seen one.
         """
         self._stop_awaiting_ack()
         sock, sent_bytes = self._socket.sock, self._sent_bytes()

@@ -129,7 +129,7 @@ def pushed_elements(argv: Argv) -> tuple[ValueType, int] | None:
 
 
 def wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
-    """Map each key that a blocking command waits on to (what to wait for, what to run then).
+    """Map each key of a blocking command to (wake-up condition, command to run on wake-up).
 
     The command to run names only that key: for ``BLPOP a b 0``, key ``a`` gets ``BLPOP a 0``.
     Raises WrongTypeError.
@@ -178,8 +178,8 @@ def count_servable_clients(
 ) -> int:
     """Return how many of the clients that are blocked on ``key`` could get a reply now.
 
-    ``queue`` says what those clients wait for. For a list, ``coming`` is the number of elements
-    that are about to be pushed, which count too.
+    ``queue`` is the clients' wake-up condition. A list counts as having ``coming`` more elements,
+    which are about to be pushed.
 
     If the clients wait in XREADGROUP, and their stream or group was deleted, this raises an error.
     The caller sends that error to the clients.
@@ -205,9 +205,9 @@ def count_servable_clients(
     if queue.claim_ms is None:
         return new_count
     if group.sequence is None:
-        # With CLAIM, a client can also be served with pending entries that have been idle for long
-        # enough. Counting those needs an index, which the group does not have yet. So wake one
-        # extra client, whose XREADGROUP CLAIM will build the index.
+        # With CLAIM, idle pending entries can serve a client too. We can't count them yet, because
+        # the group has no index of them. Running XREADGROUP CLAIM builds that index, so wake one
+        # extra client.
         return new_count + 1
     waits_ms = islice(_claim_waits_ms(stream, group, queue.claim_ms), ENTRIES_MAX)
     return new_count + sum(1 for _ in takewhile(lambda wait_ms: wait_ms <= 0, waits_ms))

@@ -163,9 +163,9 @@ def _simple_kind_of(spec: CommandSpec) -> str:
         return ""
     if "write" in spec.flags:
         return "write"
-    # A newer read command is allowed only once all members support it (``spec.level``). The fast
-    # path does not check that for reads, so only reads of level 1 may take it. For writes, the fast
-    # path does check the level.
+    # A command added in a later version (``spec.level`` above 1) is allowed only once all members
+    # support it. The fast path checks that only for writes, so such reads must take the normal
+    # path.
     return "read" if spec.is_brief_read and spec.level == 1 else ""
 
 
@@ -176,12 +176,12 @@ _SESSION: Final = COMMANDS["SESSION"]
 def simple_request_kind(items: Sequence[ParsedRequest]) -> str:
     """Return "read" or "write" if all requests are of that kind and may take the fast path.
 
-    Otherwise return "". The fast path checks the whole pipeline once, and does not look at the
-    arguments of each command. Two kinds of commands therefore can't take it:
+    Otherwise return "". The fast path does not look at each command's arguments, so it can't handle
+    these:
 
     - A command that may block.
-    - A command with an expiry in Unix time. Before such a command, the node may have to log the
-      offset between Unix time and the cluster's own clock.
+    - A command with an absolute expiry, such as EXPIREAT. The node may first have to write a log
+      entry that relates Unix time to the cluster's internal clock.
     """
     kind = ""
     for item in items:

@@ -8,8 +8,8 @@ each write, and then all changed keys. In this example, a write sets config:a an
 Each key is followed by its type as TYPE names it, its version, and its value if that is a string.
 
 A message without keys only tells the watcher which revision the store has reached. If the watcher
-asked for the existing keys, they come first, with the revision 0. The first message without keys
-follows them.
+asked for the existing keys, they come first, with the revision 0. A message without keys marks
+their end.
 
 In the plain-text protocol and in server-sent events, each key has its own JSON object:
 
@@ -58,9 +58,9 @@ def encode_changes(form: MessageFormat, revision: int, changes: Sequence[Change]
             return b"".join(_json_lines(changes)) or encode_line({"revision": revision})
         case MessageFormat.EVENTS:
             # Server-sent events: a browser that reconnects resumes after the last event id it has
-            # seen. Give only a write's last event an id, so that it never resumes in the middle of
-            # a write. A progress notification has an id but no data, so the page's JavaScript does
-            # not see it.
+            # seen. A write has one event per key, and only the last gets an id, so the browser
+            # never resumes in the middle of a write. Without changes, send only an id, which the
+            # page's JavaScript does not see.
             events = [b"data: %b\n" % line for line in _json_lines(changes)] or [b"\n"]
             if revision:
                 events[-1] = b"id: %d\n%b" % (revision, events[-1])

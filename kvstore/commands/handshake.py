@@ -17,7 +17,8 @@ class Treatment(Flag):
     UNPAUSED = auto()
     # A node that has reached --max-clients still answers the command, on a reserved connection.
     ALLOWED_WHEN_FULL = auto()
-    # The command is not executed if its client has already timed out and disconnected.
+    # A handshake command with this flag is skipped if its client has already timed out and
+    # disconnected.
     DROPPED_IF_ABANDONED = auto()
     ALL = UNPAUSED | ALLOWED_WHEN_FULL | DROPPED_IF_ABANDONED
 
@@ -45,7 +46,7 @@ _HANDSHAKE_COMMANDS: Final[Mapping[tuple[bytes, ...], Treatment]] = {
 
 
 def handshake_treatment(argv: Argv) -> Treatment:
-    """Return the special treatment for a request, or NONE if it is not a handshake command.
+    """Return the rules for a handshake command such as AUTH or HELLO; NONE for other commands.
 
     The request does not have to be validated first.
     """

@@ -1,9 +1,9 @@
 """Groups keys by prefix for the memory report, and chooses the prefixes worth reporting.
 
-A key's *prefix* is its name up to the last separator before the first id: ``bull:mail:`` for
-``bull:mail:123:logs``. An id can't always be told from an ordinary word. So a prefix with little
-memory is *rolled up* into its parent, for example ``user:alice:`` into ``user:``. The root is the
-empty prefix.
+A key's *prefix* is the part of its name before the first id: ``bull:mail:`` for
+``bull:mail:123:logs``. An id such as ``alice`` looks like an ordinary word, which results in many
+tiny prefixes. So a prefix with little memory is *rolled up* into its parent, for example
+``user:alice:`` into ``user:``. The root is the empty prefix.
 
 In the literature, the prefixes that remain are called hierarchical heavy hitters.
 """
@@ -116,8 +116,8 @@ def _parent(prefix: str) -> str:
 def _roll_up(prefixes: UsageTable, is_kept: Callable[[str, Usage], bool]) -> UsageTable:
     """Return a new table in which each prefix that fails ``is_kept`` is merged into its parent.
 
-    For example, ``user:alice:`` is merged into ``user:``. If ``user:`` has no other keys, the
-    merged entry keeps the more precise name ``user:alice:``. This empties ``prefixes``.
+    For example, ``user:alice:`` and ``user:bob:`` become ``user:``. If all of a parent's keys come
+    from one child, the entry keeps the child's name. This empties ``prefixes``.
     """
     by_length: defaultdict[int, list[str]] = defaultdict(list)
     for prefix in prefixes:
@@ -142,7 +142,10 @@ def _roll_up(prefixes: UsageTable, is_kept: Callable[[str, Usage], bool]) -> Usa
 
 
 def compact(prefixes: UsageTable, count_max: int) -> UsageTable:
-    """Return a table with at most ``count_max`` prefixes plus the root. Empties ``prefixes``."""
+    """Merge small prefixes into their parents, and return the result. Empties ``prefixes``.
+
+    At most ``count_max`` prefixes remain, not counting the empty prefix.
+    """
     bytes_min = prefixes.total.bytes / count_max
     return _roll_up(prefixes, lambda _, usage: usage.bytes >= bytes_min)
 

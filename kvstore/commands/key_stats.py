@@ -35,7 +35,8 @@ def accessed_keys(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
 def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[bytes]:
     """Return the keys that the commands access, for LRU and LFU.
 
-    The key of a plain ``SET key value`` is included only if ``with_sets`` is true.
+    ``with_sets`` says whether to include ``SET key value``. LFU needs those keys, but LRU already
+    knows when each key was last written.
     """
     keys: list[bytes] = []
     for sent in commands:
@@ -51,20 +52,19 @@ def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[byt
 
 def record_key_access(tracker: KeyAccessTracker, database: int, commands: Sequence[Argv]) -> None:
     """Record the key accesses of validated requests that this node has just executed."""
-    # Plain ``SET key value`` commands are recorded only under LFU. LRU does not need them, because
-    # it can derive the time of a key's last write from the key's version. As a side effect, keys
-    # that are only written are evicted before keys that are read.
+    # A plain ``SET key value`` counts as an access only under LFU. LRU does not need it, because
+    # the time of a key's last write can be looked up from the key's version number.
     if type(commands) is FastPathGets or (type(commands) is FastPathSets and tracker.is_lfu):
         tracker.record(database, commands.keys)
     elif type(commands) is not FastPathSets:
         tracker.record(database, _all_accessed_keys(commands, with_sets=tracker.is_lfu))
 
 
-# The commands that ``with_hit_counting`` leaves unwrapped. GET and MGET count hits and misses in
-# their own functions. MEMORY USAGE does not count as a read of the key.
+# ``with_hit_counting`` adds no counting to these commands. GET and MGET count their own hits and
+# misses, and MEMORY USAGE does not count as a read of the key.
 _NOT_WRAPPED: Final = frozenset({"GET", "MGET", "MEMORY"})
-# These writes also read the key, so they count as a hit, or as a miss if they reply nil. As they go
-# through the log, they are counted on every node.
+# These writes also read the key, so they count as a hit, or as a miss if they reply nil. Unlike
+# reads, they show up in every node's statistics, because every node applies them.
 _RETURN_OLD_VALUE: Final = frozenset({"GETSET", "GETDEL", "GETEX"})
 
 

@@ -35,11 +35,12 @@ from kvstore.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS, KeySize
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
 
-# How many keys to sample. That is enough to estimate a prefix with 1 % of all keys to within about
+# How many keys to sample. If a prefix has 1 % of all keys, its estimate is then accurate to about
 # 10 %.
 SAMPLE_KEYS: Final = 50_000
 SAMPLE_S_MAX: Final = 1.5
-# If sampling takes longer than SAMPLE_S_MAX, settle for this fraction of the planned sample.
+# After SAMPLE_S_MAX, sampling stops as soon as it has this fraction of the keys that it planned to
+# examine.
 _LATE_SHARE: Final = 0.1
 # Large keys are all examined, and the others only sampled. A key is large if it holds at least
 # 1/_LARGE_KEYS_MAX of all data, so there can't be more than _LARGE_KEYS_MAX of them.
@@ -117,11 +118,12 @@ class _Tally:
     def __init__(self) -> None:
         self.types = UsageTable()
         self.prefixes = UsageTable()
-        # The keys that the user may not read. Their prefixes are unknown.
+        # The keys that the user may not read. They are not grouped by prefix, which would reveal
+        # their names.
         self.unreadable = Usage()
 
     def add_group(self, group: Document) -> None:
-        """Add one of the groups that ``summarize_page`` returns."""
+        """Add the usage of a group of keys of one type, as ``summarize_page`` reports it."""
 
         def usage(count: int, size_bytes: int) -> Usage:
             return Usage(count, size_bytes, *(() if group["has_ttl"] else (count, size_bytes)))
@@ -169,7 +171,7 @@ class _Scan:
     ) -> None:
         """Examine all large keys of a database, and extrapolate the small keys from a sample.
 
-        The sample ends when ``is_enough`` returns True for the number of small keys examined.
+        Sampling stops once ``is_enough(number of keys sampled)`` returns True.
         """
         large, _ = self._run_pass(database, [b"LARGE", b"%d" % large_bytes])
         self._add(database, large)

@@ -55,8 +55,8 @@ INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 SPECS_BY_NAME: Final = {
     name: row for row in TABLE for name in (row.name.encode(), row.name.lower().encode())
 }
-# The lowest cluster level (feature version of the cluster) at which every command and option is
-# available. ``row.level`` covers the commands, and REDIS_8_8_LEVEL the newest options.
+# From this cluster level (feature version) on, all commands and options are available.
+# REDIS_8_8_LEVEL is the level of the newest options.
 COMMANDS_LEVEL: Final = max(REDIS_8_8_LEVEL, *(row.level for row in TABLE))
 
 
@@ -110,8 +110,8 @@ def full_command_name(argv: Argv) -> str:
     name = argv.spec.name if type(argv) is Command else command_name(argv[0])
     if name not in _FULL_NAMES or len(argv) < 2:
         return name
-    # An unknown subcommand is left out, because a line break in it could forge a line in a listing
-    # such as CLIENT LIST.
+    # If the subcommand is unknown, return only the command's name. The client's text could contain
+    # a line break, and so forge a line in CLIENT LIST.
     return _FULL_NAMES[name].get(argv[1].upper(), name)
 
 

@@ -319,7 +319,7 @@ def encode_line(fields: Fields) -> bytes:
 def _to_json(value: object) -> str:
     if isinstance(value, str):
         return value if isinstance(value, JSONText) else encode_basestring(value)
-    # Half of all fields are integers, and ``str`` formats them ten times as fast as the JSON
+    # Integers are common in replies, and ``str`` formats them ten times as fast as the JSON
     # encoder.
     return str(value) if type(value) is int else _JSON.encode(value)
 

@@ -29,14 +29,14 @@ from raft.core.errors import AskAgainError
 from raft.core.limits import STEP_ITEM_BYTES_MAX
 from raft.transport.event_loop import Step
 
-# The writes that are proposed together must fit into one message to the primary. Up to this many
-# requests always fit, so their sizes need not be added up.
+# A batch of writes must fit into one message to the primary. This many requests fit even at their
+# maximum size, so a smaller batch needs no size check.
 _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // STEP_ITEM_BYTES_MAX
-# New requests normally wait until the previous batch is done. Their timeout does not run during
-# that wait, so LATE_S limits the wait.
+# New requests wait for the previous batch to finish, but for at most LATE_S. The limit is needed
+# because their own timeout has not started yet.
 #
-# If the nodes are far apart, writes wait for at most DISTANT_LATE_S instead. The same constant is
-# the network delay from which nodes count as far apart.
+# If the network delay between the nodes is DISTANT_LATE_S or more, writes wait for at most
+# DISTANT_LATE_S instead.
 LATE_S: Final = 0.1
 DISTANT_LATE_S: Final = 0.003
 # If a write pushes an element that a blocked client waits for, that client's pop is proposed right
@@ -52,7 +52,7 @@ class _Queue:
 
     def __init__(self) -> None:
         self.requests: list[Request] = []
-        # When requests from this queue were last submitted; minus infinity once those are done.
+        # When this queue's latest batch was submitted; minus infinity once that batch is done.
         self.in_flight_since_s = -math.inf
 
     def take_all(self) -> list[Request]:
@@ -71,9 +71,9 @@ class _Queue:
 class Batch:
     """Collects requests from many clients and submits them together.
 
-    The event loop starts the batch once in each iteration. While earlier requests are in flight,
-    new ones keep collecting, because a larger batch costs less per request. If the earlier ones
-    take longer than LATE_S, the new ones are submitted anyway.
+    The event loop calls ``start`` once per iteration to submit them. New requests wait while
+    earlier ones are in flight, because a larger batch costs less per request. They wait for at most
+    LATE_S.
     """
 
     def __init__(self, service: Service) -> None:
@@ -94,17 +94,17 @@ class Batch:
         self._granted: deque[Request] = deque()
         self.step = Step(service.node.loop, self.start)
         self._leader_changes = 0  # The node's count of leader changes at the last ``start``.
-        # Says whether ordinary reads and writes may skip the usual checks, because none could fail
-        # right now. Its answers are cached, and each call of ``Batch.start`` clears that cache.
+        # A cached decision on whether ordinary reads and writes may skip the usual checks, because
+        # none could fail right now. Each call of ``Batch.start`` clears the cache.
         self.shortcut = Shortcut(service)
 
     # ---- Collecting requests ----
 
     def add_in_turn(self, request: Request) -> None:
-        """Add a request to the batch, now if it is cheap, or else when it is its client's turn.
+        """Add a request to the batch. An expensive request first waits in the ``FairQueue``.
 
-        ``FairQueue`` lets clients take turns, so that all get a fair share of the processor. A
-        blocking command such as BLPOP is never batched, so it starts at once.
+        That queue gives all clients a fair share of the processor. A blocking command such as BLPOP
+        is never batched, so it starts at once.
         """
         if request.kind == "wait":
             BatchAttempt([request], partial(_answer, self._service.clock.now_s())).start()
@@ -169,10 +169,7 @@ class Batch:
     # ---- Submitting requests ----
 
     def start(self) -> None:
-        """Submit the collected reads, writes and scripts.
-
-        Continues in ``_answer``.
-        """
+        """Submit the queued reads, writes and scripts. ``_answer`` later sends the replies."""
         self.shortcut.expire()
         leader_changes = self._service.node.internal.leader_changes
         if self._leader_changes != leader_changes:
@@ -196,10 +193,10 @@ class Batch:
             self.step.timer.reschedule(next_s)
 
     def _start_reads(self, queue: _Queue, now_s: float) -> float:
-        """Submit the queued reads, unless they must wait for the previous reads to finish.
+        """Submit the queued reads, unless the previous batch of reads is still in flight.
 
-        They wait until at most LATE_S after the previous reads began. Returns the time at which to
-        try again, or infinity if the queue is now empty.
+        A batch that is older than LATE_S no longer delays them. Returns the time at which to try
+        again, or infinity if the queue is now empty.
         """
         due_s = queue.in_flight_since_s + LATE_S
         if now_s < due_s:
@@ -209,9 +206,10 @@ class Batch:
         return math.inf
 
     def _start_writes(self, queue: _Queue, now_s: float) -> float:
-        """Propose as many of the queue's writes as fit, unless they must wait for those in flight.
+        """Propose the queued writes, unless they must wait for the previous batch to finish.
 
-        Returns the time at which to try again, or infinity if the queue is now empty.
+        Writes that don't fit into one message to the primary stay queued. Returns the time at which
+        to try again, or infinity if the queue is now empty.
         """
         if queue.in_flight_since_s > -math.inf:
             is_distant = self._service.node.network_delay_s >= DISTANT_LATE_S
@@ -256,7 +254,7 @@ class Batch:
 
 
 def _requeue_writes(queue: _Queue, writes: list[Request]) -> None:
-    """Queue writes for a new primary, and fail those whose clients have given up."""
+    """After a leader change, put back into ``queue`` the writes that should still be executed."""
     for request in writes:
         request.failure = None
         if _may_go_on(request, is_same_leader=False):
@@ -264,24 +262,24 @@ def _requeue_writes(queue: _Queue, writes: list[Request]) -> None:
 
 
 def _may_go_on(request: Request, *, is_same_leader: bool) -> bool:
-    """Whether a delayed request should still be executed by the event loop.
+    """Whether the event loop should still execute a request that had to wait.
 
-    If the result is False, this function has already dealt with the request. It has failed the
-    request if the client has left, and otherwise handed it to the client's thread.
+    If not, the caller has nothing more to do. This function has either answered the request with an
+    error, or handed it to the client's thread.
     """
     if refuse_if_abandoned(request):
         _answer(request.client.service.clock.now_s(), [request], 0)
     elif is_same_leader or request.client.is_served_by_any_node:
         return True
     else:
-        # The leader has changed, and this client needs the primary. Hand the request to the
-        # client's thread, which sends the redirect.
+        # There is a new primary, and this client may be served only by the primary. The client's
+        # thread will send the redirect.
         _return_to_client_thread(request)
     return False
 
 
 def _fitting_count(requests: Sequence[Request]) -> int:
-    """Return how many of the first requests fit in one message to the primary."""
+    """Return the largest n for which ``requests[:n]`` fit in one message to the primary."""
     if len(requests) <= _ALWAYS_FITTING_COUNT:
         return len(requests)
     # A ``size_bytes`` of 0 means that the request was not measured. Such a request arrived in a

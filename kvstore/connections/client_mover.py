@@ -3,16 +3,21 @@
 Only clients that reconnect and retry their requests by themselves are moved. Those are this
 project's failover clients and kv-proxy, which identify themselves with ONCE HELLO.
 
-Rule 1: a connection is moved if it subscribes, is blocked, or was active recently. All others stay
-until the node stops, and so do those of failure detectors and those that use MONITOR or FOLLOW.
+Rule 1: a connection is moved if it subscribes, is blocked, or was active recently. The others stay
+until the node stops. Connections for liveness checks, MONITOR or FOLLOW always stay.
+
 Rule 2: the node answers what a connection has sent, and then closes it. To the client this looks
-like a failure, not like CLIENT KILL. The node keeps running until those replies are out. If it
-stopped sooner, the client's liveness check would fail. The client would then switch nodes without
-waiting for its replies, and might send a PUBLISH twice. Rule 3: a subscriber is not closed, because
-that could destroy messages still on their way to it. It gets a *ticket*, with which it continues at
-another node (``kvstore/feeds/handover.py``). Rule 4: the move takes at most MOVE_S_MAX, and ends as
-soon as more waiting would help no client. Rule 5: a client that subscribes during the move either
-gets a ticket, or is refused and subscribes at the next node.
+like a failure, not like CLIENT KILL. The node keeps running until those replies are out, because
+clients check over a separate connection that it is alive. A client that finds the node dead stops
+waiting for replies, and might send a PUBLISH twice.
+
+Rule 3: a subscriber is not closed, because that could destroy messages still on their way to it. It
+gets a *ticket*, with which it continues at another node (``kvstore/feeds/handover.py``).
+
+Rule 4: the move takes at most MOVE_S_MAX, and ends as soon as more waiting would help no client.
+
+Rule 5: a client that subscribes during the move either gets a ticket, or is refused and subscribes
+at the next node.
 
 See docs/adr/0055. This runs on the thread ``main``.
 """
@@ -32,8 +37,8 @@ from raft.status import Availability
 
 log = logging.getLogger(__name__)
 
-# Docker and kv-cluster give a node 10 s to stop. This leaves time for the last replies and the last
-# save.
+# How long a stopping node may spend moving its clients to other nodes. Docker and kv-cluster allow
+# 10 s for a stop, and the last replies and the last save need time too.
 MOVE_S_MAX: Final = 4.0
 # A stopping node sends its clients to other nodes in steps that are this far apart. Each step moves
 # one connection, or more if that is needed to finish within MOVE_S_MAX. At a faster pace, the
@@ -66,7 +71,7 @@ class ClientMover:
     def run(self) -> bool:
         """Move the clients to other nodes, and block until that is done.
 
-        Returns whether this method had to sleep at least once.
+        Returns False if there was nothing to wait for.
         """
         never, has_waited = threading.Event(), False
         while self.step():
@@ -102,10 +107,9 @@ class ClientMover:
         return "the time is up" if now_s >= self._deadline_s else ""
 
     def _may_outwait_obstacle(self, now_s: float) -> bool:
-        """Whether to wait a little longer until another node can take over our subscribers.
+        """No other node can take our subscribers yet. Return whether to wait briefly for one.
 
-        A short wait often helps in a rolling restart. The node that was restarted just before us
-        may be about to rejoin the cluster.
+        In a rolling restart, the previously restarted node may be just about to rejoin the cluster.
         """
         is_early = now_s < self._deadline_s - MOVE_S_MAX + GRACE_S
         has_subscribers = any(each.client.is_subscribed for each in self._due)
@@ -146,10 +150,10 @@ class ClientMover:
         self._service.pause.wake()
 
     def _try_end(self, connection: ClientConnection) -> bool:
-        """Close a connection once its pending replies are sent, and return True.
+        """Arrange for a connection to close after its pending replies, and return True.
 
-        If the client is in the middle of a SUBSCRIBE, leave the connection open and return False.
-        Once the connection is closing, any new SUBSCRIBE on it is refused
+        Returns False and does nothing if the client is just subscribing, because closing could lose
+        its messages. A SUBSCRIBE that comes after a successful call is refused
         (``Executor._prepare_for_pushes``).
         """
         client, tracking = connection.client, self._service.feeds.tracking
@@ -162,16 +166,16 @@ class ClientMover:
         return True
 
     def _is_leaving(self, client: Client) -> bool:
-        """Whether we still owe output to a client that was told to move to another node.
+        """Whether a client that we are moving to another node still waits for output from us.
 
-        That output is its last replies or, for a subscriber, a token with which to continue its
-        subscriptions at another node.
+        That output is its last replies. For a subscriber, it is the ticket for resuming its
+        subscriptions at the other node.
         """
         if client.id not in self._service.clients:
             return False
-        # A subscriber gets a token for continuing at another node. A proxy disconnects as soon as
-        # it has read that token, so wait until the proxy is gone. A client library may not read its
-        # socket for a while, so wait only until its token has been sent.
+        # The node must not stop before a subscriber has its ticket for resuming at another node. A
+        # proxy disconnects once it has read the ticket, so wait for that. A client library may not
+        # read for a while, so just wait until the ticket is sent.
         output = client.output_buffer
         return (
             client.state is not OPEN or client.is_proxied or not (output is None or output.is_empty)

@@ -28,7 +28,7 @@ class IdleQueue:
 
     def __init__(self) -> None:
         self._entries: list[tuple[float, int]] = []
-        # The time under which each client id is listed in ``_entries``.
+        # Each client's time in ``_entries``, by client id. ``discard`` needs it to find the entry.
         self._times_s: dict[int, float] = {}
 
     def add(self, client_id: int, at_s: float) -> None:
@@ -55,14 +55,14 @@ class IdleQueue:
 
 
 class ClientTimeouts:
-    """Closes stalled and idle connections, and puts back popped elements that never arrive."""
+    """Closes stalled and idle connections, and requeues elements that BLPOP failed to deliver."""
 
     def __init__(self, service: Service, connections: Mapping[int, ClientConnection]) -> None:
         """``connections`` has the open connections by client id, and is kept up to date by its owner."""
         self._service, self._connections = service, connections
-        # The clients, sorted by the time of their last request. A new request does not update that
-        # time here. The client then seems to time out too early, and the check adds it again with
-        # the correct time.
+        # The clients, sorted by the time of their last request. The times are updated lazily: when
+        # a client seems to have timed out, ``check`` looks up the real time, and adds the client
+        # again.
         self._idle = IdleQueue()
 
     def check(self) -> None:
@@ -86,13 +86,14 @@ class ClientTimeouts:
         pops = client.unacked_pops
         pops.disconnect_if_gone(client.delivery, self._service.settings.dead_peer_timeout_s)
         if connection is None:
-            return True  # This is an HTTP caller, which is always active.
+            # An HTTP client has no ``ClientConnection``, and is visited at every check.
+            return True
         connection.disconnect_if_stalled(now_s)
         pops.requeue_if_overdue(now_s)
         self._close_if_idle(connection, now_s)
-        # Test ``is_at_rest`` before ``needs_check``. When a BLPOP finishes, another thread first
-        # makes ``needs_check`` true, and then ``is_at_rest``. In the other order, we could see the
-        # old ``needs_check`` and the new ``is_at_rest``, and would stop checking this client.
+        # Read ``is_at_rest`` before ``needs_check``. When a BLPOP finishes, another thread sets
+        # ``needs_check`` first and ``is_at_rest`` second. If we read them in that same order, we
+        # could miss the pop, and never check this client again.
         return not connection.is_at_rest or pops.needs_check
 
     def _close_if_idle(self, connection: ClientConnection, now_s: float) -> None:

@@ -89,7 +89,8 @@ Ts = TypeVarTuple("Ts")
 RECEIVE_BYTES: Final = STEP_BYTES_MAX
 # The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
-# With --max-memory, this smaller read size is used instead of PIPELINE_BYTES.
+# The read size with --max-memory. It is smaller, because this much memory must be reserved before
+# each read.
 BUDGETED_READ_BYTES: Final = 256 * 1024
 # How long the commands after a MULTI are held back while more of the transaction is expected.
 TRANSACTION_HOLD_S: Final = 0.05
@@ -103,7 +104,7 @@ TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
 
 
 class Reader(Protocol):
-    """The event loop's side of a connection: see ``ClientReader``."""
+    """The methods of ``ClientReader`` that a connection uses to work with the event loop."""
 
     pacers: ClientPacers
     listen_queues: ListenQueues
@@ -160,8 +161,8 @@ class ClientConnection:
         self._watches_disconnect = False
         self._lock = threading.Lock()  # It guards ``state``.
         self.state = AWAKE
-        # Work that the event loop has handed over to the client's thread (state RETURNED): commands
-        # that are still to execute, and replies that are still to send.
+        # Work that the event loop has left for the client's thread: commands to execute, and
+        # replies to send.
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
         # An unexpected exception that the event loop got while serving this connection. The
@@ -190,9 +191,9 @@ class ClientConnection:
 
         This applies only while the event loop reads the socket. Any thread may call this.
         """
-        # Read ``has_partial`` first, and ``at_s`` second. The event loop updates ``at_s`` when
-        # input arrives, and ``has_partial`` is true while it parses that input. In the other order,
-        # we could see the old time together with the new input, and disconnect a healthy client.
+        # Read ``has_partial`` before the time of the last input. If input arrived between the two
+        # reads in the opposite order, we would see a partial request with an old time, and
+        # disconnect a healthy client.
         is_partial = self.state is IDLE and self._parser.has_partial
         if is_partial and now_s > self.client.last_request.at_s + STALL_S:
             self.client.socket.disconnect(_STALLED, on_purpose=False)
@@ -262,8 +263,8 @@ class ClientConnection:
     def _close(self, error: Exception | None = None) -> None:
         """Close the connection, and release everything that the client holds.
 
-        This blocks only if the client has an output buffer, or a popped element is still on its way
-        to it.
+        This can block in two cases: the client has an output buffer, or the reply to a command such
+        as BLPOP is still in transit.
         """
         client, service = self.client, self._service
         self.transition("close")
@@ -409,8 +410,9 @@ class ClientConnection:
         if not budget.is_limited:
             return self._await_client(receive_some, self._sock, PIPELINE_BYTES)
         client = self.client
-        # A client that has not logged in can send only short requests, so read them without
-        # reserving memory. A reservation would let such a client delay the long requests of others.
+        # Reads normally reserve memory first, and may have to queue for it. Skip that for a client
+        # that has not logged in, so that it can't hold up other clients. Its requests are short
+        # anyway.
         if client.user is None:
             return self._await_client(receive_some, self._sock, RECEIVE_BYTES)
         lane = budget.lane(client, self._parser.bytes_needed)
@@ -438,7 +440,7 @@ class ClientConnection:
             self._await_client(output_buffer.send, replies, sock.receive_now, stall_s)
 
     def _await_client(self, transfer: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Call a function that blocks until the client sends or reads."""
+        """Call a blocking socket function, and meanwhile mark us as waiting for the client."""
         self._awaits_client = True
         try:
             return transfer(*args)
@@ -480,11 +482,8 @@ class ClientConnection:
     def _on_left_unanswered(self) -> None:
         """Handle a client that has disconnected while the event loop was executing its request.
 
-        Unless the client left right after sending the request, count it as having timed out. That
-        count helps to detect a retry storm.
-
-        If the client's unexecuted commands are only setup commands, such as HELLO and AUTH, drop
-        them.
+        If the client had been waiting for a while, count a client timeout, which helps to detect a
+        retry storm. If only setup commands such as HELLO and AUTH remain, skip them as pointless.
         """
         client, now_s = self.client, self._service.clock.now_s()
         if now_s >= client.last_request.at_s + PROMPT_S or has_timed_out(self._sock):
@@ -524,8 +523,8 @@ class ClientConnection:
     ) -> bool:
         """Read from the socket, and pass the commands to ``dispatch``.
 
-        Returns False if the event loop must stop reading this socket. The caller then calls
-        ``leave_loop``.
+        If this returns False, the caller must call ``leave_loop`` to take the socket off the event
+        loop.
         """
         if self.state is RETURNED:
             return False  # The client's thread is taking over this connection.
@@ -558,8 +557,8 @@ class ClientConnection:
             self.client.unacked_pops.ack_all()
             record_arrival(self.client, commands)
         else:
-            # Part of a request counts as activity. Set the time before parsing, or
-            # ``disconnect_if_stalled`` could see a partial request with an old time.
+            # Even an incomplete request resets the client's timeout. Set the time before parsing,
+            # or ``disconnect_if_stalled`` could see a partial request with an old time.
             if data:
                 self.client.last_request.at_s = self._service.clock.now_s()
             self._feed_parser(data)
@@ -633,11 +632,10 @@ class ClientConnection:
         return b"".join(replies)
 
     def end_batch(self) -> bool:
-        """Called when the event loop has answered a request. Returns whether it may go on.
+        """Finish a request. Returns whether the event loop may start this client's next one.
 
-        Normally the connection becomes IDLE again, and the result is True. But the event loop may
-        have stopped reading this socket while the request ran. In that case this closes the
-        connection or wakes the client's thread, and returns False.
+        The result is False if the event loop stopped reading the socket while the request ran. This
+        method then closes the connection or wakes the client's thread.
         """
         if self.transition("end_batch") is BATCHED:
             return True
@@ -650,10 +648,10 @@ class ClientConnection:
         return False
 
     def leave_loop(self, failure: Exception | None = None) -> None:
-        """Stop reading on the event loop, and close the connection or wake the client's thread.
+        """Take this socket off the event loop, and hand the connection to the client's thread.
 
-        If the event loop is still executing a request of this client, the closing or waking is left
-        to ``end_batch``.
+        A connection that has ended may be closed directly instead. If the event loop is still
+        executing a request of this client, ``end_batch`` does the handover later.
         """
         self._loop.unregister(self.fd)
         if self.state is IDLE and failure is None and self._can_close_on_loop:
@@ -685,8 +683,8 @@ class ClientConnection:
 
     def _wake_thread(self) -> None:
         # As in Redis, an INFO on another connection must see a CONFIG SET that arrived earlier. But
-        # this client's thread may wake only after that INFO has been answered. So if the next
-        # command is a CONFIG SET, announce it now, which makes the INFO wait for it.
+        # this client's thread may be slow to wake. So register the CONFIG SET as pending now,
+        # because INFO waits for pending ones.
         pending = self._service.runtime_config.pending_config_sets
         config_set = (
             PendingConfigSet(pending, self._service.clock)
@@ -699,7 +697,7 @@ class ClientConnection:
 
     @property
     def _executes_config_set_next(self) -> bool:
-        """Whether the next request is a CONFIG SET that is neither refused, queued nor paused."""
+        """Whether the next request is a CONFIG SET that will be executed right away."""
         client, item = self.client, self.items[0] if self.items else None
         if not isinstance(item, list) or registry.full_command_name(item) != "CONFIG|SET":
             return False
@@ -717,12 +715,12 @@ class ClientConnection:
     # ---- The thread that completes a batch: it must not block ----
 
     def retry_on_client_thread(self, commands: Sequence[Argv]) -> None:
-        """Hand the commands of a failed batch to the client thread. None of them was proposed."""
+        """Have the client's thread execute these commands. None may have been proposed to Raft."""
         self._returned = commands
         self._return_to_thread()
 
     def _defer_replies(self, replies: Iterator[Encoded]) -> None:
-        """Hand these replies to the client thread. Continues in ``_send_unsent``."""
+        """Hand these replies to the client's thread, which sends them in ``_send_unsent``."""
         self._unsent = replies
         self._return_to_thread()
 
@@ -733,8 +731,8 @@ class ClientConnection:
     def send_results(self, request: Request) -> None:
         """Send the replies to a request that the event loop has executed. This never blocks.
 
-        The client's thread is left to execute any commands that have no result yet, to encode large
-        replies, and to send any data that the socket does not accept at once.
+        Anything slow goes to the client's thread: commands without a result, large replies, and
+        data that the socket does not accept at once.
         """
         client, data = self.client, b""
         if request.is_fast_path:
@@ -779,9 +777,9 @@ class ClientConnection:
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
-            # Write to the socket directly only if the output buffer is empty. No message can be
-            # added to the buffer during our write: invalidations for client-side caching are held
-            # back until ``engine.finish``.
+            # A direct write must not overtake buffered output, so it requires an empty buffer. The
+            # buffer stays empty during the write, because invalidation messages are held back until
+            # ``engine.finish``.
             is_free = output_buffer is None or output_buffer.is_empty
             if (delivery := self.client.delivery) and self.client.unacked_pops.is_in_doubt(
                 delivery

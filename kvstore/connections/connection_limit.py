@@ -65,7 +65,7 @@ def accept_client(listening: socket.socket) -> tuple[socket.socket, object]:
 
 
 class ConnectionSlot:
-    """One connection's slot in a port's limit."""
+    """An accepted connection, which counts toward its port's connection limit."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.client: Client | None = None  # It is None until the connection has been opened.
@@ -80,9 +80,8 @@ class ConnectionSlot:
     def start_tls(self, context: ssl.SSLContext) -> TlsSocket:
         """Wrap the socket in TLS. The caller then runs the handshake. Raises OSError."""
         self.sock = encrypted = TlsSocket(self.sock, context)
-        # Another thread may be calling ``disconnect``, and may have got the old socket. It sets
-        # ``_is_disconnected`` before it reads ``sock``, so in that case we see the flag here, and
-        # shut the TLS socket down ourselves.
+        # A concurrent ``disconnect`` may have used the old socket object, and so missed the TLS
+        # socket. That method sets ``_is_disconnected`` first, so check the flag and finish its job.
         if self._is_disconnected:
             shutdown_socket(encrypted)
         return encrypted
@@ -112,9 +111,9 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
 
     daemon_threads = True
     request_queue_size = LISTEN_BACKLOG
-    # If the system limits the number of threads, the node keeps some in reserve for its own work.
-    # Connections to this port must leave this fraction of the reserve unused. With 1.0, they use
-    # none of the reserved threads.
+    # If the system limits the number of threads, the node keeps some in reserve. This is the
+    # fraction of that reserve which is off limits to this server's connections. 1.0 means all of
+    # it.
     task_reserve_share = 1.0
 
     def __init__(self, host: str, port: int, clock: Clock) -> None:
@@ -129,8 +128,8 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
         # listed after it has logged in, until a search for a connection to close finds and removes
         # it.
         self._unauthenticated: dict[object, ConnectionSlot] = {}
-        # The connections that clients use only to check whether this node is alive. They never log
-        # in, but unlike other such connections they are not closed to make room.
+        # The connections that clients use only to check whether this node is alive. They are never
+        # closed to make room, although they don't log in.
         self._spared: set[object] = set()
 
     @property

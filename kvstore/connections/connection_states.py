@@ -23,12 +23,12 @@ class ConnectionState(IntEnum):
 
     # There is no request. The event loop reads the socket.
     IDLE = auto()
-    # As in IDLE, no request is in progress. But when input arrives, the event loop wakes the
-    # client's thread instead of handling the input itself.
+    # No request is in progress, and the event loop watches the socket. When input arrives, the loop
+    # wakes the client's thread to handle it.
     LISTENING = auto()
     # The event loop has received a long input, and will parse it later. Nobody reads the socket.
     POSTPONED = auto()
-    # The event loop owns the requests, and reads the socket.
+    # The event loop is executing the client's request, and keeps reading the socket.
     BATCHED = auto()
     # The event loop is executing a request, and the client has sent more input. Nobody reads the
     # socket until that request is done. The client's thread then takes over.
@@ -49,15 +49,15 @@ TRANSITIONS: Final[Mapping[str, Mapping[ConnectionState, ConnectionState]]] = {
     "sleep": {AWAKE: IDLE, POSTPONED: IDLE},
     "listen": {AWAKE: LISTENING, POSTPONED: LISTENING},
     "postpone": {IDLE: POSTPONED},
-    # The first requests of a new connection arrived together with the end of its TLS handshake. The
-    # event loop executes them at once.
+    # A new connection's first requests came with the end of its TLS handshake. They go straight to
+    # the event loop for execution.
     "open_with_requests": {AWAKE: BATCHED},
     "begin_batch": {IDLE: BATCHED},
     "end_batch": {BATCHED: IDLE, BACKLOGGED: AWAKE},
     "return": {BATCHED: RETURNED, BACKLOGGED: RETURNED},
     "take_back": {RETURNED: AWAKE},
-    # The event loop stops reading the socket. "leave_loop" can occur twice, because the socket may
-    # be reported as readable once more. The second time, the state does not change.
+    # The event loop stops reading the socket. This event can repeat, because the socket may be
+    # reported as readable once more. So the other states map to themselves.
     "leave_loop": {IDLE: AWAKE, LISTENING: AWAKE, BATCHED: BACKLOGGED}
     | {state: state for state in (POSTPONED, BACKLOGGED, RETURNED, AWAKE, CLOSED)},
     "close": {IDLE: CLOSED, LISTENING: CLOSED, AWAKE: CLOSED},

@@ -53,13 +53,13 @@ class ServerCron:
         self._saturation = SaturationMonitor(
             service.node.loop, service.fair_queue, self._current_work
         )
-        self._was_halted = False  # Whether the node was halted at the last tick.
+        self._was_halted = False  # Whether the node had a ``halt_reason`` at the last tick.
         # The last time at which this node knew a primary and was able to apply its entries.
         self._had_primary_s = service.clock.now_s()
         # When the next check of the clients and of the node's health is due.
         self._checks_due_s = service.clock.now_s() + CLIENT_CHECK_INTERVAL_S
-        # The clients' total input at the time when the cron thread last went to sleep. If the total
-        # has changed since, clients are active.
+        # The counters of received traffic when this thread last went to sleep. If they have changed
+        # since, clients are active.
         self._received = service.statistics.traffic.received.totals()
         self._resumed = threading.Event()  # Setting it ends the long sleep of an idle node.
         service.node.internal.call_when_idleness_ends(self._resumed.set)
@@ -93,16 +93,15 @@ class ServerCron:
         service = self._service
         # Clear the event before the checks below, so that a wake-up during them is not lost.
         self._resumed.clear()
-        # Raft may be idle while clients are not: it does not see PUBLISH, or a request that is
-        # still arriving. So check the traffic too.
+        # Sleep for long only if both Raft and the clients are idle. Raft does not see all client
+        # activity, such as PUBLISH, so also compare the traffic counters.
         before, self._received = self._received, service.statistics.traffic.received.totals()
         is_idle = service.node.internal.is_idle and before == self._received
         if not is_idle or service.needs_cron or self._listen_queues.needs_cron:
             self._stopped.wait(INTERVAL_S)
         elif not self._stopped.is_set():
             self._resumed.wait(max(INTERVAL_S, self._checks_due_s - service.clock.now_s()))
-            # The node had a primary throughout this long sleep, because losing the primary would
-            # have woken this thread.
+            # Losing the primary would have ended the wait above, so the node had one until now.
             self._had_primary_s = service.clock.now_s()
 
     def tick(self) -> None:
@@ -147,6 +146,6 @@ class ServerCron:
             # sends no invalidations, and client-side caches may be stale.
             service.feeds.tracking.invalidate_all()
         elif silent_s > timeout_s:
-            # An election may have to be repeated, so blocked clients get two election timeouts, as
-            # other requests do.
+            # Clients in commands such as BLPOP are disconnected only after two election timeouts,
+            # because an election may have to be repeated.
             service.disconnect_waiting_clients(is_sure=silent_s > 2 * timeout_s)

@@ -53,8 +53,8 @@ SHUTDOWN_DRAIN_S: Final = 3.0  # How long a stopping node waits for its last rep
 # does it instead. That thread tries to hand the job back to the event loop after each connection,
 # and at this interval.
 POLL_INTERVAL_S: Final = 0.1
-# The event loop accepts connections only while this many more clients would fit under the limits on
-# connections and threads. The margin is needed because other threads accept at the same time.
+# The event loop stops accepting when it is within this many clients of the limit on connections or
+# threads. The margin is needed because other threads accept at the same time.
 SPARE_SLOTS: Final = 16
 # In one iteration, the event loop accepts at most this many connections that need a new thread.
 # More would make the iteration long, and so delay writes, which take several iterations each.
@@ -64,8 +64,8 @@ BURST_ACCEPTS_MAX: Final = 8
 def _refuse_plaintext(sock: socket.socket, peer_port: int) -> None:
     """Answer a client that connected without TLS with an error that says to use TLS.
 
-    The error is in RESP or in plain text, whichever the client speaks. It carries ``peer_port``, in
-    case the client is another node.
+    The error is in RESP or in plain text, whichever the client speaks. It includes ``peer_port``,
+    because another node may have connected just to learn that port.
     """
     error = AccessError("this port speaks TLS: use rediss://, or redis-cli --tls")
     error.peer_port = peer_port
@@ -97,8 +97,8 @@ class TCPServer(LimitedTCPServer):
         # The reserved slots in use, by accepted socket. They let operators connect beyond the
         # limit. Guarded by ``_slot_freed``.
         self._reserved: dict[object, ReservedSlot] = {}
-        # If the system limits the number of threads, the last few are reserved for operators who
-        # connect beyond --max-clients. This is True if such a connection has taken one of them.
+        # True if a connection beyond --max-clients has taken a reserved thread. Threads are
+        # reserved for operators if the system limits their number.
         self._uses_thread_reserve = False
         # True once accepting has stopped. It is set before ``close_clients`` goes through the
         # connections, so a connection that opens later closes itself.
@@ -174,7 +174,7 @@ class TCPServer(LimitedTCPServer):
         return list(self._connections.values())
 
     def move_clients(self) -> bool:
-        """Stop accepting, and send the clients that reconnect by themselves to other nodes.
+        """Stop accepting, and move clients to other nodes if they support failover.
 
         This blocks until they have moved. Returns whether it had to wait for any of them.
         """
@@ -202,7 +202,7 @@ class TCPServer(LimitedTCPServer):
         super().server_close()
 
     def server_close(self) -> None:
-        """Close the listening sockets, and stop cluster queries and the script worker."""
+        """Close the listening sockets, and stop the workers that serve the clients."""
         self._close_listening_sockets()
         self.reader.pacers.close()
         self.service.fair_queue.close()
@@ -226,7 +226,7 @@ class TCPServer(LimitedTCPServer):
     def step_down(self) -> None:
         """After losing leadership, disconnect the clients that only the primary may serve."""
         if self.service.settings.witness:
-            # A witness stores no keys, so no client is using it as the primary.
+            # A witness stores no keys and serves no data, so it has no clients to disconnect.
             return
         if not self.service.serves_as_secondary:
             self.close_clients()
@@ -239,20 +239,19 @@ class TCPServer(LimitedTCPServer):
     # ---- Thread accept-clients, or the event loop in its place ----
 
     def service_actions(self) -> None:
-        """Hand the job of accepting connections to the event loop, until that might block.
+        """Let the event loop do the accepting. Returns when an accept might block the loop.
 
         ``socketserver`` calls this on its own thread after each accept.
         """
         self._lend(0)
 
     def _lend(self, index: int) -> None:
-        """Let the event loop accept connections on ``sockets[index]``, while this thread sleeps.
+        """Sleep while the event loop accepts connections on ``sockets[index]``.
 
-        Returns when accepting might block, so that this thread has to do it again.
+        Returns when the next accept might block. The calling thread then takes over again.
 
-        Each connection needs a thread, and the event loop must not wait for one to start. So if
-        clients are waiting and no thread is idle, first arrange for new threads to start in the
-        background.
+        The event loop must not wait for a client's thread to start. So if connections are pending
+        and no thread is idle, first have threads started in the background.
         """
         if not self._client_threads.has_idle_thread and wait_readable(self.sockets[index], 0):
             self._client_threads.starter.activate()
@@ -269,18 +268,17 @@ class TCPServer(LimitedTCPServer):
         return self._client_threads.has_idle_thread and self._is_thread_reserve_free()
 
     def _is_thread_reserve_free(self) -> bool:
-        """Whether all the threads that are reserved for operators are unused.
+        """Whether none of the threads that are reserved for admin connections is in use.
 
-        If the system limits the number of threads, the last few are reserved for operators. Once
-        such a thread has been started, regular connections must not reuse idle threads. Otherwise
-        one of them could get the reserved thread, and keep it for ever.
+        If this is False, a regular connection must not reuse an idle thread. That thread may be a
+        reserved one, and the connection could keep it for ever.
         """
         if self._uses_thread_reserve and self._allows(1):
             self._uses_thread_reserve = False
         return not self._uses_thread_reserve
 
     def _allows(self, threads_count: int) -> bool:
-        """Whether the system's limit allows this many more threads, besides those waiting to start."""
+        """Whether the thread limit has room for ``threads_count`` more, plus all pending starts."""
         pending_count = self._client_threads.starter.pending_count
         return self._task_limit.allows_thread(count=pending_count + threads_count)
 
@@ -288,9 +286,10 @@ class TCPServer(LimitedTCPServer):
         self.process_request(*accept_client(listening))
 
     def process_request(self, request: object, client_address: object) -> None:
-        """Serve a new connection, or close it if its client has already timed out and left.
+        """Serve a new connection, unless that is pointless.
 
-        The connection is still served if the client sent more than setup commands such as HELLO.
+        It is pointless if the client has already timed out, and has sent only setup commands such
+        as HELLO. Such a connection is closed.
         """
         assert isinstance(request, socket.socket)
         if has_timed_out(request):
@@ -306,8 +305,7 @@ class TCPServer(LimitedTCPServer):
     def slots_max(self) -> int:
         """How many connections this port may have at the moment.
 
-        HTTP clients count toward ``--max-clients`` too, so they are subtracted. Connections that
-        were admitted beyond the limit, for operators, are added.
+        That is ``--max-clients``, minus the HTTP clients, plus the reserved slots that are in use.
         """
         service = self.service
         return service.settings.max_clients - service.http_clients_count + len(self._reserved)
@@ -324,8 +322,8 @@ class TCPServer(LimitedTCPServer):
         with self._slot_freed:
             if not may_run and not self._evict_reserved():
                 return False
-            # If all RESERVED_SLOTS are taken, close one of their connections. Loop, because another
-            # accepting thread may take the freed place before we do.
+            # If all reserved slots are taken, evict a connection from one. Loop, because another
+            # accepting thread may take the freed slot before we do.
             while len(self._reserved) >= reserved_connections.RESERVED_SLOTS:
                 if not self._evict_reserved():
                     return False
@@ -357,7 +355,7 @@ class TCPServer(LimitedTCPServer):
     def start_serving(self, request: socket.socket, client_address: object) -> None:
         """Assign a thread to a new connection, and set the connection up.
 
-        The new thread does the setup only if that may block. Otherwise it is left asleep.
+        The assigned thread is woken for the setup only if the setup may block.
         """
         assert isinstance(client_address, tuple)
         address = f"{client_address[0]}:{client_address[1]}"
@@ -400,10 +398,10 @@ class TCPServer(LimitedTCPServer):
             return slot.is_promoted
 
     def close_request(self, request: object) -> None:
-        """Release a closed connection's place under ``--max-clients``.
+        """Free a closed connection's slot.
 
-        If connections were admitted beyond that limit, one of them gets the place, preferably an
-        operator's.
+        If there are connections beyond ``--max-clients``, one of them is promoted to the free slot.
+        Those that have sent admin commands go first.
         """
         if not self._reserved:
             super().close_request(request)
@@ -439,7 +437,8 @@ class TCPServer(LimitedTCPServer):
         connection.open()
 
     def _release(self, request: socket.socket, thread: ClientThread) -> None:
-        # Release the thread before the slot, because the slot's next owner may need a thread.
+        # Release the thread first. Closing the connection lets a new client in, which may need that
+        # thread.
         self._client_threads.release(thread)
         self.shutdown_request(request)
 

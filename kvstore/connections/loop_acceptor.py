@@ -4,12 +4,15 @@
 each connection. Accepting on the event loop is faster. The loop accepts a whole burst at once, and
 executes the first requests of those connections together.
 
-So the accepting thread lends the listening socket to the event loop, on two conditions. The
-connection limit must not be near. And each connection must get its thread without waiting, because
-one is idle or starts in the background.
+So the accepting thread sleeps, and lets the event loop use the listening socket (``lend``). That
+requires two things:
 
-The accepting thread takes the socket back for anything that may block: starting a thread, evicting
-a client, or waiting for file descriptors.
+- The connection limit is not near.
+- The loop need not wait for a client thread. Either one is idle, or threads are being started in
+  the background.
+
+The accepting thread takes over again for anything that may block: starting a thread, evicting a
+client, or waiting for file descriptors.
 """
 
 from __future__ import annotations
@@ -47,22 +50,22 @@ class LoopAcceptor:
         self._is_stopped = False
 
     def lend(self) -> None:
-        """Let the event loop accept connections on this socket, while the calling thread sleeps.
+        """Sleep while the event loop accepts connections on this socket.
 
-        Returns when the next accept might block, so that the caller has to do it. Only the thread
-        that otherwise accepts on this socket may call this.
+        Returns when the next accept might block. The caller, which must be this socket's accepting
+        thread, then takes over again.
         """
         self._returned.clear()
         if self._can_accept(0) and not self._is_stopped:
-            # ``is_peer`` gives the socket the same priority as the links to other nodes. Under load
-            # the loop tries such sockets without asking epoll, so the callback may run when no
+            # ``is_peer`` gives the socket the same priority as the links to other nodes. Under
+            # load, the loop then calls ``_on_readable`` without polling first, even if no
             # connection is waiting.
             self._loop.register(self._fd, self._on_readable, is_peer=True)
             self._returned.wait()
             self._loop.unregister(self._fd)
 
     def stop(self) -> None:
-        """Stop the event loop from accepting for good, and wake the thread that waits in ``lend``.
+        """Permanently stop accepting on the event loop, and make ``lend`` return.
 
         Any thread may call this.
         """
@@ -72,10 +75,9 @@ class LoopAcceptor:
     def _on_readable(self) -> None:
         for accepted_count in range(ACCEPTS_MAX):
             if not self._can_accept(accepted_count):
-                # Another accept might block, so it would be a job for the accepting thread. But if
-                # we have just accepted a connection, there may be no other one waiting. In that
-                # case don't wake the thread yet: if one is waiting, the event loop calls this
-                # method again.
+                # The next accept might block, so it is left to the accepting thread. Wake that
+                # thread only on the first pass. After a successful accept the backlog may be empty,
+                # and if it is not, this method is called again.
                 if not accepted_count:
                     self._give_back()
                 return

@@ -61,8 +61,8 @@ class ClientReader:
         # collected during this iteration of the event loop. They are grouped by the kind of wait
         # (``Barrier``), and each group waits together.
         self._new_barriers: dict[Barrier, list[ClientConnection]] = {}
-        # The running waits for this node to catch up with the log, oldest first. Only waits with a
-        # timeout are listed.
+        # Groups of connections that are waiting, with a timeout, for this node to catch up with the
+        # log. The oldest group is first.
         self._timed_barriers: deque[_Waiting] = deque()
         # The connections whose input was too long to parse at once, each with its estimated parsing
         # time in seconds.
@@ -72,8 +72,8 @@ class ClientReader:
         self._deferred_step = Step(self._loop, self._run_deferred)
         self._barrier_step = Step(self._loop, self._advance_barriers)
         self._loop.steps = self._order_steps()
-        # Another thread may have scheduled one of these tasks before the line above installed them.
-        # Wake the event loop, so that it notices.
+        # Another thread may have scheduled a step before ``steps`` was set. Wake the event loop, so
+        # that it notices.
         self._loop.wake()
 
     def _order_steps(self) -> list[Step]:
@@ -85,14 +85,14 @@ class ClientReader:
             # Serve clients that are blocked in BLPOP and the like before new requests, because the
             # blocked clients have waited longer.
             self._service.blocked_clients.step,
-            # Continue waiting pipelines and logins now, so that their next requests are submitted
-            # together with this iteration's new requests.
+            # Resume the pipelines and logins that had to wait. Their next requests can then join
+            # this iteration's batch.
             self._deferred_step,
             self._barrier_step,
-            # Send what was published so far, and answer the publishers.
+            # Deliver the pending pub/sub messages, and then reply to their PUBLISH commands.
             self._feeds.step,
-            # Propose the clients' writes. Then propose the log entries which record that popped
-            # elements were delivered, so that both are committed in one Raft round.
+            # Propose the clients' writes, and right after them the acknowledgements of delivered
+            # BLPOP elements. Both then commit in one Raft round.
             self._batch.step,
             self._service.pop_acks.step,
             # Work on TLS handshakes only now, because requests of established connections go first.
@@ -130,7 +130,7 @@ class ClientReader:
         if self._postponed or self._parsed_s >= self._service.fair_queue.quantum_s:
             return False
         self._parsed_s += cost_s
-        # Schedule ``_run_deferred``, which sets ``_parsed_s`` back to 0 for the next iteration.
+        # ``_run_deferred`` resets the parsing budget, so make sure that it runs.
         self._deferred_step.schedule()
         return True
 
@@ -178,8 +178,8 @@ class ClientReader:
         client = connection.client
         client.passed_barrier = passed_barrier
         try:
-            # If the leader has changed since the pipeline arrived, this node may be the wrong one
-            # to run the rest of it. Leave that decision to the client's thread.
+            # If the leader has changed since the pipeline arrived, the client may need a redirect.
+            # Leave the rest of the pipeline to the client's thread, which checks that.
             is_same_leader = client.last_request.leader_changes == self._leader_changes
             may_run = is_same_leader and not client.is_closing
             if may_run and self._dispatch(connection, ()):
@@ -201,9 +201,9 @@ class ClientReader:
         Returns False if the client's thread must run the request.
         """
         batch = self._batch
-        # ``choose_route`` caches whether requests may skip the usual checks. That cache must not
-        # outlive this iteration, and only ``Batch.start`` clears it. So schedule ``Batch.start``,
-        # even if this request gives it nothing to submit.
+        # Always schedule ``Batch.start``, even if there is nothing to submit. It clears
+        # ``batch.shortcut``, a cache that ``choose_route`` fills and that is valid only for this
+        # iteration.
         batch.step.schedule()
         route, request = choose_route(connection, received, batch.shortcut)
         if request is None:
@@ -226,7 +226,7 @@ class ClientReader:
             connection.transition("begin_batch")
             self._new_barriers.setdefault(needed.barrier, []).append(connection)
             self._barrier_step.schedule()
-            return True  # ``_advance_barriers`` starts the wait, and the commands run after it.
+            return True  # The commands run once this node has caught up with the log.
         if not replies:
             return False
         connection.transition("begin_batch")
@@ -240,10 +240,10 @@ class ClientReader:
     # ---- Barriers before a command ----
 
     def _advance_barriers(self) -> None:
-        """Start the waits that commands have requested, and end those that have timed out.
+        """Start the newly requested barriers, and release those that have timed out.
 
-        A *barrier* is a wait for this node to catch up with the log. After a timeout, the waiting
-        connections continue as if the node had caught up.
+        A *barrier* makes commands wait until this node has caught up with the log. A barrier with a
+        timeout is best effort: when it times out, its commands run anyway.
         """
         now_s, timed = self._service.clock.now_s(), self._timed_barriers
         while timed and (not timed[0].connections or timed[0].deadline_s <= now_s):
@@ -259,8 +259,8 @@ class ClientReader:
     def _on_passed(self, waiting: _Waiting, error: RaftError | None) -> None:
         """Resume the connections that waited for this node to catch up with the log.
 
-        If the wait has failed, each command is retried on its client's thread. A wait that times
-        out may still complete later, which calls this method a second time. That call does nothing.
+        If ``error`` is set, each command is retried on its client's thread. This may be called
+        twice, at the timeout and again when the node has caught up. The second call does nothing.
         """
         due, waiting.connections[:] = waiting.connections[:], []
         for connection in due:

@@ -3,12 +3,17 @@
 PostgreSQL keeps such connections for superusers. Here applications and operators often share one
 user, so an operator is recognized by the commands that the connection sends.
 
-Rule 1: a reserved connection may send a client library's handshake and probe, and the administration
-commands that its user may run. At any other command it gets Redis' error for too many clients, and is
-closed. The same happens if it sends nothing for SILENCE_S after connecting.
-Rule 2: it never waits for a CLIENT PAUSE. A command that a pause would hold is refused as in rule 1.
+Rule 1: a reserved connection may send setup commands such as HELLO, the liveness check ONCE PROBE,
+and the administration commands that its user may run. At any other command it gets Redis' error for
+too many clients, and is closed. The same happens if it sends nothing for SILENCE_S after
+connecting.
+
+Rule 2: it never waits for a CLIENT PAUSE to end. A command that would have to wait is refused as in
+rule 1.
+
 Rule 3: if all reserved slots are taken, a new connection evicts another: see ``next_to_evict``.
-Rule 4: it is promoted to a regular connection as soon as a regular slot is free.
+
+Rule 4: a reserved connection is promoted to a regular one as soon as a regular slot is free.
 
 ``kvstore/connections/listener.py`` hands out the slots. Commands run on the client's thread.
 """
@@ -39,9 +44,9 @@ from raft.transport.tls import TlsSocket
 
 RESERVED_SLOTS: Final = 16
 SILENCE_S: Final = 1.0
-# If the system limits the number of threads, the node keeps some in reserve. Operators who connect
-# beyond --max-clients may use only a part of that reserve, and must leave this fraction unused.
-# HTTP health checks may go deeper into the reserve, so operators can't lock them out.
+# If the system limits the number of threads, the node keeps some in reserve. This fraction of the
+# reserve is off limits to connections beyond --max-clients, so that HTTP health checks can still
+# get a thread.
 TASK_RESERVE_SHARE: Final = 0.75
 
 # A command name without a subcommand allows all of its subcommands.
@@ -55,7 +60,7 @@ _ADMINISTRATION_COMMANDS: Final = frozenset(
 
 
 def is_administration(client: Client, argv: list[bytes]) -> bool:
-    """Whether this is an administration command that the client may run, and that is not paused."""
+    """Whether ``argv`` is an admin command that neither the ACL nor CLIENT PAUSE would stop."""
     name = registry.command_name(argv[0])
     is_listed = not _ADMINISTRATION_COMMANDS.isdisjoint((name, registry.full_command_name(argv)))
     # Only a bare CLUSTER is for operators. Applications use its subcommands to discover the nodes.
@@ -82,8 +87,8 @@ class ReservedSlot(ConnectionSlot):
     ) -> None:
         """Track ``sock``, which was admitted beyond ``--max-clients``.
 
-        ``try_promote`` tries to give the connection a place within that limit, and returns whether
-        it has one.
+        ``try_promote`` tries to turn it into a regular connection, and returns whether it now is
+        one.
         """
         super().__init__(sock)
         self.try_promote = try_promote
@@ -91,8 +96,8 @@ class ReservedSlot(ConnectionSlot):
         self.is_operator = False  # The client has sent an administration command.
         self.used_s = service.clock.now_s()  # When the client connected, or sent its last command.
         self._service = service
-        # Hold this lock to set the next three fields. They keep another thread from sending "too
-        # many clients" at a bad moment: during a command, a reply or a TLS handshake.
+        # Guards the next three fields. Another thread may evict this connection, and checks them
+        # first. It must not send its error in the middle of a command, a reply or a TLS handshake.
         self._lock = threading.Lock()
         self.is_refused = False
         self._is_answering = False
@@ -117,9 +122,9 @@ class ReservedSlot(ConnectionSlot):
 
     @contextmanager
     def answering(self) -> Iterator[bool]:
-        """Keep other threads from sending "too many clients" while a command is being answered.
+        """Mark the connection as busy with a command. Yields False if it was already refused.
 
-        The context's value is False if the client has already been refused.
+        Another thread may evict this connection, and must not write its error into the reply.
         """
         with self._lock:
             self.used_s, self._is_answering = self._service.clock.now_s(), True
@@ -145,12 +150,12 @@ class ReservedSlot(ConnectionSlot):
 
 
 def next_to_evict(slots: Mapping[object, ReservedSlot]) -> object:
-    """Choose which connection beyond ``--max-clients`` to close, and return its key in ``slots``.
+    """Choose which connection beyond ``--max-clients`` to close. Returns a key of ``slots``.
 
-    A connection that is closing anyway comes first, and otherwise the least recently used one.
+    Prefer one that is closing anyway, and then the least recently used one.
 
-    Operators' connections are skipped, but at most half of all connections get that protection. The
-    reason is that some client libraries send INFO when they connect, and so look like operators.
+    Connections that have sent admin commands are spared, but only up to half of ``slots``. Some
+    client libraries send INFO when they connect, and could otherwise occupy every slot.
     """
     by_use = sorted(slots, key=lambda key: (not slots[key].is_refused, slots[key].used_s))
     operators = [key for key in by_use if slots[key].is_operator and not slots[key].is_refused]
@@ -159,9 +164,9 @@ def next_to_evict(slots: Mapping[object, ReservedSlot]) -> object:
 
 
 class ReservedConnection(ClientConnection):
-    """A connection beyond ``--max-clients``, which may run only setup and admin commands.
+    """A connection beyond ``--max-clients``, limited to admin commands and the likes of AUTH.
 
-    The restriction ends when a regular place becomes free for the connection.
+    It becomes a normal connection once the number of clients drops below the limit.
     """
 
     def __init__(
@@ -188,8 +193,8 @@ class ReservedConnection(ClientConnection):
     ) -> bool:
         """Read from the socket.
 
-        While the connection is beyond ``--max-clients``, all commands go to the client's thread,
-        which checks whether they are allowed.
+        Until this connection is promoted to a regular one, its commands never run on the event
+        loop. The client's thread first checks whether they are allowed.
         """
         if self._may_run_on_loop:
             return super().read(receiver, dispatch)
@@ -225,9 +230,8 @@ class ReservedConnection(ClientConnection):
         if is_administration(self.client, item):
             self._slot.is_operator = True
             return True
-        # PING is allowed only after an administration command has shown the client to be an
-        # operator. Otherwise an application's health check would pass, although this node is at
-        # --max-clients and refuses the application's commands.
+        # Allow PING only if this connection has already sent an admin command. An application's
+        # health check must fail, because this node is full and would refuse its other commands.
         is_operators_ping = self._slot.is_operator and item[0].upper() == b"PING"
         is_harmless = is_operators_ping or _is_handshake_or_probe(item)
         return is_harmless and not admission.is_paused(self.client, item)

@@ -36,9 +36,9 @@ from raft.transport.tls import HELLO_BYTE, TlsSocket
 log = logging.getLogger(__name__)
 
 TLS_HANDSHAKE_S: Final = 10.0
-# The time that one iteration of the event loop may spend on TLS handshakes varies between
-# TURN_S_MIN and TURN_S_MAX. An iteration also processes at most TURN_STEPS_MAX pieces of handshake
-# input.
+# Limits on the TLS handshake work in one iteration of the event loop. Handshakes get as much time
+# as they have just waited, but at least TURN_S_MIN and at most TURN_S_MAX. They advance by at most
+# TURN_STEPS_MAX steps in total.
 TURN_S_MIN: Final = 0.002
 TURN_S_MAX: Final = STEP_S_MAX / 2
 TURN_STEPS_MAX: Final = 64
@@ -55,7 +55,8 @@ class Handshake:
     address: str
     on_done: Callable[[socket.socket], None]
     on_failed: Callable[[], None]
-    # Called if the client does not speak TLS, or if sending would block. A thread then takes over.
+    # Called to move the connection from the event loop to a thread. That is needed if the client
+    # does not speak TLS, or if a send would block.
     on_blocking: Callable[[], None]
     deadline_s: float = math.inf
 
@@ -78,7 +79,7 @@ class TlsHandshakes:
     # ---- Any thread ----
 
     def add(self, handshake: Handshake) -> None:
-        """Wait for the first bytes of an accepted connection."""
+        """Register an accepted connection, whose handshake starts when its first bytes arrive."""
         handshake.deadline_s = self._clock.now_s() + TLS_HANDSHAKE_S
         self._unfinished.add(handshake)
         self._await_client(handshake)

@@ -41,8 +41,8 @@ def detach(settings: Settings) -> None:
         os.close(writing)
         _relay_until_done(reading, child)
     os.setsid()
-    # Let go of stdout now. A shell's $(...) waits until every process has closed that pipe, so
-    # neither this process nor its children may keep it open.
+    # Close the daemon's stdout now. If the command was run in a shell's $(...), the shell waits
+    # until every process has closed that pipe.
     _redirect_to_null(0, _STDOUT)
     os.dup2(writing, _STDERR)
     os.close(reading)

@@ -6,12 +6,12 @@ environment variables turned into flags, and with absolute paths.
 Rule 1: it holds no secret. A flag whose value may be secret is written as ``--name=``.
 
 Rule 2: it omits the flags that the manager gives to all nodes, because ``cluster.json`` has them.
-The placeholder ``SHARED`` stands for them.
+The constant ``SHARED`` is written in their place.
 
-Rule 3: versions up to 0.12.0 don't update ``last-flags``, so the file is outdated if such a version
-has run since. To detect that, a node *confirms* the file by adding an empty line after the pid in
-the file ``lock``. An old version rewrites ``lock`` without that line. Unlike a modification time,
-the line survives copying the directory.
+Rule 3: the file is valid only if the file ``lock`` ends with an empty line. A node appends that
+line after it has updated ``last-flags``. Versions up to 0.12.0 don't update ``last-flags``, and
+rewrite ``lock`` without the line, so an outdated file is detected. Unlike a modification time, the
+line survives copying the directory.
 
 The node writes the file on thread ``main``, and ``kvstore/manager/last_start.py`` interprets it.
 """
@@ -46,8 +46,7 @@ _NOT_REPEATED: Final = (
     *("--primary", "--bootstrap-expect", "--join", "--restore-from"),
 )
 PORT_FLAGS: Final = ("--port", "--peer-port")
-# A node appends an empty line to the file ``lock``, to show that it has brought ``last-flags`` up
-# to date. ``lock`` then ends with these bytes.
+# If the file ``lock`` ends with these bytes (an empty line), the file ``last-flags`` is up to date.
 _CONFIRMED: Final = b"\n\n"
 
 
@@ -77,9 +76,8 @@ def is_confirmed(directory: Path) -> bool:
 def write_last_flags(settings: Settings) -> None:
     """Write the flags of this start to ``last-flags``. The caller must have locked the directory.
 
-    ``kv-cluster`` reads the file to restart the node, and looks only in a directory that has the
-    node's name. So no file is written if the directory has another name, or if the node runs in
-    memory.
+    ``kv-cluster`` reads the file to restart the node. No file is written for an in-memory node, or
+    if the data directory is not named after the node, because ``kv-cluster`` would not find it.
     """
     directory = settings.data_dir
     flags, path = _flags_to_repeat(settings), directory / FILE_NAME
@@ -118,9 +116,8 @@ def _flags_to_repeat(settings: Settings) -> list[str]:
         return [DIRECTIVES]
     shared = os.environ.get(SHARED_VARIABLE, "").split()
     flags = select_own_flags(settings.flags, shared)
-    # Record the ports actually in use, even if they come from a config file and not from a flag.
-    # ``kv-cluster`` always passes ports as flags, which override that file. Without this record, it
-    # would restart the node on other ports.
+    # Record the ports even if they come from a config file. Otherwise ``kv-cluster`` would restart
+    # the node with its own port flags, which override the config file.
     if SHARED_VARIABLE not in os.environ:
         flags.append(f"--port={settings.port}")
     if settings.peer_port != settings.port + PEER_PORT_OFFSET:

@@ -109,9 +109,9 @@ def check_restore_and_users(settings: Settings, identity: Identity) -> list[User
 def _file_users(settings: Settings, identity: Identity) -> list[User]:
     """Return the ACL users that --acl-file or a redis.conf defines.
 
-    An invalid user raises ConfigError only where the file decides who the users are. That is on a
-    node that may create a new cluster, and on a single node that is configured like a Redis.
-    Elsewhere the result is an empty list.
+    An invalid user raises ConfigError if this node may create a new cluster, or runs as a
+    standalone replacement for Redis. Other nodes get their users from the cluster, so for them an
+    invalid file just gives an empty list.
     """
     if settings.witness:
         return []

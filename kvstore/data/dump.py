@@ -251,8 +251,8 @@ def _cluster_level_for_restore(argv: Argv) -> int:
     """Return the cluster level (feature version) that this RESTORE needs, given its dump's type."""
     kind = argv[3][:1]
     if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
-        # A dump of type 0 holds a string. Restoring it needs only USERS_LEVEL, which is lower than
-        # the levels that added collections.
+        # A dump of type 0 holds a string. Nodes have supported those for longer than collections,
+        # so a lower cluster level is enough.
         return USERS_LEVEL
     return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP_TYPE else BLOCKS_LEVEL
 
@@ -263,7 +263,8 @@ def _cluster_level_for_restore(argv: Argv) -> int:
     parse_restore,
     check=check_restore,
     level_of=_cluster_level_for_restore,
-    has_absolute_expiry=lambda argv: True,  # a dump may hold absolute expiries
+    # Assume the worst, because any dump may contain absolute expiries.
+    has_absolute_expiry=lambda argv: True,
     extra_categories="dangerous",
 )
 @commands.write(

@@ -83,8 +83,8 @@ def _put_if_changed(keys: Keyspace, key: bytes, value: bytearray | LongString) -
 # the most bytes processed at once, so that other threads get the GIL
 _CHUNK_BYTES: Final = 64 * 1024
 _FIRST_SEARCH_BYTES: Final = 128  # BITPOS reads this much first, as it often finds its bit early
-# A read may process only so many elements while it holds the store lock. For that limit, scanning
-# this many bytes counts as one element.
+# The cost of a scan for ``Blocks.read_budget``, which limits how long a read holds the store lock.
+# This many bytes cost one unit.
 _ELEMENT_BYTES: Final = 256
 
 
@@ -128,7 +128,7 @@ def bitcount(keys: Keyspace, key: bytes, args: Argv) -> Reply:
     if len(args) == 1:
         raise syntax_error()
     if len(args) in (2, 3) and parse_int(args[1]) < parse_int(args[0]) < 0:
-        # As in Redis, a reversed negative range gives 0 before the unit is even validated.
+        # As in Redis, return 0 for a range such as -1 -5 before checking the BYTE|BIT argument.
         return 0
     return sum(
         _read_bitfield(data, start % 8, stop - start).bit_count()

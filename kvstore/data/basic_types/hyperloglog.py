@@ -261,7 +261,7 @@ def _find_opcode(data: bytearray, index: int) -> tuple[int, int, int, int]:
             first, at = end, at + len(short)
             before = at - 1
         if xzero:
-            span = (xzero[0] - 0x40 << 8) + xzero[1] + 1  # ``_xzero_span``, without the call
+            span = (xzero[0] - 0x40 << 8) + xzero[1] + 1  # inlines ``_xzero_span`` for speed
             if index < first + span:
                 return at, first, span, before
             first, before, at = first + span, at, at + 2

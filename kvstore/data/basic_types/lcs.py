@@ -94,7 +94,9 @@ def lcs_rows(one: bytes, another: bytes) -> list[int]:
     """
     all_bits = (1 << len(another)) - 1
     masks = {byte: _match_mask(another, byte) for byte in set(one)}
-    stays = all_bits  # the current row, inverted: a 1 means that the LCS does not grow there
+    # The latest row of the table, with its bits inverted: a 1 means that the LCS stays the same
+    # length at that column.
+    stays = all_bits
     rows = [0]
     for byte in one:
         matching = stays & masks[byte]

@@ -176,10 +176,9 @@ def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
 
 
 def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
-    """Open the set at each key. A key that is repeated after the first position is opened once.
+    """Open the set at each key, skipping duplicates within ``names[1:]``.
 
-    The first key is not part of that check, because ``SDIFF a a`` must subtract the set from
-    itself.
+    A repeat of the first key is kept, because ``SDIFF a a`` must subtract the set from itself.
     """
     keys.report_expired(names)
     sets = [_open_set(keys, name) for name in (names[0], *dict.fromkeys(names[1:]))]
@@ -188,11 +187,10 @@ def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
 
 
 def charge_inline_sets(keys: Keyspace, sets: Iterable[BlockMap]) -> None:
-    """Count the members of small sets toward the limit on how much one read may do.
+    """Charge the members of the small sets in ``sets`` to ``Blocks.read_budget``.
 
-    A large set counts its members by itself as they are read. A small set does not, so the caller
-    must use this function. Otherwise a command on very many small sets could hold the store lock
-    for too long.
+    That budget limits how long a read holds the store lock. Large sets are charged automatically,
+    but small ones are not, and a command may name very many of them.
     """
     keys.blocks.charge_read(sum([len(members) for members in sets if members.is_inline]))
 

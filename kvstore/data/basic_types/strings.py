@@ -63,7 +63,7 @@ class Condition(NamedTuple):
     operand: bytes
 
     def holds(self, keys: Keyspace, value: Value | None) -> bool:
-        """Whether a value meets the condition. A missing value differs from every operand.
+        """Whether ``value`` passes this IFEQ, IFNE, IFDEQ or IFDNE test. None is never equal.
 
         Raises WrongTypeError, or BadRequestError for a digest of the wrong length.
         """
@@ -102,10 +102,9 @@ def get(keys: Keyspace, key: bytes) -> Reply:
 def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
-    # Look up all keys first, even if the reply then turns out to be too large. If MGET is part of a
-    # logged transaction, each lookup deletes its key if it has expired. Other versions look up all
-    # keys. If we stopped early, we would delete fewer keys than they do, and the nodes would
-    # diverge.
+    # Look up all keys first, even if the reply then turns out to be too large. In a logged
+    # transaction, a lookup deletes an expired key, and every node must delete the same keys. Nodes
+    # that run other releases look up all of them.
     values = keys.get_all(names)
     replies: list[Reply] = [*values]
     size_bytes = 0  # a key that is named twice counts twice
@@ -129,8 +128,8 @@ def strlen(keys: Keyspace, key: bytes) -> Reply:
     return len(find_string(keys, key) or b"")
 
 
-# A read may process only so many elements while it holds the store lock. For that limit, hashing
-# _DIGESTED_BYTES bytes counts as one element, and so does copying _COPIED_BYTES bytes.
+# Costs for ``Blocks.read_budget``, which limits how long a read holds the store lock. One unit pays
+# for hashing _DIGESTED_BYTES bytes, or for copying _COPIED_BYTES bytes.
 _DIGESTED_BYTES: Final = 16
 _COPIED_BYTES: Final = 512
 
@@ -265,7 +264,7 @@ def split_options(
 
 def _build_set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) -> SetOptions:
     comparisons = [Condition(name, values.pop(name)) for name in values.keys() & CONDITIONS]
-    # With the comparisons removed, only expiry options are left in ``values``.
+    # The line above popped IFEQ and the like, so ``values`` now has only expiry options.
     if flags >= _EXISTENCE_FLAGS or len(comparisons) > 1 or len(values) + (b"KEEPTTL" in flags) > 1:
         raise syntax_error()
     expiry = None

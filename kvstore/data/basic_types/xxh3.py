@@ -40,7 +40,7 @@ _SCRAMBLE_SECRET: Final = unpack("<8Q", _SECRET[128:])
 def xxh3_64(string: bytes | LongString) -> int:
     """The hash of ``string``. A MiB takes about 25 ms."""
     length = len(string)
-    data = string[:240]  # only inputs of up to 240 bytes are hashed from ``data``
+    data = string[:240]  # a longer input is read from ``string`` directly
     if length <= 16:
         return _hash_short(data)
     total = length * _PRIMES_64[0]
@@ -96,9 +96,10 @@ def _accumulators(data: bytes | LongString) -> list[int]:
 
 
 def _accumulate(lanes: list[int], stripes: bytes, secret: bytes) -> list[int]:
-    """Return the accumulators after adding these stripes.
+    """Run XXH3's accumulate step over ``stripes``, and return the new accumulators.
 
-    Each lane is summed over all stripes at once, so that the inner loop runs in C.
+    A *stripe* is 64 bytes of input, and each of the eight accumulators (*lanes*) takes 8 bytes of
+    it. A lane is summed over all stripes at once, so that the inner loop runs in C.
     """
     count = len(stripes) // 8
     values = unpack(f"<{count}Q", stripes)

@@ -32,7 +32,7 @@ class AccessGeneration:
         return sum(map(len, self._shards))
 
     def __iter__(self) -> Iterator[int]:
-        """Iterate over the keys' CRCs. Other threads may change the entries meanwhile."""
+        """Iterate over the CRCs of the recorded key names. Safe while other threads write."""
         return chain.from_iterable(map(list, self._shards))
 
     def get(self, fingerprint: int) -> int:

@@ -56,8 +56,8 @@ FEW_SCORES_MAX: Final = 20
 
 BOUNDARY_DIGITS: Final = 16
 BOUNDARY_DIGITS_MAX: Final = 64
-# A list's blocks are ordered by a number at the start of each. When the blocks are renumbered,
-# their numbers are this far apart, which leaves room for insertions.
+# Each block of a list starts with a number, and these numbers define the order of the blocks. Fresh
+# numbers are this far apart, so that blocks can be inserted between them.
 BOUNDARY_GAP: Final = 2**32
 
 # ---- Streams: limits on the lists of field names that a stream's entries share

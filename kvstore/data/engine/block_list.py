@@ -33,8 +33,8 @@ from kvstore.data.engine.collection import (
     unescape_all,
 )
 
-# A list's blocks are ordered by a hexadecimal number. The first block gets the middle of the range,
-# because the list can grow at both ends.
+# Each block of a list has a hexadecimal number that defines its position. A new list starts halfway
+# between 0 and the maximum, so that it can grow at both ends.
 _FIRST_BOUNDARY: Final = b"8000000000000000"
 # A read may process only so many elements while it holds the store lock. For that limit, searching
 # one block of a list counts as this many elements.
@@ -194,9 +194,9 @@ class BlockList(BlockCollection):
             passed += counts[at]
             self._blocks.charge_read(_SEARCH_COST)
             block = self._block(at)
-            # Each element is stored after a separator byte, so ``mark in block`` finds any element
-            # that begins with the value. That quickly rules out most blocks. For an exact match,
-            # another separator or the end of the block must follow.
+            # ``mark`` is a separator byte followed by the value, and ``within`` adds another
+            # separator. The first test quickly rules out most blocks. The second rules out elements
+            # that only begin with the value.
             if mark in block and (within in block or block.endswith(mark)):
                 self._blocks.charge_read(counts[at])
                 offsets = [

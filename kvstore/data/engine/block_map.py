@@ -44,9 +44,9 @@ from kvstore.data.engine.collection import (
 from kvstore.protocol.replies import concatenated
 
 VALUE_MARK: Final = b"\xfe"
-# There are two ways to find the block that holds the n-th element. One is to search separately for
-# each n. The other is to build the running totals of all blocks once, and bisect them. One separate
-# search costs as much as building the totals for this many blocks.
+# To find the blocks for many element indexes, we can search for each index separately, or build
+# prefix sums over all blocks once. Prefix sums pay off if there is at least one search per this
+# many blocks.
 _FIND_COST: Final = 300
 _FIRST_SLICE_NAMES: Final = 64
 # A read may process only so many elements while it holds the store lock. For that limit, one call
@@ -170,9 +170,9 @@ class BlockMap(BlockCollection):
             if sum(map(len, elements)) + len(elements) <= INLINE_BYTES_MAX:
                 self.part = encode_block(b"", elements)
                 return
-        # Sort the names before escaping them, which gives the same order. Then overwrite each name
-        # in the list with its stored form (name and value). Do that in small slices, so that there
-        # is never a second copy of the whole list.
+        # Sort the raw names, because escaping does not change their order. Then replace each name
+        # with its encoded (name, value) element. Do that in small slices, to avoid a second copy of
+        # the whole list.
         elements = sorted(raw)
         for start in range(0, len(elements), _FILL_SLICE):
             part = slice(start, start + _FILL_SLICE)
@@ -276,7 +276,8 @@ class BlockMap(BlockCollection):
     def _put_encoded(self, names: Sequence[bytes], values: Iterable[bytes]) -> dict[bytes, bytes]:
         """Set each name to its value, and return the old values of the names that existed.
 
-        ``names`` must be distinct and already escaped, unlike ``values``. The result is escaped.
+        ``names`` must be distinct, and encoded with ``escape``. ``values`` are raw. The result is
+        in encoded form.
         """
         new = dict(zip(names, escape_all([*values]), strict=True))
         found: dict[bytes, bytes] = {}
@@ -293,7 +294,10 @@ class BlockMap(BlockCollection):
     def _group_by_block(
         self, names: Sequence[bytes]
     ) -> Iterator[tuple[int, bytes, Sequence[bytes]]]:
-        """Group sorted, escaped names by their block. Yield (block index, block, its names)."""
+        """Yield (block index, block, names that belong in it) for each block that ``names`` hit.
+
+        ``names`` must be sorted, and encoded with ``escape``.
+        """
         if (directory := self._directory) is None:
             yield 0, self.part, names
             return
@@ -397,10 +401,10 @@ class BlockMap(BlockCollection):
         return chain.from_iterable(flat[::2] for flat in self.flat_items_by_block())
 
     def block_names(self) -> Iterable[tuple[bytes, int]]:
-        """For each block of the map, return (lower bound of its keys, number of elements).
+        """Return (lowest name that belongs in the block, element count) for each block.
 
-        The bound is in escaped form. A small map that has no blocks counts as one block, with the
-        key of its first element as the bound.
+        The names are encoded with ``escape``. A small map without blocks counts as one block, which
+        begins at the name of its first element.
         """
         if self._directory is not None:
             return zip(self._directory.boundaries, self._directory.counts, strict=True)
@@ -439,7 +443,7 @@ class BlockMap(BlockCollection):
         return [*unescape_all(self._read(start, stop, _sorted_names))]
 
     def iter_names_between(self, start: int, stop: int) -> Iterator[bytes]:
-        """Like ``names_between``, without holding all of them."""
+        """Like ``names_between``, but lazy, so that the names are never all in memory at once."""
         return chain.from_iterable(map(unescape_all, self._read_blocks(start, stop, _sorted_names)))
 
     def at_ranks(self, ranks: Iterable[int]) -> list[Pair]:
@@ -511,8 +515,8 @@ class BlockMap(BlockCollection):
     def _locate(self, name: bytes) -> tuple[int, bytes, bytes]:
         """Find the block in which a name belongs.
 
-        Return (block index, block, search pattern). The pattern is the escaped name between its two
-        delimiters, and occurs in the block exactly if the name exists.
+        Return (block index, block, search pattern). The name exists exactly if ``pattern in
+        block``.
         """
         if not name.isascii():
             name = escape(name)
@@ -538,18 +542,18 @@ class BlockMap(BlockCollection):
         directory = self._directory
         assert directory is not None
         elements, bytes_max = self._sorted_elements(block), BLOCK_BYTES_MAX * self._fill_factor
-        # Split a block in the middle of the map into parts of equal size. Full parts would leave a
-        # small remainder, which would probably stay small. For the map's last block a small
-        # remainder is fine, because appends will fill it.
+        # Split into parts of equal size, unless this is the map's last block. Filling each part to
+        # the limit would leave a tiny final part. That is fine only at the end of the map, where
+        # appends will fill it.
         if at < len(directory.keys) - 1:
             parts = -(-len(block) // bytes_max)
             bytes_max = min(len(block) / parts + len(block) / len(elements), BLOCK_BYTES_MAX)
         groups = [*group_by_size(elements, bytes_max)]
         _, *firsts = self._initial_boundaries(groups)
         if firsts and firsts[0] <= directory.boundaries[at]:
-            # Each block has a lower bound for its keys, and the bounds must ascend. But the map's
-            # first block also takes keys below its bound, so a block split off from it may get a
-            # lower bound than it has. Fix that by lowering the first block's bound to b"".
+            # The blocks' boundaries must ascend. The map's first block can hold names below its own
+            # boundary, so a split may give the next block a smaller boundary. Reset the first
+            # boundary to b"" to restore the order.
             directory.boundaries[at] = b""
         return encode_blocks((directory.boundaries[at], *firsts), groups)
 
@@ -567,9 +571,9 @@ class BlockMap(BlockCollection):
 
 
 class MapSlice(BlockMap):
-    """A read-only view of a map, whose iteration yields only the names in [start, stop).
+    """A read-only view of a ``BlockMap``, whose iteration yields only the names in [start, stop).
 
-    ``start`` and ``stop`` are escaped names, and a ``stop`` of None means the end of the map.
+    ``start`` and ``stop`` are encoded with ``escape``. A ``stop`` of None means the end of the map.
     Lookups by name still see the whole map. ``len`` and ``size_bytes`` may be too high, because
     they count the blocks at both ends of the range in full.
     """
@@ -614,8 +618,8 @@ def _pairs_in_order(block: bytes) -> list[Pair]:
 # To find up to this many fields in a block, do one substring search per field. For more fields, it
 # is faster to parse the whole block into a dict.
 #
-# The searches use ``rpartition``, because it compares the pattern's first byte first. If fields
-# share a prefix, that is twice as fast as ``partition``.
+# The searches use ``rpartition``. For fields with a common prefix, that is twice as fast as
+# ``partition``, which compares the pattern's bytes in another order.
 _LINEAR_SEARCH_MAX: Final = 8
 
 
@@ -675,8 +679,7 @@ def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
 def _remove_from_block(block: bytes, names: Sequence[bytes]) -> bytes:
     """Return ``block`` without the fields ``names``, all of which must be in it.
 
-    No value in the block may contain the separator byte VALUE_MARK. So don't use this for streams,
-    whose entries contain that byte.
+    This does not work for streams, because their values contain the separator byte VALUE_MARK.
     """
     if len(names) <= _LINEAR_SEARCH_MAX:
         return _pop_from_block(block, names, {})
@@ -750,8 +753,8 @@ def _names(block: bytes) -> list[bytes]:
     flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
     if len(flat) == 1 + 2 * block.count(ELEMENT_MARK):
         return flat[1::2]
-    # Some values contain VALUE_MARK, as stream entries do, so the split above has produced too many
-    # pieces. Take each element's name separately.
+    # The split above gave too many pieces, because some values contain the separator VALUE_MARK, as
+    # stream entries do. Fall back to parsing one element at a time.
     return [*map(_element_name, block.split(ELEMENT_MARK)[1:])]
 
 

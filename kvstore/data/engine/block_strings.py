@@ -81,11 +81,14 @@ class LongString:
 
     @property
     def is_changed(self) -> bool:
-        """Whether any buffered write differs from the stored string."""
+        """Whether the edits made through this object, not saved yet, change the stored string."""
         return any(block != self._saved_chunk(number) for number, block in self._changed.items())
 
     def save(self) -> bytes:
-        """Write the changed chunks. Returns the value's new pointer."""
+        """Store the edited blocks of the string, and return the new pointer for its key.
+
+        The pointer changes because it includes the string's length.
+        """
         pointer = pointer_with_length(self._pointer, self._size)
         for number, chunk in self._changed.items():
             self._blocks.put(chunk_key(pointer, number), chunk)
@@ -103,7 +106,7 @@ class LongString:
 
 
 class _NewLongString(LongString):
-    """A string that an edit makes long enough to be split into blocks, which are not stored yet."""
+    """A short string that an edit is turning into a ``LongString``. It has no stored blocks yet."""
 
     def __init__(self, value: bytes) -> None:
         self._size = len(value)

@@ -62,7 +62,8 @@ _STRING_POINTER: Final = struct.Struct(">cQQ")  # first byte, value id, string l
 _BLOCK_KEY: Final = struct.Struct(">QQ")
 _CHUNK_KEY: Final = struct.Struct(">QI")
 _ID_BYTES: Final = 8
-_LAST_ID: Final = b""  # The last value id that was allocated is saved like a block, under this key.
+# Large values get their ids from a counter. The counter is saved as a fake block, under this key.
+_LAST_ID: Final = b""
 # Blocks are saved in the same row format as keys, which includes a version. This is a filler for
 # it.
 _VERSION: Final = 1
@@ -78,7 +79,8 @@ _RECENT_HASHES_MAX: Final = 500
 _MOVED_BLOCKS: Final = 200  # how many blocks the defragmenter reallocates at a time
 
 
-# A block's directory entry: (the sort key at which the block begins, its key, its element count).
+# Describes one block of a collection: (boundary, storage key, element count). Blocks are sorted by
+# their boundaries.
 BlockInfo = tuple[bytes, bytes, int]
 
 
@@ -104,7 +106,7 @@ class ValueBlocks:
         return [self.blocks]
 
     def copy(self) -> ValueBlocks:
-        """Return a copy that shares the immutable blocks. The copy's ``hash`` is 0."""
+        """Return a copy that shares the immutable blocks. The checksum ``hash`` is not copied."""
         copy = ValueBlocks(self.id)
         copy.blocks, copy.memory_bytes = self.blocks.copy(), self.memory_bytes
         return copy
@@ -122,9 +124,8 @@ class ValueBlocks:
     def move_blocks(self, start: int, stop: int) -> Originals:
         """Defragment a long string, and return the old objects for the caller to free.
 
-        Only small objects cause fragmentation, so only the dict's keys and the string's last block
-        are reallocated. That is so little work that it is not spread over several calls: it is all
-        done when ``start`` is 0.
+        Only small objects are reallocated, and a string has few of them. So the call with ``start
+        == 0`` does all the work, and later calls do nothing.
         """
         if start:
             return ()
@@ -153,8 +154,8 @@ class BlockDirectory(ValueBlocks):
         self.keys: list[bytes] | PagedList[bytes] = [key for _, key, _ in infos]
         self.counts: list[int] | PagedCounts = [count for _, _, count in infos]
         self.count = sum(self.counts)  # the number of elements in the collection
-        # The same block keys as in ``keys``, but from the oldest block to the newest. HSCAN, SSCAN
-        # and ZSCAN visit the blocks in this order.
+        # ``keys``, sorted by when each block was created, the oldest first. HSCAN, SSCAN and ZSCAN
+        # visit the collection's blocks in this order.
         self.by_age: list[bytes] | PagedList[bytes] = sorted(self.keys)
         self._page_long_lists()
 
@@ -211,9 +212,8 @@ class BlockDirectory(ValueBlocks):
         age = count_up_to(self.by_age, key)
         if age and self.by_age[age - 1] == key:
             at = self.block_index(old_boundary)
-            # Two entries can briefly have the same lower bound, because a merge of two blocks takes
-            # two calls of this method. The search finds the last of them, so step back until the
-            # key matches.
+            # While a merge of two blocks is half applied, both can have the same boundary. The
+            # search finds the later one, so step back until the key matches.
             while at and self.keys[at] != key and self.boundaries[at - 1] == old_boundary:
                 at -= 1
             if self.keys[at] != key:
@@ -223,10 +223,10 @@ class BlockDirectory(ValueBlocks):
             self.insert_all([(count_up_to(self.boundaries, info[0]), info)])
 
     def insert_all(self, infos: Sequence[tuple[int, BlockInfo]]) -> None:
-        """Add new blocks to this index of a value's blocks. Each is given as (position, entry).
+        """Insert entries for new blocks into this directory. Each is given as (position, entry).
 
-        The positions must ascend, and refer to the index as it was before the call. The new blocks
-        must have been numbered in one run, with no other block in between.
+        The positions must ascend, and refer to the directory as it was before the call. The new
+        blocks' keys must ascend too, and no existing key may sort between them.
         """
         new_keys: list[bytes] = []
         for index, neighbours in groupby(infos, itemgetter(0)):
@@ -289,11 +289,11 @@ REPLY_CHUNK_MAX: Final = 1000
 SORT_CHUNK_MAX: Final = 10_000  # items sorted at once, so that other threads can get the GIL
 # If less than 1/_HEAP_SHARE of the sorted items are wanted, a heap is faster than a full sort.
 _HEAP_SHARE: Final = 50
-# A read may process only so many elements while it holds the store lock. For that limit, looking up
-# a single element counts as this many, because it is slower per element than reading a range.
+# The cost of one lookup for ``Blocks.read_budget``, which limits how long a read holds the store
+# lock. An element that is read as part of a range costs only 1.
 SINGLE_READ_COST: Final = 10
-# A read may process only so many elements while it holds the store lock. If a block is larger than
-# BLOCK_BYTES_MAX, every this many bytes of it count as one more element.
+# Reading a block larger than BLOCK_BYTES_MAX costs extra: one unit of ``Blocks.read_budget`` per
+# this many bytes.
 _DECODED_BYTES: Final = 256
 
 
@@ -321,15 +321,14 @@ class Blocks:
         # lock. When it runs out, the command is aborted with LongReadError.
         self.read_budget = NO_LIMIT
         self.memory_guard = MemoryGuard()  # limits the memory that a command may allocate
-        # Frees large deleted values a little at a time. A node replaces this object with its own
-        # ``LazyFree``.
+        # Frees large deleted values a little at a time. ``KeyValueStore`` replaces this default
+        # with the instance that the whole node shares.
         self.lazy_free = LazyFree()
-        # A reply with more elements than this is built and sent in pieces (``ChunkedList``). That
-        # is safe only on a snapshot, because live data could change between two pieces. So by
-        # default there is no limit.
+        # A reply with more elements than this is built piece by piece while it is sent. Only a
+        # snapshot sets a limit, because live data could change between two pieces.
         self.reply_chunk_max = _ALL
         # A cache of the collections that ``Keyspace.open`` has decoded recently, by key name. It is
-        # cleared whenever any collection grows large enough for blocks, or has its blocks deleted.
+        # cleared whenever a small collection becomes large, or a large one is deleted.
         #
         # The cached collections refer back to this object. Clear the cache before discarding this
         # object, or only the garbage collector can free it.
@@ -340,9 +339,8 @@ class Blocks:
         # The hashes of recently written blocks, by block key. Overwriting a block subtracts its old
         # hash from the total, and this cache saves computing that hash again.
         self._recent_hashes: dict[bytes, int] = {}
-        # The pieces (*blocks*) of each large value, by value id. The id 0 is special. Its only
-        # block stores the last allocated id, so that this counter is saved to disk like any other
-        # block.
+        # The blocks of each large value, by value id. Id 0 is a fake value that holds the counter
+        # for new ids, so that the counter is saved with the blocks.
         self._rows: dict[int, ValueBlocks] = {0: ValueBlocks(0)}
 
     def __iter__(self) -> Iterator[bytes]:
@@ -369,15 +367,15 @@ class Blocks:
         return block
 
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
-        """Add or replace one block of a large value. ``rows`` has all blocks of that value.
+        """Store ``block`` under ``key`` in ``rows``, the container for one large value's blocks.
 
-        This also updates the memory count, and the checksum over all blocks (``hash``).
+        This also updates ``memory_bytes`` and the checksum ``hash``.
         """
         old, recent = rows.blocks.get(key), self._recent_hashes
         if self.dirty.touch(key) and old is not None:
             self.dirty.count_dirty(BLOCK_OVERHEAD_BYTES + len(old))
         if old is None:
-            # ``recent`` may still have the CRC of a deleted block that had the same key.
+            # A deleted block may have had the same key, so drop any CRC that is cached for it.
             recent.pop(key, None)
             change, size_bytes = _hash(key, block), BLOCK_OVERHEAD_BYTES + len(block)
         else:
@@ -422,9 +420,9 @@ class Blocks:
     # ---- Values of any type ----
 
     def drop(self, part: bytes) -> None:
-        """Delete the blocks of a large value. ``part`` is the pointer that its key stores.
+        """Delete the blocks of the large value that ``part`` points to.
 
-        Does nothing if ``part`` is a small value itself, and not a pointer.
+        Does nothing if ``part`` is inline data instead of a pointer.
         """
         if not is_pointer(part):
             return
@@ -449,10 +447,9 @@ class Blocks:
         self.dirty.mark_new_rows_dirty(counter.blocks)
 
     def copy(self, part: bytes) -> bytes:
-        """Copy a large value, and return a pointer to the copy.
+        """Copy the large value that ``part`` points to, and return a pointer to the copy.
 
-        ``part`` is what the value's key stores. If that is a small value itself, and not a pointer,
-        it is returned unchanged.
+        If ``part`` is inline data instead of a pointer, it is returned unchanged.
         """
         if part.startswith(_STRING):
             return self.new_chunked_string([*self.string_chunks(part)])
@@ -471,11 +468,10 @@ class Blocks:
         return _COLLECTION_POINTER.pack(_COLLECTION, number)
 
     def charge_read(self, count: int) -> None:
-        """Count ``count`` more elements as read by the running command.
+        """Deduct ``count`` from ``read_budget``. Raises LongReadError if the budget runs out.
 
-        Raises LongReadError if the command exceeds ``read_budget``, which limits how long it holds
-        the store lock. An element that is looked up on its own should count as SINGLE_READ_COST
-        elements.
+        The budget limits how long a command holds the store lock. Pass 1 for each element of a
+        range, and SINGLE_READ_COST for each single lookup.
         """
         self.read_budget -= count
         if self.read_budget < 0:
@@ -506,9 +502,8 @@ class Blocks:
     ) -> list[_T]:
         """Return the items in sorted order, or only the first ``limit`` of them.
 
-        One ``sorted`` call holds the GIL until it ends. So if the command runs on a snapshot, as
-        long reads do, this method sorts small batches and merges them. Other threads can then run
-        in between.
+        One ``sorted`` call holds the GIL until it ends. Slow reads run on a snapshot, where this
+        method sorts small batches and merges them. Other threads can then run in between.
         """
         items = [*items]
         if limit is not None and limit < len(items) // _HEAP_SHARE:
@@ -526,10 +521,10 @@ class Blocks:
         ]
 
     def build_reply(self, parts: Iterator[Reply]) -> Reply:
-        """Return a list reply, given an iterator over its pieces.
+        """Return an array reply that consists of the chunks in ``parts``.
 
-        If this object is a snapshot, its data can't change, so each piece is built only when it is
-        sent. Otherwise ``parts`` yields a single piece, which is the whole reply.
+        On a snapshot, each chunk is built only when it is sent. Live data could change in between,
+        so there ``parts`` must yield the whole reply as one chunk.
         """
         return next(parts) if self.reply_chunk_max == _ALL else ChunkedList(parts)
 
@@ -540,26 +535,27 @@ class Blocks:
         """
         copy = Blocks(self.dirty.database)
         copy.reply_chunk_max = REPLY_CHUNK_MAX
-        # A limit of -1 keeps ``copy`` from caching decoded collections. They would refer back to
-        # ``copy``, and that cycle would keep it in memory until the garbage collector runs.
+        # Disable the snapshot's cache of decoded collections. They would refer back to the
+        # snapshot, and that cycle would keep it in memory until the garbage collector runs.
         copy.open_name_bytes_max = -1
         copy.add_copies(self, parts)
         return copy
 
     def add_copies(self, source: Blocks, parts: Iterable[bytes]) -> None:
-        """Copy large values from ``source`` into this object. ``parts`` has the pointers to them.
+        """Copy from ``source`` the large values that the pointers in ``parts`` refer to.
 
-        The copy is shallow, because blocks are immutable. ``memory_bytes`` does not change.
+        The copies share their immutable blocks with ``source``, so ``memory_bytes`` does not
+        change.
         """
         for part in filter(is_pointer, parts):
             rows = source._rows_of(part)
             self._rows[rows.id] = rows.copy()
 
     def overlay(self) -> Blocks:
-        """Return an empty ``Blocks`` for a dry run, which finds out how much memory writes need.
+        """Return a scratch ``Blocks`` for a dry run, which measures how much memory writes need.
 
-        Its ``memory_bytes`` starts at this object's total, as if it held all values. ``add_copies``
-        adds each value only when a command first needs it.
+        It starts with no values, but with this object's ``memory_bytes``. Use ``add_copies`` to
+        bring in each value that a command needs.
         """
         overlay = Blocks(self.dirty.database)
         overlay.is_partial, overlay.open_name_bytes_max = True, -1
@@ -573,11 +569,11 @@ class Blocks:
         return copy
 
     def size_bytes(self, part: bytes) -> int:
-        """Return the memory of the large value that ``part`` points to; 0 if it is no pointer."""
+        """Return the memory of the blocks behind the pointer ``part``; 0 for inline data."""
         return self._rows_of(part).memory_bytes if is_pointer(part) else 0
 
     def size_bytes_without(self, pointer: bytes, keys: Iterable[bytes]) -> int:
-        """Return the memory of the large value at ``pointer``, not counting the blocks ``keys``.
+        """Return the memory of the large value at ``pointer``, minus the blocks listed in ``keys``.
 
         Return 0 if the value no longer exists.
         """
@@ -678,9 +674,10 @@ class Blocks:
         yield tuple(originals)
 
     def _move_blocks(self, number: int, start: int) -> Originals:
-        """Reallocate up to _MOVED_BLOCKS blocks of the value with id ``number``, from ``start`` on.
+        """Defragment up to _MOVED_BLOCKS blocks of the value ``number``, from index ``start`` on.
 
-        Return the old objects for the caller to free, or an empty tuple if no blocks are left.
+        Each block is copied to new memory. Returns the originals for the caller to free, or an
+        empty tuple if no blocks are left.
         """
         rows = self._rows.get(number)
         if rows is None or start >= len(rows.blocks):
@@ -693,8 +690,8 @@ class Blocks:
         moved = rows.moved()
         self._rows[moved.id] = moved
         originals = moved.move_blocks(0, _MOVED_BLOCKS)
-        # ``rows`` is returned to the defragmenter, which keeps it for a while. Drop its dict of
-        # blocks, so that the blocks that we have just replaced are not kept alive through it.
+        # The caller keeps the old container ``rows`` for a while. Empty it, so that it does not
+        # keep the replaced blocks alive.
         rows.blocks = {}
         return (rows, *originals)
 
@@ -783,7 +780,7 @@ def chunk_key(pointer: bytes, number: int) -> bytes:
 
 
 def boundary(block: bytes) -> bytes:
-    """Return a block's header, its *boundary*. A value's blocks are sorted by their boundaries.
+    """Return a block's *boundary*: the sort key that is stored before its first element.
 
     Raises ValueError if the block has no element.
     """
@@ -791,17 +788,17 @@ def boundary(block: bytes) -> bytes:
 
 
 def is_pointer(part: bytes) -> bool:
-    """Return whether a part of a value is a pointer to blocks, rather than inline content."""
+    """Return whether these stored bytes point to a large value, instead of being inline data."""
     return part.startswith((_COLLECTION, _STRING))
 
 
 def is_collection_pointer(part: bytes) -> bool:
-    """Return whether ``part`` is a pointer to a collection's blocks."""
+    """Return whether these stored bytes point to a large collection, such as a hash or list."""
     return part.startswith(_COLLECTION)
 
 
 def block_key_range(pointer: bytes) -> tuple[bytes, bytes]:
-    """The half-open range of the keys of all blocks that a pointer refers to."""
+    """Return (start, stop) such that ``start <= key < stop`` for each block of this large value."""
     number = value_id_of(pointer[1:])
     return number.to_bytes(_ID_BYTES), (number + 1).to_bytes(_ID_BYTES)
 
@@ -811,7 +808,7 @@ def block_info(key: bytes, block: bytes) -> BlockInfo:
 
 
 def value_id_of(key: bytes) -> int:
-    """Return the id of the value that a block key belongs to; 0 for the special key _LAST_ID."""
+    """Return the id of the large value that owns the block with this key; 0 for an empty key."""
     return int.from_bytes(key[:_ID_BYTES])
 
 

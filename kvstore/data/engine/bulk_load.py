@@ -35,10 +35,9 @@ DECODED_BYTES_MAX: Final = 1 << 20
 # ``ExternalSort`` joins this many pairs into one byte string, a *page*. While it merges, it decodes
 # only one page of each sorted run at a time.
 _PAGE_PAIRS: Final = 64
-# A large SUNION or the like is computed in at most this many ranges of members, one at a time.
-# Members take much more memory as Python objects than when stored. With 16 ranges, the objects of
-# one range take about half as much as the whole stored result. More ranges would be slower, because
-# small input sets are decoded again for each range.
+# To save memory, a large SUNION or the like is computed in several passes, each over one range of
+# members. This is the most passes. With 16, one pass needs about half as much temporary memory as
+# the stored result. More passes would be slower, because each decodes the small input sets again.
 _PARTITIONS_MAX: Final = 16
 _FIRST: Final = itemgetter(0)
 
@@ -70,7 +69,8 @@ def split_if_large(
 ) -> list[_T] | Iterator[list[_T]]:
     """Return the items as one list if they are few, or else as an iterator of batches.
 
-    Until all members of the cluster support bulk loading, the result is always one list.
+    All nodes must build a result in the same way. So while any member is too old to use batches,
+    this always returns one list.
     """
     if keys.context.level < BULK_LOAD_LEVEL:
         return [*items]
@@ -80,10 +80,10 @@ def split_if_large(
 
 
 def require_to_load(keys: Keyspace, kept_bytes: int, temporary_bytes: int = 0) -> None:
-    """Like ``Keyspace.require_memory``, for a large result that is built in batches.
+    """Check that there is memory for a large result that is built in batches.
 
-    It also requires room for two batches, which may be in memory as Python objects at the same
-    time.
+    This calls ``Keyspace.require_memory``, and adds temporary space for two decoded batches, which
+    can exist at the same time.
     """
     keys.require_memory(kept_bytes, temporary_bytes + 2 * DECODED_BYTES_MAX)
 
@@ -95,13 +95,13 @@ def pair_bytes(pair: Pair) -> int:
 def partitions(
     keys: Keyspace, maps: Sequence[BlockMap], decoded: Sequence[BlockMap]
 ) -> Iterator[Sequence[BlockMap]]:
-    """Split a union, intersection or difference into ranges of members, to bound its memory.
+    """Split a union, intersection or difference into passes, to bound its memory.
 
-    For each range, yield all of ``maps``, each restricted to the members in that range. If the
-    operation is small, yield ``maps`` once, unrestricted.
+    Each pass covers one range of members, and gets a view of every input in ``maps`` for that
+    range. A small operation has a single pass, which gets ``maps`` itself.
 
-    ``decoded`` are the maps whose members the caller will load as Python objects. Each range gets
-    about the same number of their members.
+    ``decoded`` are the inputs that the caller will load as Python objects. The ranges are chosen to
+    divide those inputs evenly.
     """
     count, size_bytes = sum(map(len, decoded)), sum(each.size_bytes for each in decoded)
     if not is_large(keys, count, size_bytes):
@@ -154,9 +154,9 @@ class ExternalSort:
             self.packed_bytes += len(page)
 
     def add_values(self, values: Iterable[bytes]) -> None:
-        """Add a non-empty batch of values that ``take`` will yield in the order of insertion.
+        """Add a non-empty batch of values that need no sorting. ``take`` keeps their order.
 
-        This works because the sort is stable, and all values get the same empty sort key.
+        They all get an empty sort key, and the sort is stable.
         """
         self.add(zip(repeat(b""), values))
 

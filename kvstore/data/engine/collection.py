@@ -98,8 +98,8 @@ class BlockCollection:
         # the key again.
         self.part = part
         self._blocks = blocks
-        # The index of the collection's blocks. It is None for a small collection, whose elements
-        # are all in ``part``. The methods then treat ``part`` as block 0.
+        # The list of a large collection's blocks. None for a small collection, which is stored
+        # inline in ``self.part``. The methods treat those bytes as block 0.
         self._directory: BlockDirectory | None = None
         if part and part[0] != _ELEMENT:
             self._directory = blocks.directory(part)
@@ -148,9 +148,9 @@ class BlockCollection:
             stop -= count - len(elements)
 
     def _delete_blocks(self, start: int, count: int) -> int:
-        """Remove consecutive blocks from index ``start``, while their elements fit in ``count``.
+        """Remove whole blocks from index ``start`` on, up to a total of ``count`` elements.
 
-        Return the number of elements removed, which is at most ``count``.
+        Return the number of elements removed.
         """
         directory = self._directory
         assert directory is not None
@@ -228,9 +228,9 @@ class BlockCollection:
     def _write_all(self, written: Mapping[int, tuple[bytes, int]]) -> None:
         """Replace many blocks. ``written`` maps ascending block indexes to (block, element count).
 
-        One call must not both split blocks and delete or merge blocks, because a split shifts the
-        indexes of the later blocks. So the caller must either only add elements, or only remove
-        them. A block that has lost elements is never split here, even if it is oversized.
+        The changes must either all add elements, or all remove elements. Adding can split a block,
+        which would shift the indexes of blocks that a removal has to delete or merge. A block that
+        has lost elements is never split here, even if it is oversized.
         """
         directory = self._directory
         if directory is None:
@@ -282,10 +282,10 @@ class BlockCollection:
         return block.split(ELEMENT_MARK)[1:]
 
     def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
-        """Return the *boundary* for a new block at index ``at``. Blocks are sorted by boundary.
+        """Return the sort key (*boundary*) for a new block that is inserted at index ``at``.
 
-        The block will begin between the elements ``before`` and ``after``. ``before`` is None at
-        the start of the collection.
+        ``after`` is the new block's first element. ``before`` is the element that precedes it, or
+        None at the start of the collection.
         """
         raise NotImplementedError
 
@@ -300,7 +300,7 @@ class BlockCollection:
         self._blocks.add(self._directory, [*added])
 
     def _initial_boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
-        """Return a sort key for each block of a new collection, given each block's elements."""
+        """Return one boundary (sort key) per group. Each group of elements becomes a block."""
         raise NotImplementedError
 
     def _split_block(self, at: int, elements: Sequence[bytes]) -> None:
@@ -317,9 +317,9 @@ class BlockCollection:
         first = self._new_boundary(at + 1, elements[half - 1], elements[half])
         if not _is_worth_splitting(first, sizes[-1]):
             return
-        # Each block has a lower bound for its keys, and the bounds must ascend. But a map's first
-        # block also takes keys below its bound, so a block split off from it may get a lower bound
-        # than it has. Fix that by lowering the first block's bound to b"".
+        # The blocks' boundaries must ascend. A map's first block can hold names below its own
+        # boundary, so a split may give the next block a smaller boundary. Reset the first boundary
+        # to b"" to restore the order.
         if first <= directory.boundaries[at]:
             directory.boundaries[at] = b""
         block = encode_block(directory.boundaries[at], elements[:half])
@@ -343,8 +343,8 @@ class BlockCollection:
     def _merge(self, directory: BlockDirectory, left: int) -> None:
         """Merge the block at index ``left`` with the next block."""
         block = self._block(left) + _block_without_boundary(self._block(left + 1))
-        # The merged block takes the key of the newer of the two. HSCAN visits blocks from oldest to
-        # newest, so it could miss elements that moved into an older block.
+        # Store the merged elements in the newer of the two blocks. HSCAN visits blocks from oldest
+        # to newest, so it could miss elements that moved into an older block.
         stays, goes = left, left + 1
         if directory.keys[goes] > directory.keys[stays]:
             stays, goes = goes, stays
@@ -365,8 +365,8 @@ def encode_block(first: bytes, elements: Sequence[bytes]) -> bytes:
 def _is_worth_splitting(boundary: bytes, block_bytes: int) -> bool:
     """Return whether a block of ``block_bytes`` should be split.
 
-    The new block would need a header, ``boundary``, which costs memory. That header is long if the
-    block's fields or members share a long prefix.
+    A split costs memory, because the new block must store ``boundary``, its sort key. That key has
+    to tell two neighboring names apart, so it is long if they share a long prefix.
     """
     return len(boundary) * BOUNDARY_RATIO_MIN <= block_bytes or block_bytes > LONG_BLOCK_BYTES_MAX
 
@@ -376,8 +376,8 @@ def encode_blocks(
 ) -> tuple[list[bytes], list[int]]:
     """Encode each group of elements as a block. Return the blocks and their element counts.
 
-    ``boundaries`` has each block's header, by which blocks are sorted. A block with a very long
-    header would waste memory, so its elements are appended to the previous block instead.
+    Each block stores its sort key from ``boundaries``. If that key is so long that it would waste
+    memory, the group is appended to the previous block instead.
     """
     blocks: list[bytes] = []
     counts: list[int] = []

@@ -15,15 +15,17 @@ follow, and after a colon its key flags: see ``CommandSpec`` for both.
 **The parser** is the optional third argument. It sees only the request's arguments. It runs once on
 each node. The node that receives the request runs it on arrival, and the other nodes run it when
 they apply the log entry. The function must not modify the parser's result, which may be used again
-(``kvstore/protocol/command.py``). If the usage has ``EXAT`` or requires a ``unix-`` time, the
-result must have an attribute ``expiry``, which tells whether the request has an absolute expiry.
+(``kvstore/protocol/command.py``).
+
+If a command can set an absolute expiry, the parser's result must have an attribute ``expiry``. That
+applies if the usage has ``EXAT``, or a required argument whose name begins with ``unix-``.
 
 The parser must find every mistake that needs no state, so that no such mistake gets into the log.
 If it nevertheless rejects a command from the log, the node concludes that a newer version wrote
 that command, and halts.
 
 **A size limit**, or a slow check, belongs in ``check=``. That check runs when the request arrives.
-When the log entry is applied, it runs only if the command has failed. A size limit must raise
+Applying the log entry skips the check, unless the command fails. A size limit must raise
 TooLargeError, because that error does not halt the node. A later version can then lower the limit,
 and still apply old log entries that exceed it.
 
@@ -61,7 +63,7 @@ _Args = TypeVarTuple("_Args")
 
 
 class _ParsedDecorator(Protocol[_T]):
-    """A decorator for a function whose last parameter has the type that the parser returns."""
+    """The decorator for a command with a parser, whose result is the function's last argument."""
 
     def __call__(
         self, function: Callable[[Keyspace, *_Args, _T], _R], /
@@ -83,7 +85,10 @@ class CommandGroup:
     """The commands that a module declares. ``kvstore/commands/registry.py`` names each such module."""
 
     def __init__(self, group: str, level: int = 1) -> None:
-        """``level`` is the cluster level (feature version) that the writes need by default."""
+        """``level`` is the cluster level (feature version) that this group's write commands need.
+
+        A command's declaration may override it.
+        """
         self.declared: list[tuple[CommandSpec, CommandFunction]] = []  # in source order
         self.read = cast("_DeclareMethod", partial(self._declare, "read", group=group))
         self.write = cast(

@@ -13,10 +13,10 @@ from kvstore.protocol.arguments import DATABASES, NoDatabaseError
 
 K = TypeVar("K", covariant=True)
 
-# The state file has numbered tables. Databases 0 to 15 are saved in tables 0 to 15. Tables 16 and
-# 17 are the two below, and existing files depend on those numbers. So database 16 is saved in table
-# 18, and so on.
-# Table 16 holds what belongs to no database, such as ACL users and settings.
+# The state file has numbered tables. Databases 0 to 15 use tables 0 to 15. Existing files use 16
+# for SYSTEM_TABLE and 17 for BLOCK_TABLE, so database 16 uses table 18, and so on.
+#
+# SYSTEM_TABLE holds what belongs to no database, such as ACL users and settings.
 SYSTEM_TABLE: Final = DATABASES
 BLOCK_TABLE: Final = DATABASES + 1  # the blocks of all values
 

@@ -3,18 +3,20 @@
 A *row* is the unit of saving: a key, a block of a large value, or a client session. A *flush* hands
 the dirty rows, in slices, to the code that writes them to disk. It has nothing to do with FLUSHDB.
 
-Each database has a ``DirtyTracker``, and so do the block store and the session table. They report
-every row to it just before they change the row. The tracker passes the news on to blocked clients,
-to the *observers* of applied writes (such as client-side caching and Redis replicas), and to the
-*script worker*, the process that runs scripts on a cached copy of some rows.
+Each database has a ``DirtyTracker``, and so do the block store and the session table. The owner
+calls its tracker just before it changes a row. The tracker also notifies:
+
+- clients that are blocked on the key,
+- the *observers* of applied writes, such as client-side caching and Redis replicas,
+- the *script worker*, the process that runs scripts on a cached copy of some rows.
 
 Rule 1: a flush sees the state as it was when the flush began, whatever is applied meanwhile. A row
 that changes before it is flushed is copied first (copy-on-write), and the copy is freed when it is
 handed out.
 
-Rule 2: ``unsaved_bytes`` is an upper estimate of the data that is not saved yet. It is computed as
-the table's memory minus the memory of the *clean* rows. So a row's size has to be reported only
-once, when the row becomes dirty, and not at each further change.
+Rule 2: ``unsaved_bytes`` is an upper estimate of the data that is not saved yet. It is the table's
+memory minus the memory of the *clean* rows. Only a row's first change reduces the clean memory, so
+further changes need no accounting.
 
 The caller holds the store lock for all of this.
 """
@@ -39,9 +41,9 @@ SessionRow = tuple[int, bytes]  # session id, and the encoded state of the sessi
 
 
 class Table(StrEnum):
-    """The kind of record in the state file.
+    """Says what a group of rows in the state file holds.
 
-    KEY is for keys, and also for the pieces of large values. SESSION is for client sessions.
+    KEY rows are keys, or blocks of large values. SESSION rows are client sessions.
     """
 
     KEY = "key"
@@ -55,7 +57,8 @@ class RowSlice(NamedTuple):
     rows: Sequence[KeyRow | SessionRow]
     deleted: Sequence[bytes | int]
     clear: bool = False  # delete all rows of the table first
-    # The table's number in the state file. From 16 on, it differs from the database's number.
+    # The table's number in the state file. Despite the field's name, that equals the database
+    # number only for databases 0 to 15.
     database: int = 0
 
 
@@ -69,9 +72,9 @@ COPIED_CHANGES_MAX: Final = 5000
 # The most bytes of values in one batch of rows to save. A batch keeps its values in memory until it
 # is on disk, even if clients overwrite them meanwhile, so it must be small.
 SLICE_BYTES_MAX: Final = 1 << 20
-# When a large value is deleted during a save, the save may still need its unsaved blocks. If the
-# value has more blocks than this, looking for unsaved ones would take too long. The blocks are then
-# kept in memory for the save without that check.
+# A running save may still need the blocks of a value that is deleted. Up to this many blocks, we
+# check whether it does. A larger value would take too long to check, so it is always kept for the
+# save.
 _CHECKED_ROWS_MAX: Final = 256
 # Defragmentation skips the set of unsaved keys if it is larger than this. Reallocating the set
 # would take too long, and a save will soon empty it anyway.
@@ -79,8 +82,8 @@ _MOVED_KEYS_MAX: Final = 50_000
 # If a key changes before a running save has written it, a copy of its old content is kept. This is
 # the memory overhead of one such copy.
 _COPY_OVERHEAD_BYTES: Final = 200
-# The disk space that a row or a deletion marker takes in addition to the key's name and value. It
-# covers the version and expiry, and for a block its key.
+# The estimated overhead on disk of one row or deletion marker. It covers the version, the expiry,
+# and a block's storage key.
 ROW_BYTES: Final = 48
 
 
@@ -91,7 +94,7 @@ class ScriptWorkerRowTracker:
     """
 
     def __init__(self) -> None:
-        # The size in bytes of each item that the process for scripts has cached, by key.
+        # The size in bytes of each key or block that the script worker process has cached.
         self.sizes: dict[bytes, int] = {}
         self.changed: dict[bytes, None] = {}
         # Set if so many rows have changed that the script worker must drop its whole cache.
@@ -102,7 +105,7 @@ class ScriptWorkerRowTracker:
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        """Mark these keys as changed. Keys that the script process has not cached are ignored."""
+        """Record that the script worker's cached copies of these keys, if any, are stale."""
         for key in keys:
             self.touch(key)
             if self.is_invalidated:
@@ -114,7 +117,7 @@ class ScriptWorkerRowTracker:
             self.invalidate_all()
 
     def invalidate_all(self) -> None:
-        """Mark the script worker's whole cache as stale, and forget which rows are in it."""
+        """Record that the script worker process must drop its whole cache."""
         self.is_invalidated = True
         self.sizes, self.changed = {}, {}
 
@@ -128,10 +131,10 @@ class ModifiedKeys:
 
     def __init__(self) -> None:
         self.keys: dict[tuple[int, bytes], None] = {}  # an ordered set of (database, key)
-        # For each database that the command emptied or swapped, the keys that it had before.
+        # The previous keys of each database that the running command has emptied or swapped.
         self.emptied: dict[int, Collection[bytes]] = {}
-        # The keys that the command deleted because it found them expired. Their deletion counts as
-        # having happened before the command.
+        # The keys that the running command deleted because it found them expired. Redis replicas
+        # get DELs for them before the command itself.
         self.expired: list[tuple[int, bytes]] = []
         # The hash fields that were removed because they had expired, by (database, key).
         self.expired_fields: dict[tuple[int, bytes], list[bytes]] = {}
@@ -159,8 +162,7 @@ class DirtyTracker(Generic[_K]):
     def __init__(self, table: Table, database: int = 0) -> None:
         self._table = table
         self.database = database
-        # The number of the table in the state file to which the tracked changes are saved: see
-        # ``kvstore/data/engine/databases.py``.
+        # Where this tracker's rows go in the state file: see ``kvstore/data/engine/databases.py``.
         self.table_number = database
         # The keys that have unsaved changes, in the order in which they first changed. A save is
         # twice as fast in this order, because data that was written together is adjacent in memory.
@@ -169,50 +171,52 @@ class DirtyTracker(Generic[_K]):
         # Set if all rows were deleted since the last save began, as by FLUSHDB. ``_keys`` then has
         # only the rows that changed afterwards.
         self._cleared = False
-        # If SWAPDB has given this database very many keys, this is the ``KeyTable`` that holds
-        # them. All of them have to be saved, but listing them in ``_keys`` would take too long.
+        # Set after a SWAPDB with a large database. It means that every key in this ``KeyTable`` is
+        # unsaved. Adding them all to ``_keys`` would take too long.
         self._replacement: KeyTable | None = None
-        # The block keys of each large value that was deleted since the last save began. The next
-        # save deletes those rows. Block keys are never reused, so no later write can conflict with
-        # that.
+        # The blocks that the next save must delete from disk, with one list of block keys per
+        # deleted value. Block keys are never reused, so this can't delete newer data.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
-        self.clean_bytes = 0  # a lower bound on the memory of the data that is already saved
-        # Part of the estimate of the disk space that the next save needs. Besides ROW_BYTES for
-        # each changed key, a save writes the key's name into an index or a deletion marker. This is
-        # mostly the total length of those names.
+        # At least this much of the table's memory is data that is already saved.
+        self.clean_bytes = 0
+        # Roughly the total length of the changed keys' names. It counts toward the disk space for
+        # the next save, which writes each name into an index or a deletion marker.
         self.names_bytes = 0
         # The size of the save in progress, as (bytes of data, bytes of key names, number of rows).
         # ``unsaved_bytes`` includes this until the save ends.
         self._flushed = 0, 0, 0
-        # Tracks what the process that runs scripts has cached from this table; None if it has
-        # cached nothing.
+        # What the script worker process has cached from this table; None if nothing is cached.
         self.cached_rows: ScriptWorkerRowTracker | None = None
         # ``awaited`` has the keys that clients are blocked on. When such a key changes, it is added
         # to ``woken`` as (database, key). Both dicts belong to ``LocalKeyState``.
         self.awaited: Mapping[_K, object] = {}
         self.woken: dict[tuple[int, _K], None] = {}
-        # Collects the keys that the running command modifies; None if no subsystem wants to know.
+        # Collects the keys that the running command modifies, for features such as client-side
+        # caching. None if no such feature is in use.
         self.modified: ModifiedKeys | None = None
 
     @property
     def count(self) -> int:
-        """The number of rows that need saving. A deleted value's blocks count as one row."""
+        """The number of keys, blocks or sessions that need saving.
+
+        A deleted large value counts as one, however many blocks it had.
+        """
         return len(self._keys) + len(self._dropped) + len(self._replacement or ())
 
     @property
     def touched_keys(self) -> Collection[_K]:
         """The keys that have changed since the last save began, or since ``clear``.
 
-        Two bulk changes are not listed key by key: the deletion of a large value's blocks, and a
-        SWAPDB with a large database.
+        The result omits the blocks of deleted large values, and the keys from a SWAPDB with a large
+        database. Both are tracked separately.
         """
         return self._keys.keys()
 
     def unsaved_bytes(self, memory_bytes: int) -> int:
-        """Estimate the size of the rows that are not saved yet. Any thread may call this.
+        """Estimate the bytes of data that are not saved yet. Any thread may call this.
 
-        ``memory_bytes`` is the current memory of all the table's rows, saved or not.
+        ``memory_bytes`` is the current memory of the whole table, saved or not.
         """
         flushed_bytes, names_bytes, count = self._flushed
         rows_bytes = self._dirty_bytes(memory_bytes) + flushed_bytes
@@ -231,10 +235,10 @@ class DirtyTracker(Generic[_K]):
         self.names_bytes += names_bytes
 
     def touch(self, key: _K) -> bool:
-        """Mark a row as unsaved. Call this just before changing the row.
+        """Mark a key as unsaved. Call this just before changing its data.
 
-        Return True if this is the row's first change since the last save began. The caller must
-        then pass the row's old size to ``count_dirty``.
+        Returns True for the key's first change since the last save began. The caller must then pass
+        the old size of the data to ``count_dirty``, which updates the estimate of unsaved bytes.
         """
         if self.modified is not None:
             assert isinstance(key, bytes)
@@ -264,10 +268,10 @@ class DirtyTracker(Generic[_K]):
             self.modified.expired_fields.setdefault((self.database, key), []).extend(names)
 
     def touch_blocks(self, key: _K) -> None:
-        """Report a key as modified, and wake its blocked clients, but don't save the key again.
+        """Report a key as modified, and wake its blocked clients, without marking it as unsaved.
 
-        The key of a large value stores only a pointer to the data. This method is for a write that
-        changes the data but not the pointer. Another tracker sees to saving the data.
+        Use this if a write changes only the blocks of a large value. The key itself holds just a
+        pointer, and the blocks have their own ``DirtyTracker``.
         """
         if self.modified is not None:
             assert isinstance(key, bytes)
@@ -275,10 +279,10 @@ class DirtyTracker(Generic[_K]):
         self.wake(key)
 
     def record_trimmed(self, ids: Sequence[int]) -> None:
-        """Add the ids of trimmed stream entries to the record of what the command has modified.
+        """Record which stream entries a trim with the option DELREF or ACKED has removed.
 
-        This is needed for the trim options DELREF and ACKED. Without those options, the removed
-        entries can be inferred from the stream's new length.
+        Redis 7.0 replicas lack those options, so they get explicit XDEL and XACK commands for these
+        ids.
         """
         if self.modified is not None:
             self.modified.trimmed_ids = ids
@@ -291,9 +295,8 @@ class DirtyTracker(Generic[_K]):
     def touch_all(self, keys: Collection[_K]) -> dict[_K, None]:
         """Mark many keys as unsaved, and return those that were not marked already.
 
-        Unlike ``touch``, this does not update ``modified`` or wake blocked clients. It has two
-        kinds of callers. Writes to the pieces of large values need neither action, and the fast
-        path for pipelined SETs does both itself.
+        Unlike ``touch``, this does not update ``modified`` or wake blocked clients. A caller that
+        needs those steps must do them itself.
         """
         if self._flush is not None:
             for key in keys:
@@ -307,8 +310,8 @@ class DirtyTracker(Generic[_K]):
     def mark_new_rows_dirty(self, keys: Iterable[_K]) -> None:
         """Mark newly created keys as unsaved.
 
-        This is faster than ``touch_all``. A new key has no old content to preserve for a running
-        save, and can't be in the cache of the process that runs scripts.
+        This is faster than ``touch_all``, because new keys have no old content to preserve for a
+        running save, and no cached copies to invalidate.
         """
         self._keys.update(dict.fromkeys(keys))
 
@@ -317,8 +320,8 @@ class DirtyTracker(Generic[_K]):
     ) -> None:
         """Record that the large value with id ``number`` was deleted, with all of its blocks.
 
-        ``keys`` has the id of each block, and ``rows`` maps those ids to the blocks. This object
-        stores both arguments without copying them, so the caller must not change them afterwards.
+        ``rows`` has the blocks by their storage keys, and ``keys`` lists those keys. Both are kept
+        without a copy, so the caller must not change them afterwards.
         """
         if self._flush is not None:
             self._flush.preserve_dropped(number, rows, size_bytes)
@@ -339,7 +342,7 @@ class DirtyTracker(Generic[_K]):
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
         self._keys, self._dropped, self._replacement = {}, [], None
         self._cleared, self.clean_bytes, self.names_bytes = True, 0, 0
-        # Iterate over a copy: another thread may unblock clients meanwhile.
+        # Copy ``awaited``, because another thread may remove keys from it during the loop.
         self.woken.update(((self.database, key), None) for key in [*self.awaited])
         if self.cached_rows is not None:
             self.cached_rows.invalidate_all()
@@ -367,8 +370,8 @@ class DirtyTracker(Generic[_K]):
     def swap_flushes(self, other: DirtyTracker[_K]) -> None:
         """After SWAPDB, swap this database's running save with that of ``other``.
 
-        A running save keeps reading the same keys, which now belong to the other database. That
-        database's tracker must tell the save before one of those keys changes.
+        A save must follow its keys to their new database. Otherwise it would not be told to copy a
+        key's old value before a write changes it.
         """
         self._flush, other._flush = other._flush, self._flush
 
@@ -380,8 +383,8 @@ class DirtyTracker(Generic[_K]):
     ) -> TableFlush[_K]:
         """Start a save (*flush*) of all changed keys. ``row(key)`` returns what to write for a key.
 
-        A large value may be deleted before the save has written its blocks. This object then keeps
-        those blocks in ``lost[value id]``, so ``row`` must look in ``lost`` too.
+        If a large value is deleted during the save, its blocks are put into the dict ``lost``,
+        under the value's id. The function ``row`` must look for blocks there too.
         """
         if self._replacement is None:
             flush = TableFlush(
@@ -402,7 +405,7 @@ class DirtyTracker(Generic[_K]):
         during the save.
         """
         (flushed_bytes, names_bytes, _), self._flushed, self._flush = self._flushed, (0, 0, 0), None
-        # Even a failed save needs no retry if FLUSHDB or the like has deleted all its keys since.
+        # After a FLUSHDB or the like, the keys of a failed save are gone, and need no retry.
         if flush is None or saved or self._cleared:
             return
         self._cleared = flush.clear
@@ -419,7 +422,7 @@ class DirtyTracker(Generic[_K]):
 
 
 class TableFlush(Generic[_K]):
-    """The save of one table to disk. It yields the changed data as of the start of the save."""
+    """A running save of one table. It yields the changed rows as they were when the save began."""
 
     def __init__(
         self,
@@ -432,9 +435,9 @@ class TableFlush(Generic[_K]):
         lost: dict[int, Mapping[_K, bytes]] | None,
     ) -> None:
         self.keys = keys  # no key is added or removed while the flush runs
-        # A key that this save has already read needs no copy when it changes. ``slices`` marks such
-        # a key by setting ``keys[key]`` to this object. Each save has its own marker, because
-        # ``keys`` may still contain the marker of an earlier save that failed.
+        # The value in ``keys`` that marks a key as already read by this save. A write to such a key
+        # need not preserve the old content. Each save has its own marker, because ``keys`` may
+        # still contain those of a failed save.
         self._handed_out = object()
         self.dropped = dropped
         self.clear = clear
@@ -443,12 +446,11 @@ class TableFlush(Generic[_K]):
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left: Iterator[_K] = chain(keys, also_gone)
-        # The old content of the rows that a write changed before this save got to read them.
+        # Copy-on-write: the old content of each row that changed before this save could read it.
         self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
-        # Set once ``slices`` has read everything that this save will write. From then on, a
-        # changing key needs no copy of its old content, even while the save is still writing to
-        # disk.
+        # True once this save has read all of its data, even if it is still writing to disk. From
+        # then on, writes need not preserve old content.
         self._is_taken = False
         # The memory of overwritten or deleted data that is kept only because this save needs it.
         self.copied_bytes = 0
@@ -482,8 +484,8 @@ class TableFlush(Generic[_K]):
             with lock:
                 part = self._next_slice(rows_max)
             if part is None:
-                # The save has read everything, so free the deleted large values that it kept alive.
-                # That can take long, so it is done without the lock.
+                # Free the deleted values that were kept only for this save. That can take long, so
+                # it is done without the lock.
                 self._lost.clear()
                 self.copied_bytes = 0
                 return
@@ -523,12 +525,11 @@ class _WholeTableFlush(TableFlush[bytes]):
     def __init__(self, table_number: int, source: KeyTable) -> None:
         super().__init__(Table.KEY, table_number, {}, [], True, source.row, None)
         self.source = source
-        # The database consists of many dicts (*shards*). This is how many of them the save has
-        # begun.
+        # The database is split into many dicts (*shards*). This is the number of the next shard to
+        # save.
         self._listed_count = 0
-        # The save lists the database's dicts (*shards*) one at a time, and must write the keys as
-        # they were at its start. A key that is deleted before its shard is listed would be missed.
-        # So this has, by shard number, the keys that changed in shards not listed yet.
+        # The keys that changed before the save reached their shard, by shard number. Without this
+        # list, the save would miss a key that was deleted after the save began.
         self._unlisted: defaultdict[int, list[bytes]] = defaultdict(list)
 
     def preserve(self, key: bytes) -> None:

@@ -45,32 +45,37 @@ class ExecutionContext:
         # What the command does when it meets an expired key:
         #
         # - "delete": delete the key. This is for applying a log entry.
-        # - "report": for a normal read. The key counts as missing if it had expired by
-        #   ``log_timestamp_ms``. Otherwise a primary with a slower clock could bring the key back,
-        #   so raise ExpiredKeysError. The server then logs the current time, and reads again.
+        # - "report": for a normal read. If the key had expired by ``log_timestamp_ms``, treat it as
+        #   missing. If it expired later, raise ExpiredKeysError, because a new primary with a
+        #   slower clock could revive the key. The server then logs the current time, and reads
+        #   again.
         # - "hide": treat the key as missing. This is for a read that may be stale.
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
-        self.clock_offset_ms = 0  # Unix time minus the cluster's own clock, ``now_ms``
+        # ``now_ms`` is cluster time, a clock that never jumps. Adding this offset gives Unix time.
+        self.clock_offset_ms = 0
         self.swap_count = 0  # how often this node has swapped databases
         self.level = 1  # the cluster level: the feature version that all members support
-        # Whether all members can store an absolute expiry, as from EXPIREAT, as a Unix time. If
-        # not, it is converted to the cluster's own clock.
+        # Whether all members are new enough to keep an EXPIREAT deadline as a Unix time. If not,
+        # the deadline is converted to cluster time, the clock of ``now_ms``.
         self.supports_unix_expiry = False
-        # Whether all members can store the delivery times of stream entries by the cluster's own
-        # clock. That clock never jumps, so setting a system clock does not change idle times.
+        # Whether all members are new enough to measure the idle times of pending stream entries in
+        # cluster time. Unlike Unix time, that clock does not jump when a system clock is set.
         self.supports_idle_times = False
         # ---- Maintained by the keyspaces ----
-        self.revision = 0  # the revision of the last write that changed something
-        # SPOP seeds its random choice from the revision, the number of the current write. All
-        # commands of a transaction share that number, so each SPOP also needs a counter. This is
-        # (revision, how many SPOPs have removed members in it).
+        self.revision = 0  # a counter that each write increments if it changes something
+        # (revision, number of SPOPs so far that removed members at that revision). SPOP seeds its
+        # random choice from both. The revision alone is not enough, because all commands of a
+        # transaction share it.
         self.draws = 0, 0
         # ---- Not replicated ----
         self.events: list[KeyspaceEvent] | None = None  # None: keyspace notifications are off
         self.local = LocalKeyState()
 
     def set_cluster_settings(self, level: int, clock_offset_ms: int) -> None:
-        """Set the cluster's feature level, and the offset of Unix time from the cluster's clock."""
+        """Set the cluster level (feature version), and ``clock_offset_ms``.
+
+        The offset converts the cluster's internal clock to Unix time.
+        """
         self.level, self.clock_offset_ms = level, clock_offset_ms
         self.supports_unix_expiry = level >= UNIX_EXPIRY_LEVEL
         self.supports_idle_times = level >= IDLE_TIMES_LEVEL
@@ -90,9 +95,9 @@ class ExecutionContext:
     def check_expired(self, expires_at: ExpiryTime) -> bool:
         """Return whether an expiry has passed.
 
-        A read may rely only on the timestamp of the last log entry, because the next primary's
-        clock may be behind ours. So if the expiry passed after that timestamp, a read raises
-        ExpiredKeysError.
+        A normal read raises ExpiredKeysError if the expiry has passed by our clock, but not by the
+        timestamp of the last log entry. A new primary with a slower clock could still revive such a
+        key.
         """
         if expires_at > self.now_ms or not self.has_passed(expires_at):
             return False
