@@ -132,7 +132,7 @@ IN_CI: Final = {
         compatibility/redis_replies
         compatibility/redis_files
         kvstore/data
-        kvstore/data/engine/test_blocks.py::test_block_map_behaves_like_a_python_dict
+        kvstore/data/engine/test_blocks.py::test_storage_for_large_hashes_behaves_like_a_python_dict
         compatibility/libraries
     """,
     "The package installs, and the README runs as printed": """
@@ -166,8 +166,8 @@ BEFORE_A_RELEASE: Final = {
     """,
     "Whether the tests notice a store that is broken on purpose": """
         cluster/chaos/test_chaos.py::test_chaos_run_detects_that_a_store_loses_writes
-        cluster/limits/test_matrix.py::test_live_redis_at_its_resource_limits_gives_the_recorded_results
-        cluster/limits/test_matrix.py::test_requests_used_in_the_limit_tests_succeed_when_no_limit_is_reached
+        cluster/limits/test_matrix.py::test_real_redis_still_refuses_the_same_requests_as_in_the_recording
+        cluster/limits/test_matrix.py::test_requests_tested_on_a_full_node_succeed_on_a_healthy_node
         project/mutants/test_mutants.py
         simulated/consensus/test_simulation.py::test_simulation_reaches_every_branch_of_the_default_replication_policy
         simulated/whole_system/test_mutants.py
@@ -178,13 +178,13 @@ BEFORE_A_RELEASE: Final = {
         cluster/chaos/test_top.py
         cluster/chaos/test_upgrades.py
         cluster/crash_points/test_disk_faults.py
-        cluster/crash_points/test_full_disk.py::test_secondary_with_a_full_disk_catches_up_after_old_keys_are_replaced_by_new_keys
+        cluster/crash_points/test_full_disk.py::test_secondary_with_a_full_disk_catches_up_after_old_keys_are_deleted
         cluster/test_large_values.py
         cluster/test_local_learner.py
         cluster/test_request_groups.py
         cluster/test_snapshots.py
         cluster/test_tracking.py::test_client_side_caches_keep_no_stale_value_across_a_failover
-        kvstore/proxy/test_assumptions.py::test_proxy_disconnects_a_client_whose_script_it_cannot_reload
+        kvstore/proxy/test_assumptions.py::test_proxy_disconnects_a_client_whose_script_was_lost_in_a_failover
         kvstore/proxy/test_assumptions.py::test_one_client_cannot_evict_the_scripts_of_another_from_the_proxy
         kvstore/execution/test_resume_model.py
     """,
@@ -194,11 +194,11 @@ BEFORE_A_RELEASE: Final = {
         cluster/test_witness.py
         kvstore/system/test_host_checks.py
         kvstore/persistence/test_small_disks.py
-        kvstore/proxy/test_access.py::test_proxy_keeps_writes_exactly_once_with_a_server_of_version_0_8_0
+        kvstore/proxy/test_access.py::test_proxy_does_not_duplicate_writes_on_an_older_server
         kvstore/redis_client/test_discovery.py
         kvstore/redis_client/test_servers.py
-        kvstore/connections/test_server.py::test_cluster_reforms_through_join_addresses_after_all_ports_change
-        kvstore/connections/test_server.py::test_every_syntax_in_the_help_output_is_accepted_over_resp_and_plain_text
+        kvstore/connections/test_server.py::test_nodes_find_each_other_again_after_all_their_ports_change
+        kvstore/connections/test_server.py::test_every_command_listed_in_the_help_text_is_accepted
         kvstore/testing/test_cluster.py
         kvstore/manager/test_backup.py
         kvstore/manager/test_export_import.py
@@ -231,7 +231,7 @@ BEFORE_A_RELEASE: Final = {
         kvstore/persistence/test_save_memory.py
         kvstore/state/test_sessions.py::test_memory_estimate_for_10000_sessions_is_within_20_percent_of_rss
         kvstore/persistence/test_state_db_damage.py
-        kvstore/state/test_store.py::test_memory_of_a_million_keys_is_bounded_and_estimated_within_15_percent
+        kvstore/state/test_store.py::test_million_small_keys_fit_in_the_expected_amount_of_memory
         kvstore/persistence/test_temporary_files.py
         cluster/request_paths/test_reference_cycles.py
         simulated/consensus/test_simulation.py::test_simulation_of_many_seeds_breaks_no_invariant

@@ -129,7 +129,7 @@ def test_secondary_refuses_reads_and_writes_in_the_text_protocol(trio: Cluster) 
             assert trio.ask(node_id, line)["code"] == "NOT_PRIMARY"
 
 
-def test_write_of_a_client_that_left_while_the_primary_hung_is_not_executed(
+def test_write_waiting_for_a_hung_primary_is_dropped_if_the_client_disconnects(
     trio: Cluster,
 ) -> None:
     """It has asked again meanwhile, or will."""

@@ -134,7 +134,7 @@ def test_new_node_does_not_join_a_cluster_through_an_unauthenticated_peer(
         foreign.shutdown()
 
 
-def test_nodes_with_the_bootstrap_expect_flag_form_one_cluster_once_all_have_started(
+def test_nodes_form_one_cluster_once_the_expected_number_of_nodes_has_started(
     nodes: Nodes,
 ) -> None:
     """The nodes start at any time, and one restarts meanwhile. Later a new node joins with the same flags."""
@@ -194,7 +194,7 @@ def test_primary_with_an_unmounted_disk_bootstraps_no_second_cluster(
     assert nodes.await_one_cluster() == cluster_id
 
 
-def test_empty_cluster_refuses_writes_after_discovering_a_second_cluster(
+def test_node_refuses_writes_if_two_clusters_were_created_by_mistake(
     nodes: Nodes,
 ) -> None:
     """Two clusters were bootstrapped by mistake. A node whose --join names the other says what to do."""
@@ -331,7 +331,7 @@ def test_member_restarted_with_a_wrong_address_raises_an_alarm_until_fixed(
     nodes.eventually(lambda: not nodes.alarm(2), "nothing is wrong any more")
 
 
-def test_node_that_was_dropped_before_it_finished_joining_asks_to_join_again(
+def test_node_joins_again_if_the_cluster_forgot_its_unfinished_join(
     nodes: Nodes,
 ) -> None:
     """Version 0.1.0 lets a node in at an address where nobody reaches it, and drops it after a minute."""

@@ -46,7 +46,7 @@ def slow_cluster(network: Network) -> Iterator[ChaosCluster]:
 @pytest.mark.parametrize(
     "at", sample(["the primary", "a secondary", "the only secondary"], every=2, offset=1)
 )
-def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_client(
+def test_replicating_a_large_value_over_slow_links_does_not_block_other_clients(
     network: Network, slow_cluster: ChaosCluster, at: str
 ) -> None:
     """If only complete entries counted as contact, the followers would depose leader after leader.
@@ -120,7 +120,7 @@ def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
         network.close()
 
 
-def test_large_value_is_written_on_every_request_path() -> None:
+def test_large_value_can_be_written_in_a_pipeline_transaction_or_script() -> None:
     """At the primary and at a secondary; beside other clients' writes, which a script has to bear."""
     value = bytes(range(256)) * (3 << 12)
     script = "return redis.call('SET', KEYS[1], ARGV[1])"

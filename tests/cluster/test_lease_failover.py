@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_new_primary_answers_sentinel_queries_sent_before_the_old_lease_ends() -> None:
+def test_new_primary_answers_sentinel_queries_that_arrive_during_the_failover() -> None:
     cluster = Cluster.found("--read-mode=lease")
     old, new = cluster.primary(), cluster.secondaries()[0]
     sentinel_client, cluster_client = new.connect(60), new.connect(60)

@@ -47,7 +47,7 @@ def test_subscribers_at_all_nodes_get_published_messages_in_order() -> None:
         assert is_disconnected(listeners[alone])
 
 
-def test_subscribers_get_a_switch_master_message_after_the_primary_is_killed() -> None:
+def test_subscribers_are_told_the_new_primary_after_the_old_primary_is_killed() -> None:
     """JedisSentinelPool, Lettuce and others go on only then."""
     with (
         Cluster(args=[*NO_ELECTIONS, "--service-name=accounts"]) as cluster,

@@ -94,7 +94,7 @@ def test_secondary_without_a_majority_refuses_linearizable_reads() -> None:
 
 
 @simulated
-def test_stale_reads_at_an_isolated_secondary_hide_only_expired_keys() -> None:
+def test_isolated_secondary_does_not_return_expired_keys_in_stale_reads() -> None:
     """Nobody can delete what has expired. It is not shown, and does not hide the rest."""
     trio = Cluster.found(*SHORT_TIMERS, "--replica-reads=stale")
     with RespConnection(trio.primary().address) as writer:

@@ -47,7 +47,7 @@ def test_write_retried_over_the_text_protocol_gets_the_original_reply(
         assert connection.ask(f"SESSION DO {session} 3 3 DELETE k")["code"] == "NO_SESSION"
 
 
-def test_session_can_be_opened_above_maxmemory_to_delete_keys() -> None:
+def test_client_can_open_a_session_and_delete_keys_when_memory_is_full() -> None:
     """The command that the session runs decides what the write may do."""
     with (
         Cluster("--max-memory", "20kb", nodes=1) as cluster,

@@ -27,7 +27,7 @@ def is_compacted(cluster: Cluster, node_id: str) -> bool:
     return log_bytes < 2 * 1024**2 and status is not None and status["first_index"] > 1
 
 
-def test_compaction_bounds_the_log_and_a_restart_keeps_all_keys() -> None:
+def test_all_keys_survive_a_restart_after_log_compaction() -> None:
     """And a restart of all finds every key, from the state and the log's tail."""
     with Cluster(*STEADY_TIMERS, "--max-log", "1MiB") as cluster:
         with cluster.resp(cluster.primary()) as connection:

@@ -53,7 +53,7 @@ def test_primary_closes_its_client_connections_when_it_steps_down(
     assert isinstance(reply, OutcomeUnknownError)
 
 
-def test_node_without_a_primary_waits_once_per_pipeline_rather_than_per_command(
+def test_long_pipeline_fails_quickly_when_there_is_no_primary(
     refusing_trio: Cluster,
 ) -> None:
     """For 1 to 2 s. Then it gets CLUSTERDOWN, after which clients try again by themselves.

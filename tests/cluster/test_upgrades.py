@@ -360,7 +360,7 @@ DRAWS = "for i = 1, 20 do redis.call('SADD', KEYS[1], redis.call('SPOP', KEYS[1]
 
 
 @pytest.mark.exhaustive
-def test_commands_of_feature_level_8_are_refused_until_all_members_are_upgraded(
+def test_commands_unknown_to_version_0_6_are_refused_until_all_members_are_upgraded(
     tmp_path: Path,
 ) -> None:
     """With a witness, which is upgraded last: its directory has a format of its own."""

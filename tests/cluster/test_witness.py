@@ -109,7 +109,7 @@ def test_secondary_is_chosen_to_make_backups_rather_than_the_witness() -> None:
 
 
 @pytest.mark.cluster
-def test_witness_redirects_each_kind_of_client(shared: Cluster) -> None:
+def test_witness_redirects_clients_to_a_node_that_has_the_data(shared: Cluster) -> None:
     primary = shared.address(shared.primary())
 
     in_lines = shared.ask(WITNESS, "GET k")
@@ -264,7 +264,7 @@ def test_acl_user_unknown_to_the_witness_can_still_use_the_cluster(
 
 
 @pytest.mark.cluster
-def test_manager_reports_refused_access_after_the_default_user_gets_a_password(
+def test_status_says_access_is_refused_if_the_manager_lacks_the_password(
     cluster: Cluster,
 ) -> None:
     ask(cluster, "node1", "ACL", "SETUSER", "default", ">secret")

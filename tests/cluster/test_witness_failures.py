@@ -84,7 +84,7 @@ def await_trouble(node: Node, text: str) -> None:
 
 
 @simulated
-def test_writes_go_on_while_each_node_is_dead_in_turn(cluster: Cluster) -> None:
+def test_writes_continue_after_the_failure_of_any_single_node(cluster: Cluster) -> None:
     primary, secondary, witness = roles(cluster)
     for victim in secondary, primary, witness:
         kill_and_write(victim)
@@ -107,7 +107,7 @@ def test_writes_that_only_the_witness_replicated_survive_the_primarys_death(
 
 
 @simulated
-def test_nodes_ask_for_the_dead_primary_if_the_witness_lacks_the_needed_entries(
+def test_status_advises_restarting_the_dead_primary_if_only_it_has_the_latest_writes(
     cluster: Cluster,
 ) -> None:
     primary, secondary, witness = roles(cluster)

@@ -97,7 +97,7 @@ def test_ci_also_runs_the_exhaustive_tests_for_a_release(tmp_path: Path) -> None
     assert "make exhaustive" in failures
 
 
-def test_random_seed_comes_from_the_committed_file_unless_the_environment_overrides_it(
+def test_environment_variable_overrides_the_default_random_seed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv(SEED_VARIABLE, raising=False)
@@ -133,7 +133,7 @@ def test_every_entry_of_the_ci_test_list_selects_a_test(names_in_ci: set[str]) -
 
 
 @pytest.mark.proof
-def test_ci_runs_the_test_of_each_mutant(names_in_ci: set[str]) -> None:
+def test_ci_runs_every_test_that_mutation_testing_relies_on(names_in_ci: set[str]) -> None:
     assert not {mutant.test for mutant in MUTANTS if mutant.test} - names_in_ci
 
 
@@ -158,5 +158,7 @@ def test_ci_exclusion_list_names_only_existing_modules_and_tests() -> None:
         ("tests/new/test_new.py::TestAny::test_any", False),
     ],
 )
-def test_ci_skips_only_tests_on_its_exclusion_list(test: str, is_left_out: bool) -> None:
+def test_ci_does_not_skip_a_test_unless_it_is_explicitly_excluded(
+    test: str, is_left_out: bool
+) -> None:
     assert ci_list.is_left_to_the_release(test) is is_left_out

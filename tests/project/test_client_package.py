@@ -139,7 +139,7 @@ def test_proxy_imports_only_the_standard_library_and_packaged_modules(wheel: Pat
     assert not others - shipped.keys()
 
 
-def test_proxy_explains_that_an_older_server_package_hides_its_code(
+def test_proxy_explains_a_conflict_with_an_older_server_package(
     environment: Environment, tmp_path: Path
 ) -> None:
     (tmp_path / "kvstore").mkdir()
@@ -162,7 +162,9 @@ assert not {{"raft", "lupa", "psutil", "rich", "prometheus_client"}} & set(sys.m
 """)
 
 
-def test_client_package_imports_from_a_pip_target_directory(wheel: Path, tmp_path: Path) -> None:
+def test_client_package_works_when_pip_installs_it_into_a_custom_directory(
+    wheel: Path, tmp_path: Path
+) -> None:
     """As after ``pip install --target``, where Python reads no ``.pth`` file."""
     for each in wheel.parent.iterdir():
         shutil.unpack_archive(each, tmp_path, "zip")

@@ -67,7 +67,7 @@ def test_every_log_message_in_the_troubleshooting_guide_exists_in_the_code():
     assert [text for text in messages if not any(text in output for output in texts)] == []
 
 
-def test_documentation_explains_each_alert_when_given_its_name(capsys):
+def test_every_alert_can_be_looked_up_by_name_in_the_manual(capsys):
     """An alert is the first that people on call see. They search for its name."""
     shown = {}
     for name in re.findall(r"- alert: (\w+)", (ROOT / "deploy/alerts.yml").read_text()):
@@ -262,7 +262,7 @@ def test_manual_viewer_hides_html_anchors_and_comments(capsys, markup: str):
     assert markup not in capsys.readouterr().out
 
 
-def test_documentation_search_finds_both_meanings_of_the_word_sessions(capsys):
+def test_searching_the_manual_for_sessions_finds_both_client_and_web_sessions(capsys):
     show_manual(["sessions"])
 
     shown = capsys.readouterr().out

@@ -21,7 +21,7 @@ def test_old_paths_of_test_files_map_to_files_that_exist() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", RELEASED)
-def test_documented_test_commands_of_earlier_releases_still_resolve(version: str) -> None:
+def test_test_paths_named_in_older_manuals_still_work(version: str) -> None:
     manual = git("grep", "-h", "tests[./]", RELEASED[version].commit, "--", "*.md")
     modules = re.findall(r"-m (tests(?:\.\w+)+)", manual)
     commands = re.findall(r"pytest [^`|\n]*", manual)

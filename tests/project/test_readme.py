@@ -197,7 +197,7 @@ def test_benchmark_numbers_in_the_docs_match_the_recorded_results() -> None:
         assert path.read_text() == svg, path.name
 
 
-def test_manifest_has_a_line_for_every_root_file_and_top_folder() -> None:
+def test_file_manifest_lists_every_top_level_file_and_folder() -> None:
     """`make tables` writes them."""
     manifest = (ROOT / "docs" / "FILE_MANIFEST.md").read_text()
     rows = re.findall(r"^\| \[`[^`]+`\]\(\.\./(.+?)\) \| \S", manifest, re.MULTILINE)

@@ -19,7 +19,7 @@ from tests.raft.support.trio import ENDLESS, Server, Trio
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 
-def test_real_clock_is_time_monotonic_without_a_wrapper() -> None:
+def test_default_clock_calls_the_monotonic_system_clock_directly() -> None:
     """A wrapper would cost every request several calls."""
     assert REAL_CLOCK.now_s is time.monotonic
 
@@ -44,7 +44,7 @@ def test_expired_deadline_has_zero_time_left() -> None:
     assert RealDeadline(-1.0).left_s == 0.0
 
 
-def test_new_thread_takes_over_the_event_loop_only_after_a_long_block() -> None:
+def test_event_loop_switches_threads_only_after_being_blocked_too_long() -> None:
     clock, failures = SteppedClock(), list[BaseException]()
     with closing(EventLoop(failures.append, clock)) as loop:
         since_s = loop.enter_blocking()
@@ -59,7 +59,7 @@ def test_new_thread_takes_over_the_event_loop_only_after_a_long_block() -> None:
     assert not failures
 
 
-def test_event_loop_survives_a_race_while_its_thread_is_replaced() -> None:
+def test_event_loop_keeps_running_if_its_new_thread_starts_unusually_fast() -> None:
     clock, failures, iterations = SteppedClock(), list[BaseException](), threading.Semaphore(0)
     start = threading.Thread.start
 

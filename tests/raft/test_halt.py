@@ -72,7 +72,7 @@ def test_node_stays_halted_even_if_the_file_with_the_reason_is_damaged(
     assert "\n" not in reason
 
 
-def test_recording_a_halt_is_retried_if_the_disk_was_full(
+def test_node_retries_saving_why_it_halted_if_the_disk_was_full(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     check, file = started(tmp_path)
@@ -95,7 +95,7 @@ def restart(*servers: Server) -> None:
 
 
 @pytest.mark.slow
-def test_node_with_wrong_data_refuses_to_serve_even_after_a_restart(
+def test_node_whose_data_has_diverged_refuses_to_serve_even_after_a_restart(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio()

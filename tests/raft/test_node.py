@@ -75,7 +75,7 @@ def test_command_too_large_for_a_message_is_refused(shared_trio: Trio) -> None:
     assert node.status().last_index == last_index
 
 
-def test_follower_without_cluster_time_refuses_to_issue_a_timestamp(
+def test_follower_gives_no_timestamps_until_its_clock_is_synchronized(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The first versions do not send each other the time, so a node that has just started guesses."""
@@ -89,7 +89,7 @@ def test_follower_without_cluster_time_refuses_to_issue_a_timestamp(
         follower.node.stamp_ms()
 
 
-def test_only_the_leader_proposes_periodic_commands(
+def test_only_the_leader_proposes_background_writes_such_as_expiry(
     shared_trio: Trio,
 ) -> None:
     """Only the leader proposes what its state machine wants, such as deleting what has expired."""
@@ -109,7 +109,7 @@ def test_only_the_leader_proposes_periodic_commands(
 
 
 @pytest.mark.parametrize("error", [BusyError, NoLeaderError])
-def test_node_keeps_running_when_a_periodic_command_is_rejected(
+def test_node_keeps_running_when_a_background_write_is_rejected(
     shared_trio: Trio, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
     """Cron commands can wait: the state machine asks for them again."""
@@ -492,7 +492,7 @@ def test_read_sees_a_preceding_async_write(make_trio: Callable[..., Trio]) -> No
         assert leader.get("k") == str(i).encode()
 
 
-def test_lease_read_does_not_bypass_an_uncommitted_async_write(
+def test_read_never_returns_the_old_value_after_an_asynchronous_write_is_acknowledged(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The read waits for the commit, which never comes here; an old value would be a lie."""
@@ -689,7 +689,7 @@ def test_member_is_dialled_at_its_new_address_once_that_is_in_the_log(
         there.accept()[0].close()  # TimeoutError if nobody dials
 
 
-def test_learner_stays_reachable_when_its_promotion_entry_has_a_stale_address(
+def test_learner_whose_address_has_changed_stays_reachable_after_promotion(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The entry that promotes it repeats the old address, which is no news: it was found elsewhere."""

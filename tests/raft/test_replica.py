@@ -349,7 +349,7 @@ def test_node_with_the_wrong_cluster_secret_cannot_be_added(
     assert outsider.wait_for_leader(0.0) is None
 
 
-def test_add_member_refuses_a_node_of_another_cluster(factory: ReplicaFactory) -> None:
+def test_node_of_another_cluster_cannot_be_added_as_a_member(factory: ReplicaFactory) -> None:
     """Most likely it has lost its directory, and was started as at the very first time."""
     first, _ = factory.bootstrapped()
     factory.start(1, found=True)
@@ -362,7 +362,7 @@ def test_add_member_refuses_a_node_of_another_cluster(factory: ReplicaFactory) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("known", [(), (b"other",)])
-def test_new_node_refuses_to_join_a_cluster_that_lacks_its_secret(
+def test_new_node_refuses_to_join_a_cluster_with_a_different_secret(
     factory: ReplicaFactory, known: tuple[bytes, ...]
 ) -> None:
     """It would belong to that cluster permanently, and its own could never admit it."""

@@ -93,7 +93,9 @@ def test_witness_rejoins_the_quorum_after_a_long_outage_without_receiving_data(
     assert b"filler" not in (tmp_path / "w" / "state").read_bytes()
 
 
-def test_outdated_replica_waits_for_its_peer_if_the_witness_cannot_update_it(hosts: Hosts) -> None:
+def test_replica_too_far_behind_the_witness_recovers_when_the_other_replica_returns(
+    hosts: Hosts,
+) -> None:
     hosts.crash("b")
     hosts.running["a"].propose(b"INCR n")
     hosts.outrun_log("a")

@@ -119,19 +119,19 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_register_checker_accepts_a_linearizable_history(name: str) -> None:
+def test_linearizability_checker_accepts_a_valid_history(name: str) -> None:
     assert check_register(GOOD[name]).outcome is Outcome.LINEARIZABLE
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_register_checker_rejects_a_non_linearizable_history(name: str) -> None:
+def test_linearizability_checker_rejects_an_invalid_history(name: str) -> None:
     verdict = check_register(BAD[name])
 
     assert verdict.outcome is Outcome.VIOLATION
     assert "impossible next" in verdict.reason
 
 
-def test_register_checker_reports_undecided_at_its_step_limit() -> None:
+def test_linearizability_checker_gives_no_verdict_when_it_runs_out_of_steps() -> None:
     verdict = check_register(GOOD["old or new while it is written"], steps_max=3)
 
     assert verdict.outcome is Outcome.UNDECIDED
@@ -238,7 +238,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
 @pytest.mark.proof
 @settings(max_examples=600, deadline=None)
 @given(history=small_histories())
-def test_register_checker_agrees_with_brute_force(history: list[Operation]) -> None:
+def test_linearizability_checker_agrees_with_brute_force(history: list[Operation]) -> None:
     expected = Outcome.LINEARIZABLE if explained_by_some_order(history) else Outcome.VIOLATION
 
     assert check_register(history).outcome is expected

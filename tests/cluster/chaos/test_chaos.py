@@ -315,7 +315,7 @@ def test_chaos_checker_accepts_a_task_delivered_twice_only_after_a_node_fault(
         ([3.0, 3.5], "reset", 1),
     ],
 )
-def test_chaos_checker_accepts_one_lost_task_for_each_interrupted_pop(
+def test_consistency_checker_allows_one_lost_job_if_a_connection_breaks_during_a_pop(
     resets_s: list[float], error: str, lost_count: int
 ) -> None:
     cluster = SimpleNamespace(full_addresses=[NOBODY], client_resets_s=lambda _: resets_s)
@@ -474,7 +474,7 @@ def test_chaos_network_can_stall_a_connection_that_sends_an_oversized_packet(
     assert recv_exactly(callee, len(large + small)) == large + small
 
 
-def test_chaos_network_resets_both_ends_of_a_connection(
+def test_injected_connection_reset_reaches_both_the_client_and_the_node(
     one_node: OneNodeNetwork,
 ) -> None:
     ends = one_node.dial(one_node.port), one_node.node.accept()
@@ -514,7 +514,7 @@ def test_chaos_network_can_refuse_peer_connections_without_dropping_clients(
     one_node.link("a")
 
 
-def test_chaos_network_refuses_connections_to_a_dead_node_until_it_restarts(
+def test_fault_injection_proxy_refuses_connections_while_the_node_is_dead(
     one_node: OneNodeNetwork,
 ) -> None:
     """By that, a peer knows that the node's process has died."""

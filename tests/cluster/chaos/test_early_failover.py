@@ -56,7 +56,7 @@ def test_silent_primary_is_replaced_even_if_one_voter_runs_an_older_version(
     assert result.verdict == "passed", result.report
 
 
-def test_chaos_run_detects_that_the_early_failover_option_is_off(
+def test_chaos_test_fails_if_the_expected_early_failover_never_happens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(runner, "LONGER_MAX", 0)

@@ -87,7 +87,7 @@ def longest_phase(report):
     return max(("queue", "disk", "majority", "apply"), key=lambda p: report["writes"][f"{p}_ms"])
 
 
-def test_top_command_names_the_node_with_a_slow_disk(stage):
+def test_activity_report_identifies_the_node_with_a_slow_disk(stage):
     cluster = stage.cluster
     victim = cluster.secondaries()[0]
     write = sender(cluster, cluster.primary(), "SET", "k", "v")
@@ -100,7 +100,7 @@ def test_top_command_names_the_node_with_a_slow_disk(stage):
 
 
 @pytest.mark.parametrize("through", ["primary", "secondary"])
-def test_top_command_blames_a_slow_network_for_slow_replication(stage, through):
+def test_activity_report_blames_the_network_when_links_are_slow(stage, through):
     cluster = stage.cluster
     primary = cluster.primary()
     links = stage.both_ways([primary], cluster.node_ids)
@@ -115,7 +115,7 @@ def test_top_command_blames_a_slow_network_for_slow_replication(stage, through):
 
 
 @simulated
-def test_top_command_reports_no_bottleneck_once_disk_and_network_are_fast_again():
+def test_activity_report_shows_no_bottleneck_once_the_cluster_is_fast_again():
     """It is simulated, because on a busy machine there is always something slow to name."""
     cluster = Cluster.found()
     primary, slow = cluster.primary(), cluster.secondaries()[0]
@@ -136,7 +136,7 @@ def test_top_command_reports_no_bottleneck_once_disk_and_network_are_fast_again(
     assert [node["node_id"] for node in reports()[0]["nodes"]] == ["node1", "node2", "node3"]
 
 
-def test_top_command_names_a_slow_script_and_its_client(stage, capsys):
+def test_activity_report_identifies_a_slow_script(stage, capsys):
     cluster = stage.cluster
     secondary = cluster.secondaries()[0]
 
@@ -162,7 +162,7 @@ def test_top_command_names_a_slow_script_and_its_client(stage, capsys):
     assert max(map(len, shown.splitlines())) <= 80
 
 
-def test_top_command_names_the_key_of_a_huge_reply(stage):
+def test_activity_report_shows_which_key_caused_a_huge_reply(stage):
     cluster = stage.cluster
     sender(cluster, cluster.primary(), "SET", "piece", "x" * (1 << 20))()
     read = sender(cluster, cluster.secondaries()[0], "MGET", *["piece"] * 40)
@@ -172,7 +172,7 @@ def test_top_command_names_the_key_of_a_huge_reply(stage):
     assert report["cause"]["section"] == "A large reply"
 
 
-def test_top_command_lists_a_dead_node_as_missing(stage):
+def test_activity_report_lists_a_dead_node_as_missing(stage):
     cluster = stage.cluster
     primary, victim = cluster.primary(), cluster.secondaries()[0]
     cluster.kill(victim)
@@ -183,7 +183,7 @@ def test_top_command_lists_a_dead_node_as_missing(stage):
     cluster.heal()
 
 
-def test_top_command_lists_a_hung_node_as_missing(stage):
+def test_activity_report_lists_a_hung_node_as_missing(stage):
     cluster = stage.cluster
     victim = cluster.secondaries()[0]
     cluster.suspend(victim)

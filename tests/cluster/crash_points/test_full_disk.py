@@ -185,7 +185,7 @@ def test_deleting_keys_frees_a_full_disk(name: str, nodes: int) -> None:
 
 
 @pytest.mark.parametrize("source", ["", "k0"], ids=["SET", "COPY"])
-def test_secondary_with_a_full_disk_catches_up_after_old_keys_are_replaced_by_new_keys(
+def test_secondary_with_a_full_disk_catches_up_after_old_keys_are_deleted(
     source: str,
 ) -> None:
     """Its disk has no space to save both at once. The others have saved between them."""

@@ -151,7 +151,7 @@ class TestMonitorThroughProxy(TestHalt):
     is_through_proxy = True
 
 
-def test_proxy_is_tested_in_all_disturbance_scenarios_except_the_listed_exemptions() -> None:
+def test_connection_failure_tests_also_cover_the_proxy_unless_exempted() -> None:
     direct = Group.__subclasses__()
     proxied = [each for group in direct for each in group.__subclasses__() if each.is_through_proxy]
     covered = {row for group in proxied for row, _ in group.cells().values()}

@@ -51,7 +51,7 @@ def check_deletion(store: Store, column: str) -> None:
 
 
 @pytest.mark.parametrize("column", LIMITS)
-def test_expired_key_is_deleted_at_a_resource_limit_unless_all_writes_are_blocked(
+def test_keys_keep_expiring_unless_writes_are_paused_or_the_disk_is_full(
     store: Store, column: str
 ) -> None:
     store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
@@ -86,7 +86,7 @@ def test_expired_key_is_hidden_from_reads_at_once(
 
 
 @pytest.mark.parametrize("column", [DISK_LOW, PAUSE_WRITE, MAX_CLIENTS])
-def test_eviction_continues_at_a_resource_limit_unless_all_writes_are_blocked(
+def test_eviction_continues_unless_writes_are_paused_or_the_disk_is_full(
     store: Store, column: str
 ) -> None:
     """In the other columns the memory limit can't be lowered, or nothing may be evicted."""
@@ -100,7 +100,7 @@ def test_eviction_continues_at_a_resource_limit_unless_all_writes_are_blocked(
 
 
 @pytest.mark.parametrize("column", LIMITS)
-def test_unacknowledged_blpop_element_is_requeued_under_any_resource_limit(
+def test_job_popped_by_a_dead_client_is_requeued_even_if_memory_is_full(
     store: Store, column: str
 ) -> None:
     """The element was accepted once, so full memory does not keep it out (G12)."""

@@ -98,7 +98,7 @@ def test_script_or_transaction_that_crosses_the_hard_memory_limit_has_no_effect(
 
 
 @each_case
-def test_script_or_transaction_may_exceed_maxmemory_within_the_allowed_margin(
+def test_script_or_transaction_may_slightly_exceed_maxmemory(
     store: Store, form: str, path: type[Alone]
 ) -> None:
     size_bytes = MARGIN_BYTES // (COMMANDS_COUNT + 2)
@@ -133,7 +133,7 @@ def test_script_or_transaction_may_reuse_the_memory_that_it_frees(store: Store, 
         ("RPUSH", "COPY source new"),
     ],
 )
-def test_command_with_a_large_result_succeeds_well_below_the_hard_memory_limit(
+def test_command_that_stores_a_large_result_succeeds_if_enough_memory_is_free(
     store: Store, add: str, command: str
 ) -> None:
     store.reset()

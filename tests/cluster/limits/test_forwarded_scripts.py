@@ -28,7 +28,7 @@ def store(tmp_path_factory):
 
 
 @pytest.mark.parametrize("padding", [0, MESSAGE_BYTES_MAX], ids=["by message", "by the log"])
-def test_message_published_by_a_script_arrives_before_the_clients_next_message(store, padding):
+def test_message_published_by_a_script_is_not_overtaken_by_a_later_message(store, padding):
     """The primary publishes only once the secondary has applied the script's entry."""
     primary, secondary, _ = store.nodes
     store.reset()

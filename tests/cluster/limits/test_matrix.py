@@ -79,7 +79,7 @@ def test_every_command_and_subcommand_is_tested_at_the_resource_limits() -> None
     assert declared - named == WITHOUT_ROW
 
 
-def test_results_from_redis_are_recorded_for_every_request_in_the_limit_tests() -> None:
+def test_every_request_tested_on_a_full_node_has_a_reference_reply_from_redis() -> None:
     """After a new row: ``python -m tests.cluster.limits.redis_verdicts``."""
     assert len({row.name for row in ROWS}) == len(ROWS)
     assert {row.like or row.name for row in ROWS} == set(recorded())
@@ -93,7 +93,7 @@ def test_results_from_redis_are_recorded_for_every_request_in_the_limit_tests() 
     [(NOEVICTION, PAUSE_WRITE), pytest.param(REDIS_COLUMNS, marks=pytest.mark.exhaustive)],
     ids=["sample", "all"],
 )
-def test_live_redis_at_its_resource_limits_gives_the_recorded_results(
+def test_real_redis_still_refuses_the_same_requests_as_in_the_recording(
     tmp_path: Path, columns: Sequence[str]
 ) -> None:
     with running_redis(tmp_path) as redis:
@@ -114,7 +114,7 @@ def runner(store: Store) -> Runner:
 
 
 @pytest.mark.proof
-def test_requests_used_in_the_limit_tests_succeed_when_no_limit_is_reached(runner: Runner) -> None:
+def test_requests_tested_on_a_full_node_succeed_on_a_healthy_node(runner: Runner) -> None:
     """Otherwise its cells would prove nothing."""
     failing, idle = [], []
     for row in ROWS:
@@ -179,7 +179,7 @@ def runners(store: Store, pair: Store) -> Mapping[str, Runner]:
 @pytest.mark.proof
 @pytest.mark.parametrize("column", [NOEVICTION, DISK_LOW])
 @pytest.mark.parametrize("name", sample([name for name in OTHER_PATHS if name != "http"], every=7))
-def test_worker_can_push_back_a_popped_job_even_when_the_node_is_full(
+def test_popped_job_can_be_requeued_on_a_node_without_free_space(
     store: Store, pair: Store, name: str, column: str
 ) -> None:
     """Not over HTTP, where each request is a new client."""

@@ -26,7 +26,7 @@ def test_write_that_adds_data_is_refused_above_maxmemory(
     assert bool(nodes.exists(key)) == is_move
 
 
-def test_reads_and_deletions_succeed_above_maxmemory_except_in_functions(
+def test_client_can_still_read_and_delete_keys_above_maxmemory(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Also as the first requests of a client. A function needs ``allow-oom``, as in Redis."""

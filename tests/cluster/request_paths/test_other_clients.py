@@ -15,7 +15,7 @@ from tests.support.processes.cluster import LineConnection
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
-def test_write_at_one_node_is_visible_at_another_at_once(
+def test_acknowledged_write_is_immediately_visible_on_another_node(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     other = next(node_id for node_id in nodes.node_ids if node_id != request_path.node_id)
@@ -183,7 +183,7 @@ def test_error_names_the_command_that_is_not_allowed_in_the_current_context(
 
 
 @pytest.mark.about_command("CLIENT REPLY OFF")
-def test_write_after_client_reply_off_runs_without_a_reply(
+def test_write_is_executed_silently_when_the_client_has_turned_replies_off(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     key = fresh()

@@ -39,7 +39,7 @@ def test_commandstats_counts_calls_on_every_request_path(
     assert_grows_by(wanted, nodes.calls, before)
 
 
-def test_top_command_shows_the_name_and_the_key_of_a_write(
+def test_activity_report_lists_a_repeated_write_and_its_key(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Keys and phases are sampled, so the write is repeated until they show."""
@@ -164,7 +164,7 @@ def slow_requests(nodes: Nodes) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("args", [("LPOS", "none"), ("LREM", "0", "none")])
-def test_slowlog_lists_a_slow_request_under_its_own_command_name(
+def test_slowlog_shows_the_command_and_key_of_a_slow_request(
     nodes: Nodes, request_path: BasicPath, long_list: str, args: tuple[str, ...]
 ) -> None:
     name, *rest = args

@@ -58,7 +58,7 @@ def started(directory: Path, exec_paths: str, **environ: str):
         node.popen.wait()
 
 
-def test_tests_account_for_every_setting_of_debians_redis_systemd_unit() -> None:
+def test_debians_redis_systemd_unit_has_no_setting_that_we_have_overlooked() -> None:
     known = *debian_unit.IMPOSED, *debian_unit.CHECKED, *debian_unit.NOT_IMPOSED
 
     assert {name for name, _ in debian_unit.read_settings()} <= {*known}
@@ -95,7 +95,7 @@ def test_node_runs_under_debians_systemd_unit_for_redis(tmp_path: Path) -> None:
     assert "Traceback" not in node.output
 
 
-def test_node_cannot_start_if_debians_systemd_unit_forbids_executing_python(
+def test_node_fails_with_a_permission_error_if_systemd_forbids_running_python(
     tmp_path: Path,
 ) -> None:
     with started(tmp_path, "") as (node, _):

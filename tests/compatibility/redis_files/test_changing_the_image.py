@@ -168,7 +168,7 @@ def test_node_that_loads_a_redis_dump_gets_the_default_save_points(
     assert len(with_default_save_points(settings_of(tmp_path, directive)).save_points) == count
 
 
-def test_node_warns_only_once_about_a_dump_with_a_changed_timestamp(
+def test_node_warns_only_once_that_its_rdb_file_looks_like_a_copy(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(tmp_path, DUMP)
@@ -259,7 +259,7 @@ def test_new_node_warns_about_redis_data_that_it_has_not_loaded(
     assert "queue.rdb: this node has not loaded" in caplog.text
 
 
-def test_named_node_ignores_another_nodes_dump_in_the_working_directory(
+def test_node_ignores_an_rdb_file_that_another_node_saved_in_the_same_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -357,7 +357,9 @@ def test_node_keeps_a_copy_of_the_original_dump_when_saving_at_shutdown(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_following_the_advice_in_the_startup_error_loads_a_replaced_dump(tmp_path: Path) -> None:
+def test_startup_error_gives_working_instructions_for_loading_a_replaced_rdb_file(
+    tmp_path: Path,
+) -> None:
     for key in (b"first", b"second"):
         with started(tmp_path) as node:
             client_of(node).set("own", "1")
@@ -376,7 +378,7 @@ def test_following_the_advice_in_the_startup_error_loads_a_replaced_dump(tmp_pat
         ),
     ],
 )
-def test_nightly_backups_with_redis_cli_do_not_block_the_next_start(
+def test_node_still_starts_after_redis_cli_saves_a_backup_in_its_directory(
     tmp_path: Path, job: str
 ) -> None:
     for night in range(3):
@@ -395,7 +397,7 @@ def test_nightly_backups_with_redis_cli_do_not_block_the_next_start(
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli")
-def test_node_refuses_to_start_if_its_dump_was_replaced_by_an_older_backup(tmp_path: Path) -> None:
+def test_node_refuses_to_start_with_an_outdated_rdb_file(tmp_path: Path) -> None:
     with started(tmp_path) as node:
         client_of(node).set("k", "v")
         job = ["redis-cli", "-p", str(node.port), "--rdb", tmp_path / "last"]
@@ -441,7 +443,7 @@ def restore_as_the_error_says(tmp_path: Path, key: bytes) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("program", PROGRAMS[:1])
-def test_data_of_a_killed_redis_can_be_loaded_and_handed_back_to_redis(
+def test_data_survives_switching_from_redis_to_this_store_and_back(
     program: str, mode: str, tmp_path: Path
 ) -> None:
     leave_directory(program, directory := tmp_path / "data", mode, 1, 300)
@@ -462,7 +464,7 @@ def test_data_of_a_killed_redis_can_be_loaded_and_handed_back_to_redis(
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-def test_save_command_keeps_a_copy_of_a_dump_that_another_program_wrote(
+def test_saving_an_rdb_file_preserves_a_file_that_another_program_wrote(
     tmp_path: Path,
 ) -> None:
     with started(tmp_path, "dbfilename queue.rdb") as node:
@@ -483,9 +485,7 @@ def test_save_command_keeps_a_copy_of_a_dump_that_another_program_wrote(
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_aof_load_serves_no_client_and_starts_over_after_an_interruption(
-    number: int, tmp_path: Path
-) -> None:
+def test_interrupted_aof_load_starts_over_after_a_restart(number: int, tmp_path: Path) -> None:
     count, (http_port,) = 300_000, find_free_ports(1)
     write(tmp_path, {OLD: log_of(*(f"INCR {each}" for each in range(count)))})
     with started(tmp_path, YES, flags=("--http-port", str(http_port))) as node:

@@ -120,7 +120,7 @@ def test_node_loads_the_same_keys_as_redis_from_a_redis_data_directory(
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_directory_of_a_killed_redis_loads_the_same_keys_as_in_redis(
+def test_node_loads_a_crashed_servers_files_just_as_redis_would(
     program: str, mode: str, tmp_path: Path
 ) -> None:
     leave_directory(program, tmp_path / "data", mode, run_seed(), 2000)

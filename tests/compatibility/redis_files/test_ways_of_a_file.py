@@ -140,7 +140,9 @@ CELLS = [
     each_value(CELLS),
     ids=lambda cell: ", ".join((Path(cell[0]).name, *cell[1:])),
 )
-def test_node_never_silently_ignores_a_restored_redis_file(cell, tmp_path: Path, capsys) -> None:
+def test_rdb_or_aof_backup_is_never_silently_ignored_during_a_restore(
+    cell, tmp_path: Path, capsys
+) -> None:
     maker, way, use = cell
     file = make_file(maker, way, tmp_path / "maker")
     (data := tmp_path / "data").mkdir()

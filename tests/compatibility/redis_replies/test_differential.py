@@ -73,7 +73,7 @@ def test_replies_to_newer_commands_are_those_of_redis_8_8(ours: Address, part: i
 
 
 @pytest.mark.slow
-def test_recording_of_redis_replies_covers_all_handwritten_requests() -> None:
+def test_every_comparison_scenario_has_recorded_replies_from_redis() -> None:
     """If this fails: ``python -m tests.compatibility.redis_replies --record``."""
     titles = {history.title: history for history, _ in recorded()}
 

@@ -55,7 +55,7 @@ def test_pipeline_split_into_small_batches_gets_the_same_replies_as_single_reque
 
 
 @pytest.mark.proof
-def test_pipeline_with_a_short_time_slice_gets_the_same_replies_as_single_requests(
+def test_pipeline_gets_the_same_replies_even_if_it_is_executed_in_small_parts(
     ours: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(FairQueue, "quantum_for", lambda *_: 1.5 * SHORT_S)

@@ -84,7 +84,7 @@ def test_alias_of_a_renamed_method_respects_an_override_in_a_subclass():
 
 
 @pytest.mark.parametrize(("old", "new"), STORE_FIELDS.items())
-def test_old_store_attribute_is_an_alias_of_the_renamed_one(old, new):
+def test_renamed_attributes_of_the_store_still_work_under_their_old_names(old, new):
     store, value = KeyValueStore(), object()
     assert getattr(store, old) is getattr(store, new)
 
@@ -93,7 +93,7 @@ def test_old_store_attribute_is_an_alias_of_the_renamed_one(old, new):
     assert getattr(store, new) is value
 
 
-def test_old_store_method_still_accepts_its_old_keyword_argument():
+def test_store_still_accepts_add_follower_with_its_old_keyword_argument():
     store, observer = KeyValueStore(), object()
 
     store.add_follower(follower=observer)
@@ -101,7 +101,7 @@ def test_old_store_method_still_accepts_its_old_keyword_argument():
     assert list(store.observers) == [observer]
 
 
-def test_pending_request_still_has_its_renamed_attributes_under_the_old_names():
+def test_old_attribute_names_of_the_pending_request_class_still_exist():
     assert set(REQUEST_FIELDS.values()) <= set(PendingRequest.__slots__)
     assert all(hasattr(PendingRequest, old) for old in REQUEST_FIELDS)
 
@@ -124,7 +124,7 @@ def test_peer_listener_accepts_the_constructor_arguments_of_0_6_0():
         listener.close()
 
 
-def test_renamed_method_of_the_not_primary_error_still_works_under_its_old_name():
+def test_redirect_error_still_supports_its_old_method_name():
     class RedirectError(NotPrimaryError):
         def address_for_slot(self, slot):
             return f"host:{slot}"

@@ -157,7 +157,9 @@ READMES: Final = sample(reversed(RELEASED), every=len(RELEASED))
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", READMES)
-def test_released_readme_and_quickstart_still_work(terminal: Terminal, version: str) -> None:
+def test_readme_and_quickstart_examples_from_earlier_releases_still_work(
+    terminal: Terminal, version: str
+) -> None:
     functions, counted = "", None
     versions: dict[str, str] = {}
     for page in ("README.md", "docs/QUICKSTART.md"):
@@ -371,7 +373,9 @@ def test_toml_examples_from_earlier_manuals_still_parse(tmp_path: Path) -> None:
 
 @pytest.mark.cluster
 @in_parts
-def test_released_cluster_manager_examples_still_succeed(terminal: Terminal, part: int) -> None:
+def test_cluster_management_examples_from_earlier_releases_still_work(
+    terminal: Terminal, part: int
+) -> None:
     """Each on a cluster with a key, which must still be there afterwards."""
     for text in group("manager")[part::PARTS]:
         if not text.startswith(START):
@@ -513,7 +517,7 @@ def test_tls_examples_from_earlier_manuals_still_create_a_working_cluster(
 
 
 @pytest.mark.cluster
-def test_released_operator_examples_still_succeed(terminal: Terminal) -> None:
+def test_administration_examples_from_earlier_releases_still_work(terminal: Terminal) -> None:
     terminal.run(SECRETS)
     password = terminal.local("/etc/kv-store/password")
     terminal.environ |= {
@@ -580,7 +584,7 @@ def test_unix_socket_example_from_earlier_manuals_still_works(terminal: Terminal
 RAFT_READMES: Final = ("0.11.0", "0.9.0")
 
 
-def test_examples_from_earlier_raft_readmes_are_all_still_tested() -> None:
+def test_every_example_ever_published_for_the_raft_library_is_still_tested() -> None:
     run = {each.text for version in RAFT_READMES for each in on_page(version, "raft/README.md")}
 
     assert all("class Counter" in text or "counter.py" in text for text in {*group("raft")} - run)

@@ -32,7 +32,7 @@ def level_of(command: CommandSpec, option: str) -> int:
 
 
 @pytest.mark.parametrize("level", [6, 7, 8, 9, 10, 11])
-def test_new_write_command_requires_a_feature_level_that_older_releases_lack(level: int) -> None:
+def test_new_write_commands_are_marked_as_unsupported_by_older_releases(level: int) -> None:
     known = known_at(level)
     writes = [each for each in (*COMMANDS.values(), *INTERNAL_TABLE) if "write" in each.flags]
     unknown = [

@@ -141,7 +141,7 @@ def test_public_python_names_of_all_releases_still_exist(needs_libraries: bool) 
         (ClusterStatus, "missing", lambda self, node_ids=None, committed=0: None),
     ],
 )
-def test_compatibility_check_detects_api_changes_in_the_class_of_a_return_value(
+def test_api_compatibility_check_notices_when_a_returned_object_loses_an_attribute(
     cls: type, name: str, replacement: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = [row for row in ROWS if re.search(rf"Manager\.await_ready->(nodes->)?{name}(\(|$)", row)]
@@ -156,11 +156,11 @@ def test_compatibility_check_detects_api_changes_in_the_class_of_a_return_value(
 
 @pytest.mark.proof
 @pytest.mark.exhaustive
-def test_stored_list_of_public_names_matches_the_code_of_each_release() -> None:
+def test_recorded_python_api_of_each_release_matches_its_source_code() -> None:
     assert NAMES.read_text() == all_rows()
 
 
-def test_new_python_name_counts_as_public_only_if_explicitly_listed() -> None:
+def test_new_python_method_is_not_public_api_unless_it_is_listed() -> None:
     known = ["kv.Client.get(key)", "pickle kv.old.Reply", "kv.Client.listed"]
     kept = ["kv.Client.get(key, default=)", "pickle kv.new.Reply", "kv.Client.listed()"]
     internal = ["kv.Client.helper()", "kv.Client.helper->field", "pickle kv.new.Helper"]
@@ -194,5 +194,5 @@ def test_every_class_member_named_in_the_manual_is_listed_as_public_api() -> Non
     )
 
 
-def test_stored_list_of_public_names_includes_the_latest_release() -> None:
+def test_python_api_of_the_latest_release_has_been_recorded() -> None:
     assert [*RELEASED][-1] in {row.split()[0] for row in ROWS}

@@ -145,7 +145,7 @@ def is_known(args: str) -> bool:
     return name in COMMANDS and {*options} <= {*re.findall(r"\w+", COMMANDS[name].usage)}
 
 
-def test_released_python_names_still_exist() -> None:
+def test_python_classes_and_functions_from_earlier_releases_still_exist() -> None:
     assert not gone("name", lambda what: find(what) is not None)
 
 
@@ -177,7 +177,7 @@ def test_file_paths_from_earlier_releases_still_exist() -> None:
     assert not gone("page", lambda path: (ROOT / path).exists())
 
 
-def test_manual_subcommand_still_finds_design_records_by_their_old_paths(capsys) -> None:
+def test_documentation_viewer_still_finds_design_documents_by_their_old_paths(capsys) -> None:
     """Asking for a file's old name must show an ADR, not what a search for its words finds."""
 
     def is_shown(path: str) -> bool:
@@ -240,7 +240,7 @@ def test_data_of_an_earlier_version_keeps_its_users_and_databases(
 
 
 @pytest.mark.cluster
-def test_data_of_an_earlier_version_keeps_its_collections(earlier: tuple[str, Address]) -> None:
+def test_hashes_lists_sets_and_streams_survive_an_upgrade(earlier: tuple[str, Address]) -> None:
     commit, address = earlier
     if commit in ("4b0cb43", "e7266ee"):
         pytest.skip("it had none")
@@ -282,7 +282,7 @@ def test_data_of_an_earlier_version_keeps_its_settings_scripts_and_acl_selectors
 
 
 @pytest.mark.cluster
-def test_data_of_an_earlier_version_keeps_pending_stream_entries_without_a_consumer(
+def test_pending_stream_entry_that_has_no_consumer_survives_an_upgrade(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -307,7 +307,7 @@ def test_acl_rules_for_subcommands_survive_an_upgrade(
 
 
 @pytest.mark.cluster
-def test_acl_rule_for_the_proxy_survives_an_upgrade(
+def test_permission_to_act_as_a_proxy_survives_an_upgrade(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -320,7 +320,7 @@ def test_acl_rule_for_the_proxy_survives_an_upgrade(
 
 
 @pytest.mark.cluster
-def test_acl_rules_for_client_libraries_survive_an_upgrade(
+def test_permissions_needed_for_client_retries_survive_an_upgrade(
     earlier: tuple[str, Address],
 ) -> None:
     commit, address = earlier
@@ -333,7 +333,7 @@ def test_acl_rules_for_client_libraries_survive_an_upgrade(
 
 
 @pytest.mark.parametrize("commit", COMMITS[7:])
-def test_fixture_from_an_earlier_version_still_holds_the_rows_of_a_flushed_database(
+def test_sample_data_from_an_old_release_includes_a_partly_flushed_database(
     commit: str, tmp_path: Path
 ) -> None:
     unpack(commit, tmp_path)
@@ -403,7 +403,7 @@ def test_plain_text_replies_still_have_all_fields_from_earlier_releases(node: Ad
 
 
 @pytest.mark.cluster
-def test_monitoring_output_still_has_all_names_from_earlier_releases(
+def test_metrics_and_status_fields_from_earlier_releases_still_exist(
     single: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     site = f"http://127.0.0.1:{single.node('node1').http_port}"

@@ -49,7 +49,7 @@ def test_replaying_the_log_of_an_earlier_version_gives_the_same_state(log: Path)
 
 
 @pytest.mark.slow
-def test_log_recorded_by_an_old_version_contains_each_kind_of_oom_error() -> None:
+def test_raft_log_used_in_upgrade_tests_includes_writes_refused_for_lack_of_memory() -> None:
     """At that level a transaction goes on after an OOM, and a session caches it."""
     store, found = KeyValueStore(), set()
     for index, (payload, state_hash) in enumerate(recorded(HERE / "b0c9e748.log.xz"), 1):
@@ -71,7 +71,7 @@ def test_log_recorded_by_an_old_version_contains_each_kind_of_oom_error() -> Non
 
 @pytest.mark.proof
 @pytest.mark.parametrize("name", ["DECODED_BYTES_MAX", "ATOMIC_REFUSALS_LEVEL"])
-def test_replaying_an_old_log_detects_a_changed_constant_in_the_store(
+def test_replaying_an_old_raft_log_reveals_an_incompatible_code_change(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module = next(each for each in (bulk_load, store_module) if hasattr(each, name))
@@ -80,7 +80,7 @@ def test_replaying_an_old_log_detects_a_changed_constant_in_the_store(
     assert next(differing_entries(HERE / "87558be4.log.xz"), None) is not None
 
 
-def test_replaying_an_old_log_detects_a_changed_migration_of_the_default_user(
+def test_replaying_an_old_raft_log_reveals_a_change_in_how_passwords_are_upgraded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(store_module, "PASSWORD_SOURCES_LEVEL", 12)
@@ -113,7 +113,7 @@ def test_replaying_an_old_log_detects_any_changed_constant_of_the_storage_layout
     assert differs
 
 
-def test_memory_accounting_constants_are_unchanged_since_feature_level_9():
+def test_constants_for_estimating_memory_usage_have_not_changed():
     """The recorded log would not show a small change of each."""
     assert {name: value for name, value in vars(memory_constants).items() if name.isupper()} == {
         "KEY_OVERHEADS": (140, 0, 30),

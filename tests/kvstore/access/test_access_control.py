@@ -86,7 +86,7 @@ def acl(server: TCPServer, *args: str) -> Any:
 
 @pytest.mark.parametrize("rules", [b"on #" + b"0" * 64, b"off nopass"])
 @pytest.mark.parametrize("has_caught_up", [False, True])
-def test_client_admitted_before_its_node_knew_the_password_is_disconnected(
+def test_client_is_disconnected_when_a_lagging_node_learns_that_a_password_is_required(
     tmp_path: Path, rules: bytes, has_caught_up: bool
 ) -> None:
     """One that was there before the password was set stays logged in, as in Redis."""
@@ -111,7 +111,7 @@ def test_client_admitted_before_its_node_knew_the_password_is_disconnected(
 @pytest.mark.parametrize(
     ("rules", "stays"), [("resetpass >new", False), ("off", False), (">new", True)]
 )
-def test_client_admitted_before_its_node_knew_of_a_revocation_is_disconnected(
+def test_client_is_disconnected_when_a_lagging_node_learns_that_its_password_was_revoked(
     tmp_path: Path, rules: str, stays: bool
 ) -> None:
     """After a crash, the saved state may have a password that the log removes."""
@@ -167,7 +167,7 @@ def test_client_list_escapes_a_user_name_that_is_not_utf_8(
         assert r"ann\udcff" in [row["user"] for row in client(server).client_list()]
 
 
-def test_node_catches_up_before_a_login_whether_the_password_is_right_or_wrong(
+def test_login_waits_for_the_latest_acl_changes_even_if_the_password_is_wrong(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the response time would reveal which, although guesses are rate-limited."""
@@ -221,7 +221,7 @@ def test_acl_user_may_do_exactly_what_its_rules_allow(server: TCPServer):
     assert found >= {("key", "b"), ("command", "incrby"), ("auth", "AUTH")}
 
 
-def test_error_for_a_denied_sync_command_names_the_missing_permission(
+def test_error_tells_a_replica_that_syncing_requires_read_access_to_all_keys(
     server: TCPServer,
 ):
     """Such a request names no key, so an error about a key would be confusing."""
@@ -303,7 +303,7 @@ def test_acl_rules_are_parsed_outside_the_global_login_lock(
     assert locked == [False, False]
 
 
-def test_acl_log_marks_a_denial_inside_multi(server: TCPServer) -> None:
+def test_acl_log_shows_whether_a_denied_command_was_in_a_transaction(server: TCPServer) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "+multi")
     client = RawClient(server)
     client.send_lines("AUTH ann pw", "GET a", "MULTI", "GET a")
@@ -420,7 +420,7 @@ def test_script_is_limited_to_its_users_permissions(server: TCPServer):
         ("'get', {}", "Lua redis lib command arguments must be strings or integers"),
     ],
 )
-def test_lua_function_acl_check_cmd_gives_the_same_answers_as_in_redis(
+def test_lua_script_can_check_acl_permissions_as_in_redis(
     server: TCPServer, command: str, answer: str
 ) -> None:
     """As in Redis 7.0.15."""
@@ -739,7 +739,7 @@ def test_remote_client_needs_no_login_if_protected_mode_is_off_and_no_password_i
     assert first_reply(server, "GET k").startswith(b"-NOAUTH")
 
 
-def test_remote_nopass_user_is_admitted_only_by_a_standalone_node_with_a_password(
+def test_remote_login_without_a_password_works_only_on_a_protected_standalone_node(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     acl(server, "SETUSER", "quota", "on", "nopass", "~*", "+@all")
@@ -757,7 +757,7 @@ def test_remote_nopass_user_is_admitted_only_by_a_standalone_node_with_a_passwor
         client(server, password="pw").execute_command("DELETE", "k")
 
 
-def test_line_in_the_acl_file_cannot_widen_the_permissions_of_a_stored_user(
+def test_acl_file_cannot_widen_permissions_that_were_set_with_acl_setuser(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
     acl(server, "SETUSER", "app", "on", "nopass", "~*", "+get")
@@ -846,7 +846,7 @@ def test_oversized_request_before_login_gets_an_error_that_says_to_log_in(
         )
 
 
-def test_statistics_count_unknown_commands_sent_before_login_under_one_name(
+def test_statistics_use_a_single_counter_for_unknown_commands_before_login(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each name that is kept takes memory, and names cost nothing."""
@@ -987,7 +987,7 @@ def test_diagnostic_commands_reveal_a_key_name_only_to_users_who_may_read_the_ke
     assert named == [is_named, is_named, is_named and (key == "secret" or "%R~*" in rules)]
 
 
-def test_acl_rules_for_new_commands_require_a_higher_feature_level() -> None:
+def test_acl_rules_for_new_commands_are_marked_as_unsupported_by_older_releases() -> None:
     """An older member would drop a whole selector that names it. The count is that of 87558be4."""
     levels = [level_of_rule(f"+{name}") for name in command_rules._COVERED]
 

@@ -139,7 +139,7 @@ def test_acl_file_that_is_missing_empty_or_a_directory_is_refused(path: Path) ->
 
 
 @pytest.mark.parametrize("data", [b'{"key": "user 1"}\n', b"REDIS0011", b"", b"user,name\n"])
-def test_other_files_are_not_mistaken_for_acl_files(path: Path, data: bytes) -> None:
+def test_acl_file_detection_rejects_files_in_other_formats(path: Path, data: bytes) -> None:
     path.write_bytes(data)
 
     assert not is_acl_file(path)

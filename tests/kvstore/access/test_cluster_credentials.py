@@ -163,7 +163,7 @@ def test_health_check_warns_while_the_acl_file_differs_from_the_stored_users(
 
 
 @pytest.mark.exhaustive
-def test_password_stored_by_old_nodes_can_be_revoked_during_a_rolling_upgrade(
+def test_leaked_password_can_be_revoked_during_a_rolling_upgrade(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "password"

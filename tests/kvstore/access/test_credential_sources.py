@@ -226,7 +226,7 @@ RESET = " ".join(cure_command(Code.PASSWORD_COPIED, "ACL SETUSER default resetpa
 @provokes(Code.PASSWORD_COPIED)
 @pytest.mark.parametrize("cure", sample([RESET, "ACL SETUSER default >old"], every=2, offset=1))
 @simulated
-def test_old_password_stored_by_version_0_9_0_is_reported_until_an_operator_decides(
+def test_node_keeps_warning_about_a_password_left_over_from_version_0_9_0(
     node: Node, released: str, cure: str
 ) -> None:
     node.release = released
@@ -260,7 +260,7 @@ def logins(node: Node, *tried: str) -> list[str]:
 
 @pytest.mark.parametrize("source", sample(OF_USERS, every=2, offset=1))
 @simulated
-def test_restart_applies_changed_acl_lines_and_leaves_other_users_alone(
+def test_restart_updates_only_the_users_whose_acl_configuration_changed(
     node: Node, source: str
 ) -> None:
     restart_with_users(node, source, gone="a", edited="a", same="a", deleted="a")

@@ -167,7 +167,7 @@ def test_old_acl_rule_with_an_empty_subcommand_applies_to_the_whole_command() ->
     assert ann.text == "on ~* resetchannels +@all -get (~* resetchannels -@all +get)"
 
 
-def test_acl_rule_for_a_first_argument_allows_only_that_argument():
+def test_acl_rule_can_restrict_the_select_command_to_one_database():
     """Redis has that for commands without subcommands, though only to allow."""
     ann = user("+@connection -select +select|1")
     assert denial(ann, "SELECT 1") is None
@@ -196,7 +196,7 @@ def test_acl_rule_for_a_first_argument_allows_only_that_argument():
         ("EVAL_RO x 1 a", "%R~a"),
     ],
 )
-def test_each_key_needs_the_read_or_write_permission_that_its_command_uses(
+def test_acl_requires_read_access_to_source_keys_and_write_access_to_destination_keys(
     request_: str, rules: str
 ) -> None:
     assert denial(user(f"{rules} +@all"), request_) is None
@@ -250,7 +250,7 @@ def test_change_feed_shows_only_keys_that_the_user_may_follow(rules: str, keys: 
     assert bytes(key for key in b"abc" if ann.can_follow_key(bytes([key]))) == keys
 
 
-def test_sort_command_with_a_key_pattern_needs_permission_to_read_all_keys():
+def test_sorting_by_external_keys_requires_permission_to_read_all_keys():
     """They follow from the elements, so nobody can tell which they are."""
     ann = user("~a %W~* +@all")
     for request in ("SORT a GET b*", "SORT_RO a BY b*->f"):
@@ -274,9 +274,7 @@ def test_sort_command_with_a_key_pattern_needs_permission_to_read_all_keys():
         ("GEORADIUS a 1 1 5 km STOREDIST store", "a store"),
     ],
 )
-def test_key_extraction_is_not_confused_by_arguments_named_like_options(
-    request_: str, keys: str
-) -> None:
+def test_key_names_are_not_confused_with_command_options(request_: str, keys: str) -> None:
     argv = request_.encode().split()
     assert registry.keys_of(validate(argv), argv) == keys.encode().split()
 
@@ -402,9 +400,7 @@ def test_user_stored_by_version_0_6_keeps_the_same_permissions(
         ("-@all +get", ""),
     ],
 )
-def test_users_are_stored_with_an_explicit_delex_rule_if_version_0_6_needs_it(
-    rules: str, added: str
-) -> None:
+def test_saved_acl_rules_for_delex_stay_compatible_with_version_0_6(rules: str, added: str) -> None:
     ann = user(rules)
 
     assert ann.text == f"off resetchannels {rules}"
@@ -413,7 +409,7 @@ def test_users_are_stored_with_an_explicit_delex_rule_if_version_0_6_needs_it(
 
 
 @pytest.mark.parametrize("rules", ["~k +{}", "~other +get (~k +{})", "(~other +get) (%R~* +{})"])
-def test_user_counts_as_a_reader_of_a_key_only_if_allowed_to_read_its_value(rules: str) -> None:
+def test_user_sees_a_key_in_reports_only_if_allowed_to_read_its_value(rules: str) -> None:
     """TOP, MEMORY SCAN and CLUSTER GETKEYSINSLOT name only such keys."""
     users = {spec: user(rules.format(spec.name)) for spec in registry.TABLE}
     reading = {spec for spec, each in users.items() if each.can_read_key(b"k")}

@@ -87,7 +87,9 @@ def test_placeholder_in_the_post_backup_hook_is_replaced_with_the_backup_path(
     assert run.call_args[0][0] == shlex.split(expected.replace("PATH", str(tmp_path / NEW)))
 
 
-def test_post_backup_hook_does_not_run_again_after_a_restart(tmp_path: Path, run: Mock) -> None:
+def test_backup_hook_does_not_run_twice_for_the_same_backup_after_a_restart(
+    tmp_path: Path, run: Mock
+) -> None:
     for name in (OLD, NEW, "kv-20990101T000000Z-c.backup", "kv-20200103T000000Z-other.backup"):
         (tmp_path / name).touch()
 
@@ -120,7 +122,7 @@ def test_post_backup_hook_is_retried_after_a_failure(
     assert node.service.backup_state == (3600, "b", NEW_UNIX_S, False)
 
 
-def test_post_backup_hook_is_not_retried_once_another_node_makes_the_backups(
+def test_failed_backup_hook_is_not_retried_after_another_node_takes_over_backups(
     tmp_path: Path, run: Mock
 ) -> None:
     (tmp_path / OLD).touch()
@@ -180,7 +182,7 @@ def test_backup_counts_as_successful_if_no_post_backup_hook_is_configured(tmp_pa
     assert node.service.backup_state == (3600, "b", NEW_UNIX_S, False)
 
 
-def test_backup_command_given_as_a_toml_list_keeps_its_arguments_verbatim(tmp_path: Path) -> None:
+def test_arguments_of_the_backup_hook_are_read_verbatim_from_a_toml_list(tmp_path: Path) -> None:
     args = ["up", "a b", "it's", "c,d", "", "$HOME"]
     (tmp_path / "kv.toml").write_text(f'backup-every = "1h"\nbackup-command = {json.dumps(args)}')
     flag = f"--config={tmp_path}/kv.toml"
@@ -198,7 +200,7 @@ def test_backup_command_given_as_a_toml_list_keeps_its_arguments_verbatim(tmp_pa
         ("...", "the dots stand for a command"),
     ],
 )
-def test_invalid_backup_command_setting_gets_an_error_that_says_why(text: str, error: str) -> None:
+def test_configuration_error_explains_why_a_backup_hook_is_invalid(text: str, error: str) -> None:
     with pytest.raises(ConfigError, match=error):
         parse_settings([f"--backup-command={text}"], {})
 

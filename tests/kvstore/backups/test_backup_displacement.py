@@ -116,7 +116,7 @@ def test_oldest_backup_is_deleted_for_space_only_if_the_new_one_then_fits(node, 
     assert node.backups() == [*others, new]
 
 
-def test_node_deletes_as_many_old_backups_as_needed_to_fit_a_new_one(node, either_disk):
+def test_node_deletes_just_enough_old_backups_to_make_room_on_a_full_disk(node, either_disk):
     old = [node.back_up() for _ in range(5)]
     node.grow_data(3)
 
@@ -135,7 +135,7 @@ def test_node_refuses_a_new_backup_rather_than_delete_the_last_good_one(node, ei
     node.assert_refused(2.5, schedule)
 
 
-def test_node_deletes_several_backups_at_once_only_if_the_disk_stays_full(node, either_disk):
+def test_node_deletes_more_than_one_old_backup_only_if_the_disk_stays_full(node, either_disk):
     old = [node.back_up() for _ in range(4)]
     schedule = BackupSchedule(node.service)
     node.service.node.status().is_serving = False  # So no alarm has to be worded.
@@ -160,7 +160,7 @@ def test_last_good_backup_stays_even_if_a_damaged_one_is_newer(node):
     assert node.backups() == [good, new]
 
 
-def test_node_frees_no_more_space_until_a_new_backup_has_been_verified(node):
+def test_node_stops_deleting_old_backups_after_a_new_backup_fails(node):
     _, second, _ = (node.back_up() for _ in range(3))
     node.fails = True
     with pytest.raises(StateError, match="its check failed"):
@@ -174,7 +174,7 @@ def test_node_frees_no_more_space_until_a_new_backup_has_been_verified(node):
     assert not second.exists()
 
 
-def test_node_frees_more_space_after_a_failed_backup_if_the_data_has_grown(node):
+def test_node_resumes_deleting_old_backups_if_the_data_has_grown(node):
     old = [node.back_up() for _ in range(4)]
     node.fails = True
     with pytest.raises(StateError, match="its check failed"):
@@ -188,7 +188,7 @@ def test_node_frees_more_space_after_a_failed_backup_if_the_data_has_grown(node)
     assert node.backups() == [*old[2:], new]
 
 
-def test_marker_left_by_an_interrupted_cleanup_does_not_block_a_larger_backup(node, either_disk):
+def test_crash_while_deleting_old_backups_does_not_block_a_later_larger_backup(node, either_disk):
     """Version 0.12.0 leaves such a mark, and so does a crash during a displacement."""
     old = [node.back_up() for _ in range(4)]
     (node.folder / "kv-old.displaced").touch()

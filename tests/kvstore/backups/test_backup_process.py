@@ -43,7 +43,7 @@ def store(tmp_path: Path) -> KeyValueStore:
     return store
 
 
-def test_backup_verification_loads_one_slice_of_rows_at_a_time(
+def test_backup_verification_loads_only_a_few_keys_at_a_time(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts, load = [], KeyValueStore.load
@@ -88,7 +88,7 @@ def test_backup_verification_rejects_a_corrupt_row_as_a_restore_does(
 
 
 @pytest.mark.slow
-def test_backup_in_a_child_process_costs_the_node_no_work_per_key(
+def test_node_leaves_the_copying_of_keys_for_a_backup_to_a_child_process(
     tmp_path: Path,
 ) -> None:
     store, path, steps = KeyValueStore(), tmp_path / "backup", list[int]()
@@ -126,7 +126,7 @@ def test_backup_completes_even_if_the_state_file_changes_after_it_was_copied(
 
 
 @pytest.mark.slow
-def test_backup_process_reports_a_missing_folder_or_corrupt_row_to_the_node(
+def test_node_learns_why_a_backup_failed_in_the_child_process(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
     with open_db(tmp_path) as db:

@@ -167,7 +167,7 @@ def test_clusters_sharing_a_backup_folder_count_and_delete_only_their_own_backup
         assert {unknown, made, ours.make_backup()} == set(folder.iterdir())
 
 
-def test_earliest_restorable_time_is_reported_only_if_the_log_after_a_backup_is_complete(
+def test_point_in_time_restore_requires_an_archived_log_without_gaps(
     tmp_path: Path,
 ) -> None:
     """What a node lacks between two segments counts against the older backups."""
@@ -234,7 +234,7 @@ def test_backup_retention_counts_the_backups_of_all_nodes(own, others, expired) 
 
 
 @pytest.mark.parametrize(("every_s", "stays"), [(0, True), (3600, False)])
-def test_archived_log_is_deleted_only_if_backups_are_scheduled_without_log_archiving(
+def test_scheduled_backups_delete_the_archived_log_if_archiving_is_turned_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, every_s: int, stays: bool
 ) -> None:
     monkeypatch.setattr(BackupSchedule, "_run", lambda _: None)

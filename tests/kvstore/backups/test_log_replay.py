@@ -58,7 +58,7 @@ def loaded(backup: Path, tmp_path: Path) -> KeyValueStore:
     return store
 
 
-def test_applying_log_entries_advances_a_backup_to_the_last_entry(store, backup, tmp_path):
+def test_replaying_the_raft_log_brings_a_backup_up_to_date(store, backup, tmp_path):
     """As a node would have applied them, whatever they are and however they come."""
     new_membership = Entry(6, TERM + 1, EntryKind.MEMBERSHIP, MEMBERSHIP)
     batches = [
@@ -86,7 +86,9 @@ def test_replaying_an_empty_log_leaves_a_backup_unchanged(store, backup, tmp_pat
 @pytest.mark.parametrize(
     "second", [entry(6, "SET b 2"), entry(5, "SET b 2", TERM - 1), entry(4, "SET b 2")]
 )
-def test_applying_a_log_to_a_backup_fails_if_the_log_changes_midway(backup, tmp_path, second):
+def test_backup_stays_unchanged_if_the_raft_log_is_overwritten_during_replay(
+    backup, tmp_path, second
+):
     """A node that found a new primary may replace its entries between two chunks."""
     before = backup.read_bytes()
 

@@ -60,7 +60,7 @@ def test_archived_log_is_kept_back_to_the_oldest_backup_by_default(
     assert retaining.remove_old((3, 2), (5, 0)) == [3, 4, 5]
 
 
-def test_old_backup_of_a_dead_node_does_not_pin_the_archived_log(
+def test_dead_nodes_old_backup_does_not_prevent_log_cleanup(
     retaining: RetainingNode,
 ) -> None:
     retaining.service.settings.backup_keep = 2

@@ -195,7 +195,7 @@ def test_restore_from_a_minority_of_nodes_uses_only_committed_entries(
 
 
 @pytest.mark.parametrize("later", ["nothing", "a write", "a write of the same millisecond"])
-def test_refused_restore_suggests_a_time_that_includes_all_writes_known_to_be_committed(
+def test_refused_point_in_time_restore_suggests_a_time_that_works(
     tmp_path: Path, later: str
 ) -> None:
     log = entries(1, 25 if later == "nothing" else 26)

@@ -93,7 +93,7 @@ def test_node_waits_and_says_why_while_another_node_might_bootstrap(answers, exp
     assert isinstance(action, Wait) == bool(objection)
 
 
-def test_learner_creates_a_cluster_only_if_the_primary_flag_forces_it():
+def test_learner_creates_a_cluster_only_if_it_is_explicitly_started_as_primary():
     """Machines may share settings with ``bootstrap-expect`` or ``learner``, but --primary is explicit."""
     waits = decide(node("--learner --bootstrap-expect=1", [HERE]), {})
 
@@ -209,7 +209,7 @@ def test_node_that_is_restoring_a_backup_does_not_join_an_unrelated_cluster():
         ([THERE], False),
     ],
 )
-def test_node_waits_a_while_for_the_first_listed_peer_before_restoring_a_backup_alone(join, waits):
+def test_node_waits_a_while_for_a_missing_peer_before_restoring_a_backup(join, waits):
     """The other machines may be lost."""
     bootstrap, restore = node(ALONE, join, MONDAY), Restore("monday", (THERE,))
 
@@ -228,7 +228,7 @@ def test_backup_is_not_restored_while_a_known_peer_has_stopped_answering(first, 
     assert "may have created the cluster" in next_round(bootstrap, {THERE: silence}).reason
 
 
-def test_backup_is_not_restored_while_a_peer_hangs():
+def test_node_postpones_restoring_a_backup_while_a_peer_is_unresponsive():
     assert isinstance(next_round(node(ALONE, files=MONDAY), {THERE: Silence.HUNG}), Wait)
 
 
@@ -250,7 +250,7 @@ def test_restore_proceeds_if_the_nodes_disagree_on_the_backup_only_briefly():
     assert next_round(bootstrap, {THERE: RESTORER}) == Restore("monday")
 
 
-def test_node_without_the_backup_file_joins_only_after_seeing_a_peer_restore_it():
+def test_node_that_cannot_read_the_backup_joins_the_peer_that_restored_it():
     bootstrap = node(EXPECT, files=NO_FILE)
     assert "can't read b.kv" in decide(bootstrap, {THERE: RESTORED}).reason
     assert "waiting for node2 to create" in next_round(bootstrap, {THERE: RESTORER}, NO_FILE).reason
@@ -272,7 +272,7 @@ def test_node_with_a_backup_stops_its_peers_from_creating_an_empty_cluster():
     assert bootstrap.on_request("m2", THERE).heard == ()
 
 
-def test_node_with_leftover_data_lets_a_peer_restore_a_backup():
+def test_old_data_on_one_node_does_not_block_a_restore_on_another():
     bootstrap = node("", files=LocalFiles(unused_data_error="data/old"))
 
     assert isinstance(decide(bootstrap, {THERE: RESTORER}), Wait)

@@ -42,7 +42,7 @@ class Killed(BaseException):
 # ---- Who it is ---------------------------------------------------------------------------------
 
 
-def test_data_directory_rejects_a_different_node_id_by_default(
+def test_node_refuses_a_data_directory_that_belongs_to_another_node(
     tmp_path: Path,
 ) -> None:
     """Any other name is a mistake: the directory is another node's."""
@@ -94,7 +94,7 @@ def test_deeply_nested_json_reply_from_a_peer_is_ignored() -> None:
         thread.join()
 
 
-def test_error_suggests_the_access_optional_flag_when_an_old_node_refuses_a_join() -> None:
+def test_error_suggests_a_flag_when_an_older_node_cannot_authenticate_a_joining_node() -> None:
     """A refusal is not silence, after which this node might bootstrap a cluster."""
     here = "127.0.0.1", 0
     with socket.create_server(here) as clients, socket.create_server(here) as peers:
@@ -155,7 +155,7 @@ def test_node_without_tls_is_told_that_the_cluster_uses_tls(
     assert "10.0.0.2:6379 speaks TLS, and this node does not" in str(answer["message"])
 
 
-def test_join_probe_distinguishes_a_closed_port_from_a_hung_process(monkeypatch):
+def test_joining_node_can_tell_a_closed_port_from_a_hung_process(monkeypatch):
     monkeypatch.setattr(admin_client, "JOIN_TIMEOUT_S", 0.05)
     with socket.socket() as there:
         there.bind(("127.0.0.1", 0))
@@ -194,14 +194,14 @@ def restore(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("answer", [MEMBER, LOCKED], ids=["open", "with passwords"])
-def test_restore_is_refused_even_if_the_existing_cluster_cannot_be_authenticated(restore, answer):
+def test_restore_is_refused_if_another_cluster_is_running_on_the_same_machine(restore, answer):
     with pytest.raises(JoinError, match=r"6380 already belongs to one.*--join 127\.0\.0\.1:7000"):
         restore({6380: answer})
 
     assert isinstance(restore({6380: answer}, "--join=127.0.0.1:7000"), Restore)
 
 
-def test_restore_is_refused_if_the_cluster_file_lists_a_running_member(restore, tmp_path):
+def test_restore_is_refused_while_a_node_of_the_previous_cluster_is_running(restore, tmp_path):
     (tmp_path / "cluster.json").write_text('{"nodes": {"node1": {"port": 7500}, "node2": 5}}')
 
     with pytest.raises(JoinError, match="7500 already belongs to one"):

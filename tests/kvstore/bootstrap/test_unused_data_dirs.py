@@ -56,14 +56,14 @@ def refusal(node: Bootstrap, answers: dict[Address, UnjoinedNode]) -> str:
     return action.reason
 
 
-def test_node_whose_address_changed_refuses_to_start_and_suggests_its_old_node_id() -> None:
+def test_node_refuses_to_start_empty_after_its_address_changes() -> None:
     open_member("10.0.0.1-6379").close()
 
     with pytest.raises(JoinError, match=r"start it with --node-id 10\.0\.0\.1-6379\. "):
         check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
 
-def test_bootstrap_waits_for_a_stopped_peer_on_the_same_machine() -> None:
+def test_new_node_does_not_mistake_a_local_peers_data_for_its_own() -> None:
     open_member("127.0.0.1-2").close()
 
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
@@ -86,7 +86,7 @@ def test_manager_refuses_to_create_a_cluster_in_a_directory_with_other_nodes_dat
         ClusterManager(1, None, Path("data")).start(report=lambda _: None)
 
 
-def test_node_refuses_to_create_a_cluster_after_swapping_addresses_with_a_peer() -> None:
+def test_node_creates_no_empty_cluster_after_two_nodes_swap_addresses() -> None:
     open_member("127.0.0.1-2").close()
 
     assert "data/127.0.0.1-2" in refusal(node_with(*BY_ADDRESS), {OTHER: PEER})
@@ -100,7 +100,7 @@ def test_node_with_a_changed_id_refuses_to_bootstrap_and_points_to_its_old_data(
     assert "--node-id old --data-dir 'data/moved here'" in found
 
 
-def test_node_with_leftover_data_stops_its_peers_from_creating_a_cluster() -> None:
+def test_renamed_node_with_old_data_prevents_creating_an_empty_cluster() -> None:
     open_member("old").close()
     waits = node_with("--node-id=new", "--join=127.0.0.1:2,127.0.0.1:3")
 
@@ -109,7 +109,7 @@ def test_node_with_leftover_data_stops_its_peers_from_creating_a_cluster() -> No
     assert "data/old" in refusal(node_with("--node-id=new", f"--join={OTHER}"), {OTHER: PEER})
 
 
-def test_new_node_waits_to_join_a_stopped_cluster_on_the_same_machine() -> None:
+def test_new_node_waits_for_the_stopped_cluster_instead_of_creating_another() -> None:
     open_member("node1").close()
 
     assert decide(node_with("--node-id=node2"), {}).reason.startswith("waiting for a cluster")
@@ -134,7 +134,7 @@ def test_explicit_data_dir_allows_a_second_cluster_beside_existing_data() -> Non
         ("old", ("--data-dir=data",), "--node-id old --data-dir data/old", "--data-dir=other"),
     ],
 )
-def test_node_refuses_to_bootstrap_if_its_data_is_in_a_parent_or_child_directory(
+def test_node_refuses_a_data_path_one_level_above_or_below_its_data(
     directory: str, flags: tuple[str, ...], way_back: str, way_out: str
 ) -> None:
     open_member("old", directory=directory).close()
@@ -156,7 +156,7 @@ def test_error_about_a_renamed_data_directory_explains_how_to_rebuild_the_node()
     check_address_unchanged(parse_settings([*BY_ADDRESS, "--node-id=old"], {}))
 
 
-def test_warning_about_nearby_data_appears_only_for_a_directory_named_after_its_node() -> None:
+def test_node_warns_that_its_data_may_be_in_a_sibling_directory() -> None:
     open_member("a").close()
     named = parse_settings(["--node-id=b", "--data-dir=data/b"], {})
 
@@ -191,7 +191,7 @@ def processes() -> Iterator[list[Process]]:
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_cluster_whose_addresses_all_changed_recovers_with_the_suggested_flags(
+def test_startup_errors_explain_how_to_recover_after_all_addresses_change(
     tmp_path: Path, processes: list[Process]
 ) -> None:
     def start_all(ports: list[int], flags: list[list[str]]) -> list[Process]:

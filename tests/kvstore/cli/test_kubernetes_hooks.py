@@ -324,9 +324,7 @@ def test_prestop_hook_waits_out_a_dns_failure_if_the_node_is_serving(dns, serves
     assert wait_through(statuses, is_node_serving=lambda: serves)[0] == seconds
 
 
-def test_kubernetes_hook_retries_without_the_cluster_secret_if_no_node_answers(
-    monkeypatch, tmp_path
-):
+def test_kubernetes_hook_falls_back_to_connecting_without_the_cluster_secret(monkeypatch, tmp_path):
     (tmp_path / "secret").write_text("sixteen letters or more")
     asked_with_secret = []
 

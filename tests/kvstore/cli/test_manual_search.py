@@ -44,7 +44,7 @@ def show(tmp_path: Path, monkeypatch, capsys) -> Iterator[Callable[[str], str]]:
     manual.pages.cache_clear()
 
 
-def test_manual_subcommand_lists_all_pages_if_given_no_arguments(show) -> None:
+def test_documentation_viewer_lists_all_pages_if_given_no_arguments(show) -> None:
     listed = show("")
 
     assert "from_redis" in listed and "From Redis" in listed and "deploy/alerts.yml" in listed
@@ -64,7 +64,7 @@ def test_manual_subcommand_lists_all_pages_if_given_no_arguments(show) -> None:
         ("../deploy/alerts.yml", "deploy/alerts.yml"),
     ],
 )
-def test_manual_subcommand_prints_a_page_without_its_html_anchors(
+def test_documentation_viewer_prints_a_page_without_its_html_anchors(
     show, typed: str, page: str
 ) -> None:
     assert show(typed) == PAGES[page].replace('<a id="dont-lack-room"></a>\n\n', "")

@@ -63,7 +63,7 @@ def exit_of(line: str, capsys) -> tuple[object, str]:
         ("certs d --hosts a", "certs --to d --hosts a"),
     ],
 )
-def test_subcommand_parses_the_same_as_the_legacy_action_flag(new: str, old: str) -> None:
+def test_old_and_new_command_line_syntax_give_the_same_options(new: str, old: str) -> None:
     assert parsed(new) == parsed(f"--action {old}")
 
 
@@ -127,7 +127,7 @@ def test_usage_error_exits_with_2_and_shows_the_correct_usage(
     assert message in text
 
 
-def test_hints_use_the_same_command_line_style_as_the_user(capsys) -> None:
+def test_error_hint_uses_the_old_cli_syntax_only_if_the_user_did(capsys) -> None:
     port = str(find_free_ports(3)[0])
 
     assert main(["restart", "--base-port", port]) == 1
@@ -151,7 +151,7 @@ def test_hints_use_the_same_command_line_style_as_the_user(capsys) -> None:
         ("verify f", []),
     ],
 )
-def test_endpoints_variable_selects_the_cluster_unless_a_flag_overrides_it(
+def test_cli_reads_node_addresses_from_the_environment_unless_a_flag_overrides_them(
     line: str, hosts, monkeypatch
 ) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", "far:1")
@@ -189,7 +189,7 @@ def test_cli_refuses_to_manage_local_nodes_if_the_endpoints_variable_points_else
 
 
 @pytest.mark.parametrize(("endpoint", "status"), [("127.0.0.1:7001", 10), ("127.0.0.1:8001", 20)])
-def test_cli_uses_the_local_manager_if_the_endpoints_variable_points_to_local_nodes(
+def test_cli_manages_nodes_as_local_processes_if_their_addresses_are_local(
     endpoint: str, status: int, monkeypatch
 ) -> None:
     """Only that restarts nodes in monitor, and moves a removed node's data aside."""
@@ -211,7 +211,7 @@ def test_status_subcommand_reports_that_the_data_directory_has_no_cluster(capsys
     assert "there is no cluster in typo/" in capsys.readouterr().err
 
 
-def test_invalid_endpoints_variable_is_an_error_for_the_cli_but_not_for_the_server(
+def test_invalid_node_address_in_the_environment_fails_the_cli_but_not_the_server(
     monkeypatch, capsys
 ):
     monkeypatch.setenv("KV_ENDPOINTS", ":1")

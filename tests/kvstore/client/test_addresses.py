@@ -208,7 +208,7 @@ def test_clients_open_new_sessions_after_the_cluster_is_bootstrapped_again(
     assert not [reply for reply in replies if isinstance(reply, KVError)]
 
 
-def test_client_switches_to_a_new_cluster_only_after_most_of_its_nodes_have_moved_there(
+def test_client_accepts_a_new_cluster_id_only_once_most_known_nodes_report_it(
     cluster: FakeCluster, other: FakeCluster, pauses: Pauses
 ) -> None:
     """The nodes of a restored cluster start one after the other, and one old node still runs."""
@@ -259,13 +259,13 @@ def test_client_skips_a_node_that_has_joined_no_cluster(
     assert not other.received
 
 
-def test_client_suspects_a_plain_redis_if_the_server_rejects_the_cluster_command() -> None:
+def test_client_error_suggests_that_an_incompatible_server_may_be_plain_redis() -> None:
     """Its port is the default of both."""
     with pytest.raises(ConnectionError, match="no node of KV Store, maybe Redis"):
         ClusterView.parse(BadRequestError("wrong number of arguments for 'cluster' command"))
 
 
-def test_client_does_not_discover_permanent_learners_as_nodes_to_try() -> None:
+def test_client_leaves_permanent_learners_out_of_its_list_of_nodes() -> None:
     """Older nodes do not report which members are permanent learners."""
     members = [{"host": "10.0.0.1", "port": 6379, "voter": True}]
     members += [{"host": "10.0.0.2", "port": 6379, "voter": False}]

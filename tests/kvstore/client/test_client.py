@@ -136,7 +136,7 @@ def test_ttl_method_returns_infinity_for_a_key_that_never_expires(
 
 
 @pytest.mark.usefixtures("stopped_cluster_time")
-def test_overwriting_a_key_keeps_its_ttl_only_if_the_caller_asks(
+def test_overwriting_a_key_clears_its_ttl_unless_keep_ttl_is_passed(
     client: KVStoreClient,
 ) -> None:
     """A session whose expiry is lost would be valid for ever."""
@@ -387,7 +387,7 @@ def test_client_reports_the_last_error_it_received_when_its_retry_times_out(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("greeting", [b"", b"220 mail.example ESMTP\r\n"], ids=["hangs", "other"])
-def test_client_sends_no_write_to_a_hung_node_or_a_foreign_server(
+def test_client_skips_an_address_where_no_working_node_answers(
     cluster: FakeCluster, greeting: bytes
 ) -> None:
     """The kernel accepts connections for a hung process too, so the first request is CLUSTER."""
@@ -472,7 +472,7 @@ def test_resent_write_gets_the_reply_of_its_first_execution(
     assert client.ttl("with expiry") == 100
 
 
-def test_resent_incr_with_a_ttl_does_not_recreate_a_deleted_counter(
+def test_retried_increment_does_not_recreate_a_counter_that_was_deleted(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """Sent again, the part that gives it a time to live must not create it once more."""
@@ -572,7 +572,7 @@ def test_threads_that_share_a_client_lose_no_write(
     assert cluster.nodes[0].accepted <= 8
 
 
-def test_reads_in_a_batch_succeed_even_if_the_writes_cannot_be_started(
+def test_reads_in_a_pipeline_succeed_even_if_its_writes_are_refused(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writes are certainly not done."""
@@ -780,7 +780,7 @@ def test_each_request_of_a_batch_runs_once_despite_a_broken_connection(
     assert cluster.done == {"INCR": 2, "SET": 2}
 
 
-def test_batch_that_times_out_reports_how_many_requests_were_answered(
+def test_pipeline_that_times_out_reports_how_many_requests_were_answered(
     cluster: FakeCluster, pauses: Pauses, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The primary did answer, so it is not to blame. The requests are just too many."""
@@ -839,7 +839,7 @@ def test_client_returns_the_status_of_one_node_or_of_all(
         ("BACKUP", "^BACKUP is not supported by this client: .*cluster_manager.py backup"),
     ],
 )
-def test_client_refuses_commands_that_depend_on_a_single_connection(
+def test_pooled_client_refuses_commands_that_change_the_state_of_a_connection(
     client: KVStoreClient, name: str, why: str
 ) -> None:
     with pytest.raises(BadRequestError, match=why):

@@ -103,7 +103,7 @@ def test_kv_client_reads_the_last_argument_from_stdin_byte_for_byte(
     assert capsysbinary.readouterr().out == b"OK\n\n" + value + b"\n"
 
 
-def test_scan_flag_lists_the_keys_that_match_the_pattern(kv, capsys) -> None:
+def test_cli_can_list_all_keys_that_match_a_pattern(kv, capsys) -> None:
     keys = [f"user:{number}" for number in range(50)]
     kv.mset(dict.fromkeys([*keys, "a\n\x1b"], 1))
 
@@ -257,7 +257,7 @@ def test_exec_whose_reply_is_lost_is_not_repeated(kv, monkeypatch) -> None:
     assert kv.get("n") == 1
 
 
-def test_prompt_shows_subscribed_messages_until_ctrl_c(kv) -> None:
+def test_interactive_cli_prints_pubsub_messages_until_ctrl_c(kv) -> None:
     printed: list[str] = []
 
     def output(text: str) -> None:
@@ -273,7 +273,7 @@ def test_prompt_shows_subscribed_messages_until_ctrl_c(kv) -> None:
     assert printed[-1].startswith("PONG")
 
 
-def test_idle_subscription_sends_a_ping_and_hides_the_pong(kv, monkeypatch) -> None:
+def test_cli_hides_keepalive_replies_while_waiting_for_pubsub_messages(kv, monkeypatch) -> None:
     pushes = NodeConnection.pushes
     steps = iter(["confirm", "silence", "pong", "message"])
 

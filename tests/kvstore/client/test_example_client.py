@@ -154,7 +154,7 @@ def test_demo_program_suggests_a_ca_file_if_the_nodes_require_tls(
     assert "KV_PASSWORD" not in error
 
 
-def test_prompt_says_why_it_cannot_connect_to_any_node(
+def test_interactive_cli_says_why_it_cannot_connect(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
     """A cluster may well run, and have a certificate that this client does not trust."""
@@ -179,7 +179,7 @@ def test_kv_client_suggests_cacert_for_an_untrusted_certificate(
     assert capsys.readouterr().err.endswith("or --cacert names the CA certificate.\n")
 
 
-def test_client_kill_command_is_not_resent_after_a_lost_reply(cluster: FakeCluster) -> None:
+def test_request_to_kill_clients_is_not_resent_after_a_lost_reply(cluster: FakeCluster) -> None:
     """It would hit the clients that have just reconnected."""
     cluster.faults.append(Fault.DONE_AND_DROPPED)
 
@@ -230,7 +230,7 @@ def test_kv_client_says_how_to_start_a_cluster_if_none_runs(
         ("closed", "node", "variable", "default"),
     ],
 )
-def test_cli_uses_the_cluster_in_the_data_directory_only_as_a_fallback(
+def test_cli_finds_the_local_cluster_if_no_node_is_on_the_default_port(
     default: str, recorded: str, named_by: str, chosen: str, tmp_path: Path, monkeypatch
 ) -> None:
     addresses = {"default": DEFAULT_NODES[0], "recorded": "127.0.0.1:7379"}
@@ -342,7 +342,7 @@ def test_cli_handles_piped_input_that_is_not_valid_utf_8(
     assert shown in capsys.readouterr().out
 
 
-def test_prompt_continues_after_a_failed_request(interact) -> None:
+def test_interactive_cli_continues_after_a_failed_request(interact) -> None:
     """An error is a reply like any other, and ``quit`` ends the prompt."""
     bad = ["NOSUCH x", "SET k", "INCR", 'GET "x', "GET / HTTP/1.1", "*1", "READONLY", "SET k text"]
     out = interact(*bad, "INCR k", "GET k", "quit", "GET k")
@@ -455,7 +455,7 @@ def test_prompt_suggests_a_correction_for_a_mistyped_request(
 
 
 @pytest.mark.parametrize("line", ["JSON.GET k", "ft.search index word", "BF.ADD filter x"])
-def test_prompt_points_to_the_list_of_missing_features_for_a_module_command(
+def test_interactive_cli_explains_that_redis_module_commands_are_unsupported(
     interact, line: str
 ) -> None:
     output = interact(line)
@@ -481,7 +481,7 @@ CONTROLS_SHOWN = r"\u001b[2J\u0007\r\b\u007f\u009b\u202e\u2066"
         ("Grüße 👩\u200d💻", "Grüße 👩\u200d💻"),
     ],
 )
-def test_prompt_escapes_control_characters_in_replies(
+def test_interactive_cli_escapes_control_characters_in_replies(
     interact, monkeypatch, reply: object, shown: str
 ) -> None:
     def execute(*_: object) -> object:
@@ -582,7 +582,7 @@ def test_prompt_parses_lines_like_the_text_protocol(line: str, args: list[str]) 
     ],
 )
 @pytest.mark.parametrize("command", ["SET k", "set 'a key'", "SESSION DO 7 1 1 SET k"])
-def test_prompt_separates_the_value_of_a_set_command_from_its_options(
+def test_interactive_cli_can_tell_a_value_from_the_options_after_it(
     command: str, text: str, args: list[str]
 ) -> None:
     """Options may follow one word, one text in quotes, or one JSON value."""
@@ -605,9 +605,7 @@ def test_prompt_separates_the_value_of_a_set_command_from_its_options(
         ("'Ada's book' NX", "the quote is not closed"),
     ],
 )
-def test_prompt_suggests_quotes_if_the_value_of_a_set_command_is_ambiguous(
-    text: str, why: str
-) -> None:
+def test_interactive_cli_suggests_quoting_an_ambiguous_value(text: str, why: str) -> None:
     """A wrong guess would lose a lock, or cut a sentence short. The error ends with the text in quotes."""
     with pytest.raises(BadRequestError, match=re.escape(why)) as refused:
         parse_line(f"SET k {text}")
@@ -626,7 +624,7 @@ def test_cli_prints_a_map_reply_as_name_value_pairs() -> None:
     assert groups.splitlines()[-2:] == ['10) "name": "g"', '    "lag": 0']
 
 
-def test_prompt_formats_replies_so_that_their_types_can_be_told_apart() -> None:
+def test_interactive_cli_displays_strings_numbers_and_lists_differently() -> None:
     """Text has quotes, numbers have none, and items of a list have numbers."""
     assert format_reply(b"5") == "5"
     assert format_reply(b'"5"') == '"5"'
@@ -904,7 +902,7 @@ def test_importing_a_dump_warns_about_an_aof_in_the_same_directory(
     assert f"may lack writes that only the append-only file {log} has" in capsys.readouterr().out
 
 
-def test_importing_a_dump_keeps_the_keys_read_before_an_unknown_value_type(
+def test_rdb_import_keeps_earlier_keys_when_it_stops_at_an_unknown_type(
     cluster: FakeCluster, tmp_path: Path, capsys
 ) -> None:
     """How many came is said, and the same command goes on there: with a newer version, say."""
@@ -978,7 +976,7 @@ def test_file_import_reports_a_refused_line_and_stores_the_rest(cluster: FakeClu
 
 
 @pytest.mark.slow
-def test_interrupted_file_import_resumes_where_it_stopped(
+def test_interrupted_jsonl_import_resumes_after_the_last_stored_line(
     cluster: FakeCluster, tmp_path: Path, load
 ) -> None:
     """Stored lines are not sent again, but they count."""
@@ -1007,7 +1005,7 @@ def test_loader_stores_nothing_if_it_cannot_write_its_progress_file(
     assert len(cluster.store) == 0
 
 
-def test_resumed_import_still_skips_keys_with_an_invalid_database_number(
+def test_resumed_import_does_not_put_keys_into_the_wrong_database(
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
     """Its other keys must not get into database 0."""

@@ -33,7 +33,7 @@ def parsed(line: str):
         ("GET -h -p", "far:6379", False),
     ],
 )
-def test_kv_client_flags_select_the_nodes_to_connect_to(
+def test_cli_connects_to_the_nodes_given_on_the_command_line(
     line: str, nodes: str, names_one: bool, monkeypatch
 ) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", "far")

@@ -37,7 +37,7 @@ def parse(fields: str) -> ParsedLine:
         ('"ttl": 60, "db": 2', 0, None),  # these may be the user's own data
     ],
 )
-def test_jsonl_import_accepts_any_unambiguous_form_of_expiry_and_database(
+def test_jsonl_import_accepts_several_formats_for_expiry_and_database(
     content: str, fields: str, expires_ms: int, database: int | None
 ) -> None:
     entry = parse(f"{content}, {fields}")
@@ -178,7 +178,7 @@ def test_jsonl_import_creates_the_missing_consumer_of_a_pending_stream_entry() -
 @pytest.mark.parametrize(
     "filled", ['"hash": {"a": "1"}', '"text": "t"', '"text": "", "base64": "dA=="']
 )
-def test_jsonl_import_rejects_an_empty_value_field_next_to_a_filled_data_field(
+def test_jsonl_import_rejects_a_line_with_both_an_empty_and_a_real_value(
     blank: str, filled: str
 ) -> None:
     with pytest.raises(

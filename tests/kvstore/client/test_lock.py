@@ -87,7 +87,7 @@ def test_lock_gives_mutual_exclusion_to_threads_that_share_a_client(client: KVSt
     assert fences == sorted(set(fences))
 
 
-def test_exception_in_a_lock_block_propagates_after_the_lock_is_released(
+def test_lock_is_released_when_the_code_holding_it_raises_an_exception(
     client: KVStoreClient,
 ) -> None:
     with pytest.raises(ZeroDivisionError), client.lock("report"):

@@ -82,7 +82,7 @@ def test_endpoint_without_a_port_uses_the_default_port(text: str, addresses: str
         ("redis://ann:12,::1:6380,x@host", "a comma in a password as %2C"),
     ],
 )
-def test_ambiguous_endpoint_is_rejected(text: str, message: str) -> None:
+def test_malformed_list_of_node_addresses_is_rejected(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=re.escape(message)):
         parse_endpoints(text, Login())
 

@@ -233,7 +233,7 @@ def test_signal_handler_can_use_the_client_whose_call_it_interrupted(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
-def test_client_never_acknowledges_a_write_that_another_thread_still_has_in_flight() -> None:
+def test_client_never_marks_another_threads_pending_write_as_finished() -> None:
     """The cluster refuses a serial whose answer was reported as received."""
     session = SessionHandle(1)
     reported: list[int] = []

@@ -21,7 +21,7 @@ def client(node: PromptNode, server: TCPServer) -> Iterator[KVStoreClient]:
         yield connected
 
 
-def test_client_hash_wrapper_behaves_like_a_python_dict(client: KVStoreClient) -> None:
+def test_python_client_lets_a_hash_be_used_like_a_dict(client: KVStoreClient) -> None:
     fields, expected = client.hash_at("user"), dict[str, object]()
     for each in (fields, expected):
         each["name"] = "Ann"

@@ -110,7 +110,7 @@ def test_change_feed_resumes_at_a_node_that_still_has_the_missed_changes(
             kv.watch("f", since=1)
 
 
-def test_change_feed_started_from_zero_yields_existing_keys_and_then_every_change(
+def test_change_feed_can_list_existing_keys_and_then_every_change(
     trio: Cluster,
 ) -> None:
     """Each key comes as it was first, and from then on each change."""

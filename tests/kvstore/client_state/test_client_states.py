@@ -41,14 +41,14 @@ def test_only_a_blocked_client_can_be_unblocked(client):
     assert not client.is_blocked
 
 
-def test_waiting_on_a_barrier_returns_unless_the_barrier_fails(client):
+def test_waiting_for_a_node_to_catch_up_fails_if_there_is_no_leader(client):
     client.pass_barrier(Barrier(lambda on_passed: on_passed(None)))
     client.pass_barrier(Barrier(lambda _: None, timeout_s=0))
     with pytest.raises(NoLeaderError):
         client.pass_barrier(Barrier(lambda on_passed: on_passed(NoLeaderError())))
 
 
-def test_waiting_on_a_barrier_raises_an_error_instead_of_blocking_the_event_loop(client):
+def test_waiting_for_a_node_to_catch_up_never_blocks_the_event_loop(client):
     login, watch = Barrier(pytest.fail, 0.1), Barrier(pytest.fail)
     client.transition("run_on_loop")
     client.passed_barrier = login

@@ -11,7 +11,7 @@ from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
 ELEMENT_BYTES = 200_000
 
 
-def test_element_popped_by_an_ordinary_client_is_freed_from_memory(
+def test_element_delivered_by_blpop_is_freed_from_memory(
     clock: SteppedClock, node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -24,7 +24,7 @@ def test_element_popped_by_an_ordinary_client_is_freed_from_memory(
         assert server.service.memory.used_bytes < ELEMENT_BYTES
 
 
-def test_unacknowledged_pop_counts_as_used_memory_until_its_client_disconnects(
+def test_popped_element_kept_for_a_retry_counts_as_used_memory(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, PROGRAM.level)

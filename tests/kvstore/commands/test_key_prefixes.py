@@ -48,9 +48,7 @@ def counts(prefixes: UsageTable) -> dict[str, float]:
         (":" * 1000, ":" * PREFIX_CHARS_MAX),
     ],
 )
-def test_memory_report_cuts_a_key_prefix_before_the_first_part_that_looks_like_an_id(
-    name: str, prefix: str
-) -> None:
+def test_memory_report_ignores_ids_when_grouping_keys_by_prefix(name: str, prefix: str) -> None:
     assert prefix_of(name) == prefix
 
 
@@ -84,13 +82,13 @@ def test_memory_report_groups_keys_that_differ_only_by_id_into_one_row(
     assert counts(tally(names)) == {prefix: 2000}
 
 
-def test_memory_report_groups_a_few_keys_by_their_longest_common_prefix() -> None:
+def test_memory_report_groups_keys_by_their_longest_common_prefix() -> None:
     names = ["bull:mail:1", "bull:mail:2", "user:1:name", "user:2:name", "counter"]
 
     assert counts(tally(names)) == {"bull:mail:": 2, "user:": 2, "": 1}
 
 
-def test_memory_report_lists_a_large_prefix_separately_from_its_parent() -> None:
+def test_memory_report_gives_a_prefix_its_own_row_if_it_uses_much_memory() -> None:
     prefixes = tally([*(f"app:cache:{n}" for n in range(1000)), "app:a:1", "app:b:1", "app:c"])
     prefixes.add("app:queue:", Usage(1, 100_000))
 
@@ -110,7 +108,7 @@ def test_memory_report_merges_small_prefixes_into_their_parent_prefix() -> None:
     assert sum(found.values()) == sum(range(50, 50 + len(ascii_letters)))
 
 
-def test_merging_rare_prefixes_preserves_the_total_number_of_keys() -> None:
+def test_shortened_memory_report_still_counts_every_key() -> None:
     rare = (f"{a}:{b}:x" for a in ascii_letters for b in ascii_letters)
     prefixes = tally([*rare, *(f"job:{n}" for n in range(500))])
 

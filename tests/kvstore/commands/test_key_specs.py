@@ -137,7 +137,7 @@ def test_every_command_accesses_only_the_keys_in_its_key_spec(seed: int, count: 
 
 @pytest.mark.cluster
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
-def test_command_getkeys_matches_redis(
+def test_server_finds_the_same_keys_in_a_command_as_redis_does(
     tmp_path: Path,
 ) -> None:
     requests = [

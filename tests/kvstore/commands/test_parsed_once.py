@@ -96,7 +96,7 @@ def test_secondary_applies_its_forwarded_write_without_parsing_it_again(parses: 
 
 @pytest.mark.parametrize("line", ["INCR n", "IN 2 INCR n", "session do 7 1 1 INCR n"])
 @pytest.mark.parametrize("envelope", [NO_ENVELOPE, Envelope(3), Envelope(0, (5, 1, 1))])
-def test_transaction_decodes_the_same_at_the_proposer_and_at_other_nodes(
+def test_leader_and_followers_decode_a_transaction_identically(
     envelope: Envelope, line: str
 ) -> None:
     argv = encode_exec([(envelope, line.encode().split())], {(0, b"k"): 4})
@@ -140,7 +140,7 @@ def test_pipelined_command_is_refused_if_older_members_do_not_know_its_option(
 
 
 @pytest.mark.parametrize("line", [b'INCR "n', b"INCRBY n x", b"INCR", b"NOSUCH n"])
-def test_invalid_request_in_a_pipeline_gets_its_error_in_order(
+def test_replies_stay_in_order_when_a_pipeline_contains_an_invalid_request(
     server: TCPServer, node: PromptNode, line: bytes
 ) -> None:
     agree_on(node.store, PROGRAM.level)

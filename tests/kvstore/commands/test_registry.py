@@ -74,7 +74,7 @@ def test_every_keyspace_command_is_flagged_either_read_or_write() -> None:
             assert command.name in COMMAND_FUNCTIONS, command.name
 
 
-def test_no_command_requires_a_feature_level_newer_than_this_version() -> None:
+def test_every_command_is_available_once_all_members_run_the_current_version() -> None:
     """Such a command would be proposed before all members know it."""
     for command in COMMANDS.values():
         assert command.level <= PROGRAM.level, command.name
@@ -151,9 +151,7 @@ def test_internal_purge_command_is_unknown_to_clients() -> None:
         ("GET k", False),
     ],
 )
-def test_write_can_be_acknowledged_before_it_is_applied_only_if_its_reply_is_always_ok(
-    line: str, acks: bool
-) -> None:
+def test_only_writes_that_always_reply_ok_may_be_acknowledged_early(line: str, acks: bool) -> None:
     """Only a write that answers OK whatever there is may be answered before it is applied."""
     assert can_ack_before_apply(to_argv(line)) is acks
 
@@ -239,14 +237,14 @@ NOT_IN_ORDER = "serials begin with 1, and the first unanswered is not after its 
         ("session do 0 9223372036854775807 1 set k v nx", ""),
     ],
 )
-def test_invalid_arguments_to_the_session_command_never_reach_the_raft_log(
+def test_malformed_request_in_a_client_session_is_rejected_before_replication(
     line: str, text: str
 ) -> None:
     """Neither its own faults nor those of the command in it become an entry."""
     assert refusal(line) == text
 
 
-def test_command_wrapped_in_a_session_request_can_be_extracted() -> None:
+def test_parser_extracts_the_actual_command_from_a_request_with_a_session_id() -> None:
     """This is the command that decides what a request does to the data."""
     assert unwrap_session(to_argv("session do 1 2 1 set k v")) == to_argv("set k v")
     for line in ("set k v", "session open", "mset a 1 b 2 c 3"):
@@ -306,7 +304,7 @@ def test_hash_slot_uses_the_whole_key_if_the_hash_tag_is_empty_or_unclosed() -> 
     assert crc16_slot(b"x{{foo}}") == crc16_slot(b"{foo")
 
 
-def test_restore_command_accepts_a_string_during_a_rolling_upgrade() -> None:
+def test_dumped_string_can_be_restored_during_a_rolling_upgrade() -> None:
     """It works during an upgrade, as it did before there were collections."""
     string, members = encode_dump(b"x"), b"\x02\x01\x01a" + bytes(10)
 
@@ -315,6 +313,6 @@ def test_restore_command_accepts_a_string_during_a_rolling_upgrade() -> None:
     assert levels == [USERS_LEVEL, BLOCKS_LEVEL]
 
 
-def test_restore_command_accepts_a_newer_dump_format_only_after_all_members_upgrade() -> None:
+def test_key_in_a_newer_dump_format_cannot_be_restored_until_all_members_upgrade() -> None:
     for command in (b"RESTORE", b"restore-asking"):
         assert required_cluster_level([command, b"k", b"0", b"\x1a" + bytes(10)]) == NEW_DUMPS_LEVEL

@@ -387,7 +387,7 @@ def test_request_round_trips_through_the_resp_encoder_and_parser(
     ],
 )
 @pytest.mark.parametrize("ending", [b"\n", b"\r\n"])
-def test_plain_text_parser_splits_arguments_but_keeps_values_verbatim(
+def test_plain_text_protocol_takes_the_rest_of_the_line_as_the_value(
     line: bytes, argv: list[bytes], ending: bytes
 ) -> None:
     """SET and CAS take the rest of the line; a key in double quotes may hold blanks."""
@@ -449,7 +449,7 @@ def test_connection_that_begins_in_plain_text_never_switches_to_resp() -> None:
         (b"AUTH secret\r", None),
     ],
 )
-def test_inline_health_check_with_crlf_is_detected_as_resp(
+def test_inline_ping_ending_in_crlf_is_treated_as_redis_protocol(
     begin: bytes, wire_protocol: str | None
 ) -> None:
     """HAProxy and redis-benchmark send inline requests, and expect ``+OK`` and ``+PONG``."""

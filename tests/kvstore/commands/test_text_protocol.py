@@ -86,7 +86,7 @@ def test_plain_text_reply_shows_very_large_json_as_a_string() -> None:
     ]
 
 
-def test_plain_text_reply_never_interprets_a_key_as_json() -> None:
+def test_numeric_key_stays_a_string_in_a_json_reply() -> None:
     """Keys are names: the key ``1`` is not a number."""
     assert [key_to_json(key) for key in (b"1", b"a b", b"\xff")] == ["1", "a b", {"base64": "/w=="}]
 
@@ -110,7 +110,7 @@ def test_plain_text_reply_is_always_one_line_of_valid_json(values: dict[str, byt
     }
 
 
-def test_plain_text_reply_writes_non_ascii_text_as_utf8() -> None:
+def test_json_reply_does_not_escape_non_ascii_text() -> None:
     """Text is written as UTF-8. Only a lone surrogate is escaped."""
     assert (
         encode_line({"status": "OK", "value": "\u00e9"})

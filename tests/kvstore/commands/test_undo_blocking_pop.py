@@ -51,7 +51,7 @@ def new_store_like() -> KeyValueStore:
     return store
 
 
-def test_acknowledged_pop_cannot_be_requeued() -> None:
+def test_popped_element_cannot_be_requeued_after_the_client_has_received_it() -> None:
     store = new_store_like()
     deliver(store, "BLPOP l 0")
 

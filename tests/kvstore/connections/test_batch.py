@@ -295,7 +295,7 @@ def test_set_command_waits_until_its_whole_value_has_arrived(
     assert read_one(node.store, [b"GET", b"a"], 0) == value
 
 
-def test_replies_keep_their_order_when_requests_arrive_behind_a_batched_write(
+def test_replies_stay_in_order_when_requests_arrive_during_an_uncommitted_write(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """The connection's own thread answers what comes later."""
@@ -370,7 +370,7 @@ def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_in_a_batch(
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
-def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_for_a_script(
+def test_queued_plain_text_write_is_refused_if_the_primary_steps_down(
     server: TCPServer, node: HoldingNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -385,7 +385,7 @@ def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_for_a_scrip
         assert b'"NOT_PRIMARY"' in sock.recv(1000)
 
 
-def test_plain_text_write_is_bound_to_the_current_term_but_a_resp_write_is_not(
+def test_only_resp_writes_may_be_carried_over_to_a_new_leader(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leadership may end between that thread's check and its proposal."""

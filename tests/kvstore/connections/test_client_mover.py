@@ -80,7 +80,7 @@ def test_stopping_node_tells_a_new_subscriber_to_continue_at_another_node(server
     assert not connection.client.is_subscribed
 
 
-def test_stopping_node_keeps_a_connection_open_while_its_subscription_is_in_progress(server, dial):
+def test_shutdown_does_not_disconnect_a_client_that_is_just_subscribing(server, dial):
     dial()
     (connection,) = server._list_connections()
     connection.client.open_output_buffer()
@@ -93,7 +93,7 @@ def test_stopping_node_keeps_a_connection_open_while_its_subscription_is_in_prog
     assert staying_count(server) == 0
 
 
-def test_stopping_node_disconnects_only_busy_clients_that_can_resume_elsewhere(server, dial, clock):
+def test_shutdown_first_disconnects_active_clients_that_can_fail_over(server, dial, clock):
     idle, waiting = dial(), dial()
     Batch(waiting, "BLPOP q 0").send(waiting)
     eventually(lambda: blocked(server) or None, "the pop to block")
@@ -112,7 +112,7 @@ def test_stopping_node_disconnects_only_busy_clients_that_can_resume_elsewhere(s
         assert plain.recv(100) == b"+PONG\r\n"
 
 
-def test_stopping_node_drains_connections_gradually_and_newest_first(server, dial, clock):
+def test_shutdown_closes_connections_gradually_starting_with_the_newest(server, dial, clock):
     wires = []
     for _ in range(3):
         clock.skip(0.01)
@@ -128,7 +128,7 @@ def test_stopping_node_drains_connections_gradually_and_newest_first(server, dia
     assert staying_count(server) == 0
 
 
-def test_stopping_node_waits_for_the_last_reply_of_a_draining_connection(server, dial, node):
+def test_shutdown_waits_for_the_reply_to_a_pending_write(server, dial, node):
     wire, mover = dial(), mover_of(server)
     node.disk_hangs = True
     Batch(wire, "SET k v").send(wire)
@@ -153,7 +153,7 @@ def test_stopping_node_drains_connections_faster_to_meet_its_deadline(server, di
     assert not mover.step()
 
 
-def test_proxy_is_not_told_that_a_client_was_killed_when_the_node_merely_stops(server, dial):
+def test_proxy_does_not_mistake_a_node_shutdown_for_a_client_kill_command(server, dial):
     wire, prober = dial("ONCE PROXY"), dial("ONCE PROBE STATE")
     (token,) = wire.ask("ONCE ID")
 
@@ -165,7 +165,7 @@ def test_proxy_is_not_told_that_a_client_was_killed_when_the_node_merely_stops(s
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
-def test_stopping_node_skips_draining_if_isolated_or_needed_for_the_majority(
+def test_shutdown_does_not_redirect_clients_if_no_other_node_can_serve_them(
     server, dial, is_cut_off, monkeypatch
 ):
     wire = dial()

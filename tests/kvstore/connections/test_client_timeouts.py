@@ -129,7 +129,7 @@ def test_timeout_check_does_no_work_for_subscribers_or_blocked_clients(
     assert len(server.service.clients) == 2
 
 
-def test_timeout_check_skips_a_client_that_is_no_longer_blocked(
+def test_periodic_check_of_blocked_clients_skips_a_client_already_served(
     server: TCPServer, clock: SteppedClock, crowd: Crowd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crowd.connect("RPUSH jobs job", "BLPOP jobs 0")
@@ -215,7 +215,7 @@ def test_idle_timeout_applies_again_after_a_blocking_pop(
     assert client.socket.is_closed_on_purpose
 
 
-def test_previously_idle_client_that_stalls_mid_request_is_disconnected(
+def test_client_that_stalls_in_the_middle_of_a_request_is_disconnected(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
     sock = crowd.connect()
@@ -257,7 +257,7 @@ def test_idle_subscriber_over_its_soft_output_buffer_limit_is_disconnected(
     eventually(lambda: not server.service.replies.backlogged, "its buffer is forgotten")
 
 
-def test_top_command_shows_the_new_name_after_an_idle_client_renames_itself(
+def test_activity_report_shows_the_new_name_of_a_renamed_client(
     server: TCPServer, crowd: Crowd
 ) -> None:
     renamed, _ = crowd.connect("CLIENT SETNAME old"), crowd.connect("CLIENT SETNAME old")
@@ -286,7 +286,7 @@ def test_node_keeps_no_record_of_a_disconnected_idle_client(
     assert not server.cron._timeouts._idle.take_older_than(float("inf"))
 
 
-def test_queue_of_idle_clients_yields_only_those_idle_since_before_a_given_time() -> None:
+def test_idle_timeout_selects_only_clients_that_have_been_idle_long_enough() -> None:
     queue = IdleQueue()
     for client_id, at_s in (1, 30.0), (2, 10.0), (3, 10.0), (4, 20.0), (2, 40.0):
         queue.add(client_id, at_s)

@@ -108,7 +108,7 @@ def test_read_is_answered_while_a_write_waits_for_the_disk(
         assert b"NOT_FOUND" in writer.recv(1000)
 
 
-def test_new_secondary_retries_a_read_once_it_learns_that_the_cluster_supports_forwarding(
+def test_read_succeeds_on_a_secondary_that_has_only_just_started(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has just started, and does not know yet on which level the members have agreed."""
@@ -130,7 +130,7 @@ def test_new_secondary_retries_a_read_once_it_learns_that_the_cluster_supports_f
     assert asked == [False, True]
 
 
-def test_standalone_client_gets_a_loading_error_from_a_node_that_has_not_caught_up(
+def test_redis_client_gets_a_loading_error_while_the_node_is_catching_up(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client could not handle MOVED. The reply in the plain-text protocol is unchanged."""
@@ -286,7 +286,7 @@ def test_large_plain_text_reply_is_encoded_outside_the_event_loop(
     assert threads == {10: "raft-loop", 1_000_000: "client-1"}
 
 
-def test_huge_replies_to_a_short_write_pipeline_are_built_in_chunks(
+def test_huge_replies_to_a_pipeline_are_not_all_held_in_memory_at_once(
     server: TCPServer, node: PromptNode
 ) -> None:
     """A few KiB can ask for gigabytes, which must not be in memory at once."""

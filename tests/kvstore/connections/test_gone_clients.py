@@ -50,7 +50,7 @@ def accepted_count(client: Connection) -> int:
 @EITHER_WAY
 @pytest.mark.parametrize("pause_s", [70, pytest.param(KEEPALIVE_S, marks=pytest.mark.exhaustive)])
 @simulated
-def test_blocked_client_on_a_paused_host_pops_nothing_until_the_host_resumes(way, pause_s) -> None:
+def test_blocked_client_pops_nothing_while_its_machine_is_unreachable(way, pause_s) -> None:
     """In the longer pause, Linux' count of probes wraps around."""
     node, address, _ = serve(way)
     machine, jobs = add_machine("paused"), []
@@ -143,7 +143,7 @@ def test_listen_backlog_shrinks_temporarily_during_a_storm_of_client_timeouts() 
 
 @pytest.mark.parametrize("command", ["HGETALL", "SORT"])  # on the event loop, and on a thread
 @simulated
-def test_queued_read_is_refused_with_a_busy_error_if_its_client_has_given_up(command) -> None:
+def test_overloaded_node_skips_a_queued_read_if_the_client_has_hung_up(command) -> None:
     _, address, _ = serve("node")
     clients = timed_out, patient = Connection(address), Connection(address)
     fits = FairQueue._fits_locked
@@ -161,7 +161,7 @@ def test_queued_read_is_refused_with_a_busy_error_if_its_client_has_given_up(com
 
 
 @simulated
-def test_node_drops_abandoned_connections_that_sent_only_a_handshake() -> None:
+def test_node_skips_waiting_connections_that_only_logged_in_and_closed() -> None:
     node, address, _ = serve("node")
     observer = node.connect()
     count = accepted_count(observer)
@@ -188,7 +188,7 @@ def test_node_drops_abandoned_connections_that_sent_only_a_handshake() -> None:
 
 
 @simulated
-def test_stalled_proxy_drops_a_write_only_if_the_client_gave_up_waiting_for_the_reply() -> None:
+def test_stalled_proxy_drops_a_write_whose_client_has_timed_out() -> None:
     node, address, proxy = serve("proxy")
 
     proxy.freeze()
@@ -224,7 +224,7 @@ def test_log_lines_about_closed_clients_are_rate_limited(way) -> None:
 
 
 @simulated
-def test_revoked_password_stops_working_immediately_at_every_node() -> None:
+def test_no_node_accepts_a_password_right_after_it_is_revoked() -> None:
     """The primary shares one read barrier among the logins of a tenth of a second."""
     cluster = Cluster.found()
 

@@ -97,7 +97,7 @@ def test_large_request_without_a_successful_login_is_refused(
     assert others == [TOO_LARGE]
 
 
-def test_reset_command_restores_the_size_limit_for_unauthenticated_requests(
+def test_large_requests_are_refused_again_after_a_client_logs_out(
     guarded: TCPServer,
 ) -> None:
     with socket.create_connection(guarded.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:

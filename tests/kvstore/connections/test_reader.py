@@ -118,7 +118,7 @@ CONVERSATIONS = {
 @pytest.mark.parametrize("name", CONVERSATIONS)
 @pytest.mark.parametrize("is_pipelined", [False, True])
 @pytest.mark.slow
-def test_non_blocking_commands_do_not_wake_the_client_thread(
+def test_non_blocking_commands_run_entirely_on_the_event_loop(
     server: TCPServer, wakeups: list[str], name: str, is_pipelined: bool
 ) -> None:
     expected = CONVERSATIONS[name]
@@ -218,7 +218,7 @@ def test_read_moves_off_the_event_loop_if_the_store_stays_locked(
     assert len(wakeups) == 1
 
 
-def test_login_succeeds_after_a_delay_if_the_primary_does_not_answer(
+def test_client_can_still_log_in_when_the_primary_is_unresponsive(
     clock: SteppedClock,
     sock: socket.socket,
     node: PromptNode,
@@ -240,7 +240,7 @@ def test_login_succeeds_after_a_delay_if_the_primary_does_not_answer(
     assert not wakeups
 
 
-def test_throttled_auth_waits_on_the_client_thread_not_on_the_event_loop(
+def test_rate_limited_login_does_not_block_the_event_loop(
     sock: socket.socket, wakeups: list[str]
 ) -> None:
     ask(sock, "ACL SETUSER ann on >secret +@all")
@@ -330,7 +330,7 @@ def test_exec_aborts_if_a_watched_key_changes_while_the_node_catches_up(
     assert ask(sock, "EXISTS other") == [0]
 
 
-def test_exec_runs_exactly_once_after_its_first_proposal_is_refused(
+def test_transaction_runs_exactly_once_when_the_node_retries_it(
     sock: socket.socket, node: PromptNode, wakeups: list[str]
 ) -> None:
     ask(sock, "MULTI", "INCR n")
@@ -393,7 +393,7 @@ def test_messages_published_in_one_pipeline_are_sent_to_a_subscriber_together(
     subscriber.expect("*3 $7 message $1 a $1 1 *3 $7 message $1 b $1 2 *3 $7 message $1 a $1 3")
 
 
-def test_pubsub_delays_the_next_batch_of_messages_if_the_last_batch_was_slow_to_send(
+def test_pubsub_messages_are_buffered_briefly_when_sending_is_slow(
     server: TCPServer,
 ) -> None:
     """A lone publisher waits for each reply, so no second message would join its next one."""
@@ -413,7 +413,7 @@ def test_pubsub_delays_the_next_batch_of_messages_if_the_last_batch_was_slow_to_
     feeds.step.timer.reschedule.assert_called_once_with(pytest.approx(now_s[0] + 0.002))
 
 
-def test_event_loop_accepts_connections_while_a_client_thread_is_idle(
+def test_event_loop_accepts_new_connections_if_a_spare_thread_is_available(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     accepted: list[tuple[str, bool]] = []
@@ -465,7 +465,7 @@ def test_thread_in_the_pool_exits_after_being_idle_for_a_long_time() -> None:
         assert not each.thread.is_alive()
 
 
-def test_client_thread_keeps_running_after_a_task_raises_an_exception() -> None:
+def test_worker_thread_keeps_running_after_an_exception() -> None:
     """A task that closes a connection has put the thread back into the pool by then."""
     thread, has_run = ClientThread("client-1", ThreadStarter()), threading.Event()
 
@@ -518,7 +518,7 @@ def test_idle_timeout_does_not_close_a_client_in_the_middle_of_a_request(
     assert sock.recv(100) == b"+OK\r\n"
 
 
-def test_refusal_in_one_pipeline_does_not_affect_a_transaction_executed_in_the_next(
+def test_earlier_refused_write_does_not_abort_a_later_transaction(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A refusal ends with its pipeline. Otherwise only half of the transaction would run."""

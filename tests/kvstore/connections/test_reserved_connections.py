@@ -113,7 +113,7 @@ def test_node_at_maxclients_serves_admin_commands_but_refuses_data_commands(
         assert client.get("k") is None
 
 
-def test_reserved_connection_becomes_a_regular_one_after_raising_maxclients(full: FullNode) -> None:
+def test_admin_on_a_full_node_can_run_any_command_after_raising_maxclients(full: FullNode) -> None:
     operator = full.connect()
 
     operator.send("AUTH pw", f"CONFIG SET maxclients {LIMIT + 1}", "SET k v")
@@ -143,7 +143,9 @@ def test_admin_commands_work_over_the_text_protocol_when_maxclients_is_reached(
     ],
 )
 @pytest.mark.slow
-def test_non_admin_command_closes_a_connection_beyond_maxclients(full: FullNode, line: str) -> None:
+def test_client_over_the_connection_limit_may_run_only_admin_commands(
+    full: FullNode, line: str
+) -> None:
     wire = full.log_in()
 
     wire.send(line, "CONFIG SET maxclients 99")
@@ -154,7 +156,7 @@ def test_non_admin_command_closes_a_connection_beyond_maxclients(full: FullNode,
     assert full.server.service.statistics.refusals_count == 1
 
 
-def test_admin_command_beyond_maxclients_requires_login_and_permission(full: FullNode) -> None:
+def test_only_a_logged_in_admin_may_exceed_maxclients(full: FullNode) -> None:
     assert full.application[0].ask("ACL SETUSER app on >x ~* +@all -@admin") == b"+OK\r\n"
     guesser = full.connect()
 
@@ -163,7 +165,7 @@ def test_admin_command_beyond_maxclients_requires_login_and_permission(full: Ful
     assert full.log_in("app x").ask("CLIENT UNPAUSE") == REFUSAL
 
 
-def test_connection_over_the_client_limit_is_refused_a_command_that_a_pause_would_block(
+def test_client_over_the_connection_limit_is_refused_rather_than_paused(
     full: FullNode,
 ) -> None:
     assert full.application[0].ask("CLIENT PAUSE 100000 ALL") == b"+OK\r\n"
@@ -211,7 +213,7 @@ def test_new_connection_evicts_an_idle_connection_from_the_slots_reserved_for_ad
     assert all(each.ask("PING") == b"+PONG\r\n" for each in full.application)
 
 
-def test_active_admin_is_not_evicted_by_new_connections_that_only_log_in(full: FullNode) -> None:
+def test_admin_stays_connected_while_new_clients_flood_a_full_node(full: FullNode) -> None:
     operator = full.log_in()
     operator.ask("STATUS")
 
@@ -231,7 +233,7 @@ def test_admin_can_connect_after_maxclients_is_lowered_below_the_client_count(
 
 
 @pytest.mark.cluster
-def test_redis_cli_can_unpause_a_node_while_a_pool_exhausts_maxclients() -> None:
+def test_redis_cli_can_end_a_client_pause_even_when_maxclients_is_reached() -> None:
     """Each held request makes the pool open another one."""
     if shutil.which("redis-cli") is None:
         pytest.skip("redis-cli is not installed")

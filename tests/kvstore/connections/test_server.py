@@ -130,7 +130,7 @@ AS_THINGS_ARE: Final = re.compile(
 )
 
 
-def test_every_syntax_in_the_help_output_is_accepted_over_resp_and_plain_text(
+def test_every_command_listed_in_the_help_text_is_accepted(
     single: Cluster,
 ) -> None:
     """Each command and each option that HELP teaches on a connection works on that connection."""
@@ -266,7 +266,7 @@ def test_node_reports_its_advertised_ports_instead_of_the_bound_ones(start: Star
     assert ask(node.address, "STATUS")["port"] == port
 
 
-def test_cluster_reforms_through_join_addresses_after_all_ports_change(start: Start) -> None:
+def test_nodes_find_each_other_again_after_all_their_ports_change(start: Start) -> None:
     """No address in their logs is right any more, but --join has the new ones."""
     ports = find_free_ports(6)
     for after in (ports[:3], ports[3:]):
@@ -553,7 +553,7 @@ def test_short_lived_connections_leak_no_threads_or_file_descriptors(single: Clu
         eventually(lambda: len(client.client_list()) == 1, "only the client that asks is listed")
 
 
-def test_removed_node_learns_of_its_removal_from_a_primary_that_joined_later() -> None:
+def test_removed_node_learns_of_its_removal_even_from_an_unknown_primary() -> None:
     """Only a primary's answer counts, and it may have joined after this node's last membership."""
     members = [{"member_id": "00000000000000bb"}, {"member_id": "00000000000000cc"}]
     primary = {"node_id": "c", "host": "127.0.0.1", "port": 3}

@@ -98,7 +98,7 @@ def test_handshake_and_login_do_no_blocking_work(server, files, speaks_tls, monk
     assert not slow
 
 
-def test_request_arriving_with_the_end_of_the_tls_handshake_wakes_no_thread(
+def test_first_request_after_a_tls_handshake_is_answered_on_the_event_loop(
     server, files, monkeypatch
 ):
     with monkeypatch.context() as patch:

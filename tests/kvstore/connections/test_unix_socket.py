@@ -230,7 +230,7 @@ def test_popped_element_is_put_back_if_a_unix_socket_client_closes_without_readi
     assert client_of(server).lrange("q", 0, -1) == ([] if reads else ["element"])
 
 
-def test_local_socket_shutdown_is_not_mistaken_for_a_close_by_the_peer() -> None:
+def test_closing_our_own_socket_is_not_mistaken_for_a_client_disconnect() -> None:
     here, there = socket.socketpair()
     with here:
         with there:
@@ -252,7 +252,7 @@ def test_local_socket_shutdown_is_not_mistaken_for_a_close_by_the_peer() -> None
     ],
     ids=["unread", "read", "a later reply is unread", "it may still read"],
 )
-def test_unix_socket_reply_is_lost_only_if_the_client_closes_without_reading(
+def test_node_detects_when_a_client_closes_a_unix_socket_without_reading_the_reply(
     read_bytes: int, later: bytes, *, ends: bool, is_lost: bool
 ) -> None:
     here, there = socket.socketpair()

@@ -51,7 +51,7 @@ def large() -> KeyValueStore:
         ("LPOS l 4995 RANK -1 MAXLEN 5", 4995),
     ],
 )
-def test_intercard_and_lpos_stop_reading_at_their_limit(
+def test_sintercard_zintercard_and_lpos_stop_early_when_given_a_limit(
     large: KeyValueStore, line: str, reply: object
 ) -> None:
     with patch.object(Blocks, "read", autospec=True, side_effect=Blocks.read) as read:
@@ -105,7 +105,7 @@ def test_long_read_does_not_see_writes_made_after_it_started(
 
 
 @pytest.mark.parametrize("line", ["KEYS w*", "SCAN 0 COUNT 9000", "SORT_RO l BY w*"])
-def test_long_read_does_not_treat_a_key_as_expired_by_the_local_clock_alone(
+def test_large_read_does_not_trust_the_local_clock_to_expire_a_key(
     store: KeyValueStore, line: str
 ) -> None:
     with pytest.raises(ExpiredKeysError):
@@ -137,9 +137,7 @@ _OF_SMALL_VALUES = {
 
 
 @pytest.mark.parametrize("name", _OF_SMALL_VALUES)
-def test_read_of_many_small_values_builds_its_reply_outside_the_store_lock(
-    store: KeyValueStore, name: str
-) -> None:
+def test_reading_many_small_values_does_not_block_writes(store: KeyValueStore, name: str) -> None:
     for n in (1, 2, 3):
         write_lines(store, f"PFADD p{n} {n}", f"SADD s{n} a b c d e f g {n}", f"SET t{n} {n:020}")
         write_lines(store, f"ZUNIONSTORE z{n} 1 s{n}", f"XADD x{n} 1 f v", f"XADD x{n} 2 f v")
@@ -147,7 +145,7 @@ def test_read_of_many_small_values_builds_its_reply_outside_the_store_lock(
     _assert_made_later(store, _to_argv(f"{name} {_OF_SMALL_VALUES[name]}"))
 
 
-def test_every_command_that_reads_many_values_is_tested_for_releasing_the_lock() -> None:
+def test_every_multi_key_read_is_tested_for_not_blocking_writes() -> None:
     reads = (spec for spec in registry.TABLE if "read" in spec.flags)
     names = {s.name for s in reads if s.more_keys or s.first_key != s.last_key}
 
@@ -168,7 +166,7 @@ def test_every_command_that_reads_many_values_is_tested_for_releasing_the_lock()
         pytest.param("BITFIELD_RO bits" + " GET u8 0" * 400, id="BITFIELD_RO"),
     ],
 )
-def test_read_of_a_few_large_elements_builds_its_reply_outside_the_store_lock(
+def test_reading_a_few_large_elements_does_not_block_writes(
     store: KeyValueStore, line: str
 ) -> None:
     for start in (
@@ -185,7 +183,7 @@ def test_read_of_a_few_large_elements_builds_its_reply_outside_the_store_lock(
 
 
 @pytest.mark.parametrize("line", ["KEYS *", "SCAN 0", "RANDOMKEY", "HLEN h"])
-def test_hash_is_still_listed_as_a_key_after_one_huge_field_expires(
+def test_hash_still_exists_when_only_its_largest_field_has_expired(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_module, "READ_MAX", 20)
@@ -220,7 +218,7 @@ def test_sort_with_a_small_limit_returns_a_slice_of_the_full_sort(
     assert read_made(large, _to_argv(f"SORT l {order} LIMIT 2 5"), NOW) == whole[2:7]
 
 
-def test_lcs_backtracking_skips_a_long_gap_in_few_steps() -> None:
+def test_lcs_skips_a_long_run_of_unmatched_characters_in_few_steps() -> None:
     """Each step took time in proportion to the length of the second string."""
 
     class CountedRows(list[int]):
@@ -281,7 +279,7 @@ def test_xgroup_delconsumer_leaves_no_trace_of_its_pending_entries(claim: str) -
         "KEYS g*",
     ],
 )
-def test_command_in_a_transaction_deletes_its_expired_keys_even_if_it_returns_early(
+def test_transaction_deletes_the_expired_keys_that_its_commands_name(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Version 0.6.0 does, and both must reach the same state."""

@@ -34,7 +34,7 @@ from tests.support.states import NOW, read_one, write, write_lines
         ("SET k v IFNE old GET NX", 9),
     ],
 )
-def test_conditional_write_requires_upgraded_members_only_if_its_condition_is_new(
+def test_newer_options_for_conditional_writes_require_all_members_to_be_upgraded(
     line: str, level: int
 ) -> None:
     assert required_cluster_level(line.encode().split()) == level
@@ -54,7 +54,7 @@ def test_delifeq_deletes_only_an_equal_string() -> None:
 
 
 @pytest.mark.parametrize(("level", "code"), [(8, "WRONGTYPE"), (9, "ERR")])
-def test_error_code_of_delex_on_a_list_changes_only_after_all_members_are_upgraded(
+def test_delex_keeps_its_old_error_code_until_all_members_are_upgraded(
     level: int, code: str
 ) -> None:
     store = KeyValueStore()
@@ -63,7 +63,7 @@ def test_error_code_of_delex_on_a_list_changes_only_after_all_members_are_upgrad
     assert write(store, b"DELEX", b"list", b"IFEQ", b"1").resp_code == code
 
 
-def test_digest_command_hashes_a_long_string_outside_the_store_lock() -> None:
+def test_computing_the_digest_of_a_long_string_does_not_block_writes() -> None:
     store = new_store()
     write(store, b"SET", b"k", bytes(200_000))
 
@@ -92,7 +92,7 @@ def test_script_cannot_call_digest_until_all_members_are_upgraded(
         client_of(server).eval("return redis.call('DIGEST', 'k')", 0)
 
 
-def test_digest_command_is_refused_in_a_write_transaction_until_all_members_upgrade(
+def test_transaction_that_computes_a_digest_is_refused_until_all_members_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, 7)

@@ -108,7 +108,7 @@ def test_error_for_a_dump_of_an_unsupported_type_names_the_type() -> None:
         check_dump(with_trailer(array))
 
 
-def test_xautoclaim_claims_a_restored_pending_entry_that_has_no_consumer() -> None:
+def test_xautoclaim_can_claim_a_pending_entry_that_no_consumer_owns() -> None:
     """However long a consumer lets others work."""
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)

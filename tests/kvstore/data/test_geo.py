@@ -113,7 +113,7 @@ def test_geosearch_computes_exact_distances_only_for_returned_points() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(20), 10))
-def test_geosearch_gives_the_same_reply_with_approximate_and_exact_distances(seed: int) -> None:
+def test_distance_optimization_does_not_change_geosearch_results(seed: int) -> None:
     """Points are mirrored around the centre, so they tie but for the last bits. One is on the edge."""
     rng, store = random.Random(seed), new_store()
     row, column = (rng.randrange(2**24, 2**25 + 2**24) for _ in "xy")

@@ -22,7 +22,7 @@ from tests.support.states import NOW, read_one
         ("SET k text", "text"),
     ],
 )
-def test_gets_command_returns_a_value_of_any_type_as_json(request_line: str, shown: object) -> None:
+def test_value_of_any_type_can_be_read_as_json(request_line: str, shown: object) -> None:
     store = new_store()
     write(store, *request_line.encode().split())
 

@@ -140,7 +140,7 @@ def _check(store: KeyValueStore, model: Model, names: list[bytes]) -> None:
 # ---- How they go --------------------------------------------------------------------------------
 
 
-def test_reading_a_hash_needs_the_cluster_clock_only_if_an_expired_field_matters() -> None:
+def test_expired_hash_field_does_not_delay_reads_of_other_fields() -> None:
     """A reader's clock proves nothing: see rule 2 of the keyspace."""
     store = new_store()
     write_lines(store, "HSET h a 1 b 2", "HPEXPIRE h 10 FIELDS 1 a")

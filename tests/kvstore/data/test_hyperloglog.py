@@ -81,7 +81,7 @@ def test_hyperloglog_registers_keep_their_highest_value(values_max: int) -> None
     assert [*counter.registers()] == expected
 
 
-def test_pfdebug_getreg_does_not_count_as_a_change_for_watch() -> None:
+def test_pfdebug_getreg_does_not_mark_the_key_as_modified() -> None:
     """PFDEBUG GETREG converts them to another encoding. The key's expiry and version stay."""
     store = new_store()
     write(store, b"PFADD", b"a", *elements(0, 10))

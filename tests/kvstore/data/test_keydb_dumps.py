@@ -39,7 +39,7 @@ def test_restore_accepts_a_keydb_dump(r, name, way):
     assert r.get("k") == "hello"
 
 
-def test_restore_command_does_not_mistake_the_end_of_a_value_for_a_keydb_timestamp(r):
+def test_restored_string_is_not_truncated_if_it_looks_like_keydb_metadata(r):
     r.restore("k", 0, encode_dump(STAMP))
 
     assert r.strlen("k") == len(STAMP)

@@ -31,7 +31,7 @@ def _some_names(rng: random.Random) -> list[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_map_stored_in_blocks_behaves_like_a_dict_under_bulk_changes(seed: int) -> None:
+def test_storage_for_large_hashes_behaves_like_a_dict_under_bulk_changes(seed: int) -> None:
     rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", dict[bytes, bytes]()
     for _ in range(40):
@@ -67,7 +67,7 @@ def test_map_stored_in_blocks_behaves_like_a_dict_under_bulk_changes(seed: int) 
 
 @pytest.mark.parametrize("count", [3, 20, 500, 1990, 2000])
 @pytest.mark.parametrize("is_shuffled", [False, True])
-def test_old_and_new_methods_of_bulk_removal_leave_identical_storage_blocks(
+def test_deleting_many_fields_leaves_the_same_bytes_as_in_older_versions(
     count: int, is_shuffled: bool
 ) -> None:
     """Nodes of earlier versions use ``remove_all``, and compare the hashes of their blocks."""
@@ -86,7 +86,7 @@ def test_old_and_new_methods_of_bulk_removal_leave_identical_storage_blocks(
 
 
 @pytest.mark.parametrize(("start", "stop", "edited_count"), [(100, 2900, 2), (0, 3000, 0)])
-def test_sorted_set_range_deletion_edits_only_the_boundary_blocks(
+def test_deleting_a_range_from_a_sorted_set_rewrites_little_data(
     start: int, stop: int, edited_count: int
 ) -> None:
     members = SortedSet(Blocks(0))
@@ -100,7 +100,7 @@ def test_sorted_set_range_deletion_edits_only_the_boundary_blocks(
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 9])
-def test_clearing_a_sorted_set_leaves_the_same_storage_state_as_popping_all_members(
+def test_emptying_a_sorted_set_gives_the_same_checksum_as_in_older_versions(
     count: int,
 ) -> None:
     """Nodes of earlier versions pop them, which can split a block of long members."""
@@ -131,7 +131,7 @@ def test_bulk_insert_leaves_storage_blocks_neither_too_large_nor_too_small() -> 
     check_blocks(blocks)
 
 
-def test_bulk_removal_merges_underfull_blocks() -> None:
+def test_hash_is_compacted_after_most_of_its_fields_are_deleted() -> None:
     """Also behind others that are empty now, and go."""
     blocks = Blocks(17)
     names = BlockMap(blocks)

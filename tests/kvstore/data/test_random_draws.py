@@ -50,7 +50,7 @@ def test_spop_picks_the_same_member_as_version_0_6_during_an_upgrade() -> None:
     assert {*_pops_in_one_transaction(7)} == {b"m12"}
 
 
-def test_random_result_of_a_script_is_discarded_if_the_cluster_upgrades_meanwhile() -> None:
+def test_spop_in_a_script_is_not_committed_if_a_cluster_upgrade_intervenes() -> None:
     """It has seen the draws of the old level."""
     store = KeyValueStore()
     agree_on(store, 7)
@@ -114,7 +114,7 @@ def test_repeated_random_draws_in_scripts_give_different_results(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("read", ["redis.call('SCAN', 0)", "redis.call('RANDOMKEY')"])
-def test_spop_removes_the_members_it_returns_even_after_a_script_read_an_expired_key(
+def test_expired_key_does_not_make_a_scripts_spop_return_the_wrong_members(
     server: TCPServer, node: PromptNode, read: str
 ) -> None:
     """The first script deletes the key in its process, and takes no revision in the store."""

@@ -96,7 +96,7 @@ def test_srandmember_can_return_every_member() -> None:
     assert set(found) == names
 
 
-def test_sadd_of_existing_members_does_not_advance_the_revision() -> None:
+def test_sadd_of_existing_members_does_not_mark_the_key_as_modified() -> None:
     """No revision: a client that watches the key may go on."""
     store = new_store()
     names = [b"%d" % number for number in range(1000)]

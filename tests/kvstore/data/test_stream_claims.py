@@ -91,7 +91,7 @@ def test_order_of_claimed_stream_entries_is_unchanged_by_a_restart(
 
 
 @pytest.mark.parametrize("end", ["XACK s g 1 2 3 4", "XDELEX s DELREF IDS 4 1 2 3 4"])
-def test_acknowledged_stream_entry_is_removed_from_the_idle_time_index(
+def test_acknowledged_stream_entry_leaves_no_metadata_behind(
     store: KeyValueStore, end: str
 ) -> None:
     _claim(store, 0, after_ms=1)
@@ -146,7 +146,7 @@ def test_xackdel_and_xdelex_emit_an_xdel_event_but_xnack_emits_none(store: KeyVa
     assert [event.name for event in store.context.events] == ["xdel", "xdel"]
 
 
-def test_node_computes_the_time_until_a_pending_entry_can_be_claimed(
+def test_wait_until_a_stream_entry_can_be_claimed_shrinks_as_the_entry_ages(
     store: KeyValueStore,
 ) -> None:
     _claim(store, 100, after_ms=0)
@@ -216,7 +216,7 @@ def test_consumer_blocked_at_a_secondary_can_claim_a_pending_entry(trio: Cluster
         ("XTRIM s MAXLEN 0 ACKED", 3),
     ],
 )
-def test_approximate_trimming_counts_skipped_pending_entries_toward_its_work_limit(
+def test_xtrim_counts_unacknowledged_entries_toward_its_limit(
     store: KeyValueStore, line: str, length: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.data.stream.stream_commands._TRIMMED_MAX", 2)

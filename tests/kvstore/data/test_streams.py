@@ -103,7 +103,7 @@ def test_stream_writes_have_the_same_effect_before_and_after_a_restart(
     assert store.state_hash == store.recompute_state_hash()
 
 
-def test_xadd_does_not_rewrite_the_stream_header() -> None:
+def test_xadd_does_not_rewrite_the_metadata_of_the_stream() -> None:
     """A row that stays the same is quickly written, however many groups and layouts are in it."""
     store = new_store()
     write(store, b"XADD", b"a", b"*", b"field", b"x" * 5000)

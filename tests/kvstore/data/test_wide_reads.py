@@ -126,7 +126,7 @@ def test_reads_of_many_keys_never_return_an_expired_key(command: str, expiry: by
         found(NOW + 10)
 
 
-def test_mget_of_many_keys_handles_duplicates_long_values_and_other_types() -> None:
+def test_mget_of_many_keys_returns_each_string_or_nil_in_order() -> None:
     store = new_store()
     values = {b"%d" % number: b"v" * 100 * number for number in range(20)}
     write(store, b"MSET", *(arg for pair in values.items() for arg in pair))

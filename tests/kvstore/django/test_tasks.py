@@ -365,7 +365,7 @@ def test_django_backend_tries_the_next_node_after_an_unavailability_error(
 
 
 @pytest.mark.parametrize("error", ["OOM command not allowed", "NOPERM no", "ERR syntax error"])
-def test_django_backend_raises_an_error_at_once_if_another_node_would_not_help(
+def test_django_backend_does_not_retry_oom_permission_or_syntax_errors(
     store: redis.Redis, url: str, error: str
 ) -> None:
     with refusing_node(error) as refusing, settings(refusing, url):

@@ -135,7 +135,7 @@ def test_pipelined_requests_get_the_same_replies_as_separate_ones(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [STEPS_LEVEL, PROGRAM.level])
-def test_reads_between_pipelined_writes_share_the_log_entry_of_the_writes(
+def test_pipeline_of_alternating_reads_and_writes_needs_few_raft_entries(
     server: TCPServer, node: PromptNode, level: int
 ) -> None:
     """To wait for each write before the next read would take thirty times as long as writes alone.
@@ -222,7 +222,7 @@ def test_long_pipeline_of_pings_is_executed_without_quadratic_copying(
 
 
 @pytest.mark.parametrize("error", [NoLeaderError(), OutcomeUnknownError("leadership was lost")])
-def test_pipeline_of_reads_and_writes_does_not_wait_for_a_primary_once_per_command(
+def test_pipeline_waits_only_once_for_a_missing_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
     """Neither is each write tried alone: to look for the others each time takes minutes in all."""
@@ -249,7 +249,7 @@ def test_pipeline_of_reads_and_writes_does_not_wait_for_a_primary_once_per_comma
     assert clock_s[0] == (0 if is_unknown else PRIMARY_WAIT_S)
 
 
-def test_writes_pipelined_after_a_refused_one_fail_even_if_a_primary_returns(
+def test_pipeline_executes_no_further_writes_after_a_loading_error(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client's requests are executed in order. The next pipeline starts afresh."""
@@ -266,7 +266,7 @@ def test_writes_pipelined_after_a_refused_one_fail_even_if_a_primary_returns(
     assert later == [b"+OK\r\n", b"+PONG\r\n"] * 2
 
 
-def test_read_of_an_expired_key_does_not_inherit_an_earlier_requests_error(
+def test_read_of_an_expired_key_returns_nil_even_after_an_earlier_read_failed(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """Such a read begins on the loop, and is left to a thread that may wait."""
@@ -283,7 +283,7 @@ def test_read_of_an_expired_key_does_not_inherit_an_earlier_requests_error(
     client.expect("$-1")
 
 
-def test_stopping_node_finishes_a_pipeline_that_it_has_already_received(
+def test_node_finishes_a_received_pipeline_before_shutting_down(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another node leads by then, and this one forwards the writes. The client has not left."""
@@ -492,7 +492,7 @@ def test_each_client_in_a_write_batch_gets_its_own_replies(
     assert counts == ([1] * 5 if level == 1 else [5])
 
 
-def test_all_batched_clients_are_told_the_outcome_is_unknown_when_leadership_is_lost(
+def test_pending_writes_report_an_unknown_outcome_when_leadership_is_lost(
     server: TCPServer, node: PromptNode, clients: list[tuple[ClientConnection, socket.socket]]
 ) -> None:
     """They may be: the next primary may have their entry."""
@@ -554,7 +554,7 @@ def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
     assert clients[0][0].state is ConnectionState.RETURNED
 
 
-def test_briefly_refused_writes_are_retried_and_executed_once(
+def test_writes_are_executed_exactly_once_after_a_brief_loss_of_the_leader(
     server: TCPServer, node: PromptNode
 ) -> None:
     """What was not proposed may be tried again."""
@@ -567,7 +567,7 @@ def test_briefly_refused_writes_are_retried_and_executed_once(
     assert node.refusals == 0
 
 
-def test_fast_path_at_maxmemory_refuses_writes_except_deletions(
+def test_node_at_maxmemory_refuses_writes_but_allows_deletions(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -598,7 +598,7 @@ def test_sort_and_bitfield_commands_enter_the_raft_log_only_if_they_write(
     assert [argv[0] for argv in logged] == [b"RPUSH", b"SORT"]
 
 
-def test_xreadgroup_takes_the_fast_path_unless_it_may_block() -> None:
+def test_xreadgroup_is_handled_as_a_plain_write_unless_it_may_block() -> None:
     request = b"XREADGROUP GROUP group consumer %b 1 STREAMS stream >"
 
     assert (
@@ -610,7 +610,7 @@ def test_xreadgroup_takes_the_fast_path_unless_it_may_block() -> None:
     )
 
 
-def test_newer_read_command_cannot_skip_the_version_check_through_the_fast_path() -> None:
+def test_newer_read_command_never_skips_the_check_for_outdated_members() -> None:
     """Else it would be answered or refused during an upgrade, depending on the thread that gets it."""
     assert dispatch.simple_request_kind(dispatch.parse_commands([[b"STRLEN", b"k"]])) == "read"
     assert dispatch.simple_request_kind(dispatch.parse_commands([[b"DIGEST", b"k"]])) == ""

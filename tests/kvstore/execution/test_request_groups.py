@@ -195,7 +195,7 @@ def test_script_kill_does_not_fail_the_rest_of_the_pipeline(
     assert "killed by user with SCRIPT KILL. Nothing of it was done" in str(killed)
 
 
-def test_function_pipelined_between_scripts_is_killed_only_by_function_kill(
+def test_script_kill_cannot_stop_a_function_even_in_a_pipeline_of_scripts(
     client: redis.Redis, server: TCPServer
 ) -> None:
     """What else has come with it does not count."""

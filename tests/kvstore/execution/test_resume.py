@@ -181,7 +181,7 @@ def test_retry_of_an_executed_batch_returns_the_original_replies(connect, name):
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_delayed_batch_is_not_executed_if_its_retry_arrived_first(connect, name):
+def test_delayed_request_is_not_executed_if_its_retry_arrived_first(connect, name):
     lines, replies = BATCHES[name]
     late, other = connect(), connect()
     batch = Batch(late, *lines)
@@ -192,7 +192,7 @@ def test_delayed_batch_is_not_executed_if_its_retry_arrived_first(connect, name)
     assert other.ask("GET n") == ["7"]
 
 
-def test_delayed_batch_is_not_executed_even_if_its_retry_wrote_nothing(connect):
+def test_delayed_script_is_not_executed_after_its_retry_ran_without_writing(connect):
     late, other = connect(), connect()
     batch = Batch(late, ["EVAL", "return redis.call('GET','go') and redis.call('INCR','n')", "0"])
     assert batch.resume(other) == [None]
@@ -202,7 +202,7 @@ def test_delayed_batch_is_not_executed_even_if_its_retry_wrote_nothing(connect):
     assert other.ask("GET n") == [None]
 
 
-def test_retried_batch_returns_only_the_replies_that_the_client_missed(connect):
+def test_resent_pipeline_returns_only_the_replies_that_the_client_missed(connect):
     wire = connect()
     batch = Batch(wire, "INCR n", "INCR n", "INCR n")
     batch.run(wire)
@@ -218,7 +218,7 @@ def test_retried_batch_returns_the_original_resp3_replies(connect):
     assert batch.run(wire) == batch.resume(connect("HELLO 3")) == [{b"f": b"v"}, 1]
 
 
-def test_retried_batch_reports_an_oversized_reply_as_lost(connect):
+def test_retry_returns_an_error_if_the_original_reply_was_too_large_to_keep(connect):
     wire = connect()
     Batch(wire, "SETRANGE big 1100000 x").run(wire)
     batch = Batch(wire, "GETDEL big", "INCR n")
@@ -231,9 +231,7 @@ def test_retried_batch_reports_an_oversized_reply_as_lost(connect):
     ("write", "is_read_again"),
     [("INCR n", True), ("APPEND big y", False), ("DEL big", False), ("SWAPDB 0 1", False)],
 )
-def test_retry_recomputes_a_large_read_reply_only_if_the_keys_are_unchanged(
-    connect, write, is_read_again
-):
+def test_retry_repeats_a_large_read_only_if_its_keys_are_unchanged(connect, write, is_read_again):
     wire = connect()
     fill = "SELECT 1", "SET big other", "SELECT 0", "SETRANGE big 1100000 x"
     Batch(wire, "MULTI", *fill, "EXEC").run(wire)
@@ -260,13 +258,13 @@ def test_batch_cannot_run_after_the_client_has_cancelled_it(connect, write):
     assert Batch(fencer, "GET n", "EXEC").run(fencer) == ["QUEUED", [None]]
 
 
-def test_request_to_cancel_a_batch_is_rejected_if_its_numbers_are_invalid(connect):
+def test_malformed_request_to_cancel_a_write_is_rejected(connect):
     lines = ["ONCE FENCE 1", "ONCE FENCE 1 1 1", "ONCE FENCE 0 1", f"ONCE FENCE {2**62} 1"]
 
     assert connect().ask(*lines, "ONCE FENCE 1 x") == ["-ERR"] * 5
 
 
-def test_uploading_a_script_for_retries_requires_the_permission_to_send_scripts(connect):
+def test_user_who_may_only_run_evalsha_cannot_upload_a_script_for_a_retry(connect):
     admin = connect("ACL SETUSER caller reset on nopass ~* +evalsha")
     sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db"
     Batch(admin, "SCRIPT FLUSH").run(admin)
@@ -278,7 +276,7 @@ def test_uploading_a_script_for_retries_requires_the_permission_to_send_scripts(
 
 
 @pytest.mark.parametrize("last", ["INCR n", INCR_SCRIPT], ids=["in the log", "beside a script"])
-def test_error_reply_is_kept_for_a_retry_even_if_earlier_replies_used_up_the_space(connect, last):
+def test_resent_pipeline_gets_its_original_error_even_after_very_large_replies(connect, last):
     wire = connect()
     Batch(wire, f"SETRANGE big {BATCH_REPLIES_BYTES_MAX - 150} x", "SET s " + "x" * 100).run(wire)
     batch = Batch(wire, "GETDEL big", "GETSET s x", "LPUSH s a", last)
@@ -287,7 +285,7 @@ def test_error_reply_is_kept_for_a_retry_even_if_earlier_replies_used_up_the_spa
     assert batch.resume(connect(), position=2) == ["-WRONGTYPE", 1]
 
 
-def test_retried_batch_reports_evicted_replies_as_lost():
+def test_retry_returns_an_error_if_the_original_reply_was_dropped_to_save_memory():
     with Cluster(1, args=["--max-memory=32MiB"]) as cluster, ExitStack() as stack:
         wire, other = (Wire(cluster.primary().port) for _ in range(2))
         stack.enter_context(wire.sock), stack.enter_context(other.sock)
@@ -307,7 +305,7 @@ def test_retried_batch_reports_evicted_replies_as_lost():
         assert ack.resume(other) == [0]
 
 
-def test_retry_does_not_execute_a_write_that_the_first_attempt_was_denied(connect):
+def test_write_denied_by_the_acl_is_not_executed_on_retry(connect):
     admin = connect("ACL SETUSER writer reset on nopass ~n +@write +get")
     wire = connect("AUTH writer x")
     batch = Batch(wire, "SET other 1", "INCR n")
@@ -332,7 +330,7 @@ def sessions_count(cluster: Cluster) -> int:
         return int(sock.makefile().readline().partition('"sessions":')[2].split(",")[0])
 
 
-def test_reply_to_the_watch_command_differs_only_if_the_key_has_changed(connect):
+def test_reconnected_client_can_tell_whether_a_watched_key_has_changed(connect):
     wire = connect()
     before = wire.ask("WATCH n")
     assert connect().ask("WATCH n") == before
@@ -341,7 +339,7 @@ def test_reply_to_the_watch_command_differs_only_if_the_key_has_changed(connect)
     assert connect().ask("WATCH n") != before
 
 
-def test_lost_watch_aborts_a_retried_transaction_only_if_it_has_not_run_yet(connect):
+def test_retried_transaction_with_watched_keys_aborts_unless_it_has_already_run(connect):
     wire = connect("WATCH n")
     done, never_sent = (Batch(wire, "MULTI", "INCR n", "EXEC") for _ in range(2))
     assert done.run(wire)[-1] == [1]
@@ -350,7 +348,7 @@ def test_lost_watch_aborts_a_retried_transaction_only_if_it_has_not_run_yet(conn
     assert never_sent.resume(connect("WATCH n", "ONCE FAILWATCH"))[-1] is None
 
 
-def test_next_transaction_aborts_if_its_watch_command_was_in_a_retried_batch(connect):
+def test_transaction_aborts_if_its_keys_were_watched_before_a_reconnect(connect):
     wire, other = connect(), connect()
     batch = Batch(wire, "WATCH n", "GET n", "SET x 1")
     batch.run(wire)
@@ -360,14 +358,14 @@ def test_next_transaction_aborts_if_its_watch_command_was_in_a_retried_batch(con
     assert Batch(other, "MULTI", "SET n 1", "EXEC", after=batch).run(other)[-1] is None
 
 
-def test_retried_transaction_that_touches_no_key_still_reports_success(connect):
+def test_retried_transaction_without_keys_gets_the_same_replies(connect):
     wire = connect("WATCH w")
     batch = Batch(wire, "MULTI", "ECHO x", "EXEC", "INCR n")
 
     assert batch.run(wire) == batch.resume(connect("WATCH w")) == ["OK", "QUEUED", ["x"], 1]
 
 
-def test_unacknowledged_blmove_is_not_undone_if_another_client_took_the_element(connect):
+def test_undelivered_blmove_is_not_undone_if_another_client_took_the_element(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a b", "RPUSH marker x").run(wire)
     move = Batch(wire, "BLMOVE q taken LEFT RIGHT 0")
@@ -379,7 +377,7 @@ def test_unacknowledged_blmove_is_not_undone_if_another_client_took_the_element(
     assert move.ack(other) == 1
 
 
-def test_popped_element_is_put_back_if_the_client_disconnects_while_acknowledging_it(connect):
+def test_popped_element_is_requeued_if_the_client_disconnects_while_confirming_receipt(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a b").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -408,7 +406,7 @@ def test_popped_element_is_not_put_back_once_the_client_has_confirmed_receipt(co
     eventually(lambda: other.ask("LRANGE q 0 -1") == [["b"]] or None, "the requeue")
 
 
-def test_client_that_confirms_a_pop_too_late_learns_that_the_element_was_put_back(connect):
+def test_reconnected_client_learns_that_its_popped_element_was_requeued(connect):
     wire, other = connect(), connect()
     Batch(wire, "RPUSH q a b").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -420,7 +418,7 @@ def test_client_that_confirms_a_pop_too_late_learns_that_the_element_was_put_bac
     assert pop.ack(other) == 0
 
 
-def test_element_that_a_client_gives_back_goes_to_a_blocked_client_only_once(connect):
+def test_popped_element_is_requeued_only_once_even_if_the_client_asks_twice(connect):
     wire, other, blocked = connect("SELECT 3"), connect(), connect("SELECT 3")
     Batch(wire, "RPUSH q a").run(wire)
     pop = Batch(wire, "BLPOP q 0")
@@ -434,7 +432,7 @@ def test_element_that_a_client_gives_back_goes_to_a_blocked_client_only_once(con
     assert pop.nack(other) == 0
 
 
-def test_nack_requeues_a_popped_element_after_a_failover(cluster):
+def test_client_can_undo_a_pop_after_a_failover(cluster):
     cluster.reset()
     wire = Wire(cluster.primary().port)
     with wire.sock:
@@ -450,7 +448,7 @@ def test_nack_requeues_a_popped_element_after_a_failover(cluster):
         assert other.ask("LRANGE q 0 -1") == [["a", "b"]]
 
 
-def test_original_blpop_gets_no_element_once_it_was_retried_on_another_connection(connect):
+def test_retried_blpop_delivers_the_element_only_to_the_new_connection(connect):
     blocked, other, pusher = connect(), connect(), connect()
     pop = Batch(blocked, "BLPOP q 0")
     pop.send(blocked)
@@ -464,11 +462,11 @@ def test_original_blpop_gets_no_element_once_it_was_retried_on_another_connectio
     assert pusher.ask("LRANGE q 0 -1") == [["b"]]
 
 
-def test_connection_in_exactly_once_mode_refuses_a_write_without_a_batch_number(connect):
+def test_client_that_enables_deduplication_cannot_write_without_a_request_id(connect):
     assert connect().ask("INCR n", "SET n 1", "GET n") == ["-ERR", "-ERR", None]
 
 
-def test_commands_that_set_up_exactly_once_mode_never_reach_the_raft_log(connect):
+def test_commands_that_control_deduplication_are_never_replicated(connect):
     wire = connect()
     lines = ["SESSION DO 1 1 1 ONCE HELLO", "MULTI", "ONCE FAILWATCH", "INCR n", "EXEC"]
 
@@ -479,7 +477,7 @@ def test_commands_that_set_up_exactly_once_mode_never_reach_the_raft_log(connect
     "header",
     ["BATCH 0 1 1", "BATCH 1 1 1001", "BATCH 1 x 1", "RESUME 1 1 0 0 1", "RESUME 1 1 1 1000 1"],
 )
-def test_invalid_batch_header_closes_the_connection_before_any_request_runs(connect, header):
+def test_malformed_request_id_closes_the_connection(connect, header):
     wire = connect()
 
     assert wire.ask(f"ONCE {header}", "GET n") == ["-ERR"]

@@ -270,7 +270,7 @@ def test_randomly_interrupted_and_retried_batches_match_an_uninterrupted_run(
 
 
 @pytest.mark.parametrize("cluster", ["quorum"], indirect=True)
-def test_retry_of_a_blocking_xread_reports_a_lost_reply_rather_than_a_timeout(cluster: Cluster):
+def test_retried_blocking_xread_fails_instead_of_blocking_again(cluster: Cluster):
     first, second = (Wire(node.port) for node in cluster.nodes[:2])
     with first.sock, second.sock:
         Batch(first, "FLUSHALL", "XADD s 1-1 f v").run(first)

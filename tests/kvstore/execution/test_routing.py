@@ -115,7 +115,7 @@ def test_each_kind_of_client_and_command_is_routed_to_the_expected_handler(
         ([f"EVAL {'-' * STEP_ITEM_BYTES_MAX} 0"], THREAD, 1),
     ],
 )
-def test_first_requests_of_a_pipeline_decide_how_it_is_routed(
+def test_first_commands_of_a_pipeline_decide_which_thread_runs_it(
     connection: ClientConnection, lines: list[str], wanted: object, left_count: int
 ) -> None:
     assert route(connection, *lines) is wanted
@@ -133,7 +133,7 @@ def test_first_requests_of_a_pipeline_decide_how_it_is_routed(
         (lambda spec: True, {"client_passes": lambda client: False}, []),
     ],
 )
-def test_commands_cannot_bypass_a_newly_added_check_through_the_fast_path(
+def test_optimized_reads_and_writes_cannot_skip_a_precondition(
     connection: ClientConnection,
     applies_to: Callable[..., bool],
     options: dict[str, Callable[..., bool]],

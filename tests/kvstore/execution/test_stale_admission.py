@@ -216,9 +216,7 @@ def test_in_flight_write_is_not_executed_if_its_user_is_deleted(ann, server, nod
     assert [*node.store.keys] == [b"q"]
 
 
-def test_write_is_refused_if_its_permission_check_is_outdated_on_every_retry(
-    ann, node, monkeypatch
-):
+def test_write_is_refused_if_permissions_keep_changing_during_retries(ann, node, monkeypatch):
     """As if this node's clock had passed the end of a pause long before the primary's."""
     monkeypatch.setattr("kvstore.execution.retrying_runner.STALE_ADMISSION_RETRY_S", 0.0)
     monkeypatch.setattr(node.store, "is_admission_stale", lambda _: True)
@@ -251,9 +249,7 @@ def assert_written_once(node, path):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_write_interrupted_by_a_client_pause_runs_once_after_the_pause(
-    ann, server, node, before, path
-):
+def test_write_delayed_by_a_client_pause_is_executed_exactly_once(ann, server, node, before, path):
     send_write(ann, path, lambda: pause(node), before)
 
     with client_of(server) as operator:
@@ -265,7 +261,7 @@ def test_write_interrupted_by_a_client_pause_runs_once_after_the_pause(
     assert_written_once(node, path)
 
 
-def test_forwarded_script_interrupted_by_a_client_pause_runs_once_after_the_pause(
+def test_forwarded_script_delayed_by_a_client_pause_is_executed_exactly_once(
     ann, server, node, before, monkeypatch
 ):
     forward_scripts_to_itself(server, monkeypatch)
@@ -340,7 +336,7 @@ def test_in_flight_read_is_refused_if_its_permission_is_revoked(
 
 
 @pytest.mark.parametrize("lines", READS[:5])
-def test_read_is_not_retried_when_the_permissions_of_another_user_change(ann, before_each, lines):
+def test_changing_one_users_permissions_does_not_delay_another_users_read(ann, before_each, lines):
     calls = before_each("read_later", "bob", "+get")
     ann.send_lines(*lines.split("|"))
     eventually(ann.has_reply, "it is answered")
@@ -350,9 +346,7 @@ def test_read_is_not_retried_when_the_permissions_of_another_user_change(ann, be
 
 
 @pytest.mark.parametrize("line", READS[:3])
-def test_read_in_progress_waits_if_all_clients_are_paused_meanwhile(
-    ann, server, node, before, line
-):
+def test_client_pause_also_holds_a_read_that_has_already_started(ann, server, node, before, line):
     before(lambda: pause(node, only_writes=False), "read_later", "read_barrier")
     ann.send_lines(line)
 
@@ -390,7 +384,7 @@ def test_in_flight_admin_command_is_refused_if_its_permission_is_revoked(
 
 
 @pytest.mark.parametrize("line", ["SCRIPT FLUSH", "SCRIPT LOAD return(1)", "FUNCTION FLUSH"])
-def test_command_that_manages_scripts_is_refused_if_clients_are_paused_meanwhile(
+def test_pending_script_load_or_flush_is_refused_when_a_client_pause_begins(
     ann, node, before, line
 ):
     before(lambda: pause(node, only_writes=False), "call_when_applied")
@@ -434,7 +428,7 @@ def test_acl_log_records_a_blocked_or_queued_command_that_loses_its_permission(
 @pytest.mark.parametrize(
     "line", ["ACL SETUSER eve on", "CONFIG SET maxmemory 1gb", "SCRIPT FLUSH", "CLIENT PAUSE 1"]
 )
-def test_replicated_admin_command_waits_for_a_running_script(ann, server, node, line, has_leader):
+def test_acl_and_config_changes_wait_for_a_running_script(ann, server, node, line, has_leader):
     """Or each change would make that script run again."""
     gate = server.service.scripts.gate
     gate.close()
@@ -451,7 +445,7 @@ def test_replicated_admin_command_waits_for_a_running_script(ann, server, node, 
 # ---- Below ACL_REVISION_LEVEL ----
 
 
-def test_acl_change_invalidates_in_flight_writes_in_a_mixed_version_cluster(
+def test_acl_change_also_applies_to_pending_writes_during_a_rolling_upgrade(
     server, node, monkeypatch
 ):
     """The users change while ``applied_index`` is still that of the entry before."""
@@ -465,7 +459,7 @@ def test_acl_change_invalidates_in_flight_writes_in_a_mixed_version_cluster(
     assert node.driver.tracker.min_admitted_index == admitted_at + 1
 
 
-def test_mixed_version_cluster_detects_outdated_permission_checks_by_log_index(
+def test_write_authorized_under_outdated_acl_rules_is_refused_during_a_rolling_upgrade(
     server, node, monkeypatch
 ):
     agree_on(node.store, ACL_REVISION_LEVEL - 1)
@@ -538,7 +532,9 @@ def test_log_entry_decodes_to_the_same_commands_with_and_without_acl_metadata(us
         ("default", ["default off"], True),
     ],
 )
-def test_write_is_refused_if_its_user_changed_before_the_entry_was_applied(user, changes, is_stale):
+def test_write_is_refused_if_the_users_permissions_change_before_it_is_applied(
+    user, changes, is_stale
+):
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
 
@@ -557,7 +553,7 @@ def test_write_is_refused_if_its_user_changed_before_the_entry_was_applied(user,
         assert isinstance(reply, StaleAdmissionError) == is_stale
 
 
-def test_state_machine_refuses_writes_with_a_timestamp_inside_a_client_pause():
+def test_state_machine_refuses_writes_made_during_a_client_pause():
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(NOW + 10).encode())
@@ -572,7 +568,7 @@ def test_state_machine_refuses_writes_with_a_timestamp_inside_a_client_pause():
         assert reply in ("OK", 1)
 
 
-def test_async_replication_knows_which_writes_an_acl_change_or_pause_may_refuse(node, ann):
+def test_async_replication_does_not_assume_a_write_succeeds_after_an_acl_change(node, ann):
     """Raft asks these two questions with ``--replication async``."""
     machine, admitted = node.machine, node.store.acl_revision
     for name in (USER + b"ann", PAUSE_KEY):
@@ -587,7 +583,7 @@ def test_async_replication_knows_which_writes_an_acl_change_or_pause_may_refuse(
     assert all(map(machine.may_refuse, payloads(node.store.acl_revision)))
 
 
-def test_restoring_a_backup_clears_its_client_pause():
+def test_clients_are_not_paused_after_restoring_a_backup_taken_during_a_pause():
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(2 * NOW).encode())

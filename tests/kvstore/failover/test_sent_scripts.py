@@ -30,7 +30,7 @@ def test_client_script_cache_evicts_the_least_recently_used_script():
 
 
 @pytest.mark.slow
-def test_scripts_remembered_by_all_connections_share_one_memory_budget():
+def test_client_limits_the_total_memory_of_scripts_cached_for_retries():
     before_bytes, connections = sent_scripts._Script.total_bytes, []
     for _ in range(100):
         connections.append(scripts := SentScripts())
@@ -46,7 +46,7 @@ def test_scripts_remembered_by_all_connections_share_one_memory_budget():
     assert sent_scripts._Script.total_bytes <= before_bytes
 
 
-def test_client_remembers_no_script_from_a_request_with_missing_arguments():
+def test_client_does_not_cache_a_script_from_an_incomplete_command():
     scripts = SentScripts()
     for arguments in ([b"EVAL"], [b"EVALSHA"], [b"SCRIPT"], [b"SCRIPT", b"LOAD"]):
         scripts.record(request(*arguments))

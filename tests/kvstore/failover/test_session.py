@@ -39,13 +39,13 @@ def sent(data: bytes) -> list[bytes]:
     return [each[1] if each[0] == b"ONCE" else each[0] for each in requests_in(data)]
 
 
-def test_commands_that_are_retried_without_deduplication_never_write():
+def test_commands_considered_safe_to_repeat_are_all_read_only():
     for name in commands.REPEATABLE:
         spec = registry.SPECS_BY_NAME[name]
         assert not ({"write", "script"} & set(spec.flags) or spec.write_subcommands), name
 
 
-def test_client_knows_all_blocking_commands():
+def test_clients_list_of_blocking_commands_is_complete():
     blocking = {name for name, spec in registry.SPECS_BY_NAME.items() if "blocking" in spec.flags}
 
     assert {name.upper() for name in blocking} <= commands.BLOCKING
@@ -61,7 +61,7 @@ def test_client_sends_the_next_batch_only_after_the_previous_batch_is_answered()
     assert sent(session.next_batch()) == [b"GET"]
 
 
-def test_retry_tells_the_node_which_request_is_the_first_without_a_reply():
+def test_retry_tells_the_node_how_many_replies_the_client_has_received():
     session = session_with("INCR a", "INCR b", "INCR c")
     session.next_batch()
     session.on_reply(1)
@@ -70,7 +70,7 @@ def test_retry_tells_the_node_which_request_is_the_first_without_a_reply():
         assert unpack(session.resume())[4:] == [attempt, b"1", b"2"]
 
 
-def test_client_pops_again_if_the_node_has_put_the_element_back():
+def test_client_repeats_a_blpop_if_the_element_was_requeued():
     session = session_with("BLPOP queue 0", "INCR n")
     steps = [
         (b"BLPOP", ReplyError("REPLYLOST the reply was not kept")),
@@ -85,7 +85,7 @@ def test_client_pops_again_if_the_node_has_put_the_element_back():
     assert session.on_reply(1) == "second"
 
 
-def test_only_a_blocking_pop_is_sent_again_after_the_retry_window_has_expired():
+def test_client_resends_blpop_but_not_lpop_after_a_very_long_outage():
     pop, write = session_with("BLPOP queue 0"), session_with("LPOP queue")
     pop.next_batch()
     write.next_batch()
@@ -174,7 +174,7 @@ def test_resent_blocking_command_gets_only_its_remaining_timeout(monkeypatch, li
         (["HELLO 3 AUTH ann p", "RESET", "AUTH q"], ["RESET", "AUTH q"]),
     ],
 )
-def test_client_does_not_repeat_an_outdated_login_after_reconnecting(lines, replayed):
+def test_client_uses_only_its_latest_credentials_after_reconnecting(lines, replayed):
     session = session_with(*lines)
     session.next_batch()
     for _ in lines:
@@ -229,7 +229,7 @@ def test_client_cancels_an_abandoned_write_before_sending_a_new_write(line, is_f
 
 
 @pytest.mark.parametrize("reply", [b"OK", ReplyError("NOSPACE the disk is full")], ids=str)
-def test_read_proceeds_even_if_the_node_refuses_to_cancel_an_abandoned_write(reply):
+def test_client_can_still_read_if_cancelling_a_timed_out_write_fails(reply):
     session = session_with("GET n")
     session._cluster.abandoned[1] = 2
 
@@ -239,7 +239,7 @@ def test_read_proceeds_even_if_the_node_refuses_to_cancel_an_abandoned_write(rep
     assert bool(session._cluster.abandoned) is isinstance(reply, ReplyError)
 
 
-def test_read_in_readonly_mode_does_not_wait_for_an_abandoned_write_to_be_cancelled():
+def test_read_in_readonly_mode_does_not_wait_for_an_earlier_timed_out_write():
     """It may be stale anyway, and must work without a majority."""
     session = session_with("READONLY")
     session.next_batch()
@@ -251,7 +251,7 @@ def test_read_in_readonly_mode_does_not_wait_for_an_abandoned_write_to_be_cancel
     assert sent(session.next_batch()) == [b"GET"]
 
 
-def test_client_reopens_its_transaction_if_an_old_node_cannot_cancel_a_write():
+def test_client_resends_multi_after_reconnecting_to_an_older_node():
     session = session_with("MULTI")
     session.next_batch()
     session.on_reply(b"OK")

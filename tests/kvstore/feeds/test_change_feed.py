@@ -62,7 +62,7 @@ def writer(node: PromptNode, server: TCPServer) -> Iterator[RespConnection]:
         yield connection
 
 
-def test_watcher_gets_each_change_of_its_keys_in_order(
+def test_change_feed_reports_each_change_to_matching_keys_in_order(
     server: TCPServer, writer: RespConnection
 ) -> None:
     with WatcherConnection(server, "FOLLOW a* x") as follower:
@@ -135,7 +135,7 @@ def test_change_feed_resumes_after_the_given_position(
             assert values == [*range(skipped, 9)]
 
 
-def test_stopping_node_sends_its_latest_position_to_idle_clients_of_the_change_feed(
+def test_change_feed_tells_idle_clients_where_to_resume_before_a_shutdown(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """The others may have been restarted just before, and know nothing of what was earlier."""
@@ -148,7 +148,7 @@ def test_stopping_node_sends_its_latest_position_to_idle_clients_of_the_change_f
         assert follower.answer() == {"revision": follower.began["revision"] + 1}
 
 
-def test_change_feed_started_from_zero_sends_existing_keys_before_new_changes(
+def test_change_feed_can_send_all_existing_keys_before_new_changes(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("MSET", "a", "1", "b", "2", "ab", "3")
@@ -173,13 +173,13 @@ def test_change_feed_tells_a_client_with_an_unknown_position_to_reread_the_keys(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rest", ["since", "SINCE x", "SINCE -1", "SINCE 5 j", "SINCE 5 SINCE 6"])
-def test_follow_command_rejects_a_malformed_start_position(
+def test_change_feed_rejects_a_malformed_start_position(
     server: TCPServer, writer: RespConnection, rest: str
 ) -> None:
     assert "SINCE needs" in str(writer.ask("FOLLOW", "k", *rest.split()))
 
 
-def test_change_feed_does_not_mistake_a_key_name_for_the_since_option(
+def test_change_feed_does_not_mistake_a_key_name_for_an_option(
     server: TCPServer, writer: RespConnection
 ) -> None:
     def connect(address: Address, deadline: float) -> NodeConnection:

@@ -81,7 +81,7 @@ def after(received: Iterable[tuple[int, list[Reply]]], state: State) -> State:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_change_feed_leads_to_the_same_values_from_any_start_position(
+def test_change_feed_client_ends_up_with_current_values_wherever_it_resumes(
     server: TCPServer, node: PromptNode, seed: int
 ) -> None:
     """One is there all the time, some come back after a while, and one begins with all keys."""

@@ -99,7 +99,7 @@ def test_subscriber_that_moves_to_a_new_connection_gets_the_messages_sent_meanwh
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["gap", "full", "snapshot", "expired", "lag", "permission"])
-def test_subscriber_cannot_resume_if_a_message_may_have_been_lost(
+def test_subscription_cannot_move_to_another_node_if_a_message_may_be_lost(
     server, dial, release, from_peer, clock, monkeypatch, cause
 ):
     feeds = server.service.feeds
@@ -125,7 +125,7 @@ def test_subscriber_cannot_resume_if_a_message_may_have_been_lost(
     assert new.ask("PING") == b"PONG"
 
 
-def test_lagging_node_does_not_repeat_messages_to_a_subscriber_that_has_just_moved(
+def test_subscriber_gets_no_duplicate_messages_after_switching_to_a_lagging_node(
     server, dial, release, from_peer, clock, monkeypatch
 ):
     request, new = release(dial("SUBSCRIBE a")), dial()
@@ -148,7 +148,7 @@ def test_subscriber_that_resumes_from_a_malformed_position_gets_an_error(dial, t
     assert dial().ask(f"ONCE FROM ticket/{ticket}").startswith("ERR invalid ticket")
 
 
-def test_node_announces_how_many_messages_it_has_published_when_a_peer_stops(
+def test_node_answers_a_shutdown_notice_with_its_count_of_published_messages(
     dial, node, from_peer, monkeypatch
 ):
     dial("PUBLISH a x", "PUBLISH a x")
@@ -162,7 +162,7 @@ def test_node_announces_how_many_messages_it_has_published_when_a_peer_stops(
     assert [*decode_argvs(marker)[1][0][:5]] == [MARKER_MESSAGE, b"stop", b"m", b"b" * 16, b"2"]
 
 
-def test_stopping_node_moves_subscribers_only_after_all_peers_start_buffering_messages(
+def test_shutdown_redirects_subscribers_only_once_the_other_nodes_are_ready(
     server, dial, node, from_peer, monkeypatch
 ):
     monkeypatch.setattr(node.peers, "other_nodes", lambda: {"p": "node2"})
@@ -185,7 +185,7 @@ def test_stopping_node_moves_subscribers_only_after_all_peers_start_buffering_me
     assert " ONCE FROM ticket/" in subscriber.read()
 
 
-def test_stopping_node_waits_for_a_subscriber_behind_the_proxy_to_disconnect(server, dial):
+def test_shutdown_waits_for_a_proxied_subscriber_to_disconnect(server, dial):
     subscriber, mover = dial("ONCE PROXY", "SUBSCRIBE a"), mover_of(server)
 
     assert mover.step() and mover.step()
@@ -196,7 +196,7 @@ def test_stopping_node_waits_for_a_subscriber_behind_the_proxy_to_disconnect(ser
 
 
 @pytest.mark.parametrize("has_returned", [False, True])
-def test_stopping_node_waits_briefly_for_a_restarted_peer_to_take_its_subscribers(
+def test_shutdown_waits_briefly_for_another_node_that_can_take_over_subscribers(
     server, dial, node, clock, monkeypatch, has_returned
 ):
     subscriber, mover = dial("SUBSCRIBE a"), mover_of(server)

@@ -52,7 +52,7 @@ def test_pubsub_backlog_cannot_replay_messages_from_before_it_was_created():
     assert backlog.since({LOG: 7}) is None
 
 
-def test_node_has_caught_up_on_pubsub_only_after_hearing_from_every_publishing_node():
+def test_node_is_behind_on_pubsub_if_it_lacks_messages_from_any_peer():
     assert has_reached({b"a": 2, b"b": 0}, {b"a": 2})
     assert not has_reached({b"a": 1}, {b"a": 2})
     assert not has_reached({b"a": 2}, {b"a": 2, b"b": 0})

@@ -144,7 +144,7 @@ def test_push_message_does_not_interleave_with_a_long_reply() -> None:
     assert received == b"".join(reply) + b"push"
 
 
-def test_reply_counts_as_sent_even_if_a_later_push_message_fails(
+def test_failure_to_send_a_later_message_does_not_fail_an_earlier_reply(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its popped element would be requeued, although the client may have read it."""
@@ -239,7 +239,7 @@ def test_client_that_never_reads_cannot_use_up_the_shared_request_buffer() -> No
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_forty_unread_replies_of_one_large_value_take_little_memory(
+def test_many_slow_readers_of_one_large_value_use_little_memory(
     stack: ExitStack,
 ) -> None:
     """Forty copies of the value would take over a GiB. A client that reads gets all of its reply."""

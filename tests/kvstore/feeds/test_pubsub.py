@@ -34,7 +34,7 @@ def pubsub() -> PubSub:
     return PubSub(nullcontext())
 
 
-def test_subscriber_gets_only_messages_between_subscribe_and_unsubscribe(pubsub: PubSub) -> None:
+def test_client_receives_messages_only_while_it_is_subscribed(pubsub: PubSub) -> None:
     """So a client knows from when on it misses nothing."""
     listener = Listener()
 
@@ -70,7 +70,7 @@ def test_subscriber_gets_a_message_once_per_matching_channel_and_pattern(pubsub:
         (SubscriptionKind.PATTERN, [b"__keyspace@*", b"__k?y*", b"*:expired"], [b"news*", b"_x*"]),
     ],
 )
-def test_disconnecting_by_channel_prefix_spares_subscribers_of_unrelated_channels(
+def test_disconnecting_keyspace_subscribers_leaves_other_subscribers_connected(
     pubsub: PubSub, kind: SubscriptionKind, concerned: list[bytes], others: list[bytes]
 ) -> None:
     clients = {name: Mock(protocol=2) for name in concerned + others}
@@ -250,7 +250,7 @@ def test_overlong_channel_name_is_refused(server: TCPServer) -> None:
         assert b"the name of a channel may have" in client.file.readline()
 
 
-def test_subscriber_in_the_text_protocol_is_refused(server: TCPServer) -> None:
+def test_subscribing_is_refused_unless_the_client_speaks_resp(server: TCPServer) -> None:
     """Pub/Sub messages are encoded in RESP."""
     with LineConnection(server.socket.getsockname()) as connection:
         for line in ("SUBSCRIBE news", "MONITOR"):

@@ -31,7 +31,7 @@ def test_change_history_returns_all_changes_after_a_revision() -> None:
     assert not recent.after(14, 9)
 
 
-def test_full_change_history_drops_its_oldest_changes() -> None:
+def test_change_history_drops_its_oldest_entries_at_its_size_limit() -> None:
     recent = RecentChanges(0, bytes_max=100)
     for revision in range(1, 12):
         recent.add(revision, (change(b"k", revision),), 10)
@@ -61,7 +61,7 @@ def test_each_write_in_a_batch_gets_its_own_position_in_the_change_feed() -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_index_of_key_patterns_finds_the_same_clients_as_a_linear_search(seed: int) -> None:
+def test_change_feed_selects_exactly_the_clients_whose_patterns_match_a_key(seed: int) -> None:
     """Compared with matching each pattern in turn."""
     random = Random(seed)
     index = WatchIndex[int]()

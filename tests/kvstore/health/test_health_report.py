@@ -75,7 +75,7 @@ def test_node_status_maps_to_the_expected_problem_code(facts, code):
     ],
 )
 @pytest.mark.parametrize("has_codes", [True, False], ids=["today", "before 0.9.0"])
-def test_advice_about_missing_writes_depends_on_whether_the_node_with_them_is_running(
+def test_status_advises_starting_a_node_only_if_it_is_not_already_running(
     role, cluster_id, advice, has_codes
 ):
     lack = "node2 lacks writes that the witness no longer has in its log"
@@ -115,7 +115,7 @@ def test_node_is_not_healthy_once_its_primary_has_lost_the_majority():
     assert report.headline == "Not healthy: node1 can't reach a majority of the voters."
 
 
-def test_health_summary_tolerates_fewer_failures_while_a_member_is_unresponsive():
+def test_status_reports_lower_fault_tolerance_while_a_member_is_unresponsive():
     report = HealthReport(READY, node_problems(with_third(replace(member(3), silent_s=4))), {})
 
     assert report.headline.endswith("2 of 3 nodes tolerate 0 failures.")
@@ -137,7 +137,7 @@ def test_warning_about_low_memory_ignores_keys_that_can_be_evicted(
     assert [each.code for each in problems if "MEMORY" in each.code] == codes
 
 
-def test_restore_blocked_by_a_node_of_the_old_cluster_is_reported_with_the_right_cause():
+def test_status_explains_that_a_node_of_the_old_cluster_is_blocking_a_restore():
     old = NodeReport("c", 3, role="SECONDARY", cluster_id="old", voters=3, serving=False)
     old = replace(old, alive=True, unreachable={"a": "refused", "b": "refused"})
     waiting = NodeReport("a", 1, role="SECONDARY", alive=True, restore_waits_for="h:3")

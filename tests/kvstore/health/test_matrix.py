@@ -475,7 +475,7 @@ def node_has_no_primary(stage):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_every_monitoring_tool_reports_a_problem_until_it_is_fixed(name, start):
+def test_every_monitoring_tool_shows_each_kind_of_problem_until_it_is_fixed(name, start):
     code, words, flags, play = INCIDENTS[name]
     stage = start(*flags)
     stage.await_silence()
@@ -593,7 +593,7 @@ def test_refused_login_is_reported_as_such_and_not_as_an_outage(start):
 
 
 @provokes(Code.LOST_ENTRIES)
-def test_follower_reports_a_problem_when_the_primary_detects_that_it_lost_entries(start):
+def test_follower_that_lost_log_entries_reports_the_problem_in_its_status(start):
     stage = start()
     progress = stage.primary.raft.driver.core.leadership.progress
     progress[stage.third.raft.identity.member_id].has_lost_entries = True
@@ -671,7 +671,7 @@ def test_healthy_cluster_under_load_reports_no_problems(start):
     assert not any(lists)
 
 
-def test_top_command_leaves_out_the_requests_of_monitoring_tools(start):
+def test_activity_report_leaves_out_requests_from_monitoring_tools(start):
     stage = start()
     stage.admin.call("MSET", *(word for n in range(50) for word in (f"key:{n}", "x")))
     stage.admin.call("CONFIG", "RESETSTAT")

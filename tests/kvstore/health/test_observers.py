@@ -189,7 +189,7 @@ def loading(node: Node) -> Iterator[None]:
 
 @provokes(Code.CATCHING_UP)
 @pytest.mark.exhaustive
-def test_node_that_loads_its_data_is_not_reported_as_down(start):
+def test_node_is_not_reported_as_down_while_it_is_loading_data(start):
     stage = start()
     with loading(stage.third):
         stage.await_tools(lambda text: Code.CATCHING_UP in text and Code.NODE_DOWN not in text)
@@ -204,7 +204,7 @@ def test_node_that_loads_its_data_is_not_reported_as_down(start):
 @provokes(Code.NODE_EMPTY)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_voters_running_with_empty_disks_are_not_reported_as_down(tmp_path):
+def test_running_nodes_that_lost_their_data_are_not_reported_as_down(tmp_path):
     with processes.Cluster(*processes.SHORT_TIMERS) as cluster:
         cluster.kill("node2", "node3")
         flags = [f"--join={cluster.address('node1')}"]
@@ -265,7 +265,7 @@ def test_nodes_that_are_waiting_to_bootstrap_are_not_reported_as_down(tmp_path):
     assert not advisers({"cures": " ".join(each.cure for each in status.problems)})
 
 
-def test_node_that_loads_redis_data_is_reported_as_catching_up():
+def test_status_shows_a_node_as_catching_up_while_it_loads_redis_files():
     identity, text = Identity("", "m", "node1"), "this node is loading Redis' data"
     fields = unjoined_fields(identity, text, parse_settings([], {}), 0.0, is_loading=True)
     row = NodeReport("", 6379).with_status_reply(json.loads(json.dumps(fields)))
@@ -276,7 +276,7 @@ def test_node_that_loads_redis_data_is_reported_as_catching_up():
     assert {each.code for each in status.problems} == {Code.CATCHING_UP}
 
 
-def test_health_check_of_a_single_node_does_not_expect_two_more_nodes(tmp_path):
+def test_single_node_cluster_is_reported_as_healthy(tmp_path):
     """Without a cluster of its own, the manager looks at the ports of the default one."""
     with local_cluster(tmp_path, nodes=1) as cluster:
         manager = ClusterManager(3, cluster.nodes[0].address[1], tmp_path)

@@ -30,7 +30,7 @@ BUSY = [node("node1", sync_ms=40, cpu_percent=98, node2=50), node("node2", node1
         Evidence(largest_reply=Incident(5 << 20, 1.0, "GET image")),
     ],
 )
-def test_top_command_names_no_cause_of_slowness_in_a_healthy_cluster(evidence):
+def test_activity_report_finds_no_bottleneck_in_a_healthy_cluster(evidence):
     assert likely_cause(evidence) is None
 
 
@@ -68,20 +68,20 @@ CAUSES = {
 
 
 @pytest.mark.parametrize("text", CAUSES)
-def test_top_command_names_the_most_likely_cause_of_slowness(text):
+def test_activity_report_gives_the_most_likely_cause_of_slowness(text):
     evidence, section = CAUSES[text]
 
     assert likely_cause(evidence) == {"text": text, "section": section}
 
 
-def test_top_command_blames_a_slow_disk_rather_than_one_slow_command():
+def test_activity_report_blames_a_slow_disk_rather_than_one_slow_command():
     evidence = Evidence(SLOW_DISK, slowest_command=Incident(300, 30.0, "KEYS"))
 
     assert likely_cause(evidence)["section"] == "A slow disk"
 
 
 @pytest.mark.parametrize("code", [Code.DISK_STUCK, Code.PAUSED, Code.NO_MAJORITY])
-def test_top_command_blames_a_health_problem_only_if_the_problem_blocks_requests(code):
+def test_activity_report_blames_slowness_on_a_fault_only_if_it_blocks_requests(code):
     other, stoppage = Problem.of(Code.MEMORY_FULL, "full"), Problem.of(code, "it hangs", "node3")
 
     cause = likely_cause(Evidence(SLOW_DISK, [other, stoppage]))
@@ -90,7 +90,7 @@ def test_top_command_blames_a_health_problem_only_if_the_problem_blocks_requests
     assert likely_cause(Evidence(SLOW_DISK, [other]))["section"] == "A slow disk"
 
 
-def test_top_command_blames_an_overloaded_node_rather_than_the_network():
+def test_activity_report_blames_an_overloaded_node_rather_than_the_network():
     saturated = Problem.of(Code.SATURATED, "requests queue", "node2")
     nodes = [node("node2", sync_ms=30, node3=23), node("node3", node2=23)]
 

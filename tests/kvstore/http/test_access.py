@@ -104,7 +104,7 @@ def login(password: str, user: str = "default") -> dict[str, str]:
 
 
 @pytest.mark.parametrize(("path", "body"), [("/", None), ("/command", '["GET", "k"]')])
-def test_bogus_login_does_not_bypass_the_check_of_the_http_host_header(
+def test_http_request_with_an_unknown_host_header_is_refused_even_with_credentials(
     port: HttpServer, path: str, body: str | None
 ) -> None:
     """A page may let its own name lead to this host, and send what it likes."""
@@ -282,7 +282,7 @@ def test_http_change_feed_closes_if_its_user_is_deleted_just_after_login(
             assert not there.getresponse().read(), "the connection ends"
 
 
-def test_head_request_for_the_change_feed_ends_without_a_body(port: HttpServer) -> None:
+def test_change_feed_sends_no_body_for_the_http_head_method(port: HttpServer) -> None:
     assert port.service is not None
     agree_on(port.service.store, PROGRAM.level)
     with socket.create_connection(port.socket.getsockname(), timeout=30.0) as there:
@@ -304,7 +304,7 @@ def test_livez_answers_while_all_http_connection_slots_are_taken(
 
 
 @pytest.mark.slow
-def test_http_change_feed_answers_503_after_the_keys_have_migrated_away(
+def test_http_change_feed_answers_503_after_a_migration_to_redis_cluster(
     guarded: HttpServer,
 ) -> None:
     assert guarded.service is not None

@@ -121,7 +121,7 @@ def test_http_blpop_takes_no_element_after_its_client_disconnects(port: HttpServ
 
 
 @pytest.mark.parametrize("resets", [False, True])
-def test_http_blpop_element_is_not_requeued_after_the_client_read_it(
+def test_element_delivered_by_blpop_over_http_is_not_requeued(
     port: HttpServer, *, resets: bool
 ) -> None:
     sock = wait(port, "BLPOP", "jobs3", "0")

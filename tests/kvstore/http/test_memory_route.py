@@ -54,7 +54,7 @@ def add_user(port: HttpServer, rules: bytes) -> dict[str, str]:
     return login("pw", "ann")
 
 
-def test_http_memory_scan_streams_its_progress_before_the_report(port: HttpServer) -> None:
+def test_memory_report_over_http_shows_progress_before_the_result(port: HttpServer) -> None:
     *steps, last = lines(port, "all")
 
     assert len(steps) >= 5
@@ -69,7 +69,7 @@ def test_http_memory_scan_shows_only_keys_that_the_user_may_read(port: HttpServe
     assert report["unreadable"]["keys"] == 1
 
 
-def test_http_memory_scan_ends_with_an_error_when_its_permission_is_revoked(
+def test_memory_report_over_http_fails_if_the_user_loses_permission_midway(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def summarize(*args: Any) -> object:

@@ -233,7 +233,7 @@ def test_key_editor_saves_exactly_the_typed_text(trio: Cluster, browser: Browser
         assert client.ask("GET", "doc") == b"of somebody else"
 
 
-def test_key_editor_does_not_mix_up_keys_when_switching_during_a_save(
+def test_opening_another_key_in_the_web_ui_does_not_corrupt_a_save(
     trio: Cluster, browser: Browser
 ) -> None:
     """Else the next Save would put the text of one key into the other."""
@@ -293,7 +293,9 @@ def test_status_page_asks_for_confirmation_before_deleting_a_key(
         assert client.ask("EXISTS", "old") == 0
 
 
-def test_key_editor_on_a_secondary_links_to_the_primary(trio: Cluster, browser: Browser) -> None:
+def test_web_ui_on_a_secondary_links_to_the_primary_for_editing(
+    trio: Cluster, browser: Browser
+) -> None:
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("SET", "far", "v")
@@ -336,7 +338,7 @@ def test_status_page_shows_a_collection_as_a_table(trio: Cluster, browser: Brows
 KEY_ROWS = "[...$('found').rows].map(row => [...row.cells].map(cell => cell.textContent))"
 
 
-def test_key_editor_lists_and_changes_only_keys_of_the_chosen_database(
+def test_web_ui_lists_and_edits_only_keys_of_the_chosen_database(
     trio: Cluster, browser: Browser
 ) -> None:
     primary = trio.primary()
@@ -394,7 +396,7 @@ def test_status_page_escapes_html_in_the_description_of_a_problem(
     )
 
 
-def test_request_rate_history_merges_the_samples_of_all_nodes(trio: Cluster) -> None:
+def test_history_of_request_rates_combines_data_from_all_nodes(trio: Cluster) -> None:
     history = json.loads(fetch(url(trio, trio.secondaries()[0], "/history.json"))[1])
     first = [Sample(10, 1.0, 2.0, None, 4.0), Sample(20, 1.0, 0.0, 1.0, None)]
     restarted = [Sample(24, 5.0, 1.0, 0.5, None)]
@@ -494,7 +496,7 @@ def test_status_page_links_each_cause_of_slowness_to_the_manual(
     assert fetch(url(trio, trio.primary(), "/troubleshooting?section=.*"))[0] == 404
 
 
-def test_http_route_for_the_top_command_enforces_acl_permissions(trio: Cluster) -> None:
+def test_activity_report_over_http_enforces_acl_permissions(trio: Cluster) -> None:
     primary = trio.primary()
     login = {"Authorization": f"Basic {base64.b64encode(b'viewer:pw').decode()}"}
     where = url(trio, primary, "/top.json")
@@ -520,7 +522,7 @@ def test_http_route_for_the_top_command_enforces_acl_permissions(trio: Cluster) 
     ],
     ids=["addresses", "same end", "same beginning", "both"],
 )
-def test_status_page_diagram_keeps_shortened_node_names_distinct(
+def test_long_node_names_stay_distinguishable_on_the_status_page(
     trio: Cluster, browser: Browser, names: list[str]
 ) -> None:
     browser.open(url(trio, trio.primary(), "/"))

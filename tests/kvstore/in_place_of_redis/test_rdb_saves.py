@@ -172,7 +172,7 @@ def test_invalid_save_points_are_refused(text: str) -> None:
 
 
 @pytest.mark.slow
-def test_save_writes_a_file_that_redis_could_read(client: redis.Redis) -> None:
+def test_saved_rdb_file_contains_the_stored_keys(client: redis.Redis) -> None:
     client.set("a", "x")
     client.save()
 

@@ -227,7 +227,7 @@ def test_old_data_comes_back_at_the_next_start_if_a_restore_was_killed(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("is_old_data_deleted", [False, True])
-def test_member_can_be_added_after_a_restore_was_interrupted_at_its_last_step(
+def test_interrupted_restore_does_not_prevent_adding_a_node_later(
     stream, cluster, is_old_data_deleted
 ):
     """The restored cluster serves, and somebody may have deleted what was set aside."""
@@ -251,7 +251,7 @@ def test_member_can_be_added_after_a_restore_was_interrupted_at_its_last_step(
 
 
 @pytest.mark.cluster
-def test_restore_refuses_to_move_the_data_of_a_running_unmanaged_node(stream, cluster):
+def test_restore_is_refused_while_another_process_uses_a_data_directory(stream, cluster):
     """As under systemd: its process knows nothing of the move."""
     cluster.end()
     with (cluster.node("node2").directory / "lock").open("w") as lock:

@@ -74,7 +74,7 @@ def assert_mutual_trust(listener: TlsFiles, caller: TlsFiles) -> None:
 
 
 @pytest.mark.slow
-def test_expiring_ca_is_renewed_so_that_old_and_new_certificates_trust_each_other(
+def test_nodes_with_old_and_new_certificates_can_connect_after_ca_renewal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some nodes have the new files, and others not yet: all trust each other."""
@@ -99,7 +99,7 @@ def test_expiring_ca_is_renewed_so_that_old_and_new_certificates_trust_each_othe
     assert signed.not_valid_after_utc < datetime.now(UTC) + timedelta(days=3)
 
 
-def test_expiry_of_each_intermediate_ca_is_reported_in_time(
+def test_node_warns_before_an_intermediate_ca_expires(
     tmp_path: Path,
 ) -> None:
     """A company's authority signs others, which sign nodes and clients. One expires first."""
@@ -221,7 +221,7 @@ def test_certs_command_ignores_spaces_in_the_host_list(tmp_path: Path) -> None:
     assert all((tmp_path / host / "node.pem").exists() for host in ("10.0.0.1", "::1", "a-b.c"))
 
 
-def test_tls_error_explains_that_the_node_has_not_joined_a_cluster_yet(
+def test_tls_client_is_told_when_a_node_is_still_waiting_for_its_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first of three machines, asked as the page says."""
@@ -258,7 +258,7 @@ def test_status_says_how_to_fix_a_certificate_issued_for_another_address(
                 asked.result()
 
 
-def test_certs_command_keeps_the_ca_key_and_cluster_secret_if_a_file_is_missing(
+def test_regenerating_certificates_never_replaces_the_ca_key_or_cluster_secret(
     tmp_path: Path,
 ) -> None:
     certificates.write_certificates(tmp_path, [], lambda _: None)

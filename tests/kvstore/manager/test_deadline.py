@@ -131,7 +131,7 @@ def test_kubernetes_hook_stops_waiting_before_its_job_is_killed(
         pods.await_ready()
 
 
-def test_remaining_time_is_estimated_only_from_progress_in_the_current_step() -> None:
+def test_estimate_of_remaining_time_starts_over_when_progress_goes_backwards() -> None:
     clock = SteppedClock()
     time_left, texts = TimeLeft(clock.now_s), []
     for share in (0.0, 0.0, 0.1, 0.2, 0.2, 0.1, 0.4):
@@ -142,7 +142,7 @@ def test_remaining_time_is_estimated_only_from_progress_in_the_current_step() ->
 
 
 @pytest.mark.parametrize("share", ["half", -1, 2, float("nan"), None])
-def test_invalid_percentage_in_a_progress_report_is_ignored(share: object) -> None:
+def test_manager_ignores_an_invalid_progress_percentage_from_a_node(share: object) -> None:
     assert parse_progress({"step": "loading", "share": share}) == StepProgress("loading")
 
 
@@ -175,7 +175,7 @@ def test_manager_waits_longer_for_a_busy_node_to_stop_than_for_a_hung_node(
     assert lines[-1] == last_line
 
 
-def test_manager_keeps_waiting_while_a_restarted_node_also_loads_a_snapshot() -> None:
+def test_manager_keeps_waiting_while_a_restarted_node_is_loading_a_snapshot() -> None:
     def loading_own_state(share: float) -> ClusterStatus:
         status = cluster()
         primary, restarted = status.nodes

@@ -333,7 +333,7 @@ def test_second_concurrent_import_is_refused(tmp_path: Path) -> None:
         ImportRecord(path, "")
 
 
-def test_repeated_import_restores_a_key_that_expired_locally_but_not_in_redis(
+def test_second_import_brings_back_a_key_whose_ttl_was_extended_in_redis(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
     """Like an active user's session: each request extends its expiry."""
@@ -403,7 +403,7 @@ def test_import_interrupted_within_a_collection_is_completed_by_the_next_run(
     assert here.xrange("stream") == source.xrange("stream")
 
 
-def test_second_import_requires_the_force_flag_if_the_record_of_the_first_is_lost(
+def test_import_must_be_forced_if_most_keys_already_exist_for_an_unknown_reason(
     single: Cluster, source: redis.Redis, here: redis.Redis, tmp_path: Path
 ) -> None:
     """Else keys that were deleted here would come back. If all were, as after a trial, they may."""

@@ -120,7 +120,7 @@ def test_import_finds_a_key_that_moved_to_an_already_scanned_shard(
     assert b"c" in scanned_keys(ImportSource("", lambda _: None))
 
 
-def test_import_scans_again_after_a_failover_in_a_source_shard(
+def test_import_restarts_its_scan_after_the_source_redis_fails_over(
     servers: list[FakeRedis],
 ) -> None:
     def die() -> Iterator[None]:
@@ -150,7 +150,7 @@ def test_import_refuses_a_redis_replica_whose_master_link_is_down(servers: list[
         ImportSource("", output.append)
 
 
-def test_import_fails_if_scanning_the_source_finds_far_fewer_keys_than_it_reports(
+def test_import_fails_if_it_finds_far_fewer_keys_than_redis_claims_to_have(
     servers: list[FakeRedis],
 ) -> None:
     servers[0].is_cluster = False
@@ -194,7 +194,7 @@ def test_import_counts_a_skipped_key_once_even_if_scanned_twice(tmp_path: Any) -
     assert str(left).startswith("1 key could not be copied")
 
 
-def test_hash_has_the_same_digest_whether_or_not_a_field_once_had_an_expiry() -> None:
+def test_imported_hashes_compare_equal_even_if_a_field_once_had_a_ttl() -> None:
     """Redis 8 has made these dumps: the second one had a field with an expiry once."""
     plain, once = (
         bytes.fromhex(text)

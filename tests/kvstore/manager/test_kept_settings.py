@@ -95,7 +95,7 @@ def test_manager_refuses_to_guess_the_flags_of_an_old_node_that_was_started_by_h
     assert "--fsync=no" in command_of(tmp_path, ["--fsync=no"], node_id)
 
 
-def test_copying_a_data_directory_does_not_hide_that_an_older_version_used_it_last(tmp_path):
+def test_manager_detects_a_downgrade_even_after_the_data_directory_is_copied(tmp_path):
     leave_node(tmp_path, is_managed=True)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
     # This makes the log the newest file, as a copy may.
@@ -133,7 +133,7 @@ def test_manager_starts_a_node_that_an_older_manager_stopped(tmp_path, version, 
     assert {*own} <= {*command_of(home)}
 
 
-def test_manager_does_not_trust_its_remembered_flags_after_a_downgrade(tmp_path):
+def test_manager_refuses_to_reuse_saved_settings_after_a_downgrade(tmp_path):
     leave_node(tmp_path, "--fsync=no", is_managed=True)
     run_older_version(tmp_path, logged_version="0.11.0", by_hand=False)
 
@@ -141,7 +141,7 @@ def test_manager_does_not_trust_its_remembered_flags_after_a_downgrade(tmp_path)
         command_of(tmp_path)
 
 
-def test_manager_forgets_the_flags_of_a_node_that_was_run_from_a_renamed_directory(tmp_path):
+def test_manager_refuses_to_reuse_settings_saved_under_another_directory_name(tmp_path):
     directory = leave_node(tmp_path).rename(tmp_path / "elsewhere")
     write_last_flags(parse_settings([f"--data-dir={directory}", "--fsync=no"], {}))
     directory.rename(tmp_path / "node1")
@@ -150,7 +150,7 @@ def test_manager_forgets_the_flags_of_a_node_that_was_run_from_a_renamed_directo
         command_of(tmp_path)
 
 
-def test_monitor_subcommand_does_not_restart_a_node_whose_settings_are_unknown(tmp_path):
+def test_cluster_monitor_does_not_restart_a_node_whose_settings_are_unknown(tmp_path):
     leave_node(tmp_path, is_managed=True)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
     (tmp_path / "node1.pid").write_text(json.dumps({"pid": 4194306}))  # of an earlier crash
@@ -260,9 +260,7 @@ def test_manager_prints_the_settings_that_it_reuses_whenever_it_starts_a_node(ma
 @pytest.mark.cluster
 @pytest.mark.parametrize("first", ["flag", "variable"])
 @pytest.mark.parametrize("second", ["flag", "variable", "file"])
-def test_newly_given_setting_replaces_the_recorded_one_for_later_starts(
-    make, monkeypatch, tmp_path, first, second
-):
+def test_changed_setting_is_remembered_for_later_starts(make, monkeypatch, tmp_path, first, second):
     def start(way: str, value: str) -> tuple[list[str], int]:
         """Start a node; return the reports and its limit."""
         (file := tmp_path / f"{value}.toml").write_text(f'max-memory = "{value}"')
@@ -297,7 +295,7 @@ def test_each_node_gets_its_own_http_port_if_the_base_port_is_set_in_the_environ
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("way", ["nothing", "flag", "file"])
-def test_manager_warns_that_a_password_set_for_clients_does_not_protect_the_nodes(
+def test_manager_warns_if_only_the_clients_are_configured_with_a_password(
     monkeypatch, tmp_path, way
 ):
     (password := tmp_path / "password").write_text("a-long-password")

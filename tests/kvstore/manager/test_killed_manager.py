@@ -198,7 +198,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return Host(tmp_path / "data", tmp_path / "backup")
 
 
-def test_restore_killed_at_any_step_leaves_all_old_or_all_new_data(
+def test_crash_during_a_restore_never_mixes_old_and_new_data(
     host: Host,
 ) -> None:
     """Also if that start is killed too. And if the restore is repeated, the old data is kept."""
@@ -232,7 +232,7 @@ def test_restore_killed_at_any_step_leaves_all_old_or_all_new_data(
     assert all(outcome in (OLD, NEW) for outcome in outcomes)
 
 
-def test_interrupted_restore_does_not_mix_old_and_new_data_if_one_node_was_empty(
+def test_cluster_with_one_empty_node_can_start_after_an_interrupted_restore(
     host: Host,
 ) -> None:
     """The first node, whose data would be taken for that of the old cluster, or the other way round."""
@@ -268,7 +268,7 @@ def test_cluster_never_starts_empty_after_a_restore_was_interrupted(
     assert refusals
 
 
-def test_interrupted_removal_never_leaves_a_node_registered_without_its_data(
+def test_crash_while_removing_a_node_never_leaves_a_member_without_its_data(
     host: Host,
 ) -> None:
     """The next start would bring it back."""

@@ -77,7 +77,7 @@ def test_cluster_start_runs_nodes_with_the_given_python(make, tmp_path: Path):
 
 
 @pytest.mark.cluster
-def test_cluster_start_restarts_only_the_dead_node(cluster: Cluster):
+def test_starting_a_partly_running_cluster_leaves_the_running_nodes_alone(cluster: Cluster):
     """The nodes that run are left alone."""
     cluster.begin()
     cluster.failover("node2", cluster.output_lines.append)
@@ -161,7 +161,7 @@ def test_stale_or_torn_pid_file_matches_no_process(
 
 
 @pytest.mark.parametrize(("off_s", "running"), [(0.5, ["node1"]), (-0.5, ["node1"]), (60, [])])
-def test_pid_file_is_matched_by_creation_time_on_systems_without_proc(
+def test_manager_recognizes_its_processes_by_start_time_on_systems_like_macos(
     cluster: Cluster,
     namesake: psutil.Popen,
     off_s: float,
@@ -238,7 +238,7 @@ def test_timed_out_start_of_an_existing_cluster_leaves_its_nodes_running(
         ("FOREIGN", r"node2 belongs to cluster elsewhere, but .*data/node2"),
     ],
 )
-def test_cluster_start_leaves_the_majority_running_when_one_node_fails(
+def test_other_nodes_keep_running_when_one_node_fails_to_start(
     cluster: Cluster, monkeypatch, behaviour, message
 ):
     """One bad node is no reason to stop serving the data."""
@@ -367,7 +367,7 @@ def test_second_start_does_not_bootstrap_the_cluster_again(cluster: Cluster):
 
 
 @pytest.mark.cluster
-def test_in_memory_start_is_refused_if_the_cluster_has_data_on_disk(make):
+def test_cluster_with_data_on_disk_refuses_to_start_in_memory_only_mode(make):
     """The store would be empty, and the way back would look like a mix-up of two clusters."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -384,7 +384,7 @@ def test_in_memory_start_is_refused_if_the_cluster_has_data_on_disk(make):
 
 
 @pytest.mark.cluster
-def test_manager_reports_a_wrong_cluster_file_if_no_node_matches_its_cluster_id(make):
+def test_manager_refuses_to_start_if_its_saved_cluster_id_matches_no_node(make):
     """If no node fits the record, the record is wrong, and not the data of all nodes."""
     cluster = make(nodes=2)
     cluster.begin()
@@ -407,7 +407,7 @@ def test_manager_reports_a_wrong_cluster_file_if_no_node_matches_its_cluster_id(
 
 
 @pytest.mark.cluster
-def test_cluster_stop_stops_the_primary_last(cluster: Cluster):
+def test_manager_stops_the_primary_last(cluster: Cluster):
     """Otherwise nodes that are about to stop would hold an election."""
     cluster.begin()
     pids = {node.node_id: node.pid for node in cluster.status().nodes}
@@ -444,7 +444,7 @@ def test_stop_subcommand_kills_a_node_that_ignores_sigterm(make, monkeypatch):
 
 
 @pytest.mark.cluster
-def test_stop_waits_until_the_kernel_has_freed_the_ports(make, monkeypatch):
+def test_stopping_a_cluster_waits_until_its_ports_are_free(make, monkeypatch):
     """Otherwise a start right after the stop would find them in use."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -642,7 +642,7 @@ def test_status_raises_alarms_after_a_crash_but_not_after_a_stop(make, capsys):
 
 
 @pytest.mark.cluster
-def test_interrupting_the_monitor_subcommand_leaves_the_nodes_running(make):
+def test_interrupting_the_cluster_monitor_leaves_the_nodes_running(make):
     """A node that dies is back at once. Ctrl-C ends the monitor, not the nodes."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -695,7 +695,7 @@ def watched(
 
 
 @pytest.mark.slow
-def test_monitor_subcommand_backs_off_exponentially_if_a_node_keeps_crashing(make):
+def test_cluster_monitor_backs_off_exponentially_if_a_node_keeps_crashing(make):
     """At once, then after 1, 2, 4 ... 30 s. The backoff resets after a minute's run."""
     cluster, clock, starts = watched(make, exit_status=3)
     pauses = []
@@ -720,9 +720,7 @@ def test_monitor_subcommand_backs_off_exponentially_if_a_node_keeps_crashing(mak
     ("exit_status", "why"),
     [(78, "its data or its cluster is wrong"), (79, "it was removed from the cluster")],
 )
-def test_monitor_subcommand_does_not_restart_a_removed_or_misconfigured_node(
-    make, exit_status, why
-):
+def test_cluster_monitor_does_not_restart_a_removed_or_misconfigured_node(make, exit_status, why):
     """Its data or its cluster is wrong, or it was removed."""
     cluster, clock, starts = watched(make, exit_status)
 
@@ -735,7 +733,7 @@ def test_monitor_subcommand_does_not_restart_a_removed_or_misconfigured_node(
     assert len(starts) == 1
 
 
-def test_monitor_subcommand_does_not_restart_a_node_that_was_stopped_on_purpose(make):
+def test_cluster_monitor_does_not_restart_a_node_that_was_stopped_on_purpose(make):
     """A node that is missing while another manager works has not died. A stop removes the pid file."""
     cluster, _, starts = watched(make, exit_status=1)
 
@@ -934,7 +932,7 @@ def test_cluster_start_completes_when_its_stdout_is_closed(make):
     assert cluster.running() == ["node1"]
 
 
-def test_find_free_ports_returns_a_consecutive_range_below_the_ephemeral_ports():
+def test_allocated_ports_are_consecutive_and_below_the_ephemeral_range():
     """All are below the ports that the kernel gives to outgoing connections."""
     ports = find_free_ports(5)
 

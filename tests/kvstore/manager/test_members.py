@@ -37,7 +37,7 @@ def aside(cluster: Cluster) -> list[str]:
 # ---- Refusals ------------------------------------------------------------------------------------
 
 
-def test_membership_subcommands_refuse_an_unsuitable_node_name(cluster: Cluster):
+def test_manager_refuses_to_add_an_existing_node_or_replace_a_running_node(cluster: Cluster):
     """Two processes must never have one name, and a running node is not lost."""
     before = pids(cluster)
 
@@ -55,7 +55,7 @@ def test_membership_subcommands_refuse_an_unsuitable_node_name(cluster: Cluster)
     assert pids(cluster) == before
 
 
-def test_only_voter_can_neither_be_removed_nor_hand_over_leadership(make):
+def test_last_remaining_voter_cannot_be_removed(make):
     """A learner can't lead. To end a cluster, stop it."""
     cluster = make(nodes=1)
     cluster.begin()
@@ -162,7 +162,7 @@ def test_restart_of_a_stopped_cluster_starts_its_nodes(make):
 # ---- Failover ------------------------------------------------------------------------------------
 
 
-def test_failover_makes_the_named_node_primary(make, monkeypatch):
+def test_manual_failover_promotes_the_requested_node(make, monkeypatch):
     """Without a name any other node leads. To name the primary changes nothing."""
     monkeypatch.setenv("FAKE_BUSY", "node1")  # it is asked again
     cluster = make()
@@ -183,7 +183,7 @@ def test_failover_makes_the_named_node_primary(make, monkeypatch):
 # ---- Add -----------------------------------------------------------------------------------------
 
 
-def test_adding_a_node_finishes_only_once_the_node_is_a_voter(cluster: Cluster, make):
+def test_manager_waits_until_an_added_node_becomes_a_voter(cluster: Cluster, make):
     """The node gets the next free port, and later starts include it."""
     busy, free = cluster.base_port + 3, cluster.base_port + 4
     with socket.create_server(("127.0.0.1", busy)):
@@ -285,7 +285,7 @@ def test_manager_refuses_to_remove_a_node_that_the_majority_needs(cluster: Clust
     assert cluster.output_lines[-1] == "2 nodes tolerate 0 failures."
 
 
-def test_removing_a_node_on_another_host_only_ends_its_membership(cluster: Cluster, nobody: str):
+def test_manager_can_remove_a_member_that_runs_on_another_host(cluster: Cluster, nobody: str):
     """Its machine may be gone permanently."""
     join_from_elsewhere(cluster, nobody)
 
@@ -317,7 +317,7 @@ def join_from_elsewhere(cluster: Cluster, address: str) -> None:
 # ---- Removed by someone else ---------------------------------------------------------------------
 
 
-def test_manager_forgets_a_node_that_was_removed_with_the_member_remove_command(cluster: Cluster):
+def test_manager_forgets_a_node_that_a_client_removed_from_the_cluster(cluster: Cluster):
     """After MEMBER REMOVE the node ends by itself, and later starts leave it out."""
     query_node(cluster.node("node1").local_address, "MEMBER REMOVE node3")
     eventually(lambda: cluster.running() == ["node1", "node2"], "node3 has exited")
@@ -366,7 +366,7 @@ def test_growing_a_cluster_reuses_the_names_of_removed_nodes(cluster, make):
     assert four.status().voters == 4
 
 
-def test_monitor_subcommand_also_restarts_a_node_that_was_added_later(cluster: Cluster, make):
+def test_cluster_monitor_restarts_a_newly_added_node_that_crashes(cluster: Cluster, make):
     """The monitor reads the record at every poll."""
     other = make(nodes=None)
     other.add("node4", report=other.output_lines.append)
@@ -402,7 +402,7 @@ def test_replacing_a_lost_node_gives_it_a_new_member_id(cluster: Cluster):
     assert [node.node_id for node in cluster.nodes] == ["node1", "node2", "node3"]
 
 
-def test_failed_node_replacement_can_be_repeated(cluster: Cluster, monkeypatch):
+def test_replacing_a_node_can_be_retried_after_a_failed_attempt(cluster: Cluster, monkeypatch):
     """The old member is gone by then. Its damaged directory is kept: it may show the cause."""
     cluster.kill_node("node2")
     (cluster.node("node2").directory / "identity.json").write_text("torn {")

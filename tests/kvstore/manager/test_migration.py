@@ -36,7 +36,7 @@ EXPIRY_MS = 4_102_444_800_000
 FRESH = {"shards": [], "keys": 2, "cluster_id": "id", "other_databases": []}
 
 
-def test_migration_compares_keys_by_value_and_expiry() -> None:
+def test_migration_treats_a_copied_key_as_equal_only_if_value_and_expiry_match() -> None:
     now_ms = int(time.time() * 1000)
     one, other = (encode_dump(SetValue(members)) for members in ([b"a", b"b"], [b"b", b"a"]))
 
@@ -51,7 +51,7 @@ def test_migration_compares_keys_by_value_and_expiry() -> None:
     assert not KeyCopy(b"").is_equivalent(NO_KEY)
 
 
-def test_migration_never_assumes_that_a_key_of_an_unsupported_type_matches_the_source() -> None:
+def test_migration_does_not_report_keys_of_unknown_types_as_equal() -> None:
     """One that nobody here knows may be the same: that has to be said."""
     ours = KeyCopy(None, encode_dump(SetValue([b"a"])))
     array, unknown = bytes.fromhex("1c01000003016b"), b"\x63\x01v"
@@ -314,9 +314,7 @@ def test_migration_under_load_applies_each_write_exactly_once(
 
 
 @pytest.mark.slow
-def test_migration_loses_no_write_that_was_acknowledged_to_the_failover_client(
-    nodes: Cluster, target: Any, here: Any
-) -> None:
+def test_migration_loses_no_acknowledged_write(nodes: Cluster, target: Any, here: Any) -> None:
     """``kvstore.redis`` waits out the pause, and then reports MOVED like redis-py."""
 
     def count() -> int:
@@ -358,7 +356,7 @@ def test_migration_copies_keys_again_to_a_target_shard_that_lost_its_data(
 
 
 @pytest.mark.slow
-def test_migration_marks_the_target_as_its_own_again_after_the_target_is_flushed(
+def test_migration_still_recognizes_its_target_redis_after_a_flushall(
     target: Any,
 ) -> None:
     """Else the next command would take them for somebody else's."""

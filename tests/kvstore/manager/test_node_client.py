@@ -57,16 +57,14 @@ def verdict(address: Address) -> str:
     return health_summary(ClusterOperator([address]).status()).plain
 
 
-def test_manager_gets_the_status_of_a_node_that_cannot_check_passwords_yet(monkeypatch):
+def test_manager_recognizes_an_unjoined_node_even_when_using_a_password(monkeypatch):
     monkeypatch.setattr(node_client, "_login", Login(password="secret"))
     with answering(as_waiting_node) as address:
         assert verdict(address) == NOT_JOINED
 
 
 @pytest.mark.slow
-def test_manager_accepts_a_status_without_tls_only_from_a_node_that_has_not_joined(
-    monkeypatch, tmp_path: Path
-):
+def test_manager_distrusts_a_cluster_member_that_answers_without_tls(monkeypatch, tmp_path: Path):
     """It never gets the password."""
     authority = make_certificates(tmp_path).authority
     login = Login(password="secret", speaks_tls=True, authority=authority)

@@ -154,7 +154,7 @@ def test_manager_refuses_to_start_a_node_whose_last_settings_it_cannot_reproduce
         command_of(tmp_path, 7000, "node1")
 
 
-def test_manager_asks_for_the_flags_of_a_node_if_an_older_version_recorded_none(
+def test_manager_refuses_to_start_a_node_whose_settings_were_never_saved(
     tmp_path: Path,
 ) -> None:
     [port, *_] = find_free_ports(3)
@@ -175,7 +175,7 @@ def test_manager_does_not_override_a_port_that_is_set_in_a_config_file(tmp_path:
     assert command_of(tmp_path, 7000, "node1")[-1] == f"--config={config}"
 
 
-def test_manager_reuses_a_flag_that_is_valid_only_with_an_environment_variable(
+def test_saved_flag_that_depends_on_an_environment_variable_survives_a_restart(
     tmp_path, monkeypatch
 ) -> None:
     leave_data(tmp_path, 7000, "--backup-log=2h", KV_BACKUP_EVERY="1h")

@@ -93,7 +93,7 @@ def silent(_: str) -> None:
 # ---- Leadership ----------------------------------------------------------------------------------
 
 
-def test_writing_client_sees_no_error_or_election_timeout_during_a_failover(cluster):
+def test_client_keeps_writing_without_errors_during_a_manual_failover(cluster):
     """The old primary hands over, and the new one serves at once."""
     with writing(cluster) as goes_on:
         cluster.manager.failover("node3", silent)
@@ -292,7 +292,7 @@ def test_backup_from_the_last_surviving_node_has_every_acknowledged_write(tmp_pa
 # ---- In memory -----------------------------------------------------------------------------------
 
 
-def test_killed_in_memory_node_comes_back_as_a_new_member(tmp_path: Path):
+def test_node_without_persistence_rejoins_as_a_new_member_after_a_crash(tmp_path: Path):
     """No write is lost while a majority lives. After a stop of all, only a backup has the data."""
     with Cluster("--in-memory", *STEADY_TIMERS) as cluster:
         victim = cluster.secondaries()[0]

@@ -146,7 +146,7 @@ def test_restore_to_a_time_out_of_range_lists_the_restorable_periods(
     assert sorted(each.name for each in tmp_path.glob("then*")) == ["then.kv"]
 
 
-def test_error_explains_that_a_restored_cluster_needs_a_new_backup_to_restore_from(
+def test_error_explains_that_point_in_time_restore_needs_a_newer_backup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The log of a restored cluster begins with the backup, not with the first entry."""
@@ -210,7 +210,7 @@ def test_point_in_time_restore_searches_the_backup_directory_set_in_the_environm
         (1, 29, "not sure yet"),
     ],
 )
-def test_restore_from_a_single_log_requires_the_last_entry_that_the_primary_committed(
+def test_point_in_time_restore_is_refused_if_the_log_lacks_committed_entries(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -230,7 +230,7 @@ def test_restore_from_a_single_log_requires_the_last_entry_that_the_primary_comm
 
 
 @pytest.mark.parametrize("at", [28, 40])
-def test_point_in_time_restore_without_live_nodes_names_the_latest_safe_time(
+def test_offline_restore_suggests_the_latest_time_known_to_be_committed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
     write_member(tmp_path, "a", entries(1, 30))
@@ -264,7 +264,7 @@ def test_point_in_time_restore_from_a_replaced_clusters_log_does_not_advise_star
 
 
 @pytest.mark.cluster
-def test_restore_from_a_single_node_learns_the_commit_index_from_the_live_cluster(
+def test_point_in_time_restore_asks_the_running_cluster_which_writes_are_committed(
     accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As on a machine of a real cluster: there is no record of a manager either."""

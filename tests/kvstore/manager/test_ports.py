@@ -20,7 +20,7 @@ def test_find_free_ports_never_returns_a_port_twice(monkeypatch, count: int) -> 
     assert all(is_port_free("127.0.0.1", port) for port in found)
 
 
-def test_ports_from_find_free_ports_cannot_be_reserved_by_another_process() -> None:
+def test_allocated_port_cannot_be_allocated_again_by_another_process() -> None:
     [port] = find_free_ports(1)
     program = f"from kvstore.manager import ports; print(ports._reserve_block({port}))"
 

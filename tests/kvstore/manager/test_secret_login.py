@@ -75,7 +75,7 @@ def test_cluster_secret_lets_a_locked_out_operator_repair_an_acl_user(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_repairing_users_with_the_cluster_secret_needs_a_client_certificate_over_tls(
+def test_emergency_acl_repair_over_tls_requires_a_client_certificate(
     flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = make_certificates(tmp_path)

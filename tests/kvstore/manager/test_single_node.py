@@ -21,7 +21,7 @@ def run(cluster: Cluster, capsys):
     return run
 
 
-def test_stopping_only_the_primary_transfers_its_leadership_first(cluster: Cluster, run):
+def test_primary_hands_over_leadership_before_it_is_stopped(cluster: Cluster, run):
     status, text = run("stop node1")
 
     assert status == 0

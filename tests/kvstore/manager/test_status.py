@@ -111,7 +111,7 @@ def test_status_picks_the_higher_term_when_two_nodes_claim_to_be_primary():
     assert [node.lag for node in status.nodes] == [5, 0, 5]
 
 
-def test_status_does_not_count_a_node_of_another_cluster():
+def test_status_does_not_count_a_node_of_another_cluster_as_a_voter():
     """It is neither a voter nor the primary, however high its term is."""
     foreign_node = healthy("node3", "PRIMARY", term=9, cluster_id="x")
 
@@ -337,7 +337,7 @@ def test_status_does_not_report_a_lost_majority_for_one_partitioned_node():
     assert [each.code for each in status.problems] == [Code.NOT_SERVING]
 
 
-def test_free_text_warning_counts_as_a_problem_only_if_it_comes_from_an_older_node():
+def test_status_treats_a_warning_from_an_older_node_as_a_problem():
     """A newer node's ``trouble`` also has what the primary has told it."""
 
     def codes(**fields: object) -> list[str]:
@@ -425,7 +425,7 @@ def test_status_lists_each_nodes_version_during_an_upgrade():
     assert "Different versions run: 0.1.0 on node2, node3; 0.2.0 on node1." in shown(status)
 
 
-def test_status_shows_cluster_wide_config_set_values():
+def test_status_shows_settings_that_were_changed_at_runtime():
     """Whoever has changed a flag in vain looks here."""
     primary = healthy("node1", "PRIMARY", config_set={"maxmemory": "2gb", "timeout": "60"})
 
@@ -451,7 +451,7 @@ def test_status_table_shows_the_progress_of_a_loading_node():
     assert "loading 43%" in "".join(shown(replace(status, nodes=(*status.nodes[:2], loading))))
 
 
-def test_node_counts_as_lagging_only_if_it_has_not_applied_the_target_index():
+def test_node_is_not_reported_as_lagging_for_missing_only_the_newest_writes():
     """Later entries do not count: under load no secondary is ever fully caught up."""
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2", applied_index=9), voters=2)
 

@@ -43,7 +43,7 @@ def parsed(text: str) -> str:
         ("2d ago", "2026-12-21 12:00:00.500+01:00"),
     ],
 )
-def test_short_and_relative_times_parse_to_full_timestamps(text: str, expected: str) -> None:
+def test_times_can_be_given_without_a_date_or_relative_to_now(text: str, expected: str) -> None:
     """What is shown can be given again."""
     assert parsed(text) == expected
     assert parsed(expected) == expected

@@ -64,7 +64,7 @@ def producer(server):
         yield client
 
 
-def test_full_node_refuses_writes_from_a_client_that_has_not_popped_a_job(r, node, set_full):
+def test_node_out_of_space_refuses_writes_from_a_queue_producer(r, node, set_full):
     fill(r, node, "LPUSH", "queue")
     set_full()
     assert r.lpop("none") is None
@@ -95,7 +95,7 @@ def test_full_node_refuses_writes_from_a_client_that_has_not_popped_a_job(r, nod
 )
 @pytest.mark.parametrize("is_taken_early", [False, True])
 @pytest.mark.slow
-def test_full_node_lets_a_worker_put_back_the_job_that_it_popped(
+def test_queue_consumer_can_requeue_a_job_when_the_node_is_out_of_space(
     r, producer, node, set_full, take, is_taken_early
 ):
     fill(r, node, "LPUSH", "queue")
@@ -115,9 +115,7 @@ def test_full_node_lets_a_worker_put_back_the_job_that_it_popped(
         r.lpush("queue", JOB)
 
 
-def test_set_commands_count_toward_the_two_writes_that_a_full_node_allows_after_a_pop(
-    r, node, set_full
-):
+def test_node_out_of_space_limits_how_many_keys_a_queue_consumer_may_set(r, node, set_full):
     fill(r, node, "LPUSH", "queue")
     r.rpush("queue", "job")
     r.rpop("queue")
@@ -129,7 +127,7 @@ def test_set_commands_count_toward_the_two_writes_that_a_full_node_allows_after_
         r.set("c", 1)
 
 
-def test_full_node_refuses_to_delete_a_pending_job_that_could_not_be_put_back(r, node, set_full):
+def test_job_cannot_be_deleted_if_there_is_no_space_to_requeue_it(r, node, set_full):
     """Other transactions that only delete pass."""
     fill(r, node, "LPUSH", "queue")
     r.pipeline().zadd("unacked_index", {"1": 1, "2": 2}).hset(
@@ -151,7 +149,7 @@ def test_full_node_refuses_to_delete_a_pending_job_that_could_not_be_put_back(r,
 @pytest.mark.slow
 @pytest.mark.parametrize("shebang", ["", "#!lua\n"])
 @pytest.mark.parametrize("call", ["call", "pcall"])
-def test_full_node_refuses_a_script_that_adds_data_before_popping_a_job(
+def test_node_out_of_space_refuses_a_script_whose_first_write_adds_data(
     r, node, set_full, shebang, call
 ):
     """As Dramatiq's do, which notes a heartbeat first. A move, as BullMQ's first write, is no pop."""
@@ -174,7 +172,7 @@ def test_full_node_refuses_a_script_that_adds_data_before_popping_a_job(
 
 
 @pytest.mark.slow
-def test_queue_workers_can_exceed_the_storage_limit_only_by_a_fixed_amount(
+def test_queue_consumers_can_exceed_the_memory_or_disk_limit_only_slightly(
     r, node, set_full, resource
 ):
     r.rpush("small", *range(200))
@@ -191,7 +189,7 @@ def test_queue_workers_can_exceed_the_storage_limit_only_by_a_fixed_amount(
     assert abs(node.store.memory_bytes - LIMIT_BYTES - RESERVE_BYTES[resource]) < 2 * len(JOB)
 
 
-def test_full_node_refuses_an_oversized_write_even_from_a_queue_worker(r, node, set_full, resource):
+def test_node_out_of_space_refuses_a_huge_write_even_right_after_a_pop(r, node, set_full, resource):
     fill(r, node, "LPUSH", "queue")
     r.rpush("queue", "job")
     set_full()
@@ -243,7 +241,7 @@ def test_push_is_accepted_above_maxmemory_if_eviction_can_make_room(r, node, cou
         "for n = 1, 9 do redis.call('DEL', 'x') redis.pcall('SETRANGE', n, 9 * 2^20, 'x') end",
     ],
 )
-def test_full_node_refuses_a_script_that_writes_far_beyond_the_limit(r, node, set_full, script):
+def test_node_out_of_space_refuses_a_script_that_writes_a_lot_of_data(r, node, set_full, script):
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
     set_full()
@@ -258,7 +256,7 @@ WORKER = "return redis.call('SET', 'active', redis.call('RPOP', 'queue') .. ARGV
 
 
 @pytest.mark.slow
-def test_scripts_that_add_jobs_cannot_use_up_the_space_that_workers_need(r, node, set_full):
+def test_producer_scripts_cannot_use_up_the_space_reserved_for_queue_consumers(r, node, set_full):
     """A script that begins with a deletion passes admission, as in Redis."""
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
@@ -273,7 +271,7 @@ def test_scripts_that_add_jobs_cannot_use_up_the_space_that_workers_need(r, node
 
 
 @pytest.mark.slow
-def test_workers_can_still_take_jobs_after_one_huge_push_overfills_the_node(r, node, set_full):
+def test_queue_can_still_be_drained_after_one_huge_push_exceeds_the_space_limit(r, node, set_full):
     pytest.importorskip("lupa")
     r.lpush("queue", *[JOB] * 1000)
     set_full()
@@ -284,7 +282,7 @@ def test_workers_can_still_take_jobs_after_one_huge_push_overfills_the_node(r, n
 
 
 @pytest.mark.slow
-def test_script_cannot_bypass_the_split_brain_check_by_starting_with_a_deletion(r, server):
+def test_script_that_starts_with_del_still_cannot_write_during_a_split_brain(r, server):
     pytest.importorskip("lupa")
     server.service.health.set_alarm(Code.TWO_CLUSTERS, "there are two clusters")
 
@@ -293,7 +291,7 @@ def test_script_cannot_bypass_the_split_brain_check_by_starting_with_a_deletion(
     assert not r.exists("k")
 
 
-def test_node_is_not_out_of_memory_if_another_thread_frees_memory_during_the_check(r, node, server):
+def test_out_of_memory_check_notices_memory_freed_by_another_thread(r, node, server):
     """The check runs on the cron's thread too, where an exception ends the process."""
     fill(r, node, "LPUSH", "queue")
     r.lpush("queue", JOB)
@@ -311,7 +309,7 @@ def test_node_is_not_out_of_memory_if_another_thread_frees_memory_during_the_che
 
 
 @pytest.mark.parametrize("has_pop_in_pipeline", [False, True])
-def test_full_node_accepts_only_two_pipelined_writes_after_a_pop(
+def test_queue_consumer_cannot_bypass_the_space_limit_by_pipelining(
     r, node, set_full, has_pop_in_pipeline
 ):
     r.rpush("jobs", "small")

@@ -65,7 +65,7 @@ def test_defragmentation_between_writes_changes_no_reply_or_saved_data(monkeypat
             assert [*stores[0].keys] == [*stores[1].keys], "KEYS has the same order"
 
 
-def test_memory_purge_command_reallocates_every_kind_of_stored_object(server, node):
+def test_purging_memory_defragments_every_kind_of_stored_object(server, node):
     agree_on(node.store, PROGRAM.level)
     keys = node.store.keys
 
@@ -149,7 +149,7 @@ def test_high_rss_after_defragmentation_is_reported_while_it_lasts(process):
     assert not [process.tick(2, limit_bytes=16 * MIB) for _ in range(2)][-1], "it covers only data"
 
 
-def test_defragmenter_withholds_free_memory_from_the_allocator_only_while_rss_is_high(process):
+def test_defragmenter_holds_on_to_free_pages_only_while_memory_usage_is_high(process):
     process.pools_count = 20
     process.tick(1.1)
     assert process.held_count == 0
@@ -197,9 +197,7 @@ def test_unused_memory_in_partly_filled_arenas_is_returned_to_the_os():
 
 
 @pytest.mark.parametrize(("limit_mib", "can_wait"), [(0, True), (57, True), (160, False)])
-def test_defragmentation_can_wait_unless_maxmemory_also_limits_the_process_size(
-    limit_mib, can_wait
-):
+def test_defragmentation_yields_to_clients_unless_memory_is_running_out(limit_mib, can_wait):
     machine = Mock(clock=SteppedClock(), is_loading=True)
     defragmenter = Defragmenter(machine, Mock(), lambda: 200 * MIB)
     defragmenter._limit_bytes = limit_mib * MIB

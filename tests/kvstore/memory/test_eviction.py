@@ -58,7 +58,7 @@ def test_lru_eviction_spares_old_keys_that_were_read_recently() -> None:
     assert len([number for number in gone if number < 500]) > 200
 
 
-def test_lru_eviction_spares_recently_read_keys_after_a_flush_and_refill() -> None:
+def test_lru_eviction_still_spares_recently_read_keys_after_flushall() -> None:
     """The evictor knows the old keys, but not yet the new ones."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
@@ -243,7 +243,7 @@ def test_writes_are_refused_at_maxmemory_when_no_key_is_evictable(
         assert client.keys() == ["b"]
 
 
-def test_expired_keys_free_memory_for_writes_without_an_eviction_policy(
+def test_expired_keys_are_deleted_to_make_room_even_when_eviction_is_off(
     node: PromptNode, server: TCPServer
 ) -> None:
     """Without an eviction policy too. All of them are deleted in one go, by entries that are short."""
@@ -313,7 +313,7 @@ def test_no_key_is_evicted_while_a_migration_has_stopped_writes(
     assert b"EVICT" not in proposed
 
 
-def test_expired_keys_are_not_purged_during_client_pause_write(
+def test_expired_keys_are_not_deleted_while_writes_are_paused(
     node: PromptNode, server: TCPServer
 ) -> None:
     """As in Redis, so that a replica can catch up."""

@@ -16,7 +16,7 @@ from kvstore.memory.resident_memory import HeapTrimmer
         (3200, [4000, 3300, 3401], [4000, 3401]),
     ],
 )
-def test_heap_is_trimmed_only_while_memory_keeps_growing_above_the_limit(
+def test_heap_is_trimmed_only_while_the_process_keeps_growing_above_maxmemory(
     limit: int, sizes: list[int], trimmed: list[int]
 ) -> None:
     seen, trims = list[int](), list[int]()

@@ -85,7 +85,7 @@ def test_fair_queue_gives_clients_equal_time_whatever_their_requests_cost(node, 
     assert min(served_s.values()) > 0.85 * max(served_s.values())
 
 
-def test_fair_queue_charges_the_actual_time_when_its_estimate_was_too_high(node):
+def test_scheduler_charges_a_client_only_for_the_time_its_request_really_took(node):
     flow = node.send(Flow(), 10 * QUANTUM_S)
 
     node.finish(took_s=QUANTUM_S)
@@ -93,7 +93,7 @@ def test_fair_queue_charges_the_actual_time_when_its_estimate_was_too_high(node)
     assert flow.finish_s == pytest.approx(QUANTUM_S)
 
 
-def test_one_slow_read_stops_counting_against_a_client_over_time(node):
+def test_client_regains_its_priority_after_one_slow_read(node):
     flow = Flow()
     flow.read_s = 1.0
 
@@ -104,7 +104,7 @@ def test_one_slow_read_stops_counting_against_a_client_over_time(node):
     assert flow.read_s < QUANTUM_S / 100
 
 
-def test_client_earns_no_extra_turns_by_being_idle(node):
+def test_client_cannot_save_up_scheduling_priority_by_being_idle(node):
     idle = node.send(Flow())
     node.finish()
     node.saturate()
@@ -117,7 +117,7 @@ def test_client_earns_no_extra_turns_by_being_idle(node):
     assert order.count(idle) <= 4
 
 
-def test_fair_queue_limits_concurrent_threads_even_for_cheap_requests(node):
+def test_scheduler_limits_the_number_of_threads_even_for_fast_requests(node):
     for _ in range(200):
         node.send(Flow(), 1e-6, is_on_thread=True)
 
@@ -139,7 +139,7 @@ def test_stuck_request_frees_its_queue_slot_only_once(node):
 
 
 @pytest.mark.parametrize("cause", ["no primary", "stop"])
-def test_queued_requests_are_released_if_the_node_stops_or_has_no_primary(node, cause):
+def test_scheduler_stops_queuing_requests_during_shutdown_or_without_a_primary(node, cause):
     node.saturate()
 
     if cause == "stop":
@@ -152,7 +152,7 @@ def test_queued_requests_are_released_if_the_node_stops_or_has_no_primary(node, 
     assert (len(node.running), node.queue.waiting_count) == (9, 0)
 
 
-def test_fair_queue_time_slice_is_short_only_while_another_client_is_active(node):
+def test_pipeline_gets_shorter_turns_while_another_client_is_active(node):
     queue, pipeline, other = node.queue, Flow(), Flow()
     queue.record_served(pipeline)
     assert queue.quantum_for(pipeline) == fair_queue.LONE_QUANTUM_S
@@ -170,7 +170,7 @@ def test_fair_queue_time_slice_is_short_only_while_another_client_is_active(node
     assert queue.quantum_for(pipeline) == QUANTUM_S
 
 
-def test_fair_queue_allows_more_work_in_flight_at_high_latency(node):
+def test_scheduler_runs_more_requests_concurrently_when_latency_is_high(node):
     node.queue.set_latency(0.2)
 
     for _ in range(16):

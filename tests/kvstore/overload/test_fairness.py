@@ -133,7 +133,7 @@ def test_pipeline_of_commands_with_many_arguments_is_split_into_time_slices(clus
     ],
     ids=["reads first", "reads between", "alternating"],
 )
-def test_resent_pipeline_gets_the_same_replies_even_if_it_ran_in_slices(
+def test_resent_pipeline_gets_its_original_replies_even_if_it_ran_in_several_parts(
     cluster, short_quantum, lines
 ):
     first, second = (Wire(node.address[1], "SET n 0") for node in cluster.nodes[:2])

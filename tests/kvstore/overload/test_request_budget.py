@@ -56,7 +56,7 @@ def limited() -> Limited:
     return Limited()
 
 
-def test_only_the_oldest_request_may_exceed_the_request_memory_limit(limited: Limited) -> None:
+def test_only_the_oldest_running_request_may_exceed_the_buffer_limit(limited: Limited) -> None:
     assert limited.lane.try_reserve("a", 50)
     assert limited.lane.try_reserve("b", 50)
 
@@ -99,7 +99,7 @@ def test_slow_client_holds_reserved_memory_only_for_a_limited_time(
     assert limited.lane.try_reserve("other", 100)
 
 
-def test_memory_reservation_does_not_expire_while_its_request_is_waiting(limited: Limited) -> None:
+def test_request_keeps_its_buffer_space_while_it_waits_for_more(limited: Limited) -> None:
     limited.lane.reserve("a", 1)
     limited.lane.reserve("b", 1)
     limited.lane.reserve("a", 10 * SLOW_BYTES_PER_S)
@@ -121,7 +121,9 @@ def test_large_value_in_flight_does_not_block_small_requests(limited: Limited) -
     assert limited.budget.lane("a", 10) is long, "for its next argument"
 
 
-def test_removing_the_memory_limit_wakes_a_waiting_request(limited: Limited) -> None:
+def test_request_waiting_for_buffer_space_proceeds_when_the_limit_is_removed(
+    limited: Limited,
+) -> None:
     limited.lane.reserve("a", 100)
     waiting = limited.wait("b", 1)
 

@@ -68,7 +68,7 @@ def _reply(sock: socket.socket, request: bytes) -> bytes:
 
 
 @pytest.mark.slow
-def test_burst_of_connections_is_served_before_their_threads_start(
+def test_new_connections_are_answered_without_waiting_for_a_thread_to_start(
     server: TCPServer, burst: Burst, may_start: threading.Event
 ) -> None:
     socks, starter = burst(50), server._client_threads.starter

@@ -97,7 +97,7 @@ def test_client_ids_fit_into_javascript_numbers_until_2109() -> None:
     assert Machine(YEAR_2109_MS).start(NODE_NUMBERS_MAX - 1).next() <= JAVASCRIPT_MAX
 
 
-def test_client_ids_are_unique_even_before_nodes_are_numbered() -> None:
+def test_client_ids_are_unique_even_on_nodes_that_have_just_joined() -> None:
     """Newcomers count from numbers of their own, and so does a node that does not know the time."""
     machine = Machine()
     nodes = [machine.start(None), machine.start(None), machine.start(5, is_sure=False)]
@@ -112,7 +112,7 @@ def test_client_ids_are_unique_even_before_nodes_are_numbered() -> None:
 # ---- Node numbers --------------------------------------------------------------------------------
 
 
-def test_member_keeps_its_node_number_when_others_leave_and_join() -> None:
+def test_member_keeps_its_range_of_client_ids_when_others_leave_and_join() -> None:
     first = assign_node_numbers({}, {"a", "b", "c"})
 
     second = assign_node_numbers(first, {"b", "c", "d"})
@@ -121,7 +121,7 @@ def test_member_keeps_its_node_number_when_others_leave_and_join() -> None:
     assert second == {**first, "d": 3}
 
 
-def test_new_member_reuses_a_former_members_number_if_no_other_is_free() -> None:
+def test_new_member_reuses_a_former_members_client_id_range_as_a_last_resort() -> None:
     names = [f"{number:03}" for number in range(NODE_NUMBERS_MAX)]
     numbers = assign_node_numbers({}, {*names})
 
@@ -132,7 +132,7 @@ def test_new_member_reuses_a_former_members_number_if_no_other_is_free() -> None
     assert sorted(numbers.values()) == [*range(NODE_NUMBERS_MAX)]
 
 
-def test_surplus_members_stay_unnumbered_when_the_numbers_run_out() -> None:
+def test_extra_members_get_no_range_of_client_ids_once_all_ranges_are_taken() -> None:
     members = {f"{number:03}" for number in range(NODE_NUMBERS_MAX + 2)}
 
     numbers = assign_node_numbers({}, members)
@@ -145,7 +145,7 @@ def test_surplus_members_stay_unnumbered_when_the_numbers_run_out() -> None:
 
 
 @pytest.mark.usefixtures("server")
-def test_members_are_numbered_only_after_all_of_them_are_upgraded(
+def test_client_id_ranges_are_assigned_only_after_all_members_are_upgraded(
     node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     membership = Membership((Member("m", "node1", "h", 1, 2, voter=True),))

@@ -119,7 +119,7 @@ def test_query_to_all_nodes_collects_one_answer_from_each(
     assert answers.missing == []
 
 
-def test_query_to_all_nodes_uses_the_local_answer_supplied_by_the_caller(
+def test_broadcast_request_can_use_a_precomputed_reply_for_the_local_node(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     answers = wire.nodes["node1"].query_all(question("NAME", _name), own=[b"mine"])
@@ -157,7 +157,7 @@ def test_query_to_all_nodes_reports_a_hung_node_as_missing(
     assert wire.nodes["node1"].query_all(name).missing == []
 
 
-def test_timed_out_cluster_query_is_not_executed_late(
+def test_peer_does_not_execute_a_request_that_has_already_timed_out(
     wire: Wire, question: type[ClusterQuery], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wire.hung.add("node3")
@@ -187,7 +187,7 @@ def test_query_that_needs_only_one_answer_ignores_a_hung_node(
     assert wire.nodes["node1"].query_until_found(count, b"node2") == 1
 
 
-def test_query_to_all_nodes_is_not_sent_to_an_older_version(
+def test_broadcast_request_skips_nodes_that_run_an_older_version(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     wire.old.add("node2")
@@ -206,7 +206,7 @@ def test_query_to_all_nodes_succeeds_despite_a_dead_node(
     assert wire.nodes["node1"].query_until_found(question("COUNT", _count), b"node2") == 0
 
 
-def test_node_that_cannot_handle_a_query_is_reported_as_missing(
+def test_broadcast_request_reports_which_nodes_failed_to_answer(
     wire: Wire, question: type[ClusterQuery], caplog: pytest.LogCaptureFixture
 ) -> None:
     def answer(service: Any, args: Argv) -> Argv:
@@ -224,7 +224,7 @@ def test_node_that_cannot_handle_a_query_is_reported_as_missing(
     assert sorted(wire.nodes["node1"].query_all(newer).missing) == ["node2", "node3"]
 
 
-def test_query_that_fails_locally_is_not_sent_to_other_nodes(
+def test_request_is_not_broadcast_to_peers_if_it_fails_locally(
     wire: Wire, question: type[ClusterQuery]
 ) -> None:
     def refuse(service: Any, args: Argv) -> Argv:
@@ -235,7 +235,7 @@ def test_query_that_fails_locally_is_not_sent_to_other_nodes(
     assert wire.queried == []
 
 
-def test_node_may_not_query_its_peers_while_answering_a_query(
+def test_node_may_not_broadcast_a_request_while_answering_a_peer(
     wire: Wire, question: type[ClusterQuery], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Two that ask each other would both wait."""
@@ -296,7 +296,7 @@ def test_node_sends_keepalives_while_it_prepares_a_slow_answer(
     assert parts == [b"-1"] * 5 + [b"1"]
 
 
-def test_restarted_node_does_not_reuse_the_ids_of_its_earlier_queries(wire: Wire) -> None:
+def test_restarted_node_does_not_reuse_ids_for_requests_to_its_peers(wire: Wire) -> None:
     former, present = (next(wire._make("node1")._numbers) for _ in range(2))
 
     assert abs(former - present) > 1000

@@ -44,7 +44,7 @@ def test_nodes_without_a_home_directory_share_the_default_cluster_secret(
     assert nodes[0].path == nodes[1].path == tmp_path / "shared" / "s"
 
 
-def test_default_cluster_secret_falls_back_to_the_data_directory(
+def test_cluster_secret_is_kept_in_the_data_directory_if_home_is_not_writable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -78,7 +78,7 @@ def test_default_secret_file_is_ignored_if_another_user_controls_it(
 
 
 @pytest.mark.parametrize("text", [None, "", "short\n"])
-def test_missing_or_short_cluster_secret_error_says_how_to_generate_one(
+def test_error_about_a_bad_cluster_secret_says_how_to_generate_a_new_secret(
     tmp_path: Path, text: str | None
 ) -> None:
     path = tmp_path / "secret"
@@ -131,7 +131,7 @@ def test_secret_file_with_a_byte_order_mark_matches_the_plain_file(
         SecretFile(other, tmp_path)
 
 
-def test_node_finds_its_recorded_cluster_secret_whichever_user_starts_it(
+def test_node_keeps_its_cluster_secret_when_another_user_starts_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """sudo and cron have other home directories, and that of a container may be new each time."""

@@ -52,7 +52,7 @@ def test_background_work_sleeps_to_stay_within_its_share_of_time(share, took_s, 
     assert [call.args[0] for call in time.sleep.call_args_list] == pytest.approx(pauses_s)
 
 
-def test_peers_are_told_while_a_node_is_compacting():
+def test_node_tells_its_peers_that_it_is_compacting_its_data():
     clock = SteppedClock()
     own, other = Compactions(clock), Compactions(clock)
     own.notify_others = other.on_notice

@@ -54,7 +54,7 @@ def test_node_remembers_after_a_restart_that_it_deleted_archived_logs(disk, tmp_
     assert DataDisk(tmp_path, lambda measured: measured).archive_cut is None
 
 
-def test_disk_measurement_tracks_the_size_of_the_log_archive(disk, tmp_path):
+def test_reported_size_of_the_log_archive_follows_the_files_on_disk(disk, tmp_path):
     disk.reclaim()
     assert disk.measure().archive_bytes == 5 * FILE_BYTES
 

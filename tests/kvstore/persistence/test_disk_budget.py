@@ -47,7 +47,7 @@ def test_size_limit_for_transactions_leaves_disk_space_for_other_writes(free):
     assert not after.is_almost_full
 
 
-def test_transaction_size_limit_treats_archived_logs_as_free_disk_space():
+def test_archived_logs_do_not_reduce_the_maximum_size_of_a_transaction():
     assert disk(100, archive=900).rewrite_bytes_max == disk(1000).rewrite_bytes_max
 
 
@@ -85,7 +85,7 @@ def test_backup_or_snapshot_may_begin_only_if_it_fits_on_the_disk(measured, copy
         (disk(255, state=0), True, False, False),
     ],
 )
-def test_low_disk_space_makes_saves_urgent_and_prevents_compaction(
+def test_compaction_is_not_allowed_when_disk_space_is_too_low(
     measured, is_tight, has_room_to_compact, can_wait
 ):
     found = measured.is_tight, measured.has_room_to_compact, measured.can_wait

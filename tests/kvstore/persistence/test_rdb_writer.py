@@ -98,7 +98,7 @@ def test_rdb_file_keeps_database_numbers_above_15(
     assert [each[1:5] for each in found] == [(n, b"k", b"%d" % n, 0) for n in (0, 16, 17, 19)]
 
 
-def test_values_stored_in_blocks_are_written_whole_to_the_rdb_file(
+def test_large_strings_and_collections_are_exported_completely_to_an_rdb_file(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     numbers = [b"%d" % number for number in range(100)]
@@ -247,7 +247,7 @@ def test_rdb_file_uses_a_newer_format_only_if_hash_fields_have_ttls(
     assert record[3] == content
 
 
-def test_rdb_file_with_hash_field_ttls_can_be_read_from_any_key(
+def test_reading_an_rdb_file_can_resume_after_any_key(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     write_lines(store, "CLOCK 5000", *(f"HSET {key} f 1" for key in "abc"), "PEXPIRE c 900")

@@ -50,7 +50,7 @@ def copied_bytes(flush: Flush) -> int:
     return sum(table.copied_bytes for table in flush.keys)
 
 
-def test_running_save_frees_an_overwritten_value_once_it_is_written(
+def test_background_save_frees_the_old_values_of_overwritten_keys_as_it_goes(
     machine: StoreMachine,
 ) -> None:
     store, old = machine.store, bytes(50_000)
@@ -80,7 +80,7 @@ def test_retried_save_is_not_affected_by_a_concurrent_overwrite(
 
 
 @pytest.mark.parametrize("is_saved", [False, True])
-def test_running_save_keeps_no_copy_of_a_large_value_already_on_disk(
+def test_background_save_does_not_copy_a_large_value_that_is_already_on_disk(
     machine: StoreMachine, is_saved: bool
 ) -> None:
     store = machine.store
@@ -140,7 +140,7 @@ def test_many_changed_keys_trigger_an_early_save(machine: StoreMachine) -> None:
 @pytest.mark.parametrize(
     ("writes_count", "pauses_count"), [(FLUSH_ROWS_MAX // 3, 3), (2 * FLUSH_ROWS_MAX // 3, 0)]
 )
-def test_running_save_pauses_only_while_it_keeps_up_with_new_writes(
+def test_background_save_stops_throttling_itself_when_it_falls_behind_new_writes(
     machine: StoreMachine, writes_count: int, pauses_count: int
 ) -> None:
     store, steps = machine.store, []
@@ -183,7 +183,7 @@ def test_compaction_waits_for_another_nodes_compaction_unless_overdue(
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["compaction", "snapshot"])
 @pytest.mark.parametrize("situation", ["writes", "idle", "disk fills up", "memory fills up"])
-def test_copying_the_state_file_pauses_for_writes_unless_a_save_is_urgent(
+def test_compaction_and_snapshots_yield_to_writes_unless_disk_or_memory_is_low(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch, work: str, situation: str
 ) -> None:
     """Full syncs, backups by hand and BGSAVE all begin with a snapshot."""
@@ -227,7 +227,9 @@ def test_copying_the_state_file_pauses_for_writes_unless_a_save_is_urgent(
     assert len(machine._file.load()[1]) == 1000
 
 
-def test_cache_for_copying_a_snapshot_grows_with_the_data_size(machine: StoreMachine) -> None:
+def test_larger_dataset_gets_a_larger_cache_while_its_snapshot_is_written(
+    machine: StoreMachine,
+) -> None:
     machine._file.used_bytes = 160 << 20
 
     with mock.patch.object(

@@ -127,7 +127,7 @@ def test_truncated_log_archive_is_reported_before_and_after_a_restart() -> None:
 
 
 @simulated
-def test_node_deletes_its_backups_after_another_node_takes_over_making_them() -> None:
+def test_former_primary_eventually_deletes_its_backups_after_a_failover() -> None:
     cluster = found(1024, "--backup-every=5s", "--backup-keep=2", count=3)
     former = eventually(lambda: next(filter(backups, cluster.nodes), None), "a backup is made")
     assert cluster.run_tool("failover", former.name).status == 0
@@ -160,7 +160,7 @@ def assert_deletion_cures(node: Node, count: int) -> None:
 
 
 @simulated
-def test_del_command_frees_a_full_disk_even_after_many_expire_commands() -> None:
+def test_deleting_keys_frees_a_full_disk_even_after_their_ttls_were_changed() -> None:
     (node,) = found(16).nodes
     count = fill_up(node)
 

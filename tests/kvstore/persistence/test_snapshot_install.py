@@ -129,7 +129,7 @@ def passes(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 @pytest.mark.parametrize("has_data", [False, True])
-def test_snapshot_install_reads_each_row_once(
+def test_installing_a_snapshot_reads_the_data_in_a_single_pass(
     tmp_path: Path, passes: list[object], has_data: bool
 ) -> None:
     new = saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))

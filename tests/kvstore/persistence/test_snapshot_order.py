@@ -160,7 +160,7 @@ def test_log_is_not_compacted_while_the_state_cannot_be_saved(
 
 
 @pytest.mark.parametrize("wants_retry", [False, True])
-def test_failed_save_is_retried_early_only_if_the_state_machine_asks(
+def test_failed_save_is_not_retried_immediately_by_default(
     tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch, wants_retry: bool
 ) -> None:
     """``wants_save`` stays true while saves fail, and must not make them come twice a second."""
@@ -193,7 +193,7 @@ def chunks(db: StateDb, store: KeyValueStore, *cuts: int, transfer: int = 1) -> 
 MORE, REFUSED, INSTALLED = SnapshotOutcome.MORE, SnapshotOutcome.REFUSED, SnapshotOutcome.INSTALLED
 
 
-def test_snapshot_install_clears_the_alarm_of_a_failed_save(
+def test_installing_a_snapshot_clears_the_warning_about_a_failed_save(
     tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The installed state is saved. With the alarm, an overdue save would wait for its interval."""

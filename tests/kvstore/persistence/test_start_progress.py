@@ -95,7 +95,7 @@ def test_startup_deadline_is_extended_while_the_apply_backlog_shrinks(
     assert deadline.has_passed is has_passed
 
 
-def test_loading_node_does_not_count_as_a_lost_majority() -> None:
+def test_node_that_is_still_loading_is_not_reported_as_having_lost_quorum() -> None:
     assert not loading(0.5).has_lost_majority
 
 

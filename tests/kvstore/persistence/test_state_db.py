@@ -275,7 +275,7 @@ def test_rewriting_large_values_needs_no_compaction_of_the_state_file(
     assert state(load(tmp_path)) == state(store)
 
 
-def test_small_values_are_saved_by_appending_and_large_values_in_place(
+def test_save_appends_small_values_to_the_file_instead_of_updating_in_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In place, each would take a page. And a long ``change`` is not searched for one value."""
@@ -320,7 +320,7 @@ def test_state_file_keeps_the_newest_value_of_a_key_that_changes_size(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [4, PROGRAM.level], ids=["inline", "in blocks"])
-def test_running_save_frees_the_values_that_it_has_already_written(
+def test_saving_does_not_double_memory_use_while_keys_are_overwritten(
     tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
     """Otherwise all that has changed since the last save would be in memory twice."""
@@ -510,7 +510,7 @@ def test_state_file_compaction_syncs_the_copy_before_renaming_it(
     ]
 
 
-def test_state_file_stays_small_even_if_there_is_no_room_to_compact(
+def test_overwrites_do_not_bloat_the_data_file_on_a_nearly_full_disk(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a small disk would fill up with values that nobody reads any more."""
@@ -633,7 +633,7 @@ def test_incoming_snapshot_goes_to_the_disk_as_it_arrives(
     assert written_back == [n * large_files.WRITE_STEP_BYTES for n in (1, 2, 3)]
 
 
-def test_opening_a_snapshot_does_not_turn_off_fsync_for_later_saves(
+def test_saves_stay_durable_after_a_snapshot_is_taken(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy is not synced, for it does not outlive the process; the state is, also if that fails."""
@@ -837,7 +837,9 @@ def test_saving_large_values_needs_little_extra_memory(tmp_path: Path) -> None:
 # ---- Snapshots ---------------------------------------------------------------------------------
 
 
-def test_open_snapshot_is_unaffected_by_later_saves(tmp_path: Path, store: KeyValueStore) -> None:
+def test_snapshot_does_not_change_while_a_follower_is_reading_it(
+    tmp_path: Path, store: KeyValueStore
+) -> None:
     """A follower gets one state, however long it takes; nobody waits for it, nothing piles up."""
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -953,7 +955,7 @@ def test_snapshots_taken_during_concurrent_saves_pass_verification(tmp_path: Pat
     assert state(load(tmp_path)) == state(store)
 
 
-def test_free_space_estimate_does_not_count_a_running_save_twice(tmp_path, monkeypatch) -> None:
+def test_reported_free_disk_space_does_not_dip_during_a_save(tmp_path, monkeypatch) -> None:
     """They still count as unsaved. Counted twice, they would make Raft refuse writes meanwhile."""
     store, measured = KeyValueStore(), {}
     for number in range(100):

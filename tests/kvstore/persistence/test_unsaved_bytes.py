@@ -95,7 +95,7 @@ def test_size_of_a_save_is_never_underestimated_after_failed_saves(seed):
 
 
 @pytest.mark.parametrize("old", [(bytes(900),), (bytes(9000),), (bytes(900), b"EX", b"99")])
-def test_pipelined_writes_to_one_key_count_once_toward_the_next_save(old):
+def test_pipelined_writes_to_one_key_do_not_inflate_the_count_of_unsaved_bytes(old):
     store = new_store()
     write(store, b"MSET", b"other", bytes(50_000), b"k", b"")
     write(store, b"SET", b"k", *old)
@@ -109,7 +109,7 @@ def test_pipelined_writes_to_one_key_count_once_toward_the_next_save(old):
     assert_is_exact(store, old)
 
 
-def test_repeatedly_overwritten_long_value_counts_once_toward_the_next_save():
+def test_overwriting_a_long_value_does_not_inflate_the_count_of_unsaved_bytes():
     store = new_store()
     write(store, b"SET", b"other", bytes(5_000_000))
     save(store)
@@ -120,7 +120,7 @@ def test_repeatedly_overwritten_long_value_counts_once_toward_the_next_save():
     assert_is_exact(store, "")
 
 
-def test_predicted_size_of_the_next_save_includes_cached_replies():
+def test_count_of_unsaved_bytes_includes_the_replies_kept_for_client_retries():
     store = new_store()
     write(store, b"SET", b"k", bytes(900))
     write(store, b"SESSION", b"OPEN", b"7")

@@ -29,7 +29,7 @@ def test_each_error_message_of_a_node_is_classified_correctly(error, kind):
     assert error_kind(error) is kind
 
 
-def test_missing_tls_file_error_does_not_suggest_a_login(tmp_path):
+def test_user_is_not_advised_to_log_in_when_a_tls_file_is_missing(tmp_path):
     with pytest.raises(AccessError) as caught:
         Login(speaks_tls=True, authority=tmp_path / "missing")._tls_context()
 

@@ -62,7 +62,7 @@ def parsed(data: bytes) -> Sequence[ParsedRequest]:
     st.integers(0, 30),
     st.binary(max_size=3),
 )
-def test_fast_path_scanner_agrees_with_the_request_parser(
+def test_optimized_parser_splits_requests_the_same_way_as_the_normal_parser(
     requests: list[tuple[bytes, ...]], cut: int, more: bytes
 ) -> None:
     """Or they are left to the parser, whatever their arguments hold."""
@@ -234,11 +234,11 @@ def test_batch_of_get_commands_stops_early_when_its_time_is_up() -> None:
     assert [request.is_fast_path for request in requests] == [True] * 5 + [False] * 4
 
 
-def test_fast_path_does_not_encode_long_string_replies() -> None:
+def test_encoder_for_short_strings_declines_large_replies() -> None:
     assert encode_strings([bytes(70_000)], 2) == encode_strings([bytes(40_000)] * 2, 2) == b""
 
 
-def test_cached_and_freshly_decoded_set_commands_produce_the_same_state() -> None:
+def test_set_commands_give_the_same_state_with_or_without_the_decoding_cache() -> None:
     runs = [sets_of([(b"a", b"1")]), sets_of([(b"b", b"2"), (b"a", b"3")])]
     (sets,), stores = merge_fast_path_sets(runs), (new_store(), new_store())
     data = encode_set_commands(NOW, sets)

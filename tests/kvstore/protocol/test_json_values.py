@@ -45,7 +45,7 @@ def test_json_value_round_trips_with_its_type(value: object) -> None:
 
 
 @given(st.binary(max_size=30))
-def test_non_json_bytes_round_trip_as_text_without_loss(data: bytes) -> None:
+def test_value_that_is_not_json_can_be_read_and_stored_again_unchanged(data: bytes) -> None:
     """A value that is not JSON can be read and stored again, byte for byte."""
     found = json_or_text(data)
 
@@ -161,7 +161,7 @@ def nested(depth: int, value: object) -> object:
         (b"", ""),
     ],
 )
-def test_invalid_lossy_or_too_deeply_nested_json_is_read_as_text(
+def test_value_that_cannot_be_safely_parsed_as_json_is_returned_as_text(
     data: bytes, found: object
 ) -> None:
     """Python's json accepts NaN, and fails on great depth and many digits. Here all of these are text."""

@@ -11,7 +11,7 @@ def receiving(*pieces: bytes) -> Mock:
     return Mock(**{"gettimeout.return_value": 7.0, "recv.side_effect": [*pieces, b""]})
 
 
-def test_line_client_reassembles_lines_until_the_connection_closes():
+def test_client_reads_whole_lines_even_if_they_arrive_in_pieces():
     client = LineClient(receiving(b"o", b"ne\ntwo\nth", b"r"))
 
     assert client.ask("STATUS") == b"one\n"
@@ -27,7 +27,7 @@ def test_line_client_applies_its_size_limit_to_each_reply_separately():
         client.ask("STATUS")
 
 
-def test_socket_keeps_its_timeout_after_a_login():
+def test_logging_in_does_not_change_the_timeout_of_the_client_socket():
     sock = receiving(b"{}\n")
 
     LineClient(sock).log_in([b"AUTH", b"default", b"secret"])

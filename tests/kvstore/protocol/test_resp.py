@@ -275,7 +275,7 @@ def test_reply_parser_reads_a_large_array_in_linear_time() -> None:
     assert is_linear(receive, 20_000)
 
 
-def test_reply_size_includes_nested_arrays_and_cached_replies() -> None:
+def test_replayed_reply_is_counted_at_the_same_size_as_the_original() -> None:
     """A repeated answer has the size of the first one."""
     values: Reply = [b"12345", 7, None, [b"678"]]
 

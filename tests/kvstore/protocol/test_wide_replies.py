@@ -145,7 +145,7 @@ def assert_like_reference(reply: Reply) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("element", ELEMENTS)
-def test_bulk_encoder_matches_the_reference_for_every_reply_shape(element: str) -> None:
+def test_optimized_and_simple_encoders_agree_on_every_kind_of_reply(element: str) -> None:
     rng = random.Random(element)
     for aggregate in AGGREGATES.values():
         for count in (0, 1, BULK_ITEMS_MIN - 1, BULK_ITEMS_MIN, 13):
@@ -153,7 +153,7 @@ def test_bulk_encoder_matches_the_reference_for_every_reply_shape(element: str) 
 
 
 @pytest.mark.parametrize("element", ["strings", "integers", "doubles", "scores"])
-def test_optimized_encoder_handles_an_array_with_one_element_of_another_type(element: str) -> None:
+def test_array_of_mixed_types_is_encoded_correctly(element: str) -> None:
     rng = random.Random(element)
     for odd_one in ODD_ONES:
         for at in (0, 3, -1):

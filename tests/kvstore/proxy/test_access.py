@@ -70,7 +70,7 @@ def test_proxy_replays_only_the_successful_auth_after_a_reconnect(proxy, link, c
     assert app.ask_all("INCR n", "GET n") == [1, b"1"]
 
 
-def test_proxy_closes_a_client_with_a_revoked_password_at_the_next_reconnect(proxy, link, connect):
+def test_proxy_drops_a_client_with_a_revoked_password_after_a_link_failure(proxy, link, connect):
     operator, app = connect(proxy), connect(proxy)
     operator.ask_all(f"AUTH {PASSWORD}", "ACL SETUSER ann on >old ~* +get")
     assert app.ask("AUTH ann old") == b"OK"
@@ -189,7 +189,9 @@ def test_idle_timeout_of_a_node_closes_the_proxied_client_too(node, start_proxy,
         connect(node).ask("CONFIG SET timeout 0")
 
 
-def test_proxy_disconnects_an_unauthenticated_client_that_the_node_evicted(start_proxy, connect):
+def test_proxy_drops_an_unauthenticated_client_when_the_node_reaches_maxclients(
+    start_proxy, connect
+):
     with Cluster(1, args=["--max-clients=4"]) as full:
         assert connect(full.nodes[0]).ask("ACL SETUSER default >secret") == b"OK"
         anonymous = connect(start_proxy(full.nodes))
@@ -237,7 +239,7 @@ def test_proxy_passes_on_the_maxclients_refusal_of_a_node(node, start_proxy, con
 
 
 @pytest.mark.proof
-def test_proxy_keeps_writes_exactly_once_with_a_server_of_version_0_8_0(tmp_path):
+def test_proxy_does_not_duplicate_writes_on_an_older_server(tmp_path):
     with ProgramCluster(server_script=older_program(tmp_path, "0.8.0"), nodes=1) as older:
         link = FaultyLink(older.address("node1").port)
         with closing(link), ProxyProcess([link.address]) as proxy, Application(proxy.port) as app:

@@ -102,7 +102,9 @@ def test_proxy_preserves_connection_state_when_a_node_dies(start_proxy, connect,
 
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
-def test_proxy_disconnects_a_client_whose_script_it_cannot_reload(app, link, direct, is_in_flight):
+def test_proxy_disconnects_a_client_whose_script_was_lost_in_a_failover(
+    app, link, direct, is_in_flight
+):
     app.ask_all(f"EVAL {CODE} 0", *[f"EVAL return({n}.5) 0" for n in range(CONNECTION_SCRIPTS_MAX)])
     direct.ask("SCRIPT FLUSH")  # as if the next node were another
     transaction = "MULTI", "INCR n", f"EVALSHA {SHA} 0", "EXEC"
@@ -226,7 +228,7 @@ def test_long_reply_pipelined_with_a_write_survives_a_proxy_reconnect(app, link,
     assert (len(replies["GET long"]), replies["INCR n"]) == (3_000_001, 1)
 
 
-def test_lost_read_is_not_retried_after_a_pipelined_write_changed_the_key(app, link, direct):
+def test_proxy_does_not_retry_a_read_that_would_see_a_later_write(app, link, direct):
     direct.ask("SETRANGE long 3000000 x")
     app.ask("PING")
     link.lose_reply(b"APPEND", meanwhile=lambda: eventually(is_appended, "it is executed"))
@@ -255,7 +257,7 @@ def test_proxy_answers_every_request_of_a_long_pipeline_in_an_outage(
         assert app.read() == CLOSED
 
 
-def test_stopping_proxy_finishes_a_partly_received_write_pipeline(app, proxy, connect):
+def test_proxy_finishes_a_partly_received_write_before_shutting_down(app, proxy, connect):
     idle, data = connect(proxy), packed("INCR n", "INCR n")
     idle.ask("PING")
     app.sock.sendall(data[:-5])
@@ -269,7 +271,7 @@ def test_stopping_proxy_finishes_a_partly_received_write_pipeline(app, proxy, co
 
 
 @pytest.mark.exhaustive  # it waits for DRAIN_S
-def test_unfinished_write_gets_the_unknown_error_when_the_proxy_stops(app, proxy, direct):
+def test_proxy_reports_an_unknown_outcome_for_writes_pending_at_shutdown(app, proxy, direct):
     direct.ask("CLIENT PAUSE 600000 WRITE")
     app.send("INCR n")
     direct.await_blocked()

@@ -162,7 +162,7 @@ def test_client_notices_nothing_when_the_link_from_proxy_to_node_breaks(
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=_name)
-def test_request_delivered_late_to_the_old_node_during_failover_takes_effect_once(
+def test_request_is_not_duplicated_if_the_old_node_receives_it_after_a_failover(
     nodes: Nodes, scenario: Scenario
 ) -> None:
     """Before the fence it is executed and its reply replayed. After the fence it is refused."""
@@ -263,7 +263,7 @@ def test_timed_out_write_never_takes_effect_after_a_later_write(
 
 
 @pytest.mark.parametrize("timeout_s", TIMEOUTS_S)
-def test_half_closed_client_is_also_protected_from_an_earlier_delayed_write(
+def test_delayed_write_cannot_overwrite_a_later_write_from_a_half_closed_client(
     nodes: Nodes, timeout_s: float
 ) -> None:
     impatience = Impatience(timeout_s, "fin", resends=False, half_closes=True)
@@ -275,7 +275,7 @@ def test_half_closed_client_is_also_protected_from_an_earlier_delayed_write(
 
 @pytest.mark.parametrize("close", ["fin", "reset"])
 @pytest.mark.parametrize("step", STEPS)
-def test_timed_out_write_stays_in_order_despite_a_second_link_failure(
+def test_timed_out_write_never_overwrites_a_later_write_despite_link_failures(
     nodes: Nodes, close: str, step: int
 ) -> None:
     node, rng = nodes[False], random.Random(close)

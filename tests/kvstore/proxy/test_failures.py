@@ -154,7 +154,7 @@ def test_proxy_sends_pending_replies_before_closing_a_resp3_subscriber(app, link
 
 
 @simulated
-def test_write_gets_the_unknown_error_if_its_large_reply_is_lost(app, link, direct):
+def test_write_has_an_unknown_outcome_if_its_large_reply_is_lost(app, link, direct):
     direct.ask("SETRANGE long 3000000 x")
     app.ask("PING")
     link.lose_reply(b"GETDEL")

@@ -31,7 +31,7 @@ def sampled(*values, is_sample):
         for fault in ELECTION_S
     ],
 )
-def test_one_node_failure_costs_each_proxy_connection_one_handshake(processes, fault):
+def test_proxy_reconnects_only_once_per_connection_when_a_node_fails(processes, fault):
     async def story():
         site = Site(processes, CONNECTIONS // processes)
         await site.start()
@@ -102,7 +102,7 @@ def test_overload_alone_causes_no_proxy_failover(processes):
 
 @pytest.mark.parametrize("has_older_nodes", [False, True])
 @pytest.mark.parametrize("fault", ["freeze", "cut off"])
-def test_proxy_moves_clients_away_from_an_unresponsive_node(fault, has_older_nodes):
+def test_proxy_switches_to_another_node_when_its_node_stops_responding(fault, has_older_nodes):
     async def story():
         site = Site(1, 10, has_older_nodes=has_older_nodes)
         await site.start()
@@ -134,7 +134,7 @@ def test_proxy_retries_requests_in_arrival_order_after_a_failover():
     simulate(story)
 
 
-def test_proxy_does_not_switch_nodes_while_its_secondary_awaits_an_election():
+def test_proxy_stays_connected_to_a_healthy_secondary_during_an_election():
     async def story():
         site = Site(1, 10)
         await site.start()

@@ -289,7 +289,7 @@ def test_hundreds_of_proxied_subscribers_survive_a_graceful_node_stop_over_tls(
 
 
 @pytest.mark.exhaustive
-def test_lagging_subscriber_gets_each_message_once_when_its_node_shuts_down(
+def test_slow_subscriber_sees_no_lost_or_duplicate_messages_when_its_node_stops(
     stack, start_proxy, connect
 ):
     """It lags by more than the sockets hold, so the stopping node still has some of its messages."""

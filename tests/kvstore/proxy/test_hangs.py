@@ -235,7 +235,9 @@ def test_client_tracking_works_through_the_proxy_when_secondaries_refuse_reads(
 
 
 @simulated
-def test_proxy_keeps_a_readonly_tracking_client_at_its_secondary(pool_flags) -> None:
+def test_readonly_client_can_enable_client_side_caching_without_leaving_a_secondary(
+    pool_flags,
+) -> None:
     cluster = Cluster.found("--secondaries=refuse")
     secondary = next(node for node in cluster.nodes if node is not cluster.primary())
     start_proxy(cluster, *pool_flags, endpoints="{}:{}".format(*secondary.address))
@@ -247,7 +249,7 @@ def test_proxy_keeps_a_readonly_tracking_client_at_its_secondary(pool_flags) -> 
 
 
 @simulated
-def test_proxy_never_moves_a_client_that_receives_redirected_invalidations(
+def test_client_keeps_receiving_cache_invalidations_after_its_node_briefly_hangs(
     pool_flags,
 ) -> None:
     cluster = Cluster.found("--early-failover=no")
@@ -269,7 +271,7 @@ def test_proxy_never_moves_a_client_that_receives_redirected_invalidations(
 
 
 @simulated
-def test_intervening_read_does_not_let_a_delayed_write_land_last(
+def test_delayed_write_of_a_disconnected_client_cannot_overwrite_a_newer_value(
     pool_flags,
 ) -> None:
     cluster = Cluster.found()
@@ -291,7 +293,7 @@ def test_intervening_read_does_not_let_a_delayed_write_land_last(
 
 
 @simulated
-def test_timed_out_write_is_visible_to_the_next_read_or_never_happens() -> None:
+def test_timed_out_write_cannot_take_effect_after_a_later_read() -> None:
     cluster = Cluster.found()
     nodes = sorted(cluster.nodes, key=lambda each: each is cluster.primary())
     url = "redis://" + ",".join("{}:{}".format(*each.address) for each in nodes)
@@ -309,7 +311,7 @@ def test_timed_out_write_is_visible_to_the_next_read_or_never_happens() -> None:
 
 
 @simulated
-def test_once_fence_command_does_not_cancel_a_preceding_client_caching_command() -> None:
+def test_client_side_caching_is_not_disturbed_by_internal_commands_of_the_proxy() -> None:
     (node,) = Cluster.found(count=1).nodes
     cache = Connection(node.address, timeout_s=5)
     cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON", "OPTIN")])

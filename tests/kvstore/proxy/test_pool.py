@@ -121,7 +121,7 @@ def test_proxy_pool_opens_no_new_node_connection_for_short_lived_clients(site, h
 
 
 @simulated
-def test_proxy_pool_does_not_dial_once_per_client_in_a_burst(site):
+def test_burst_of_clients_does_not_make_the_proxy_open_one_connection_each(site):
     apps = [site.connect() for _ in range(100)]
     before = site.count_accepted()
 
@@ -177,7 +177,7 @@ def test_proxy_pool_reconnects_only_a_few_connections_in_a_failover(site, fault)
 
 
 @simulated
-def test_pooled_clients_get_an_error_if_no_node_returns_within_the_timeout(stack):
+def test_pooled_clients_get_an_error_if_all_nodes_stay_down_too_long(stack):
     site = Site(stack, proxy_flags=["--failover-timeout=3"])
     apps = [site.connect("PING") for _ in range(8)]
     for node in site.cluster.nodes:
@@ -223,7 +223,7 @@ def test_blpop_of_a_disconnected_client_leaks_no_element_to_another_client(site)
 
 
 @simulated
-def test_hello_does_not_reveal_the_id_of_a_pooled_connection(site):
+def test_hello_command_does_not_reveal_the_id_of_a_shared_connection(site):
     def ask_id(line: str) -> int:
         reply = site.connect().ask(line)
         return reply[reply.index(b"id") + 1]
@@ -273,7 +273,7 @@ def test_failed_auth_leaves_a_pooled_client_with_its_former_user(site, is_pipeli
 
 
 @simulated
-def test_select_in_a_pipeline_or_transaction_affects_no_other_pooled_client(site):
+def test_switching_databases_in_a_pipeline_does_not_affect_other_pooled_clients(site):
     site.admin.ask_all("SET place 0", "SELECT 1", "SET place 1")
     piped, queued, other = (site.connect("PING") for _ in range(3))
 
@@ -367,7 +367,7 @@ def test_password_added_to_the_default_user_affects_only_new_pooled_clients(site
 
 
 @simulated
-def test_acl_log_counts_one_failed_login_of_a_pooled_client_once(site):
+def test_failed_login_through_the_proxy_is_not_counted_twice_in_the_acl_log(site):
     site.connect(ANN)
 
     assert site.connect().ask("AUTH ann wrong").startswith("WRONGPASS")
@@ -393,7 +393,7 @@ def test_killing_a_user_disconnects_all_pooled_clients_of_that_user(site, line, 
 
 
 @simulated
-def test_pooled_client_can_still_be_killed_after_a_long_outage(stack):
+def test_client_kill_command_still_disconnects_a_pooled_client_after_a_long_outage(stack):
     site = Site(stack, proxy_flags=["--failover-timeout=3"])
     app = site.connect(ANN, "PING")
     time.sleep(1)
@@ -445,7 +445,7 @@ def test_pooled_clients_wait_for_a_free_connection_if_the_pool_cannot_grow(stack
 
 
 @simulated
-def test_idle_timeout_closes_the_pooled_clients_of_an_idle_user_only(site):
+def test_idle_timeout_disconnects_idle_pooled_clients_but_not_active_users(site):
     anns, bobs = ([site.connect(login, "PING") for _ in range(3)] for login in (ANN, BOB))
     site.admin.ask("CONFIG SET timeout 2")
 

@@ -15,7 +15,7 @@ def request(line: str) -> tuple[bytes, bytes]:
     return words[0].upper(), pack(*words)
 
 
-def test_only_queue_pops_among_key_commands_need_a_dedicated_connection():
+def test_clients_can_share_a_connection_for_all_data_commands_except_queue_pops():
     """Add a new command to ``STATELESS``. Otherwise its clients would keep their connections."""
     for name, spec in registry.COMMANDS.items():
         if spec.is_for_store and name not in ("ONCE", "SESSION"):
@@ -28,11 +28,11 @@ def test_every_command_that_the_proxy_treats_as_stateless_exists_on_the_node():
 
 
 @pytest.mark.parametrize("line", ["SELECT", "SELECT x", "HELLO 3 AUTH ann", "CLIENT", "GET k"])
-def test_proxy_infers_no_settings_from_a_malformed_select_or_hello_command(line):
+def test_proxy_does_not_remember_a_malformed_select_or_hello_command(line):
     assert predict_state(ConnectionState(0), request(line)) is None
 
 
-def test_pending_hello_command_does_not_change_the_recorded_connection_settings():
+def test_proxy_does_not_remember_a_login_before_the_node_has_accepted_it():
     state = ConnectionState(0)
 
     predicted = predict_state(state, request("hello 3 auth ann secret"))

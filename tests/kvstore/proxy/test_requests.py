@@ -175,7 +175,9 @@ def test_redis_cli_pipe_mode_works_through_the_proxy(proxy, direct):
     assert direct.ask("GET n") == b"5000"
 
 
-def test_consecutive_proxy_clients_reuse_one_exactly_once_session(proxy, link, direct, connect):
+def test_proxy_reuses_the_session_of_a_closed_client_for_the_next_client(
+    proxy, link, direct, connect
+):
     link.received.clear()
     for count in range(1, 4):
         assert connect(proxy).ask_all("INCR n", "QUIT") == [count, b"OK"]
@@ -214,7 +216,7 @@ def test_proxy_does_not_reconnect_a_client_that_an_operator_has_killed(app, dire
     assert app.read() == CLOSED
 
 
-def test_killing_a_user_disconnects_all_its_proxy_clients_however_many(
+def test_killing_a_user_disconnects_even_a_large_number_of_clients_at_the_proxy(
     proxy, direct, connect, pool_flags
 ):
     direct.ask("ACL SETUSER many on >secret +ping")
@@ -252,7 +254,7 @@ def test_proxy_client_that_disconnects_during_blpop_consumes_no_element(app, dir
     assert direct.ask("BLPOP queue 0") == [b"queue", b"job"]
 
 
-def test_delivered_blpop_element_is_not_requeued_after_a_client_reset(proxy, direct, connect):
+def test_element_delivered_by_blpop_is_not_put_back_after_a_tcp_reset(proxy, direct, connect):
     """As Jedis closes."""
     direct.ask("RPUSH queue a b c")
     for element in (b"a", b"b", b"c"):
@@ -265,7 +267,7 @@ def test_delivered_blpop_element_is_not_requeued_after_a_client_reset(proxy, dir
     assert direct.ask("LLEN queue") == 0
 
 
-def test_long_blpop_element_is_requeued_if_the_client_disconnects_mid_reply(app, direct):
+def test_blpop_puts_its_element_back_if_the_client_disconnects_mid_reply(app, direct):
     direct.ask(f"RPUSH queue {'x' * 16_000_000}")
     app.send("BLPOP queue 0")
     app.sock.recv(1)

@@ -72,7 +72,7 @@ def test_request_scanner_finds_requests_split_at_any_byte() -> None:
         (b"POST / HTTP/1.1\r\n", ""),
     ],
 )
-def test_request_scanner_stops_at_a_malformed_request(data: bytes, error: str) -> None:
+def test_proxy_stops_parsing_at_a_malformed_request(data: bytes, error: str) -> None:
     scanner, ping = RequestScanner(), pack(b"PING")
 
     assert scanner.feed(ping + data + ping) == [(b"PING", ping)]
@@ -91,7 +91,7 @@ def test_request_scanner_does_not_preallocate_an_announced_long_value() -> None:
 @pytest.mark.parametrize(
     "arguments", [[b"v" * LONG_BYTES], [b"v" * 500] * 512], ids=["long", "many"]
 )
-def test_request_scanner_copies_a_chunked_request_only_a_few_times(
+def test_proxy_parses_a_fragmented_request_without_excessive_copying(
     arguments: list[bytes],
 ) -> None:
     request = pack(b"RPUSH", b"k", *arguments)
@@ -148,7 +148,7 @@ def test_reply_scanner_finds_the_end_of_a_long_array_split_at_any_byte(odd_one: 
 
 
 @pytest.mark.parametrize("data", [b"HTTP/1.1 400\r\n", b"$x\r\n", b"*-2\r\n", b"$" + b"1" * 30])
-def test_reply_scanner_raises_a_link_error_on_invalid_resp(data: bytes) -> None:
+def test_proxy_treats_a_malformed_reply_as_a_connection_error(data: bytes) -> None:
     with pytest.raises(LinkError, match="does not speak"):
         ReplyScanner().feed(data)
 
@@ -162,14 +162,14 @@ def test_reply_scanner_raises_a_link_error_on_invalid_resp(data: bytes) -> None:
     ],
     ids=["value", "line", "array"],
 )
-def test_reply_scanner_copies_a_chunked_frame_only_a_few_times(frame: bytes) -> None:
+def test_proxy_parses_a_fragmented_reply_without_excessive_copying(frame: bytes) -> None:
     found, allocated_bytes = _feed_all(ReplyScanner().feed, _chunks(frame))
 
     assert found == [frame]
     assert allocated_bytes < COPIES_MAX * len(frame)
 
 
-def test_reply_scanner_returns_only_the_rest_of_a_partly_consumed_frame() -> None:
+def test_proxy_does_not_repeat_the_part_of_a_reply_that_was_already_forwarded() -> None:
     scanner = ReplyScanner()
     scanner.feed(b"$4\r\nab")
     scanner.begun.clear()
@@ -177,7 +177,7 @@ def test_reply_scanner_returns_only_the_rest_of_a_partly_consumed_frame() -> Non
     assert scanner.feed(b"cd\r\n:1\r\n") == [b"cd\r\n", b":1\r\n"]
 
 
-def test_decoder_skips_arrays_nested_deeper_than_the_requested_depth() -> None:
+def test_proxy_can_decode_a_reply_without_decoding_its_nested_arrays() -> None:
     frame = b"*5\r\n:-1\r\n$1\r\na\r\n_\r\n*1\r\n+b\r\n-ERR c\r\n"
 
     *values, error = decode(frame, depth=1)

@@ -10,7 +10,7 @@ from kvstore.proxy.node_socket import Connector
 from kvstore.proxy.shared import Shared
 
 
-def test_proxy_logs_why_it_moved_even_if_the_failed_node_connects_again(caplog):
+def test_proxy_logs_the_original_reason_for_switching_to_another_node(caplog):
     first, second = KnownNode("127.0.0.1", 1), KnownNode("127.0.0.1", 2)
     shared = Shared(DiscoveringCluster([first, second]), FailoverOptions(1.0), Connector())
     shared.on_connected(first)

@@ -48,7 +48,7 @@ def test_copied_connection_pool_keeps_all_node_addresses(connect, name):
     assert has_tls == (name in ("ssl", "blocking pool"))
 
 
-def test_client_accepts_the_positional_arguments_of_redis_py():
+def test_client_constructor_takes_the_same_positional_arguments_as_redis_py():
     client = kvstore.redis.Redis("a", 1, 3, None, 7, nodes="b:2")
 
     assert nodes_of(client) == ["a:1", "b:2"]
@@ -56,7 +56,7 @@ def test_client_accepts_the_positional_arguments_of_redis_py():
     assert client.auto_close_connection_pool
 
 
-def test_default_timeouts_of_redis_py_do_not_limit_a_failover(connect):
+def test_client_has_no_reply_or_connect_timeout_by_default(connect):
     connection = connect.module.Redis(host="a").connection_pool.make_connection()
 
     assert (connection._reply_timeout_s, connection._options.connect_timeout_s) == (None, None)
@@ -121,7 +121,7 @@ def test_import_error_says_what_to_install_if_redis_py_is_missing():
     assert "pip install 'kv-store-server[redis]'" in result.stderr
 
 
-def test_retry_on_error_option_also_applies_to_a_custom_retry_policy() -> None:
+def test_custom_retry_policy_also_retries_the_errors_that_the_user_lists() -> None:
     connection = kvstore.redis.Connection(
         retry=Retry(NoBackoff(), 2), retry_on_error=[redis.ReadOnlyError]
     )
@@ -137,6 +137,6 @@ def test_retry_on_error_option_also_applies_to_a_custom_retry_policy() -> None:
 
 
 @pytest.mark.parametrize("data", [b"PING\r\n", b"*1\r\n$4\r\nPI", b"*0\r\n", b"*1\r\n$-1\r\n"])
-def test_malformed_packed_request_is_refused(data):
+def test_client_refuses_to_send_a_request_that_is_not_valid_resp(data):
     with pytest.raises(redis.DataError):
         split_requests(data)

@@ -86,12 +86,12 @@ def test_malformed_or_inconsistent_list_of_urls_is_refused(url):
     assert "secret" not in str(refusal.value)
 
 
-def test_discover_option_must_be_a_boolean(connect):
+def test_url_option_for_node_discovery_must_be_true_or_false(connect):
     with pytest.raises(ValueError, match="discover must be true or false"):
         connect.module.from_url("redis://a?discover=maybe")
 
 
-def test_discovery_refuses_a_connection_class_with_a_custom_transport():
+def test_node_discovery_cannot_be_combined_with_a_custom_way_of_connecting():
     """The background thread would send the password past the tunnel."""
 
     class Tunnel(kvstore.redis.Connection):
@@ -119,7 +119,7 @@ def test_node_discovery_uses_the_tls_settings_and_credentials_of_the_client(conn
 # ---- The list ------------------------------------------------------------------------------------
 
 
-def test_discovery_lists_current_members_after_the_configured_nodes():
+def test_client_lists_configured_nodes_first_and_discovered_nodes_last():
     cluster = unconnected("redis://a:1,b:1")
 
     cluster.learn(cluster.given[0], [b"id", b"a:1", b"c:1", b"b:1", b"[fd00::4]:1"])

@@ -183,14 +183,14 @@ def test_script_error_that_looks_like_a_failover_error_causes_no_retry(connect, 
     assert direct.get("n") == b"1"
 
 
-def test_busy_loading_error_returned_by_a_script_reaches_the_caller(connect, url, direct):
+def test_client_does_not_retry_a_script_that_returns_a_loading_error(connect, url, direct):
     with pytest.raises(redis.BusyLoadingError):
         connect(url).eval("redis.call('INCR', 'n') return redis.error_reply('LOADING x')", 0)
 
     assert direct.get("n") == b"1"
 
 
-def test_function_load_command_raises_an_error_if_its_reply_is_lost(connect, url, proxy, direct):
+def test_loading_a_library_has_an_unknown_outcome_if_the_reply_is_lost(connect, url, proxy, direct):
     direct.function_flush()
     proxy.lose_reply(b"FUNCTION")
 
@@ -215,7 +215,7 @@ def test_write_raises_an_error_if_its_large_reply_is_lost(connect, url, proxy, d
     assert not direct.exists("large")
 
 
-def test_client_resends_a_write_that_was_refused_with_an_expired_error(connect, url, proxy):
+def test_client_resends_a_write_that_was_refused_because_its_session_expired(connect, url, proxy):
     proxy.hold_request(b"INCRBY", reply=EXPIRED_BATCH)
 
     assert connect(url).incr("n") == 1
@@ -231,7 +231,7 @@ def test_retry_after_session_expiry_reports_that_the_outcome_is_unknown(connect,
     assert r.incr("n") == 2
 
 
-def test_client_sends_the_exactly_once_header_with_writes_but_not_with_reads(connect, url, proxy):
+def test_client_tags_writes_for_deduplication_but_sends_reads_unchanged(connect, url, proxy):
     r = connect(url)
 
     r.get("n")
@@ -279,7 +279,9 @@ def test_client_can_be_configured_to_abort_watched_transactions_on_failover(
     assert direct.get("n") is None
 
 
-def test_watched_key_stays_in_its_original_database_after_a_failover(connect, url, proxy, direct):
+def test_transaction_still_watches_a_key_of_another_database_after_a_failover(
+    connect, url, proxy, direct
+):
     r = connect(url, single_connection_client=True)
     assert r.execute_command("WATCH", "n") is True
     r.select(2)
@@ -290,7 +292,7 @@ def test_watched_key_stays_in_its_original_database_after_a_failover(connect, ur
     assert r.execute_command("EXEC") is None
 
 
-def test_failover_restores_the_user_database_and_client_name(connect, url, proxy, direct):
+def test_client_keeps_its_login_and_selected_database_after_a_failover(connect, url, proxy, direct):
     direct.execute_command("ACL", "SETUSER", "other", "on", ">secret", "~*", "+@all")
     r = connect(url, decode_responses=True)
     r.auth("secret", "other")
@@ -334,7 +336,7 @@ def test_blpop_works_in_a_pipeline_and_in_a_transaction(r, direct):
         assert [reply[1] for reply in pipeline.execute()[::2]] == elements
 
 
-def test_element_that_the_caller_never_read_is_requeued(connect, url, direct):
+def test_blpop_puts_its_element_back_if_the_application_never_reads_the_reply(connect, url, direct):
     direct.rpush("queue", "a")
     r = connect(url, single_connection_client=True)
     r.ping()
@@ -346,7 +348,7 @@ def test_element_that_the_caller_never_read_is_requeued(connect, url, direct):
     assert direct.blpop("queue", WAIT_TIMEOUT_S) == (b"queue", b"a")
 
 
-def test_blpop_does_not_fail_over_while_its_node_answers_probes(connect, url, proxy):
+def test_client_does_not_mistake_a_waiting_blpop_for_a_dead_node(connect, url, proxy):
     r = connect(url, silence_timeout=0.3)
 
     assert r.blpop("queue", 0.5) is None
@@ -382,7 +384,7 @@ def test_write_that_hits_socket_timeout_is_not_retried(connect, url, proxy):
     assert r.get("n") is None
 
 
-def test_retry_repeats_a_read_after_socket_timeout(connect, url, proxy):
+def test_client_with_a_retry_policy_repeats_a_read_that_timed_out(connect, url, proxy):
     r = connect(
         url, socket_timeout=0.5, retry=connect.retry(9), retry_on_error=[redis.TimeoutError]
     )
@@ -418,7 +420,7 @@ def test_client_stops_trying_nodes_after_its_connect_timeout(connect, proxy):
         r.incr("n")
 
 
-def test_reply_can_still_be_read_after_a_read_timeout(connect, url, direct):
+def test_application_can_still_fetch_a_late_reply_after_a_timeout(connect, url, direct):
     r = connect(url, single_connection_client=True)
     r.ping()
     r.connection.send_command("BLPOP", "queue", 0)
@@ -455,7 +457,7 @@ def test_subscriber_resubscribes_after_its_connection_fails(connect, url, proxy,
     assert next_message(pubsub) == ("message", b"hello")
 
 
-def test_client_resubscribes_even_if_unsubscribe_is_called_during_the_reconnect(
+def test_unsubscribing_during_a_reconnect_does_not_lose_the_other_subscriptions(
     url, proxy, direct, monkeypatch
 ):
     """The garbage collector runs that of Celery's results at any line."""
@@ -489,9 +491,7 @@ def test_pipeline_refuses_commands_that_subscribe_or_turn_replies_off(url, lines
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_undecodable_popped_element_raises_once_without_blocking_the_queue(
-    connect, url, direct, protocol
-):
+def test_element_that_is_not_valid_utf8_does_not_block_the_queue(connect, url, direct, protocol):
     r = connect(url, protocol=protocol, decode_responses=True)
     direct.rpush("queue", b"caf\xe9", "next", "last")
     direct.zadd("scores", {"a": 1.5})
@@ -508,7 +508,7 @@ def test_undecodable_popped_element_raises_once_without_blocking_the_queue(
 # ---- Threads, processes, greenlets and tasks ----
 
 
-def test_consecutive_connections_reuse_one_exactly_once_session(connect, url, proxy):
+def test_new_connection_reuses_the_session_of_a_closed_connection(connect, url, proxy):
     for _ in range(3):
         r = connect(url)
         r.incr("n")
@@ -594,7 +594,7 @@ def electing_cluster():
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
-def test_writers_and_a_blocked_consumer_survive_the_failure_of_their_node(electing_cluster, fault):
+def test_writes_and_a_waiting_blpop_survive_the_failure_of_their_node(electing_cluster, fault):
     cluster = electing_cluster
     cluster.reset()
     own = cluster.primary()

@@ -31,7 +31,7 @@ def make_sweep(request, port, make_proxy):
 
 
 @pytest.mark.parametrize("is_asyncio", [False, True], ids=["sync", "asyncio"])
-def test_client_survives_a_signal_at_a_sample_of_points_in_a_request(make_sweep, is_asyncio):
+def test_client_survives_being_interrupted_by_a_signal_during_a_request(make_sweep, is_asyncio):
     with make_sweep(is_asyncio=is_asyncio) as sweep:
         assert sweep.at_lines(KINDS, samples=30) >= 30
 
@@ -58,5 +58,5 @@ def test_asyncio_client_survives_cancellation_at_every_await(make_sweep):
 
 
 @pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
-def test_client_survives_when_a_waiting_greenlet_is_killed(port):
+def test_client_survives_if_a_greenlet_is_killed_in_the_middle_of_a_request(port):
     subprocess.run([sys.executable, "-m", interruptions.__name__, str(port)], cwd=ROOT, check=True)

@@ -64,7 +64,7 @@ class WrappedConnection(Connection):
 
 
 @pytest.mark.cluster
-def test_timeout_in_a_wrapped_socket_is_not_mistaken_for_an_application_exception(url):
+def test_blpop_times_out_normally_with_a_custom_socket_wrapper(url):
     pool = ConnectionPool.from_url(url, connection_class=WrappedConnection)
 
     with Redis.from_pool(pool) as r:
@@ -72,7 +72,7 @@ def test_timeout_in_a_wrapped_socket_is_not_mistaken_for_an_application_exceptio
 
 
 @pytest.mark.cluster
-def test_blocking_command_works_while_the_application_handles_an_exception(url):
+def test_blpop_works_in_cleanup_code_that_runs_after_an_exception(url):
     replies = []
 
     class CleanUp(contextlib.ContextDecorator, contextlib.AbstractContextManager):

@@ -79,7 +79,7 @@ def node_at(proxy):
 
 
 @simulated
-def test_failure_detector_flags_a_silent_node_after_the_caller_has_timed_out(connect, proxy, node):
+def test_client_still_detects_a_silent_node_after_a_request_has_timed_out(connect, proxy, node):
     url = f"redis://{proxy.address},{node.host}:{node.port}"
     r = connect(url, silence_timeout=0.3, socket_timeout=60)
     r.ping()
@@ -128,7 +128,7 @@ def test_broken_connection_or_expired_session_does_not_mark_the_node_as_failed(
 
 
 @simulated
-def test_blocked_threads_share_one_connection_for_health_checks(proxy, direct):
+def test_client_uses_one_health_check_connection_for_all_threads_waiting_in_blpop(proxy, direct):
     count = 2 * HANDSHAKES_MAX
     with Redis.from_url(f"redis://{proxy.address}", silence_timeout=1) as r:
         pool = r.connection_pool
@@ -213,7 +213,7 @@ def test_client_does_not_retry_while_a_slow_reply_is_still_arriving(connect, pro
 
 
 @simulated
-def test_blocked_event_loop_does_not_mark_the_node_as_failed(proxy):
+def test_asyncio_client_does_not_blame_the_node_for_its_own_blocked_event_loop(proxy):
     """The loop is blocked past the timeout of the first attempt to connect."""
 
     async def call():

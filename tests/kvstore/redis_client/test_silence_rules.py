@@ -49,7 +49,7 @@ def clock(monkeypatch):
         (False, [GONE, GONE], True),
     ],
 )
-def test_connection_is_declared_dead_after_two_health_checks_show_lost_bytes(
+def test_client_gives_up_on_a_connection_that_keeps_losing_data(
     clock, awaits_reply, reports, is_dead
 ):
     watched = Silence(0, timeout_s=2, awaits_reply=awaits_reply)
@@ -60,7 +60,7 @@ def test_connection_is_declared_dead_after_two_health_checks_show_lost_bytes(
     assert watched.is_dead is is_dead
 
 
-def test_outage_duration_excludes_time_that_the_process_was_suspended(clock):
+def test_time_that_the_client_was_suspended_does_not_count_as_an_outage(clock):
     outage = Outage(nodes.KnownCluster([]))
     for took_s in (1, 3600, 1):
         outage.begin_wait(1)
@@ -73,7 +73,7 @@ def begun(turns):
     return [number for number, turn in enumerate(turns) if turn.began_s is not None]
 
 
-def test_connections_with_a_waiting_request_get_their_handshake_first():
+def test_connections_with_a_pending_request_reconnect_before_idle_connections():
     queue = handshakes.Handshakes()
     turns = [handshakes.Turn(queue) for _ in range(200)]
     for number, turn in enumerate(turns):
@@ -91,7 +91,7 @@ def test_connections_with_a_waiting_request_get_their_handshake_first():
     assert begun(turns)[:6] == [0, 1, 2, 3, 7, 10]
 
 
-def test_thread_never_waits_in_line_behind_its_own_handshakes():
+def test_thread_that_opens_many_connections_never_waits_for_itself():
     cluster = nodes.KnownCluster([])
     queue = cluster.handshakes(is_blocking=True)
     turns = [handshakes.Turn(queue) for _ in range(2 * HANDSHAKES_MIN)]
@@ -104,7 +104,7 @@ def test_thread_never_waits_in_line_behind_its_own_handshakes():
         assert cluster.handshakes(is_blocking=True) is not queue
 
 
-def test_stuck_handshake_does_not_hold_up_other_connections_forever(clock, monkeypatch):
+def test_one_stuck_connection_attempt_does_not_block_the_others_forever(clock, monkeypatch):
     monkeypatch.setattr(handshakes, "now_s", clock)
     queue = handshakes.Handshakes()
     turns = [handshakes.Turn(queue) for _ in range(HANDSHAKES_MIN + 1)]

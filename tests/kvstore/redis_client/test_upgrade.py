@@ -21,7 +21,7 @@ def restart(cluster, node_id, program):
     cluster.start(node_id)
 
 
-def test_client_writes_exactly_once_after_a_rolling_upgrade_from_0_6_0(tmp_path, make_proxy):
+def test_writes_are_not_duplicated_after_a_rolling_upgrade_from_0_6_0(tmp_path, make_proxy):
     older = older_program(tmp_path, "0.6.0")
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
         proxy = make_proxy(cluster.address("node2").port)

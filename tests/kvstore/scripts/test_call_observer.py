@@ -48,7 +48,7 @@ def test_script_worker_reports_which_errors_a_script_did_not_catch() -> None:
     assert found.propagated == [("WRONGTYPE", 1)]
 
 
-def test_oversized_calls_in_a_script_are_left_out_of_monitor_output(
+def test_monitor_command_omits_oversized_commands_that_a_script_runs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """MONITOR and the eviction of keys may not make a script fail, or fill the memory."""

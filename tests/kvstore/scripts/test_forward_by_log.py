@@ -44,7 +44,7 @@ def store() -> KeyValueStore:
 
 
 @pytest.mark.slow
-def test_rerunning_a_finished_script_does_not_affect_the_next_script(
+def test_script_that_is_rerun_after_a_failover_does_not_affect_the_next_script(
     server: TCPServer, node: PromptNode
 ) -> None:
     """It is run again if the next primary sees it before its answer."""
@@ -69,7 +69,7 @@ def test_rerunning_a_finished_script_does_not_affect_the_next_script(
     assert ends.get(timeout=WAIT_TIMEOUT_S) == [EncodedReply(b":1\r\n")]
 
 
-def test_forwarded_script_takes_effect_once_even_if_its_result_is_logged_twice(
+def test_forwarded_script_takes_effect_only_once_even_if_two_primaries_run_it(
     store: KeyValueStore,
 ) -> None:
     """Two primaries may run the same script request."""
@@ -86,7 +86,7 @@ def test_forwarded_script_takes_effect_once_even_if_its_result_is_logged_twice(
     ]
 
 
-def test_result_of_a_forwarded_script_includes_the_commands_that_it_called(
+def test_secondary_learns_which_commands_its_forwarded_script_ran(
     store: KeyValueStore,
 ) -> None:
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
@@ -153,7 +153,7 @@ def at_a_primary(
     )
 
 
-def test_forwarded_scripts_may_finish_while_the_primary_iterates_over_them() -> None:
+def test_primary_does_not_crash_if_scripts_finish_while_it_is_starting_others() -> None:
     """The timer scans them too, concurrently with the thread that applies the answers."""
     jobs = {b"a": encode_script_request(9), b"b": encode_script_request(9)}
 
@@ -190,7 +190,7 @@ def test_forwarded_script_not_started_by_its_deadline_gets_a_busy_error() -> Non
     assert not written
 
 
-def test_undecodable_forwarded_script_is_refused() -> None:
+def test_primary_answers_a_corrupt_script_request_with_an_error() -> None:
     """Otherwise it would crash one primary after the other."""
     answers: list[Argv] = []
 
@@ -204,7 +204,7 @@ def test_undecodable_forwarded_script_is_refused() -> None:
     assert b"Nothing of it was done" in replies[1]
 
 
-def test_forwarded_function_kill_does_not_queue_behind_the_running_function() -> None:
+def test_request_to_kill_a_function_does_not_wait_for_that_function() -> None:
     """It does not wait for the one that it is to end."""
     answers: list[Argv] = []
 
@@ -229,7 +229,7 @@ def test_forwarded_function_kill_does_not_queue_behind_the_running_function() ->
     ]
 
 
-def test_forwarded_get_of_a_key_named_kill_is_not_mistaken_for_script_kill() -> None:
+def test_reading_a_key_named_kill_does_not_kill_a_script() -> None:
     begun: list[ScriptRequest] = []
 
     at_a_primary(
@@ -259,7 +259,7 @@ def test_forwarded_transaction_sends_each_script_body_only_once() -> None:
 
 
 @pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
-def test_secondary_tells_the_primary_when_a_forwarded_script_is_being_monitored(level: int) -> None:
+def test_secondary_tells_the_primary_when_a_client_is_monitoring_scripts(level: int) -> None:
     """A primary that runs an older version would not understand the script request."""
     logged: list[Argv] = []
     begun: list[ScriptRequest] = []
@@ -292,7 +292,7 @@ def test_secondary_tells_the_primary_when_a_forwarded_script_is_being_monitored(
     ]
 
 
-def test_installing_a_snapshot_fails_pending_scripts_with_an_unknown_outcome(
+def test_pending_script_gets_an_unknown_outcome_when_a_snapshot_is_installed(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody will ever say what came of it."""

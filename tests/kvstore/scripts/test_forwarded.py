@@ -145,7 +145,9 @@ def published(index):
 
 
 @pytest.mark.parametrize("then", ["published", "new term", "timeout"])
-def test_script_reply_is_held_until_the_published_messages_arrive(secondary, running, then):
+def test_secondary_delivers_what_a_script_published_before_replying_to_the_caller(
+    secondary, running, then
+):
     secondary.apply()
     secondary.apply(publishing_entry_of(running))
     index = secondary.store.applied_index
@@ -163,7 +165,7 @@ def test_script_reply_is_held_until_the_published_messages_arrive(secondary, run
     assert secondary.outcomes == [ONE]
 
 
-def test_script_reply_is_not_held_if_the_published_messages_already_arrived(secondary, running):
+def test_secondary_replies_at_once_if_all_that_the_script_published_has_arrived(secondary, running):
     secondary.apply()
     secondary.receive(published(secondary.store.applied_index + 1))
 
@@ -172,7 +174,7 @@ def test_script_reply_is_not_held_if_the_published_messages_already_arrived(seco
     assert secondary.outcomes == [ONE]
 
 
-def test_forwarded_read_only_script_needs_no_log_entry_on_a_full_disk(running):
+def test_read_only_script_can_return_a_large_reply_on_a_full_disk(running):
     running.wants_argv = True
     long = [EncodedReply(b"+" + b"x" * MESSAGE_BYTES_MAX + b"\r\n")]
     calls = [(0, [b"GET", b"n"])]
@@ -192,7 +194,7 @@ def test_duplicate_forwarding_message_never_runs_a_script_twice(primary, seconda
     assert not primary.messages
 
 
-def test_primary_forgets_completed_forwarded_scripts(primary, secondary):
+def test_primary_does_not_accumulate_records_of_finished_scripts(primary, secondary):
     for _ in range(50):
         secondary.forward(EVAL)
         primary.receive(secondary.messages.pop())
@@ -207,7 +209,9 @@ def test_primary_forgets_completed_forwarded_scripts(primary, secondary):
     [{"term": 2}, {"is_leader": False}, {"membership.get": lambda _: None}],
     ids=["term", "role", "member"],
 )
-def test_node_ignores_a_misaddressed_or_unauthorized_forwarded_script(primary, secondary, change):
+def test_script_forwarded_to_the_wrong_leader_or_by_a_non_member_is_ignored(
+    primary, secondary, change
+):
     secondary.forward(EVAL)
     primary.node.configure_mock(**change)
 
@@ -283,7 +287,7 @@ def test_long_reply_of_a_forwarded_script_travels_through_the_raft_log(
         (errors.OutcomeUnknownError("its entry may be committed"), []),
     ],
 )
-def test_primary_reports_a_script_failure_only_if_nothing_was_written(
+def test_primary_does_not_report_a_script_as_failed_if_it_may_have_committed(
     primary, secondary, running, error, expected
 ):
     running.on_done(error, 0)
@@ -305,7 +309,7 @@ def test_error_of_a_forwarded_script_keeps_its_code_and_text(primary, secondary,
     assert (error.resp_code, str(error)) == (NoSpaceError.resp_code, "the disk is full")
 
 
-def test_forwarded_script_may_be_retried_only_after_the_new_leader_commits(secondary, running):
+def test_script_is_retried_only_after_the_new_leader_has_committed_an_entry(secondary, running):
     secondary.leader, secondary.node.term = WritableLeader("other", 2), 2
     secondary.wait(1)
     secondary.apply(term=1)
@@ -410,7 +414,7 @@ def test_large_script_is_sent_to_the_primary_as_a_raft_log_entry(secondary, long
     assert not secondary.messages
 
 
-def test_secondary_forwards_scripts_as_log_entries_when_messages_pile_up(secondary):
+def test_secondary_forwards_scripts_through_the_raft_log_when_its_send_queue_is_full(secondary):
     """Their messages would fill the queue that they share with PUBLISH."""
     argv = [*EVAL, b"x" * (MESSAGE_BYTES_MAX - 10_000)]
     for _ in range(5):
@@ -432,7 +436,7 @@ def test_forwarded_script_is_not_resent_while_the_peer_link_has_a_backlog(second
     assert len(secondary.messages) == 1
 
 
-def test_primary_that_is_not_ready_does_not_ask_for_a_script_retry(primary, running):
+def test_script_is_not_bounced_back_while_the_new_primary_is_not_yet_ready(primary, running):
     running.on_done(errors.NoLeaderError("the last leader's lease has not run out"), 0)
 
     assert not primary.messages
@@ -483,7 +487,7 @@ def test_only_the_writes_of_a_forwarded_script_enter_the_raft_log(server, node, 
 
 
 @pytest.mark.slow
-def test_forwarded_script_may_write_only_in_the_current_term(server, node, monkeypatch):
+def test_forwarded_script_can_write_only_in_the_term_in_which_it_ran(server, node, monkeypatch):
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(node, "propose_later", propose := Mock(wraps=node.propose_later))
 

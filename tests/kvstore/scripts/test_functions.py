@@ -58,7 +58,7 @@ def test_fcall_appends_to_the_log_only_if_the_function_writes(
     assert len(node.entries) == entries
 
 
-def test_function_list_command_shows_the_functions_of_a_library(client: redis.Redis) -> None:
+def test_listing_a_library_shows_its_functions_and_their_flags(client: redis.Redis) -> None:
     client.function_load(COUNT)
 
     shown = ["library_name", "counting", "engine", "LUA", "functions"]
@@ -101,7 +101,7 @@ def test_functions_survive_flushall(client: redis.Redis) -> None:
     assert client.fcall("count", 1, "n") == 1
 
 
-def test_function_dump_and_restore_round_trip(client: redis.Redis) -> None:
+def test_dumped_functions_can_be_restored_unchanged(client: redis.Redis) -> None:
     client.function_load(COUNT)
     before = client.function_list(withcode=True)
     dump: Any = as_bytes(client).function_dump()

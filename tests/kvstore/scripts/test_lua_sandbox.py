@@ -115,7 +115,7 @@ def test_values_convert_between_lua_and_resp_as_in_redis(
         ),
     ],
 )
-def test_redis_call_accepts_as_many_arguments_as_unpack_returns(
+def test_script_can_pass_thousands_of_arguments_to_a_command(
     sandbox: Sandbox, call: str, reply: str
 ) -> None:
     code = "local words = {} for i = 1, 7999 do words[i] = i end return "
@@ -295,7 +295,7 @@ def test_vararg_function_that_could_overflow_the_lua_stack_is_refused(
     assert text == (f"*1 ${len(why)} {why}" if is_refused else "*0")
 
 
-def test_unpack_returns_a_part_of_a_list(sandbox: Sandbox) -> None:
+def test_lua_unpack_function_can_return_a_slice_of_a_list(sandbox: Sandbox) -> None:
     code = "local t = {1, 2, 3} return {unpack(t), unpack(t, 2), unpack(t, 2, 2), (unpack(t, 9))}"
 
     assert run(sandbox, code) == "*3 :1 :2 :2"
@@ -446,7 +446,7 @@ def test_library_code_can_only_register_functions_during_function_load(
 
 
 @pytest.mark.slow
-def test_function_load_times_out_on_an_endless_library(sandbox: Sandbox) -> None:
+def test_loading_a_library_with_an_infinite_loop_times_out(sandbox: Sandbox) -> None:
     """Its functions may take longer when they are called."""
     mistake = r"^Error registering functions: ERR FUNCTION LOAD timeout$"
     with pytest.raises(ScriptError, match=mistake):
@@ -468,7 +468,7 @@ def test_function_keeps_its_library_locals_between_calls(sandbox: Sandbox) -> No
         assert reply == b"*3\r\n:%d\r\n$1\r\nk\r\n:0\r\n" % count
 
 
-def test_doubles_of_messagepack_are_decoded_exactly(sandbox: Sandbox) -> None:
+def test_cmsgpack_decodes_floating_point_numbers_without_losing_precision(sandbox: Sandbox) -> None:
     rng = random.Random(1)
     numbers = [0.0, -0.0, 5e-324, sys.float_info.min, -sys.float_info.max, math.inf, 1.8e12]
     numbers += [math.ldexp(rng.uniform(-1, 1), rng.randrange(-1070, 1024)) for _ in range(200)]

@@ -100,7 +100,7 @@ def some_calls(rng: random.Random) -> list[Argv]:
         Conditions(level=6),
     ],
 )
-def test_fast_path_for_commands_in_scripts_behaves_like_the_normal_path(
+def test_skipping_redundant_checks_does_not_change_the_results_of_a_script(
     conditions: Conditions,
 ) -> None:
     calls = some_calls(random.Random(repr(conditions)))
@@ -114,7 +114,9 @@ def test_fast_path_for_commands_in_scripts_behaves_like_the_normal_path(
 
 
 @pytest.mark.parametrize("permissions", [b"~* &* +@all", b"~s* ~list +@all -@dangerous"])
-def test_common_queue_commands_in_a_script_are_not_validated_twice(permissions: bytes) -> None:
+def test_script_does_not_validate_the_arguments_of_common_commands_twice(
+    permissions: bytes,
+) -> None:
     commands = ("XADD stream MAXLEN ~ 9 * a 1", "rpoplpush list s2", "SET s3 1 PX 9", "EXISTS s3")
     calls = [command.encode().split() for command in commands]
 

@@ -88,7 +88,7 @@ class Script:
     ],
 )
 @pytest.mark.parametrize("name", [b"bull:queue1:%b", b"{q}/%b:logs", b"%b", b"%b.v2"])
-def test_script_prefetches_keys_whose_names_contain_ids_from_an_earlier_reply(
+def test_script_that_looks_up_a_list_of_ids_needs_few_fetches(
     reply: Reply, elements: Sequence[bytes], name: bytes
 ) -> None:
     script = Script(reply)
@@ -100,7 +100,9 @@ def test_script_prefetches_keys_whose_names_contain_ids_from_an_earlier_reply(
 
 
 @pytest.mark.parametrize("elements", [IDS, UUIDS], ids=["numbers", "uuids"])
-def test_prefetching_works_for_key_names_without_a_separator(elements: Sequence[bytes]) -> None:
+def test_script_needs_few_fetches_even_if_key_names_have_no_separator(
+    elements: Sequence[bytes],
+) -> None:
     script = Script(elements).go(b"job%b" % element for element in elements)
 
     assert script.questions_count < 30
@@ -109,7 +111,9 @@ def test_prefetching_works_for_key_names_without_a_separator(elements: Sequence[
 @pytest.mark.parametrize(
     "numbers", [range(1, 3000), range(3000, 0, -1), range(0, 300_000, 100)], ids=str
 )
-def test_prefetcher_batches_sequentially_numbered_keys(numbers: Iterable[int]) -> None:
+def test_script_that_reads_consecutively_numbered_keys_needs_few_fetches(
+    numbers: Iterable[int],
+) -> None:
     """Without any list. Scripts may go up, down, or leave some out."""
     script = Script().go(b"job:%d:data" % number for number in numbers)
 
@@ -117,7 +121,7 @@ def test_prefetcher_batches_sequentially_numbered_keys(numbers: Iterable[int]) -
     assert len(script.came) <= 256
 
 
-def test_prefetching_covers_several_keys_that_share_one_id() -> None:
+def test_script_that_reads_several_keys_per_job_needs_few_fetches() -> None:
     """As those that BullMQ deletes with each job."""
     script = Script(UUIDS)
 
@@ -129,7 +133,7 @@ def test_prefetching_covers_several_keys_that_share_one_id() -> None:
     assert not script.came
 
 
-def test_prefetching_works_when_a_script_alternates_between_two_lists_of_ids() -> None:
+def test_script_that_alternates_between_two_job_lists_needs_few_fetches() -> None:
     others = [b"mail-" + each for each in UUIDS]
     script = Script(UUIDS, others)
 
@@ -139,7 +143,7 @@ def test_prefetching_works_when_a_script_alternates_between_two_lists_of_ids() -
     assert not script.came
 
 
-def test_unrelated_replies_do_not_interrupt_prefetching() -> None:
+def test_script_needs_few_fetches_even_with_other_commands_between_its_lookups() -> None:
     script = Script(UUIDS)
 
     for element in UUIDS:
@@ -149,7 +153,7 @@ def test_unrelated_replies_do_not_interrupt_prefetching() -> None:
     assert script.questions_count < 30
 
 
-def test_next_script_starts_with_the_prefetch_size_that_the_last_script_reached() -> None:
+def test_second_script_with_the_same_access_pattern_needs_almost_no_fetches() -> None:
     first = Script(UUIDS).go(b"job:" + each for each in UUIDS[:100])
     first.ahead.end_script()
 
@@ -158,7 +162,7 @@ def test_next_script_starts_with_the_prefetch_size_that_the_last_script_reached(
     assert second.questions_count < 4
 
 
-def test_prefetching_recovers_after_a_series_of_wrong_guesses() -> None:
+def test_scripts_need_few_fetches_again_when_their_key_access_becomes_predictable() -> None:
     ahead = Prefetcher()
     for at in range(0, 500, 50):  # others have taken those between
         Script(ahead=ahead).take(UUIDS, at)
@@ -174,7 +178,9 @@ def test_prefetching_recovers_after_a_series_of_wrong_guesses() -> None:
 
 
 @pytest.mark.parametrize("elements", [[], UUIDS, IDS], ids=["no list", "uuids", "numbers"])
-def test_random_key_access_prefetches_almost_nothing(elements: Sequence[bytes]) -> None:
+def test_script_that_reads_random_keys_fetches_almost_no_unneeded_keys(
+    elements: Sequence[bytes],
+) -> None:
     rng = random.Random(3)
 
     script = Script(elements).go(b"job:" + each for each in rng.sample(elements or IDS, 1000))
@@ -192,7 +198,7 @@ def test_prefetching_stops_if_scripts_never_use_the_prefetched_keys() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_scripts_waste_at_most_about_two_prefetches_per_key_they_use(seed: int) -> None:
+def test_script_fetches_at_most_about_two_unneeded_keys_per_key_used(seed: int) -> None:
     """Whatever scripts do, but for a few keys at the start."""
     rng = random.Random(seed)
     script = Script(UUIDS, IDS)
@@ -205,7 +211,7 @@ def test_scripts_waste_at_most_about_two_prefetches_per_key_they_use(seed: int) 
     assert len(script.came) < 2 * len(script.known) + 50
 
 
-def test_prefetcher_scans_a_long_reply_lazily() -> None:
+def test_script_predicts_its_next_keys_without_scanning_a_whole_long_reply() -> None:
     """Nothing of it before a key is missing."""
 
     class Long(list[bytes]):
@@ -236,7 +242,7 @@ def test_unusual_key_names_cause_little_prefetching(name: bytes) -> None:
     assert len(script.came) < 20
 
 
-def test_sequentially_numbered_keys_are_prefetched_even_if_popped_one_at_a_time() -> None:
+def test_scripts_that_each_pop_one_numbered_job_need_few_fetches() -> None:
     script = Script()
 
     for number in range(1, 200):

@@ -232,7 +232,7 @@ def test_script_calls_count_in_commandstats_as_in_redis(connect: Connect) -> Non
     assert client.info("stats")["keyspace_hits"] == 1
 
 
-def test_monitor_shows_what_scripts_call(connect: Connect) -> None:
+def test_monitor_command_shows_the_commands_that_a_script_runs(connect: Connect) -> None:
     """Not what was refused."""
     client = connect()
     code = "redis.pcall('SET', 'a') redis.call('SELECT', 3) return redis.call('SET', 'a', 'b c')"
@@ -391,7 +391,9 @@ def test_script_that_takes_too_long_is_killed(connect: Connect, server: TCPServe
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how long others worked")
-def test_script_time_limit_excludes_time_without_cpu(connect: Connect, server: TCPServer) -> None:
+def test_script_does_not_time_out_while_its_process_is_suspended(
+    connect: Connect, server: TCPServer
+) -> None:
     scripts = server.service.scripts
     scripts.script_s_max = 3.0
     assert connect().eval("return 1", 0) == 1  # the process has started
@@ -580,7 +582,7 @@ def test_script_that_hangs_after_some_work_does_not_block_other_clients(
     [("'KEYS', 'none'", [True, True, False]), ("'SCAN', 0", [False, False, False])],
     ids=["keys", "scan"],
 )
-def test_script_may_block_writes_for_longer_while_it_runs_the_keys_command(
+def test_slow_keys_command_in_a_script_keeps_other_writes_waiting(
     clock: SteppedClock,
     connect: Connect,
     server: TCPServer,
@@ -611,7 +613,7 @@ def test_script_may_block_writes_for_longer_while_it_runs_the_keys_command(
     assert [seen[b"NAMES"], seen[b"PROGRESS"], seen[b"CALL"]] == closed
 
 
-def test_script_is_not_checked_for_timeout_while_its_progress_report_is_unread(
+def test_script_is_not_timed_out_before_its_latest_progress_is_checked(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the gate could open just as the first deletion is reported."""
@@ -695,7 +697,7 @@ def test_slow_script_completes_despite_continuous_writes(connect: Connect) -> No
 
 
 @pytest.mark.usefixtures("connect")
-def test_scripts_with_large_replies_are_split_into_several_batches(
+def test_many_scripts_with_large_replies_are_spread_over_several_log_entries(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Other writes wait for one batch only. Large replies take as long as slow scripts."""
@@ -772,7 +774,7 @@ def test_eval_in_multi_is_part_of_the_transaction(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("session", ["OPEN", "CLOSE 1", "DO 1 1 1 SET k v"])
-def test_session_command_fails_in_a_transaction_that_contains_a_script(
+def test_client_cannot_manage_sessions_in_a_transaction_that_contains_a_script(
     connect: Connect, session: str
 ) -> None:
     pipe = connect().pipeline()
@@ -800,7 +802,9 @@ def test_time_command_gives_each_script_of_a_transaction_a_different_time(
     assert [before, *times, after] == sorted([before, *times, after])
 
 
-def test_script_publishes_after_its_writes(connect: Connect, node: PromptNode) -> None:
+def test_subscriber_notified_by_a_script_can_already_read_what_the_script_wrote(
+    connect: Connect, node: PromptNode
+) -> None:
     """A subscriber that is notified of a change can read it. Discarded writes publish nothing."""
     listener: Any = connect().pubsub(ignore_subscribe_messages=True)
     listener.subscribe("changes")
@@ -872,7 +876,7 @@ def test_eval_reports_a_script_worker_that_failed_to_start(
 
 
 @pytest.mark.parametrize("version", [[], ["0.5.9"]])
-def test_script_worker_of_another_version_asks_for_a_node_restart(
+def test_running_scripts_requires_a_restart_after_the_program_is_upgraded_on_disk(
     version: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node still runs the old version, and speaks the old protocol to the worker."""
@@ -882,7 +886,7 @@ def test_script_worker_of_another_version_asks_for_a_node_restart(
         script_process.main()
 
 
-def test_script_needs_a_shebang_flag_that_lets_it_run_above_maxmemory(
+def test_script_can_write_above_maxmemory_if_it_has_the_allow_oom_flag(
     connect: Connect, server: TCPServer
 ) -> None:
     """Whoever says allow-oom may go beyond the limit, as in Redis."""
@@ -1151,7 +1155,7 @@ def test_new_primary_does_not_apply_a_forwarded_script_twice(
 
 
 @pytest.mark.parametrize("serves", [True, False])
-def test_script_writes_follow_a_new_leader_only_if_secondaries_accept_clients(
+def test_demoted_primary_forwards_the_writes_of_a_script_if_secondaries_serve_clients(
     connect: Connect,
     node: PromptNode,
     server: TCPServer,
@@ -1239,7 +1243,7 @@ def test_script_reads_a_large_value_intact(connect: Connect) -> None:
     assert client.eval(script, 1, "k") == [value, [value]]
 
 
-def test_restore_command_refuses_a_new_dump_format_until_all_nodes_are_upgraded(
+def test_dump_in_a_newer_format_cannot_be_restored_until_all_nodes_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
     """That member would halt. Once it is upgraded too, all request paths work."""

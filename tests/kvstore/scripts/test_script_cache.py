@@ -30,7 +30,7 @@ def script(text: str) -> tuple[str, str]:
 
 
 @pytest.mark.slow
-def test_explicitly_loaded_script_survives_clearing_the_local_cache(
+def test_explicitly_loaded_script_still_runs_after_a_node_clears_its_script_cache(
     server: TCPServer, node: PromptNode
 ) -> None:
     """What came with EVAL does not, as in Redis."""

@@ -96,7 +96,7 @@ def _replayed(entries: list[bytes]) -> dict[str, list[tuple[list[str], object]]]
 
 
 @pytest.mark.slow
-def test_replaying_the_raft_log_gives_the_same_replies_that_scripts_saw(
+def test_replaying_the_raft_log_reproduces_the_results_of_scripts(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Of the first and the second command, script and batch, while others write between them."""

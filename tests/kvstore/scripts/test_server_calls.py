@@ -29,9 +29,7 @@ def node(cluster: LocalCluster, request: pytest.FixtureRequest) -> Node:
 
 
 @pytest.mark.parametrize("script", [READS, WRITES], ids=["reads", "writes"])
-def test_pubsub_command_in_a_script_counts_subscribers_on_all_nodes(
-    node: Node, script: str
-) -> None:
+def test_script_can_count_the_subscribers_on_all_nodes(node: Node, script: str) -> None:
     for args, expected in {
         "PUBSUB NUMSUB room hall": [b"room", 3, b"hall", 0],
         "pubsub numsub": [],
@@ -43,7 +41,9 @@ def test_pubsub_command_in_a_script_counts_subscribers_on_all_nodes(
         assert node.call("EVAL", script, "0", *args.split()) == expected
 
 
-def test_info_describes_the_node_that_runs_the_script(cluster: LocalCluster, node: Node) -> None:
+def test_info_command_in_a_script_describes_the_node_that_runs_the_script(
+    cluster: LocalCluster, node: Node
+) -> None:
     def describes(script: str, other: Node) -> bool:
         text = node.call("EVAL", script, "0", "INFO", "server")
         return b"tcp_port:%d\r\n" % other.address[1] in text

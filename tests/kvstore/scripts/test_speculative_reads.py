@@ -185,7 +185,7 @@ def test_secondary_remembers_for_a_while_which_scripts_must_go_to_the_primary(
 
 
 @pytest.mark.parametrize("result", [meets_an_expired_key, lacks_the_script])
-def test_secondary_tries_a_script_locally_again_after_a_one_off_failure(
+def test_secondary_keeps_running_a_read_only_script_itself_after_one_failure(
     tried: SpeculativeRuns, result: Result
 ) -> None:
     tried.results = [result, reads]
@@ -211,7 +211,7 @@ def test_secondary_forwards_a_script_that_keeps_conflicting_with_writes(
     assert tried.answered == [DONE, DONE]
 
 
-def test_read_only_script_is_not_blamed_for_writes_in_its_pipeline(
+def test_pipelining_with_writes_does_not_ban_a_read_only_script_from_secondaries(
     tried: SpeculativeRuns,
 ) -> None:
     """In one pipeline nobody can tell which of them has written."""
@@ -335,7 +335,7 @@ def script_request_of(server: TCPServer, code: bytes, ends: SimpleQueue[Outcome]
 
 
 @pytest.mark.slow
-def test_secondary_gives_up_early_on_a_script_that_deletes_many_keys(
+def test_secondary_hands_a_script_that_deletes_many_keys_to_the_primary_early(
     server: TCPServer,
     node: PromptNode,
     forwarded: SimpleQueue[ScriptRequest],
@@ -405,7 +405,7 @@ def test_secondary_runs_queued_scripts_in_one_batch(
 
 
 @pytest.mark.slow
-def test_secondary_splits_scripts_with_large_replies_into_several_batches(
+def test_secondary_does_not_buffer_the_large_replies_of_many_scripts_all_at_once(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code = b"return string.rep('x', %d)" % (SCRIPT_BATCH_BYTES_MAX // 4)
@@ -424,7 +424,7 @@ def test_secondary_splits_scripts_with_large_replies_into_several_batches(
 
 
 @pytest.mark.slow
-def test_time_command_gives_each_script_at_a_secondary_a_different_time(
+def test_no_two_scripts_on_a_secondary_see_the_same_timestamp(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
 ) -> None:
     """The timestamps come from the node, which also answers TIME."""
@@ -467,7 +467,7 @@ def test_script_at_a_secondary_sees_each_acknowledged_mset_atomically(
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_script_kill_at_another_node_ends_a_script_at_a_secondary(trio: Cluster) -> None:
+def test_script_on_a_secondary_can_be_killed_from_another_node(trio: Cluster) -> None:
     secondary, other = trio.secondaries()
     with ExitStack() as stack:
         client, killer = (stack.enter_context(trio.resp(each)) for each in (secondary, other))
@@ -481,7 +481,7 @@ def test_script_kill_at_another_node_ends_a_script_at_a_secondary(trio: Cluster)
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_time_command_in_scripts_never_repeats_a_value_across_the_cluster(
+def test_no_two_scripts_in_the_cluster_see_the_same_timestamp(
     trio: Cluster,
 ) -> None:
     code = "local time = redis.call('TIME') return time[1] .. ' ' .. time[2]"

@@ -286,7 +286,7 @@ def test_cheap_command_on_large_data_is_cheap_in_a_script_too(
 
 
 @pytest.mark.slow
-def test_scan_command_sees_earlier_writes_of_the_same_script() -> None:
+def test_script_that_scans_the_keyspace_sees_its_own_writes() -> None:
     turns, cursor = large_store_and_worker(), b"0"
     stored = read_one(turns.store, [b"KEYS", b"*"], NOW)
     assert isinstance(stored, list)
@@ -308,7 +308,7 @@ def test_scan_command_sees_earlier_writes_of_the_same_script() -> None:
 
 
 @pytest.mark.parametrize(("applied", "stored_count"), [(b"ours", 0), (b"another", 1)])
-def test_script_worker_does_not_store_an_unchanged_key_again(
+def test_lua_process_does_not_reload_a_key_that_has_not_changed(
     applied: bytes, stored_count: int
 ) -> None:
     turns = StoreAndWorker()
@@ -325,7 +325,7 @@ def test_script_worker_does_not_store_an_unchanged_key_again(
     assert (turns.call(b"GET", b"key"), turns.questions_count) == (applied, 0)
 
 
-def test_script_sees_a_list_that_it_created_after_calling_dbsize() -> None:
+def test_script_that_calls_dbsize_and_then_creates_a_list_sees_the_list() -> None:
     turns = StoreAndWorker()
     turns.begin()
 
@@ -335,7 +335,7 @@ def test_script_sees_a_list_that_it_created_after_calling_dbsize() -> None:
     assert turns.call(b"EXISTS", b"list") == 1
 
 
-def test_uncommitted_script_write_does_not_corrupt_a_later_value_in_the_cache() -> None:
+def test_uncommitted_write_of_a_script_does_not_affect_the_next_script() -> None:
     turns = StoreAndWorker()
     turns.begin()
     # The entry does not get into the log.
@@ -355,7 +355,7 @@ def test_uncommitted_script_write_does_not_corrupt_a_later_value_in_the_cache() 
         ["LTRIM list 300 -1", "LINDEX list 0"],
     ],
 )
-def test_script_that_walks_many_keys_or_elements_needs_few_round_trips(
+def test_script_fetches_many_keys_or_list_elements_in_a_few_batches(
     commands: Sequence[str],
 ) -> None:
     """Numbered keys, and the blocks of a collection. Each round trip costs a script time."""
@@ -373,7 +373,7 @@ def test_script_that_walks_many_keys_or_elements_needs_few_round_trips(
     "pop",
     ["LPOP {}", "RPOP {}", "RPOPLPUSH {} x", "LMOVE {} x LEFT RIGHT", "ZPOPMIN {}", "ZPOPMAX {}"],
 )
-def test_script_that_pops_job_ids_gets_the_job_keys_prefetched(pop: str) -> None:
+def test_script_that_pops_job_ids_fetches_the_jobs_in_batches(pop: str) -> None:
     turns, ids = StoreAndWorker(), [b"%x-" % (at * 7919**3) for at in range(1, 1000)]
     if pop.startswith("Z"):
         write(turns.store, b"ZADD", b"queue", *(arg for each in ids for arg in (b"1", each)))
@@ -419,7 +419,7 @@ def test_script_deletes_keys_without_fetching_their_values_from_the_server(
     assert turns.questions_count < 30
 
 
-def test_script_fetches_all_values_in_one_round_trip_after_the_keys_command() -> None:
+def test_script_that_lists_all_keys_gets_their_values_in_one_fetch() -> None:
     turns, names = cache_of(300, b"value")
     random.Random(1).shuffle(names)
     turns.call(b"KEYS", b"*")
@@ -429,7 +429,7 @@ def test_script_fetches_all_values_in_one_round_trip_after_the_keys_command() ->
     assert turns.questions_count == 1
 
 
-def test_script_worker_fetches_a_repeatedly_deleted_key_only_once() -> None:
+def test_scripts_that_keep_deleting_the_same_key_fetch_it_only_once() -> None:
     turns = StoreAndWorker()
     for _ in range(5):
         write(turns.store, b"SET", b"lock", b"1")
@@ -440,7 +440,7 @@ def test_script_worker_fetches_a_repeatedly_deleted_key_only_once() -> None:
     assert turns.questions_count == 1
 
 
-def test_script_gains_no_extra_time_by_deleting_keys_that_it_created() -> None:
+def test_script_cannot_extend_its_time_limit_by_deleting_its_own_new_keys() -> None:
     turns, names = cache_of(2 * DELETIONS_PER_REPORT, b"x")
     for name in names:
         turns.run([[b"SET", b"own", b"x"], [b"DEL", b"own", b"missing" + name[-1:]]])
@@ -452,7 +452,7 @@ def test_script_gains_no_extra_time_by_deleting_keys_that_it_created() -> None:
 
 
 @pytest.mark.parametrize("listing", ["KEYS c*", "SCAN 0"])
-def test_script_reports_progress_as_soon_as_it_deletes_a_scanned_key(listing: str) -> None:
+def test_deleting_keys_found_by_a_scan_extends_the_time_limit_of_a_script(listing: str) -> None:
     turns, names = cache_of(300, b"x")
     turns.call(b"DEL", names[0])
     turns.call(*listing.encode().split())
@@ -465,7 +465,7 @@ def test_script_reports_progress_as_soon_as_it_deletes_a_scanned_key(listing: st
 
 
 @pytest.mark.parametrize("has_names", [False, True], ids=["pages of the server", "cached names"])
-def test_script_gains_no_extra_time_by_scanning_the_keyspace_repeatedly(has_names: bool) -> None:
+def test_script_cannot_extend_its_time_limit_by_rescanning_the_keyspace(has_names: bool) -> None:
     turns, names = cache_of(8 * DELETIONS_PER_REPORT, b"x")
 
     def count_reports_of_pass() -> int:
@@ -594,7 +594,7 @@ def test_commands_run_through_eval_give_the_same_state_hash_as_direct_commands(
 
 
 @pytest.mark.parametrize("kind", ["list", "zset"])
-def test_script_worker_removes_cached_elements_without_a_linear_search(kind: str) -> None:
+def test_removing_a_job_from_a_queue_that_scripts_use_needs_no_linear_search(kind: str) -> None:
     rng, turns = random.Random(1), StoreAndWorker()
     jobs = [b"%0100d" % number for number in range(300)]
     add, remove = [b"RPUSH", b"q"], [b"LREM", b"q", b"1"]
@@ -610,7 +610,7 @@ def test_script_worker_removes_cached_elements_without_a_linear_search(kind: str
             turns.begin(b"q")
 
 
-def test_script_worker_does_not_decode_a_list_again_after_pushing_to_it() -> None:
+def test_script_does_not_reload_a_whole_list_after_pushing_to_it() -> None:
     turns, push = StoreAndWorker(), [b"RPUSH", b"q", b"job"]
     write(turns.store, *push, *[b"x" * 100] * 55)
     turns.begin(b"q")
@@ -649,7 +649,7 @@ def test_repeated_rpoplpush_does_not_overflow_the_cache_of_the_script_worker(
         assert turns.is_good()
 
 
-def test_script_worker_eventually_forgets_deleted_lists(
+def test_deleted_lists_do_not_accumulate_in_the_cache_for_scripts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 30_000)

@@ -10,7 +10,7 @@ from kvstore.scripts.write_gate import WriteGate
 
 
 @pytest.mark.parametrize("held_count", [0, 1, 3])
-def test_unblocking_writes_wakes_the_event_loop_only_if_a_write_was_waiting(
+def test_end_of_a_script_wakes_the_event_loop_only_if_writes_were_waiting(
     held_count: int,
 ) -> None:
     wake_loop = Mock()

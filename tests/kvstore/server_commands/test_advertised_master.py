@@ -58,7 +58,7 @@ def status_of(me: int = 1, leads: int = 1, second: MemberStatus | None = None) -
 
 
 @pytest.mark.parametrize("me", [1, 2, 3])
-def test_all_nodes_report_the_advertised_master_instead_of_the_raft_leader(
+def test_all_nodes_name_the_same_master_even_if_another_node_leads_raft(
     me: int,
 ) -> None:
     """All nodes say the same, also the two that it is about."""
@@ -68,7 +68,7 @@ def test_all_nodes_report_the_advertised_master_instead_of_the_raft_leader(
     assert (advertised.role is Role.LEADER) == (me == 2)
 
 
-def test_clients_are_told_of_no_master_while_no_leader_can_serve() -> None:
+def test_no_master_is_reported_to_clients_while_no_leader_is_available() -> None:
     """What it could name would answer nobody."""
     unsure = replace(status_of(me=1, leads=1), is_serving=False)
     leaderless = replace(status_of(me=3), leader=None)
@@ -89,7 +89,7 @@ def test_clients_see_the_raft_leader_as_master_by_default() -> None:
     assert with_advertised_leader(status, "") == with_advertised_leader(status, "gone") == status
 
 
-def test_permanent_learner_is_hidden_from_the_clients_of_other_nodes() -> None:
+def test_other_nodes_do_not_list_a_permanent_learner_as_a_replica() -> None:
     """Its machine may be hidden by a firewall. Its own clients do see it."""
     learner = as_learner(member(2))
 
@@ -149,7 +149,7 @@ def scene(tmp_path: Path, clock: SteppedClock) -> Iterator[Scene]:
 # ---- What its clients see ------------------------------------------------------------------------
 
 
-def test_all_topology_commands_name_the_same_master(
+def test_info_sentinel_and_cluster_commands_all_name_the_same_master(
     scene: Scene,
 ) -> None:
     """ioredis compares INFO with SENTINEL; StackExchange.Redis writes to no read-only replica."""
@@ -177,7 +177,7 @@ def test_all_topology_commands_name_the_same_master(
             }
 
 
-def test_sentinel_command_lists_no_replicas_if_secondaries_refuse_clients(tmp_path: Path) -> None:
+def test_sentinel_clients_are_not_told_of_replicas_that_would_refuse_them(tmp_path: Path) -> None:
     """There are no replicas then: Sentinel's clients would read from them without READONLY."""
     node = LeadingNode()
     with serving(node, tmp_path, "--secondaries=refuse") as server, client_of(server) as client:
@@ -228,11 +228,11 @@ def test_sentinel_master_query_waits_for_the_successor_of_a_dead_master(scene: S
 # ---- When the leader advertises itself -----------------------------------------------------------
 
 
-def test_clients_see_the_same_master_after_the_raft_leader_changes(scene: Scene) -> None:
+def test_raft_election_alone_does_not_trigger_a_sentinel_failover(scene: Scene) -> None:
     assert scene.announcer.due_master() is None
 
 
-def test_leader_names_itself_as_master_if_clients_have_none(tmp_path: Path) -> None:
+def test_raft_leader_becomes_the_sentinel_master_if_there_is_no_master_yet(tmp_path: Path) -> None:
     """But not as long as a member does not know that level."""
     node = LeadingNode()
     with serving(node, tmp_path) as server:
@@ -247,13 +247,15 @@ def test_leader_names_itself_as_master_if_clients_have_none(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("second", [member(2, voter=False), member(4)], ids=["learner", "gone"])
-def test_master_is_replaced_when_it_stops_being_a_voter(scene: Scene, second: MemberStatus) -> None:
+def test_sentinel_master_is_replaced_when_it_is_no_longer_a_voter(
+    scene: Scene, second: MemberStatus
+) -> None:
     scene.node.seen = status_of(second=second)
     assert scene.announcer.due_master() == "m1"
 
 
 @pytest.mark.parametrize("sickness", ["is_slow", "has_bad_disk"])
-def test_unhealthy_advertised_master_is_replaced_only_by_a_healthy_leader(
+def test_unhealthy_sentinel_master_is_replaced_only_by_a_healthy_node(
     scene: Scene, sickness: str
 ) -> None:
     """Sentinel clients would otherwise stay with a node that is slow, or refuses them."""
@@ -264,7 +266,7 @@ def test_unhealthy_advertised_master_is_replaced_only_by_a_healthy_leader(
 
 
 @pytest.mark.parametrize(("dead", "timeout_s"), [("m2", DEAD_S), ("", PARTITIONED_S)])
-def test_unreachable_advertised_master_is_replaced_after_a_timeout(
+def test_unreachable_sentinel_master_is_replaced_after_a_timeout(
     scene: Scene, clock: SteppedClock, dead: str, timeout_s: float
 ) -> None:
     """Not at once: a connection may break, and be there again."""
@@ -281,13 +283,13 @@ def test_unreachable_advertised_master_is_replaced_after_a_timeout(
     assert scene.announcer.due_master() == "m1"
 
 
-def test_advertised_master_that_is_receiving_a_snapshot_is_replaced(scene: Scene) -> None:
+def test_sentinel_master_is_replaced_while_it_is_receiving_a_snapshot(scene: Scene) -> None:
     """It refuses its clients meanwhile."""
     scene.node.seen = status_of(second=replace(member(2), snapshot=0.5))
     assert scene.announcer.due_master() == "m1"
 
 
-def test_stale_proposal_does_not_change_which_master_clients_see(scene: Scene) -> None:
+def test_outdated_request_to_change_the_sentinel_master_is_ignored(scene: Scene) -> None:
     """Two leaders may propose at the same time."""
     late = advertise_master_request(scene.node.store, "m3")
     scene.advertise("m1")
@@ -337,7 +339,7 @@ def test_clients_see_a_new_master_only_when_the_old_master_stops(leads: bool) ->
 
 
 @pytest.mark.parametrize(("link", "is_announced"), [("up", True), ("refused", False)])
-def test_metrics_report_no_lag_for_a_disconnected_learner(
+def test_metrics_omit_the_lag_of_a_disconnected_learner(
     scene: Scene, link: str, is_announced: bool
 ) -> None:
     """Its machine may be switched off for days. Nobody has to be woken for that."""

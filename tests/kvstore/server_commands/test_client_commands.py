@@ -124,7 +124,7 @@ def test_client_kill_with_filters_counts_matches_on_all_nodes(
     assert is_cut_off(clients.other)
 
 
-def test_client_unblock_wakes_a_client_at_another_node(clients: Clients) -> None:
+def test_blocked_client_can_be_unblocked_from_another_node(clients: Clients) -> None:
     number = id_of(clients.far)
     for args, reply in ((("BLPOP", "nothing", "0"), None), (("WAIT", "9", "0"), 2)):
         assert clients.near.ask("CLIENT", "UNBLOCK", number) == 0
@@ -153,7 +153,7 @@ def redirect(reader: RespConnection, listener: RespConnection) -> str:
     return number
 
 
-def test_client_tracking_redirects_invalidations_to_a_client_at_another_node(
+def test_cache_invalidations_can_be_redirected_to_a_client_on_another_node(
     clients: Clients,
 ) -> None:
     redirect(clients.near, clients.far)
@@ -166,7 +166,7 @@ def test_client_tracking_redirects_invalidations_to_a_client_at_another_node(
     assert next(clients.far.replies()) == [b"message", b"__redis__:invalidate", None]
 
 
-def test_receiver_of_invalidations_is_disconnected_when_the_tracking_node_dies(
+def test_client_is_disconnected_when_the_node_that_sends_its_invalidations_dies(
     trio: Cluster, clients: Clients
 ) -> None:
     """Else it would trust for ever what was read there."""

@@ -88,7 +88,7 @@ def test_slowlog_commands_cover_the_whole_cluster(
         assert client.ask("SLOWLOG", "GET") == []
 
 
-def test_slowlog_omits_only_the_entries_of_a_hung_node(
+def test_slowlog_still_shows_entries_from_healthy_nodes_while_one_node_hangs(
     trio: Cluster, clients: dict[str, RespConnection]
 ) -> None:
     log_everything(clients)

@@ -139,7 +139,7 @@ def test_config_set_treats_an_empty_size_as_0(server: TCPServer) -> None:
         assert client.config_get("maxmemory") == {"maxmemory": "0"}
 
 
-def test_config_get_command_reports_the_backlog_size_in_bytes(
+def test_size_of_the_replication_backlog_is_reported_in_bytes(
     server: TCPServer,
 ) -> None:
     """Tools compare it with what they wanted."""
@@ -210,7 +210,7 @@ def test_idle_timeout_closes_ordinary_clients_but_not_subscribers(
         ("slave-serve-stale-data", "yes"),
     ],
 )
-def test_config_set_command_accepts_but_ignores_changes_to_safety_settings(
+def test_changing_a_fixed_setting_such_as_protected_mode_succeeds_but_has_no_effect(
     server: TCPServer, name: str, value: str
 ) -> None:
     with client_of(server) as client:

@@ -132,14 +132,16 @@ def test_pausing_writes_does_not_block_reads(
         writer.expect(later)
 
 
-def test_ordinary_admin_request_on_the_peer_port_cannot_create_a_user(server):
+def test_user_cannot_be_created_through_the_peer_port(server):
     """Whoever has a member's address could relay the handshake of a node."""
     assert b'"commands"' in answer_admin_request(server.service, b"ACL SETUSER eve on nopass +@all")
 
     assert server.service.access.find_user("eve") is None
 
 
-def test_status_and_unpause_commands_work_while_all_clients_are_paused(server: TCPServer) -> None:
+def test_operator_can_still_check_status_and_unpause_while_clients_are_paused(
+    server: TCPServer,
+) -> None:
     """STATUS is what operators and other nodes ask. And the one who paused can take it back."""
     with client_of(server) as operator:
         operator.execute_command("CLIENT PAUSE 100000")
@@ -228,7 +230,7 @@ def test_client_can_skip_the_reply_to_its_next_request(server: TCPServer) -> Non
     client.expect(":4")
 
 
-def test_skipping_a_reply_does_not_turn_replies_back_on(
+def test_client_reply_skip_command_has_no_effect_while_replies_are_off(
     server: TCPServer, node: PromptNode
 ) -> None:
     client = RawClient(server)

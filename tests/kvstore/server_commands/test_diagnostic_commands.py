@@ -147,9 +147,7 @@ def test_long_argument_is_escaped_piece_by_piece_for_the_monitor_command(
     assert max(lengths) == monitor.CHUNK_BYTES
 
 
-def test_slowlog_records_keyless_commands_with_passwords_redacted(
-    clock: SteppedClock, server: TCPServer
-) -> None:
+def test_slowlog_redacts_passwords(clock: SteppedClock, server: TCPServer) -> None:
     """What counts is the work: a client that waits keeps nobody busy."""
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0)
@@ -256,7 +254,7 @@ def test_slowlog_redacts_the_payload_of_internal_commands() -> None:
     assert shown == [b"JOB id (redacted)", b"CALLED id (redacted)", b"UNREAD id (redacted)"]
 
 
-def test_slowlog_accepts_new_entries_while_it_fills_in_client_addresses() -> None:
+def test_looking_up_client_addresses_does_not_block_new_slowlog_entries() -> None:
     """The thread that applies entries writes into it."""
     log, long_key = SlowLog(), b"k" * 500
     log.record(1.0, [[b"SET", long_key, b"1"]], index=1)

@@ -178,7 +178,7 @@ def test_info_avg_ttl_is_the_mean_ttl_of_expiring_keys(client: redis.Redis) -> N
     assert client.info("keyspace")["db0"]["avg_ttl"] == 0
 
 
-def test_time_spent_above_a_limit_adds_up_across_periods() -> None:
+def test_time_spent_above_maxmemory_adds_up_over_separate_periods() -> None:
     times = iter((1.0, 3.0, 6.0, 6.5, 6.5))
     excess = OverLimitTimer(Clock(lambda: next(times)))
     for is_too_much in (False, True, True, False, True):
@@ -189,7 +189,7 @@ def test_time_spent_above_a_limit_adds_up_across_periods() -> None:
     assert excess.total_s == 0
 
 
-def test_resetting_statistics_during_a_sample_does_not_crash_the_timer() -> None:
+def test_resetting_statistics_while_they_are_being_updated_does_not_crash() -> None:
     """CONFIG RESETSTAT runs on another thread than the sampler, whose failure stops the node."""
 
     def read_clock() -> float:

@@ -100,7 +100,7 @@ def largest(report: Document) -> list[str]:
 # ---- The figures ----
 
 
-def test_full_memory_report_has_exact_totals(filled: Any) -> None:
+def test_memory_report_has_exact_totals_when_all_keys_are_scanned(filled: Any) -> None:
     report = report_of(filled, scans_all=True)
 
     assert not report["is_sample"]
@@ -337,7 +337,7 @@ def test_memory_report_names_only_keys_that_the_user_may_read(
 
 
 @pytest.mark.parametrize("transaction", [False, True])
-def test_memory_scan_command_sees_earlier_writes_of_the_same_pipeline(
+def test_memory_report_includes_earlier_writes_of_the_same_pipeline(
     admin: Any, transaction: bool
 ) -> None:
     pipeline = admin.pipeline(transaction=transaction).set("a:1", "v")
@@ -368,7 +368,7 @@ def test_memory_scan_in_a_script_is_refused(admin: Any) -> None:
         ("0 0 SMALL 5", "at least 32768 bytes"),
     ],
 )
-def test_memory_scan_command_rejects_invalid_arguments(
+def test_request_for_a_memory_report_is_rejected_if_its_arguments_are_invalid(
     filled: Any, args: str, message: str
 ) -> None:
     with pytest.raises(redis.ResponseError, match=message):
@@ -376,7 +376,7 @@ def test_memory_scan_command_rejects_invalid_arguments(
 
 
 @pytest.mark.parametrize("options", [(), ("LARGE", LARGE_BYTES_MIN)])
-def test_memory_scan_cursor_beyond_the_end_gives_an_empty_last_page(
+def test_memory_report_gives_an_empty_page_for_a_cursor_past_the_end(
     filled: Any, options: Any
 ) -> None:
     page = json.loads(filled.execute_command("MEMORY", "SCAN", 0, 2**40, *options))

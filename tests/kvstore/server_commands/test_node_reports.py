@@ -43,7 +43,7 @@ def test_info_reports_loading_while_a_node_is_cut_off_from_the_cluster(tmp_path:
         ({"replica_reads": "stale"}, "it differs", 1),
     ],
 )
-def test_witness_or_node_serving_stale_reads_is_not_reported_as_loading(
+def test_info_does_not_report_loading_on_a_witness_or_with_stale_reads_allowed(
     server: TCPServer,
     node: PromptNode,
     settings: dict[str, object],

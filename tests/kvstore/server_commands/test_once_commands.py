@@ -57,7 +57,7 @@ class Probed:
 
 
 @pytest.mark.parametrize("lines", [["SET k v"], ["GET k"], ["PING"], ["INFO"]], ids=" ".join)
-def test_connection_probe_reports_the_bytes_received_and_sent(connect, lines):
+def test_health_check_reports_how_many_bytes_a_connection_has_received_and_sent(connect, lines):
     probed = Probed(connect)
     before = probed.until(lambda is_executing, *_: not is_executing)
 
@@ -68,7 +68,7 @@ def test_connection_probe_reports_the_bytes_received_and_sent(connect, lines):
 
 
 @pytest.mark.parametrize("line", ["BLPOP q 0", "WAIT 9 0"])
-def test_connection_probe_reports_a_blocked_client_as_busy(connect, line):
+def test_health_check_reports_a_blocked_client_as_busy(connect, line):
     probed = Probed(connect)
     before = probed.until(lambda is_executing, *_: not is_executing)
 
@@ -85,7 +85,7 @@ def test_connection_probe_reports_a_blocked_client_as_busy(connect, line):
     ],
     ids=["short request", "long request", "batch"],
 )
-def test_connection_probe_reports_a_client_with_a_partial_request_as_idle(connect, data):
+def test_health_check_reports_a_client_with_an_incomplete_request_as_idle(connect, data):
     probed = Probed(connect)
     before = probed.until(lambda is_executing, *_: not is_executing)
 
@@ -93,7 +93,7 @@ def test_connection_probe_reports_a_client_with_a_partial_request_as_idle(connec
     probed.until(lambda busy, received, _: not busy and received == before[1] + len(data))
 
 
-def test_connection_probe_reports_a_client_with_unread_replies_as_idle(connect):
+def test_health_check_reports_a_client_with_unread_replies_as_idle(connect):
     probed = Probed(connect)
     Batch(probed.wire, "SETRANGE k 1000000 x").run(probed.wire)
 
@@ -101,9 +101,7 @@ def test_connection_probe_reports_a_client_with_unread_replies_as_idle(connect):
     probed.until(lambda is_executing, _, sent: not is_executing and sent > 1_000_000)
 
 
-def test_probe_distinguishes_a_closed_connection_from_a_connection_to_another_node(
-    cluster, connect
-):
+def test_health_check_distinguishes_closed_connections_from_those_on_other_nodes(cluster, connect):
     probed = Probed(connect)
     port = next(n.port for n in cluster.nodes if n.port != probed.wire.sock.getpeername()[1])
     guessed = probed.token[:-1] + "x"
@@ -115,7 +113,7 @@ def test_probe_distinguishes_a_closed_connection_from_a_connection_to_another_no
     eventually(lambda: probed.prober.ask(line) == [[[]]] or None, "the end of the connection")
 
 
-def test_probe_for_read_availability_fails_without_a_quorum(cluster):
+def test_health_check_reports_that_reads_are_unavailable_without_a_quorum(cluster):
     cluster.reset()
     node = next(each for each in cluster.nodes if each is not cluster.primary())
     wire = Wire(node.port)
@@ -125,7 +123,7 @@ def test_probe_for_read_availability_fails_without_a_quorum(cluster):
         assert wire.ask("ONCE PROBE READ") == ["-RESUME"]
 
 
-def test_connection_probe_is_answered_while_a_script_runs(connect):
+def test_health_check_is_answered_while_a_script_runs(connect):
     probed = Probed(connect)
     Batch(probed.wire, ["EVAL", "while true do end", "0"]).send(probed.wire)
 
@@ -134,7 +132,7 @@ def test_connection_probe_is_answered_while_a_script_runs(connect):
     eventually(lambda: connect().ask("SCRIPT KILL") == ["OK"] or None, "the script to be killed")
 
 
-def test_connection_probes_are_answered_while_all_clients_are_paused(connect):
+def test_health_check_is_answered_while_all_clients_are_paused(connect):
     operator = connect()
     assert operator.ask("CLIENT PAUSE 600000 ALL") == ["OK"]
     try:
@@ -146,7 +144,7 @@ def test_connection_probes_are_answered_while_all_clients_are_paused(connect):
         operator.ask("CLIENT UNPAUSE")
 
 
-def test_acl_rules_do_not_block_the_exactly_once_commands(cluster, connect):
+def test_acl_rules_do_not_block_the_commands_that_clients_need_for_failover(cluster, connect):
     operator = connect()
     operator.ask("ACL SETUSER app on >secret -@all +get +blpop ~app:*", "ACL LOG RESET")
     Batch(operator, "RPUSH app:q a").run(operator)
@@ -165,7 +163,7 @@ def test_acl_rules_do_not_block_the_exactly_once_commands(cluster, connect):
     assert operator.ask("ACL LOG") == [[]]
 
 
-def test_exactly_once_commands_reject_invalid_arguments(connect):
+def test_commands_for_health_checks_and_discovery_reject_invalid_arguments(connect):
     wire = connect()
     (token,) = wire.ask("ONCE ID")
     lines = ["ONCE ID 1", "ONCE NODES 1", "ONCE PROBE", "ONCE PROBE ALL", "ONCE PROBE READ a:b:c:d"]

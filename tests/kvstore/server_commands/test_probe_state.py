@@ -52,7 +52,7 @@ def test_health_probe_reports_unavailable_if_the_node_refuses_client_sessions(
             assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
 
 
-def test_node_at_maxclients_keeps_a_limited_number_of_health_probe_connections(tmp_path):
+def test_health_checks_cannot_open_unlimited_connections_beyond_maxclients(tmp_path):
     (tmp_path / "password").write_text("secret\n")
     flags = "--max-clients", "4", "--password-file", str(tmp_path / "password")
     with serving(PromptNode(), tmp_path, *flags) as server, ExitStack() as stack:
@@ -94,7 +94,7 @@ def test_health_probe_reports_unavailable_until_a_partition_heals(cluster, is_pr
 
 
 @pytest.mark.cluster
-def test_follower_reports_an_election_while_its_frozen_leader_is_replaced(cluster):
+def test_health_check_on_a_follower_shows_when_an_election_is_in_progress(cluster):
     cluster.reset()
     primary = cluster.primary()
     wire = Wire(next(each for each in cluster.nodes if each is not primary).port)

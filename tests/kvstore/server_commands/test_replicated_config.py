@@ -80,7 +80,7 @@ def test_keyspace_events_can_be_turned_off_despite_the_startup_flag(
             assert value(client, "notify-keyspace-events") == "AKE"
 
 
-def test_free_text_setting_stores_the_word_default_as_its_value(
+def test_text_setting_can_be_set_to_the_literal_word_default(
     client: redis.Redis,
 ) -> None:
     """All other settings refuse "default" as a value, so there it can mean something else."""
@@ -271,7 +271,7 @@ def test_node_logs_when_a_startup_flag_is_no_longer_overridden(
     assert last == "--max-memory has effect again: CONFIG SET maxmemory was undone"
 
 
-def test_status_lists_only_the_replicated_settings_that_have_an_effect(
+def test_status_omits_changed_settings_that_have_no_effect(
     client: redis.Redis, server: TCPServer
 ) -> None:
     client.config_set("maxmemory", "2gb", "hz", 20, "loglevel", "warning")

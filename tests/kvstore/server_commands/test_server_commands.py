@@ -167,7 +167,7 @@ def test_eval_command_is_listed_with_the_movablekeys_flag(
         assert client.command_getkeys("EVAL", "return 1", 1, "k") == ["k"]
 
 
-def test_request_for_info_about_too_many_commands_is_rejected(server: TCPServer) -> None:
+def test_describing_too_many_commands_in_one_request_is_refused(server: TCPServer) -> None:
     """Each name adds to the reply, however often it is repeated."""
     with client_of(server) as client, pytest.raises(redis.ResponseError, match="may name"):
         client.execute_command("COMMAND INFO", *["get"] * 1000)

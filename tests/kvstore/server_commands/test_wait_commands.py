@@ -110,7 +110,7 @@ def test_wait_command_on_a_follower_works_while_the_leader_is_at_maxclients(
         ("syncs syncs unsynced down", {}, [1, 0]),
     ],
 )
-def test_waitaof_counts_only_provable_fsyncs_if_the_leader_does_not_answer(
+def test_waitaof_counts_only_nodes_that_have_certainly_synced_the_write(
     server: TCPServer,
     node: PromptNode,
     monkeypatch: pytest.MonkeyPatch,

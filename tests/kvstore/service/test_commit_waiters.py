@@ -33,7 +33,7 @@ def expect_commits(server: TCPServer, node: PromptNode, monkeypatch: pytest.Monk
         "FOLLOW k",
     ],
 )
-def test_node_asks_for_prompt_commit_updates_while_a_client_waits_for_changes(
+def test_node_asks_to_hear_of_commits_immediately_while_a_client_waits_for_changes(
     server: TCPServer, clock: SteppedClock, expect_commits: Mock, request_line: str
 ) -> None:
     def is_renewed() -> bool:
@@ -62,7 +62,7 @@ def test_node_asks_for_prompt_commit_updates_while_a_client_waits_for_changes(
         ("", "PSUBSCRIBE *"),
     ],
 )
-def test_pubsub_and_monitor_clients_do_not_need_prompt_commit_updates(
+def test_plain_subscribers_do_not_make_a_node_ask_for_immediate_news_of_commits(
     server: TCPServer, clock: SteppedClock, expect_commits: Mock, events: str, request_line: str
 ) -> None:
     server.service.feeds.set_keyspace_events(events)

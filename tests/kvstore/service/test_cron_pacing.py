@@ -78,7 +78,7 @@ def test_expiry_and_eviction_yield_to_active_clients_after_each_batch(
     assert counts == [batch_keys] * (KEYS // batch_keys if clients == "none" else 1)
 
 
-def test_expiry_batch_size_scales_with_the_background_work_budget(
+def test_expiry_deletes_more_keys_at_a_time_when_background_work_gets_more_cpu(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
     make_backlog("expiry", client, clock)
@@ -104,7 +104,7 @@ def test_each_write_evicts_only_a_few_keys_after_maxmemory_is_lowered(
     assert KEYS - 20 <= len(node.store) <= KEYS + 2
 
 
-def test_eviction_keeps_up_with_forwarded_writes_while_clients_are_active(
+def test_eviction_keeps_memory_under_maxmemory_despite_ongoing_writes(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
     """Otherwise they would outrun eviction, and a cache would refuse writes."""
@@ -119,7 +119,7 @@ def test_eviction_keeps_up_with_forwarded_writes_while_clients_are_active(
     assert node.store.memory_bytes <= 100_000
 
 
-def test_limit_on_keys_expired_per_batch_applies_across_all_databases(
+def test_expiry_deletes_a_limited_number_of_keys_at_a_time_across_all_databases(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
     with client.pipeline(transaction=False) as pipeline:
@@ -135,7 +135,7 @@ def test_limit_on_keys_expired_per_batch_applies_across_all_databases(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_new_primary", [False, True])
-def test_expiry_batch_grows_with_the_number_of_newly_set_ttls(
+def test_expiry_speeds_up_when_clients_set_many_ttls(
     node: PromptNode,
     server: TCPServer,
     client: redis.Redis,

@@ -117,7 +117,7 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("open.conf", 0, "these nopass users: jobs"),
     ],
 )
-def test_check_config_reports_the_same_errors_and_warnings_as_startup(
+def test_checking_the_config_reports_the_same_problems_as_starting_the_node(
     check, flags, status, message
 ) -> None:
     found, output = check(flags)
@@ -125,7 +125,7 @@ def test_check_config_reports_the_same_errors_and_warnings_as_startup(
     assert (found, message in output) == (status, True), output
 
 
-def test_check_config_reports_all_mistakes_at_once(check) -> None:
+def test_checking_the_config_reports_all_mistakes_at_once(check) -> None:
     Path("typos.conf").write_text('bind 127.0.0.1\nmaxmemory 4096\nrename-command FLUSHAL ""')
 
     status, output = check("typos.conf")
@@ -153,7 +153,7 @@ def test_config_check_reports_a_busy_port_despite_a_damaged_rdb_file(check) -> N
         assert "the port is in use" in check(f"damaged.conf --port {port}")[1]
 
 
-def test_check_config_does_not_hash_rdb_or_backup_files(check, monkeypatch) -> None:
+def test_checking_the_config_does_not_compute_checksums_of_data_files(check, monkeypatch) -> None:
     monkeypatch.delattr(hashlib, "file_digest")
 
     assert check("large.conf --data-dir new --join 127.0.0.1:1")[0] == 0
@@ -175,13 +175,13 @@ def test_config_check_rejects_a_preferred_primary_that_is_not_a_member(
     assert statuses == [0, 2]
 
 
-def test_check_config_does_not_warn_of_nopass_users_on_loopback(check) -> None:
+def test_passwordless_users_cause_no_config_warning_on_loopback(check) -> None:
     status, output = check("open.conf --bind 127.0.0.1")
 
     assert (status, "nopass" in output) == (0, False)
 
 
-def test_check_config_accepts_a_busy_port_only_if_the_node_itself_holds_it(check) -> None:
+def test_port_in_use_is_a_config_error_unless_the_node_itself_holds_it(check) -> None:
     [port] = find_free_ports(1)
     with listen("127.0.0.1", port):
         assert "the port is in use" in check(f"--port {port}")[1]
@@ -190,9 +190,7 @@ def test_check_config_accepts_a_busy_port_only_if_the_node_itself_holds_it(check
         running.close()
 
 
-def test_config_check_finds_the_ports_of_a_running_node_using_psutil_5(
-    tmp_path, monkeypatch
-) -> None:
+def test_ports_of_a_running_node_are_found_even_with_an_old_psutil(tmp_path, monkeypatch) -> None:
     if psutil.version_info >= (6,):
         monkeypatch.setattr(psutil, "version_info", (5, 9, 0))
         monkeypatch.setattr(psutil.Process, "connections", psutil.Process.net_connections)

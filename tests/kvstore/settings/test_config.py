@@ -70,7 +70,7 @@ def test_peer_port_and_data_directory_are_derived_from_other_settings():
     assert node.join == (("10.0.0.2", 6379), ("10.0.0.2", 6380), ("10.0.0.2", 6381))
 
 
-def test_join_list_drops_duplicates_and_the_nodes_own_address():
+def test_node_ignores_duplicates_and_itself_in_the_list_of_addresses_to_join():
     """Every node may get the same list. An address that occurs twice is asked once."""
     node = settings(
         "--port=6380", "--join", "127.0.0.1:6379, 127.0.0.1:6380,[::1]:1,127.0.0.1:6379"
@@ -166,7 +166,7 @@ def test_learner_joining_remote_hosts_detects_its_own_address(
         ("--join=10.0.0.1:6379",),
     ],
 )
-def test_node_does_not_guess_its_address_unless_it_is_a_remote_learner(
+def test_node_defaults_to_localhost_unless_it_joins_another_host_as_a_learner(
     ways: dict[str, str], flags: tuple[str, ...]
 ):
     """So it was before learners found their address."""
@@ -187,7 +187,7 @@ def test_learner_without_a_route_to_the_cluster_fails_with_a_retryable_error(
         settings("--learner", f"--join={first},10.0.0.3:1")
 
 
-def test_learner_with_an_explicit_node_id_is_not_renamed(ways: dict[str, str]):
+def test_learner_keeps_an_explicitly_configured_node_id(ways: dict[str, str]):
     node = settings("--learner", "--join=10.0.0.1:6379", "--node-id=app")
 
     assert (node.node_id, node.data_dir) == ("app", Path("data/app"))
@@ -268,7 +268,7 @@ def test_config_file_accepts_toml_booleans_numbers_strings_and_lists(toml):
     assert (node.request_bytes_max, node.log_format) == (2048, "json")
 
 
-def test_config_file_must_be_utf8_but_may_have_a_bom_and_crlf(
+def test_config_file_must_be_encoded_as_utf8(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "kv.toml"
@@ -279,7 +279,7 @@ def test_config_file_must_be_utf8_but_may_have_a_bom_and_crlf(
         assert "save it as UTF-8" in refusal(f"--config={path}")
 
 
-def test_kv_config_variable_selects_the_config_file(toml):
+def test_config_file_can_be_chosen_with_an_environment_variable(toml):
     """KV_CONFIG names the file, as --config does."""
     path = toml("port = 1001").partition("=")[2]
 
@@ -375,7 +375,7 @@ def test_error_for_an_unquoted_toml_value_mentions_the_missing_quotes(toml, sett
     assert "line 1: without quotes" in refusal(toml(f"{setting.name} = ?"))
 
 
-def test_toml_syntax_error_falls_back_to_the_message_of_the_parser(toml):
+def test_unclosed_brace_in_the_config_file_is_reported_with_its_line_number(toml):
     assert "Unclosed inline table (at line 1" in refusal(toml('port = {a = "1"\n'))
 
 
@@ -439,7 +439,7 @@ def test_error_for_an_invalid_environment_value_names_the_variable():
     assert output == "KV_PORT: expected a port from 1 to 65535, not 'abc'"
 
 
-def test_interdependent_settings_are_accepted_at_their_exact_limits():
+def test_highest_allowed_port_and_heartbeat_interval_are_accepted():
     """The limits themselves are allowed."""
     node = settings("--heartbeat-interval=2.5", "--election-timeout=5-5", "--port=55535")
 
@@ -474,7 +474,7 @@ def test_size_parser_rejects_fractions_signs_and_unknown_units(text):
 
 @pytest.mark.proof
 @given(st.sampled_from([row for row in SETTINGS if row.metavar]), st.text(max_size=30))
-def test_any_flag_value_is_accepted_or_rejected_with_an_error_naming_the_flag(row, text):
+def test_any_error_about_a_flag_value_names_the_flag(row, text):
     """Whatever is typed, the parser raises nothing but ConfigError."""
     try:
         settings(f"{row.flag}={text}")
@@ -504,14 +504,14 @@ def test_ipv6_address_with_a_port_needs_brackets():
         (["--access-optional=", "--http-port=1"], ["--http-port=1"]),
     ],
 )
-def test_changing_one_stored_flag_keeps_the_other_flags(given, merged):
+def test_changing_one_startup_flag_of_a_node_keeps_its_other_flags(given, merged):
     """A password must not go because somebody wants another port."""
     assert sorted(merged_flags(["--http-port", "8379", "--access-optional"], given)) == sorted(
         merged
     )
 
 
-def test_relative_paths_in_stored_flags_are_made_absolute(tmp_path, monkeypatch):
+def test_relative_paths_in_startup_flags_are_remembered_as_absolute_paths(tmp_path, monkeypatch):
     """The flags are used again in other directories."""
     monkeypatch.chdir(tmp_path)
 
@@ -578,7 +578,9 @@ def test_failover_settings_are_passed_to_the_raft_config() -> None:
 
 
 @pytest.mark.parametrize("command", ["upload 's3cret", "upload s3cret && echo done"])
-def test_invalid_backup_command_is_not_echoed_because_it_may_hold_secrets(command: str) -> None:
+def test_error_about_a_bad_shell_command_for_backups_does_not_leak_its_secrets(
+    command: str,
+) -> None:
     with pytest.raises(ConfigError, match="--backup-command") as refused:
         parse_settings(["--backup-every", "1h", "--backup-command", command], {})
 

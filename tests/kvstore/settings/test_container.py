@@ -42,7 +42,7 @@ def run(command, **environ):
     return parse_settings([*IMAGE, *command.split()], environ)
 
 
-def test_redis_server_in_the_docker_image_runs_the_entrypoint():
+def test_docker_image_provides_a_working_alias_named_redis_server():
     assert f"exec {' '.join(ENTRYPOINT)} redis-server $@" in DOCKERFILE.replace('"', "")
 
 
@@ -135,7 +135,9 @@ def test_redis_password_variable_also_applies_to_a_cluster_member():
         (MEMBER, "REDIS_ACLFILE", "users.acl"),
     ],
 )
-def test_container_rejects_redis_variables_that_it_cannot_honor(command, name, value):
+def test_container_refuses_to_start_with_an_unsupported_redis_environment_variable(
+    command, name, value
+):
     with pytest.raises(ConfigError, match=name) as caught:
         run(command, **{name: value})
 
@@ -197,9 +199,7 @@ def test_container_reads_a_mounted_bitnami_config_file(name, port):
 
 
 @pytest.mark.parametrize("mount", ["bitnami", "bitnami/valkey", "bitnami/valkey/data"])
-def test_container_uses_a_mounted_bitnami_volume_unless_it_has_data_elsewhere(
-    tmp_path, monkeypatch, mount
-):
+def test_new_container_keeps_its_data_in_a_mounted_bitnami_volume(tmp_path, monkeypatch, mount):
     for each in ("own", "bitnami/redis/data", "bitnami/valkey/data/appendonlydir"):
         Path(each).mkdir(parents=True)
     argv, environ = [f"--data-dir={tmp_path}/own", *IMAGE[1:]], {"REDIS_PASSWORD": "s3cret"}
@@ -279,14 +279,14 @@ def test_error_for_an_unreadable_secret_names_the_inaccessible_directory(monkeyp
 
 
 @pytest.mark.slow
-def test_container_entrypoint_runs_another_given_program_instead_of_the_server():
+def test_container_can_run_a_shell_command_instead_of_the_server():
     command = [sys.executable, ROOT / "kv_store_server.py", *IMAGE, "sh", "-c", "exit 7"]
 
     assert subprocess.run(command, check=False).returncode == 7
 
 
 @pytest.mark.cluster
-def test_node_started_as_redis_server_serves_with_the_settings_of_redis_conf(tmp_path):
+def test_container_applies_the_settings_from_a_redis_config_file(tmp_path):
     (port,) = find_free_ports(1)
     Path("redis.conf").write_text(
         f"bind 127.0.0.1\nport {port}\ndir {tmp_path}\nhz 10\ntimeout 300\n"

@@ -13,7 +13,7 @@ from raft.transport.sockets import listen
 
 
 @pytest.mark.parametrize(("has_ipv6", "host"), [(True, "::"), (False, "0.0.0.0")])
-def test_asterisk_as_host_listens_on_ipv6_too_if_available(monkeypatch, has_ipv6, host):
+def test_node_bound_to_all_addresses_also_uses_ipv6_if_available(monkeypatch, has_ipv6, host):
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: has_ipv6)
 
     settings = parse_settings(["--host=*", "--join=127.0.0.1:6379,127.0.0.1:6380"], {})

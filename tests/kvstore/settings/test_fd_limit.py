@@ -57,7 +57,7 @@ def test_node_settles_for_a_lower_open_file_limit_if_the_os_refuses(
     assert limits == [10_240, 1 << 20]
 
 
-def test_unlimited_open_files_leave_maxclients_unchanged(limits: list[int]) -> None:
+def test_maxclients_is_not_lowered_when_there_is_no_limit_on_open_files(limits: list[int]) -> None:
     limits[:] = [resource.RLIM_INFINITY, resource.RLIM_INFINITY]
 
     assert fd_limit.fit_clients_to_fd_limit(10_000) == 10_000

@@ -88,7 +88,7 @@ def followed(tmp_path: Path) -> ObservedStore:
     return ObservedStore(tmp_path)
 
 
-def test_observer_is_told_each_applied_command_and_the_keys_it_changed(
+def test_change_listener_is_told_which_keys_each_command_changed(
     followed: ObservedStore,
 ) -> None:
     assert followed.apply(b"MSET", b"a", b"1", b"b", b"2") == [
@@ -103,14 +103,18 @@ def test_observer_is_told_each_applied_command_and_the_keys_it_changed(
     ]
 
 
-def test_observer_is_not_told_of_a_write_that_changed_nothing(followed: ObservedStore) -> None:
+def test_change_listener_is_not_told_of_a_write_that_changed_nothing(
+    followed: ObservedStore,
+) -> None:
     followed.apply(b"SET", b"a", b"1")
 
     assert followed.apply(b"SET", b"a", b"2", b"NX") == ["end", "applied"]
     assert followed.apply(b"LPUSH", b"a", b"x") == ["end", "applied"]
 
 
-def test_observer_gets_a_batch_of_set_commands_in_one_call(followed: ObservedStore) -> None:
+def test_change_listener_is_notified_of_pipelined_writes_in_one_call(
+    followed: ObservedStore,
+) -> None:
     data = b"".join(b"*3\r\n$3\r\nSET\r\n$1\r\n%b\r\n$1\r\n1\r\n" % key for key in (b"a", b"b"))
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     assert sets is not None
@@ -120,7 +124,7 @@ def test_observer_gets_a_batch_of_set_commands_in_one_call(followed: ObservedSto
     assert followed.apply_entry(entry) == [(2, [b"a", b"b"], before + 2), "applied"]
 
 
-def test_observer_is_told_of_lazily_expired_keys(followed: ObservedStore) -> None:
+def test_change_listener_is_told_when_a_key_expires_on_access(followed: ObservedStore) -> None:
     followed.apply(b"SET", b"n", b"5", b"PX", b"10")
 
     assert followed.apply(b"INCR", b"n", now_ms=100) == [
@@ -130,7 +134,7 @@ def test_observer_is_told_of_lazily_expired_keys(followed: ObservedStore) -> Non
     ]
 
 
-def test_observer_sees_a_transaction_as_one_write(
+def test_change_listener_sees_a_transaction_as_one_write(
     followed: ObservedStore,
 ) -> None:
     args = encode_exec([(NO_ENVELOPE, [b"SET", b"a", b"1"]), (NO_ENVELOPE, [b"INCR", b"a"])])
@@ -143,7 +147,7 @@ def test_observer_sees_a_transaction_as_one_write(
     ]
 
 
-def test_observer_sees_the_rollback_of_a_blmove_as_one_write(followed: ObservedStore) -> None:
+def test_change_listener_sees_an_undone_blmove_as_one_write(followed: ObservedStore) -> None:
     """It leaves one list for the other at one revision."""
     followed.apply(b"RPUSH", b"a", b"x", b"y")
     name = delivery_name(DeliveryOwner("member", "boot"), 1)
@@ -157,7 +161,7 @@ def test_observer_sees_the_rollback_of_a_blmove_as_one_write(followed: ObservedS
     ]
 
 
-def test_apply_observer_gets_the_names_of_the_keys_that_flushdb_deleted(
+def test_change_listener_is_told_which_keys_flushdb_deleted(
     followed: ObservedStore,
 ) -> None:
     followed.apply(b"SET", b"a", b"1")
@@ -165,12 +169,12 @@ def test_apply_observer_gets_the_names_of_the_keys_that_flushdb_deleted(
     assert followed.apply(b"FLUSHDB") == [(3, b"FLUSHDB", [], []), {0: [b"a"]}, "end", "applied"]
 
 
-def test_observer_is_told_which_internal_keys_changed(followed):
+def test_change_listener_is_told_when_an_acl_user_changes(followed):
     assert followed.apply(b"SYSTEM", USER + b"ann", b"0", b"on") == ["end", [USER + b"ann"]]
     assert followed.apply(b"SYSTEM", USER + b"ann", b"0", b"off") == ["end", "applied"]
 
 
-def test_read_only_transaction_never_notifies_apply_observers(followed):
+def test_read_only_transaction_does_not_notify_change_listeners(followed):
     followed.apply(b"SET", b"expires", b"1", b"PX", b"10")
     followed.apply(b"RPUSH", b"long", *[b"x"] * 20_000)
     store, results = followed.machine.store, []
@@ -188,7 +192,7 @@ def test_read_only_transaction_never_notifies_apply_observers(followed):
     assert followed.listener.heard == []
 
 
-def test_observers_are_still_notified_after_a_snapshot_is_installed(followed):
+def test_change_listeners_are_still_notified_after_a_snapshot_is_installed(followed):
     machine = followed.machine
     machine.store.read_commands([[b"GET", b"a"]], 1, [])
 
@@ -201,7 +205,7 @@ def test_observers_are_still_notified_after_a_snapshot_is_installed(followed):
     assert machine.store.context.local.misses == 1
 
 
-def test_observer_written_for_version_0_7_0_still_sees_transaction_boundaries():
+def test_change_listener_written_for_version_0_7_0_still_sees_transactions():
     store, heard = KeyValueStore(), []
 
     class OldObserver:
@@ -232,7 +236,7 @@ class NamedObserver(ApplyObserver):
         self.heard.append(self.name)
 
 
-def test_notification_order_of_observers_does_not_depend_on_subscription_order(followed):
+def test_change_listeners_are_always_notified_in_the_same_order(followed):
     machine, heard = followed.machine, []
     observers = [NamedObserver(machine, name, heard) for name in ("answer", "a", "gone", "b")]
     for each in reversed(observers):
@@ -244,7 +248,7 @@ def test_notification_order_of_observers_does_not_depend_on_subscription_order(f
     assert heard == ["a", "b", "answer"]
 
 
-def test_unsubscribed_observer_is_told_only_of_internal_changes(followed):
+def test_unsubscribed_change_listener_is_not_told_of_ordinary_writes(followed):
     machine, heard = followed.machine, []
     NamedObserver(machine, "a", heard)
 
@@ -258,7 +262,7 @@ def test_unsubscribed_observer_is_told_only_of_internal_changes(followed):
     assert len(heard) == 4
 
 
-def test_failing_hook_does_not_stop_later_hooks_or_observers(followed):
+def test_one_failing_callback_does_not_stop_the_other_change_listeners(followed):
     hooks, heard = followed.machine.local.system_key_hooks, []
     NamedObserver(followed.machine, "observer", heard)
     hooks.add(Mock(side_effect=AssertionError), USER)
@@ -270,7 +274,7 @@ def test_failing_hook_does_not_stop_later_hooks_or_observers(followed):
     assert heard == ["hook", "observer"]
 
 
-def test_observer_is_subscribed_only_while_its_feature_is_in_use(server, node):
+def test_server_listens_for_key_changes_only_while_a_feature_needs_them(server, node):
     agree_on(node.store, PROGRAM.level)
     client, local = client_of(server), node.machine.local
     assert not local.subscribers
@@ -284,7 +288,7 @@ def test_observer_is_subscribed_only_while_its_feature_is_in_use(server, node):
     eventually(lambda: not local.subscribers, "the last subscription has ended")
 
 
-def test_removed_observer_is_not_notified(followed: ObservedStore) -> None:
+def test_removed_change_listener_is_not_notified(followed: ObservedStore) -> None:
     followed.machine.remove_observer(followed.listener)
 
     assert followed.apply(b"SET", b"a", b"1") == []
@@ -308,7 +312,7 @@ class FailingObserver(RecordingObserver):
         raise AssertionError
 
 
-def test_entries_are_still_applied_when_an_observer_fails(
+def test_writes_are_still_applied_when_a_change_listener_fails(
     followed: ObservedStore, tmp_path: Path
 ) -> None:
     """Else all nodes would die of the same entry, and again after each restart."""

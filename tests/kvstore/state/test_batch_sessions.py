@@ -68,7 +68,7 @@ def numbers(*values: int) -> list[bytes]:
     return [b"%d" % value for value in values]
 
 
-def test_session_rejects_a_repeated_or_out_of_order_command():
+def test_duplicate_or_out_of_order_write_from_a_client_is_rejected():
     node = Node()
     assert node.do("INCR n", batch=1, position=3) == 1
 
@@ -78,7 +78,7 @@ def test_session_rejects_a_repeated_or_out_of_order_command():
     assert node.do("INCR n", batch=1, position=4) == 2
 
 
-def test_retrying_a_batch_blocks_late_commands_from_its_earlier_attempts():
+def test_late_write_from_an_earlier_attempt_is_rejected_after_the_client_retries():
     node = Node()
     node.do("INCR n")
     assert node.fence(attempt=2) == "OK"
@@ -89,7 +89,7 @@ def test_retrying_a_batch_blocks_late_commands_from_its_earlier_attempts():
     assert node.replies() == {0: (b":1\r\n",)}
 
 
-def test_expired_session_rejects_a_retry_but_accepts_new_requests():
+def test_retry_of_a_write_is_rejected_after_the_client_session_expires():
     node = Node()
     node.do("INCR n")
     node.now_ms += BATCH_SESSION_TTL_MS
@@ -147,7 +147,7 @@ def test_restart_preserves_which_sessions_are_live_and_which_have_expired(
     assert again.store.state_hash == node.store.state_hash
 
 
-def test_cached_session_replies_stay_within_their_share_of_maxmemory():
+def test_replies_kept_for_retries_use_under_five_percent_of_maxmemory():
     node = Node()
     batches = node.store.sessions.batches
     node.store.local.kept_replies_bytes_max = memory_budget.kept_replies_bytes_max(128 << 20)
@@ -158,7 +158,7 @@ def test_cached_session_replies_stay_within_their_share_of_maxmemory():
 
 
 @pytest.mark.parametrize("has_resumed", [False, True])
-def test_popped_element_is_put_back_unless_its_client_has_reconnected(has_resumed):
+def test_unconfirmed_pop_is_undone_unless_the_client_has_reconnected(has_resumed):
     node = Node()
     node.write(b"RPUSH q a".split())
     node.do(f"DELIVER 0:1:{FIRST} BLPOP q 0")
@@ -193,7 +193,7 @@ def test_restoring_a_backup_expires_client_sessions():
     assert node.fence() == "EXPIRED"
 
 
-def test_outdated_attempt_of_a_script_applies_none_of_its_writes():
+def test_script_writes_nothing_if_the_client_has_already_retried_it():
     node = Node()
     node.fence()
     keep = Envelope(batch_tag=BatchTag(1, FIRST, 0, 0, 0)), [b"KEEP", b":1\r\n"]
@@ -204,7 +204,7 @@ def test_outdated_attempt_of_a_script_applies_none_of_its_writes():
 
 
 @pytest.mark.parametrize("is_fenced", [False, True])
-def test_rejected_write_does_not_affect_other_sessions_in_the_same_entry(is_fenced):
+def test_rejecting_a_write_of_one_client_does_not_affect_other_clients(is_fenced):
     node = Node()
     if is_fenced:
         node.fence()
@@ -219,7 +219,7 @@ def test_rejected_write_does_not_affect_other_sessions_in_the_same_entry(is_fenc
     assert node.replies(2) == dict.fromkeys((0, 1), (b"+OK\r\n",))
 
 
-def test_metadata_of_a_write_survives_both_log_entry_encodings():
+def test_write_keeps_its_database_and_session_when_encoded_in_the_raft_log():
     tag = BatchTag(2**62 - 1, 2**63 - 1, 999, 999, 7)
     envelopes = [Envelope(3, (1, 2, 1), tag), NO_ENVELOPE, Envelope(batch_tag=tag)]
     writes = [(envelope, [b"INCR", b"n"]) for envelope in envelopes]
@@ -242,7 +242,7 @@ def nack(node: Node, session: int = 1) -> int:
 
 @pytest.mark.parametrize("is_acked", [False, True])
 @pytest.mark.parametrize("pop", TAKES)
-def test_repeated_nack_command_undoes_a_pop_only_once(pop, is_acked):
+def test_returning_a_popped_element_twice_puts_back_only_one_copy(pop, is_acked):
     node = Node()
     for line in BEFORE:
         node.write(line.encode().split())
@@ -258,7 +258,7 @@ def test_repeated_nack_command_undoes_a_pop_only_once(pop, is_acked):
 
 
 @pytest.mark.parametrize("nack_is_first", [False, True])
-def test_pop_is_undone_only_once_if_client_and_server_both_try(nack_is_first):
+def test_popped_element_is_not_duplicated_if_client_and_server_both_put_it_back(nack_is_first):
     node = Node()
     node.write(b"RPUSH q a".split())
     pop_and_ack(node)
@@ -270,7 +270,7 @@ def test_pop_is_undone_only_once_if_client_and_server_both_try(nack_is_first):
 
 
 @pytest.mark.parametrize("event", ["resumed ACK", "next batch", "expiry"])
-def test_acknowledged_pop_cannot_be_undone_after_the_session_moves_on(event):
+def test_client_cannot_put_back_a_popped_element_after_its_next_request(event):
     node = Node()
     node.write([b"RPUSH", b"q", b"x" * 100_000])
     pop_and_ack(node)
@@ -283,7 +283,7 @@ def test_acknowledged_pop_cannot_be_undone_after_the_session_moves_on(event):
     assert node.store.sessions.batches.memory_bytes < 10_000
 
 
-def test_restarted_node_agrees_with_its_peers_on_which_pops_can_be_undone(
+def test_client_can_still_put_back_a_popped_element_after_the_node_restarts(
     tmp_path: Path, monkeypatch
 ):
     monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 3500)
@@ -303,7 +303,7 @@ def test_restarted_node_agrees_with_its_peers_on_which_pops_can_be_undone(
     assert again.store.state_hash == node.store.state_hash
 
 
-def test_elements_kept_for_undoing_pops_use_limited_memory():
+def test_memory_for_popped_elements_that_may_be_put_back_is_limited():
     node, limit = Node(), 32 << 20
     node.store.local.kept_replies_bytes_max = 0
     for session, size_bytes in enumerate([900_000] * 4 + [3_000_000], 1):
@@ -315,7 +315,7 @@ def test_elements_kept_for_undoing_pops_use_limited_memory():
     assert [nack(node, session) for session in range(1, 6)] == [0, 0, 1, 1, 0]
 
 
-def test_acknowledging_a_pop_gives_the_same_state_hash_as_in_version_0_7():
+def test_confirmed_pop_gives_the_same_data_checksum_as_in_version_0_7():
     node = Node()
     node.store = KeyValueStore()
     node.write(b"LEVEL 8 0.7.0".split())

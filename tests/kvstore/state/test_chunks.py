@@ -49,7 +49,7 @@ def halfway(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_chunked_command_completes_after_a_restart_between_its_chunks(halfway: Path) -> None:
+def test_large_write_completes_even_if_the_node_restarts_halfway_through(halfway: Path) -> None:
     """The key's lifetime starts at the final entry, however long the chunks took."""
     with open_db(halfway) as db:
         store = apply(db.load()[1], log()[7:])
@@ -64,7 +64,9 @@ def test_chunked_command_completes_after_a_restart_between_its_chunks(halfway: P
 @pytest.mark.parametrize(
     "damage", ["UPDATE part SET data = zeroblob(117)", "DELETE FROM part WHERE rowid = 1"]
 )
-def test_snapshot_with_damaged_command_chunks_is_rejected(halfway: Path, damage: str) -> None:
+def test_snapshot_with_a_damaged_piece_of_a_large_write_is_rejected(
+    halfway: Path, damage: str
+) -> None:
     with closing(sqlite3.connect(halfway / "state.db")) as connection, connection:
         connection.execute(damage)
 
@@ -72,7 +74,7 @@ def test_snapshot_with_damaged_command_chunks_is_rejected(halfway: Path, damage:
         load(halfway)
 
 
-def test_log_replay_completes_a_long_command_that_a_backup_holds_in_part(
+def test_large_write_that_spans_a_backup_is_restored_from_the_log(
     halfway: Path,
 ) -> None:
     for entry in log()[7:]:
@@ -81,7 +83,7 @@ def test_log_replay_completes_a_long_command_that_a_backup_holds_in_part(
     assert load_state_from_db_file(halfway / "backup")[1].keys.get(b"k") == VALUE
 
 
-def test_restoring_a_backup_drops_partly_replicated_long_commands(halfway: Path) -> None:
+def test_restoring_a_backup_discards_incomplete_large_writes(halfway: Path) -> None:
     """Their ends would never come."""
     (halfway / "new").mkdir()
     with open_db(halfway / "new") as db:
@@ -93,7 +95,7 @@ def test_restoring_a_backup_drops_partly_replicated_long_commands(halfway: Path)
 @pytest.mark.parametrize(
     ("unix_ms", "value", "next_ms"), [(second(9) - 1, b"5", second(9)), (second(9), VALUE, None)]
 )
-def test_point_in_time_restore_includes_a_long_command_only_once_complete(
+def test_point_in_time_restore_never_includes_half_of_a_large_write(
     tmp_path: Path, unix_ms: int, value: bytes, next_ms: int | None
 ) -> None:
     for name in "ab":

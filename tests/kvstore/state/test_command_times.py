@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.state.local.command_times import LONG_MEAN_S, MEAN_AGE_S, CommandTimes
 
 
-def test_mean_command_time_recovers_from_one_slow_call_within_thirty_fast_calls():
+def test_one_slow_call_does_not_keep_a_command_classified_as_slow():
     times = CommandTimes()
 
     for took_s in (4.0, *[0.0001] * 30):
@@ -14,7 +14,7 @@ def test_mean_command_time_recovers_from_one_slow_call_within_thirty_fast_calls(
     assert times.means_s[b"EVAL"] < LONG_MEAN_S
 
 
-def test_average_duration_is_remembered_longer_for_a_slow_command():
+def test_timing_statistics_expire_later_for_slow_commands_than_for_fast_commands():
     times = CommandTimes()
     for name, took_s in (b"SET", 0.001), (b"ZADD", 0.001), (b"EVAL", 3 * MEAN_AGE_S):
         times.update_mean(name, took_s)

@@ -145,7 +145,7 @@ def test_transaction_over_the_memory_limit_changes_nothing(store, lines):
 
 @pytest.mark.parametrize("headroom_bytes", [0, -MB // 2])
 @pytest.mark.parametrize("deletion", ["DEL big", "SET big x", "FLUSHDB", "PEXPIREAT big 1"])
-def test_transaction_may_reuse_memory_that_it_freed_even_above_the_limit(
+def test_transaction_can_reuse_the_memory_that_it_frees_even_when_memory_is_full(
     store, deletion, headroom_bytes
 ):
     replies = apply_within(store, headroom_bytes, transaction(deletion, "SETRANGE new 900000 x"))
@@ -153,13 +153,13 @@ def test_transaction_may_reuse_memory_that_it_freed_even_above_the_limit(
     assert replies[1] == 900_001
 
 
-def test_transaction_arguments_do_not_count_against_the_hard_memory_limit(store):
+def test_transaction_is_not_refused_for_memory_that_its_arguments_already_occupy(store):
     command = transaction("DEL small", "SET a " + "x" * MB, "SETBIT b 1 1")
 
     assert apply_within(store, MB // 10, command) == [1, OK, 0]
 
 
-def test_transaction_skips_the_memory_precheck_if_nothing_would_need_a_rollback(store, monkeypatch):
+def test_transaction_that_cannot_run_out_of_memory_midway_needs_no_trial_run(store, monkeypatch):
     monkeypatch.setattr(dry_run, "DryRun", None)
 
     assert apply_within(store, 2 * MB, transaction("GET small", "COPY big copy", "DEL big")) == [
@@ -167,7 +167,7 @@ def test_transaction_skips_the_memory_precheck_if_nothing_would_need_a_rollback(
     ]
 
 
-def test_oom_error_does_not_abort_a_whole_transaction_before_an_upgrade():
+def test_cluster_with_older_nodes_continues_a_transaction_after_an_oom_error():
     store = new_store(ATOMIC_REFUSALS_LEVEL - 1)
 
     refused, stored = apply_within(store, 0, transaction(f"SETRANGE a {MB} x", "SET b 1"))
@@ -204,7 +204,7 @@ def test_write_retried_after_an_oom_error_runs_exactly_once(store, is_queued):
     ],
     ids=["window moves", "copy", "serial twice", "serial forgotten", "closed"],
 )
-def test_oom_error_also_rolls_back_the_session_changes_of_a_transaction(store, lines):
+def test_transaction_that_runs_out_of_memory_leaves_client_sessions_unchanged(store, lines):
     write(store, b"SESSION", b"OPEN", b"7")
     before = store.state_hash
 

@@ -47,7 +47,9 @@ def test_batch_of_writes_round_trips_through_a_log_entry(
 
 @pytest.mark.slow
 @given(TIMESTAMPS, st.tuples(ENVELOPES, ARGVS))
-def test_single_write_survives_encoding_as_a_plain_argument_list(now_ms: int, write: Write) -> None:
+def test_single_write_is_unchanged_after_encoding_and_decoding_a_log_entry(
+    now_ms: int, write: Write
+) -> None:
     """So servers write their own entries, and all of them at level 1."""
     assert decode_payload(encode_payload(now_ms, inline_envelope(write))) == (now_ms, [write])
 
@@ -93,7 +95,7 @@ def test_truncated_or_extended_entry_payload_is_rejected(
     | st.binary(max_size=60).map(lambda tail: b"\x03" + bytes(11) + b"\x01" + tail)
     | st.binary(max_size=60).map(lambda tail: b"\x04" + bytes(11) + b"\x01" + tail)
 )
-def test_random_entry_payload_decodes_to_commands_or_raises_value_error(data: bytes) -> None:
+def test_decoding_random_bytes_as_a_log_entry_raises_no_unexpected_error(data: bytes) -> None:
     """Any bytes either decode to a timestamp and commands, or are refused."""
     try:
         _, writes = decode_payload(data)

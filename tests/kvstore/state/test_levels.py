@@ -74,7 +74,7 @@ def version(store: KeyValueStore, key: bytes) -> object:
         ("PURGE k 5", 0),
     ],
 )
-def test_revision_grows_by_one_with_each_write_that_changes_something(
+def test_each_write_that_changes_data_increments_the_revision_number(
     store: KeyValueStore, line: str, grows_by: int
 ) -> None:
     """So that whoever compares two of them knows what lies between."""
@@ -89,7 +89,7 @@ def test_revision_grows_by_one_with_each_write_that_changes_something(
     assert store.state_hash == store.recompute_state_hash()
 
 
-def test_cas_command_rejects_a_key_version_from_before_a_backup_was_restored(
+def test_compare_and_swap_rejects_a_version_that_was_read_before_a_restore(
     store: KeyValueStore,
 ) -> None:
     """A client that read before a disaster must not overwrite what it never saw."""
@@ -136,7 +136,7 @@ def test_reusing_a_session_sequence_number_for_another_command_is_an_error(
 @pytest.mark.parametrize(
     "other", [(b"SET", b"ka", b""), (b"SET", b"", b"ka"), (b"GETSET", b"k", b"a")]
 )
-def test_deduplication_distinguishes_commands_that_differ_in_argument_boundaries(
+def test_command_with_differently_split_arguments_is_not_mistaken_for_a_retry(
     store: KeyValueStore, other: tuple[bytes, ...]
 ) -> None:
     """Where an argument ends is a part of the command."""
@@ -146,7 +146,9 @@ def test_deduplication_distinguishes_commands_that_differ_in_argument_boundaries
     assert isinstance(do(store, 1, *other), SerialReusedError)
 
 
-def test_upgraded_cluster_refuses_to_open_a_session_without_an_id(store: KeyValueStore) -> None:
+def test_upgraded_cluster_rejects_the_legacy_way_of_opening_a_client_session(
+    store: KeyValueStore,
+) -> None:
     """A primary that has just started may not know the level yet. Its log index is no id: a
     restored cluster comes to the same one again.
     """
@@ -163,7 +165,7 @@ def apply_together(store: KeyValueStore, *commands: str) -> list[Reply]:
     return [reply for reply, _ in store.apply(store.applied_index + 1, data)]
 
 
-def test_duplicate_session_writes_within_one_log_entry_apply_once(
+def test_write_and_its_retry_in_the_same_log_entry_take_effect_only_once(
     store: KeyValueStore,
 ) -> None:
     """A client that has lost its connection may send a write again before the first is applied."""
@@ -206,7 +208,7 @@ def test_eviction_order_of_sessions_survives_a_restart(
     assert loaded.state_hash == store.state_hash
 
 
-def test_all_commands_of_an_entry_use_its_timestamp_despite_interleaved_reads(
+def test_concurrent_read_cannot_expire_a_key_midway_through_a_log_entry(
     store: KeyValueStore,
 ) -> None:
     """The clocks of readers differ from node to node."""
@@ -221,7 +223,7 @@ def test_all_commands_of_an_entry_use_its_timestamp_despite_interleaved_reads(
     assert store.keys.expiry_ms(b"n") == NOW + 20
 
 
-def test_restore_from_backup_ends_all_sessions(store: KeyValueStore) -> None:
+def test_restoring_a_backup_ends_all_client_sessions(store: KeyValueStore) -> None:
     """Their clients wrote to a cluster that is no more."""
     write(store, b"SESSION", b"OPEN", b"%d" % SESSION)
     do(store, 1, b"SET", b"k", b"a")
@@ -237,7 +239,7 @@ def test_restore_from_backup_ends_all_sessions(store: KeyValueStore) -> None:
 
 
 @pytest.mark.parametrize("level", [UNIX_EXPIRY_LEVEL - 1, UNIX_EXPIRY_LEVEL])
-def test_absolute_expiry_time_is_converted_from_unix_time_to_cluster_time(level: int) -> None:
+def test_absolute_expiry_gives_the_right_ttl_after_the_wall_clock_jumps(level: int) -> None:
     """Keys expire by cluster time, of which Unix time may be an hour ahead by now."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % level, b"test")
@@ -351,13 +353,13 @@ def test_state_hash_stays_correct_after_a_cluster_upgrade(tmp_path: Path) -> Non
     assert loaded.state_hash == store.state_hash
 
 
-def test_cluster_version_has_the_same_hash_in_every_release() -> None:
+def test_checksum_of_the_cluster_level_never_changes_between_releases() -> None:
     """Members of the next version compare it with theirs, whatever Agreement looks like there."""
     assert ClusterLevel(2, "0.2.0", -5).hash == 0x9E8EBE22
     assert LEVEL_1.hash == 0
 
 
-def test_cluster_feature_level_never_decreases(store: KeyValueStore) -> None:
+def test_cluster_level_never_decreases(store: KeyValueStore) -> None:
     write(store, b"SESSION", b"OPEN", b"%d" % SESSION)
     before = state(store)[2:]
 
@@ -433,7 +435,7 @@ NEW_WRITES = [
 ]
 
 
-def test_first_write_after_startup_waits_until_the_feature_level_is_known(
+def test_first_write_after_startup_waits_until_the_cluster_level_is_known(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until its log is applied, it does not know what all members know."""
@@ -456,7 +458,7 @@ def test_first_write_after_startup_waits_until_the_feature_level_is_known(
     assert len(waits) == 1
 
 
-def test_session_requested_during_an_election_is_opened_afterwards(
+def test_client_can_open_a_session_during_an_election(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Meanwhile the node learns what was agreed on: another id is due then than at level 1."""

@@ -30,7 +30,9 @@ MIB = 1 << 20
     ("limit_mib", "data_mib"),
     [(0, 0), (1, 1), (82, 82), (98, 84), (160, 94), (1024, 904), (65536, 65416)],
 )
-def test_data_limit_is_maxmemory_minus_the_process_overhead(limit_mib: int, data_mib: int) -> None:
+def test_memory_available_for_data_is_maxmemory_minus_the_process_overhead(
+    limit_mib: int, data_mib: int
+) -> None:
     """A limit that is too small for a process counts the data alone, as it always did."""
     assert data_bytes_max(limit_mib * MIB) == data_mib * MIB
 

@@ -70,7 +70,7 @@ def test_writes_are_rejected_while_paused_for_a_migration(log: Log) -> None:
     assert log.do(b"INCR", b"k", now_ms=100) == 2
 
 
-def test_raft_is_told_that_pausing_for_a_migration_may_reject_later_writes() -> None:
+def test_pausing_writes_for_a_migration_is_flagged_as_affecting_later_writes() -> None:
     """Raft asks for this with ``--replication async``. The version is as long as any."""
     stop = encode_payload(
         2**60, [b"SYSTEM", MIGRATION_KEY, b"%d" % 2**64, MigrationState(2**60).encode()]
@@ -97,7 +97,7 @@ def test_source_of_a_finished_migration_rejects_reads_and_writes(log: Log) -> No
     assert log.do(b"INCR", b"k") == 2
 
 
-def test_expired_keys_are_purged_during_a_migration_pause(log: Log) -> None:
+def test_expired_keys_are_still_deleted_while_a_migration_pauses_writes(log: Log) -> None:
     log.do(b"SET", b"soon", b"x", b"PX", b"10")
     log.migrate(MigrationState(100).encode())
     ((key, deadline),) = log.store.expired_keys(50, 10)
@@ -135,7 +135,7 @@ def test_restoring_a_backup_clears_the_redirect_left_by_a_migration(log: Log) ->
     assert log.get() == b"1"
 
 
-def test_redirect_left_by_a_migration_survives_loading_a_snapshot(log: Log) -> None:
+def test_migrated_node_still_redirects_clients_after_loading_a_snapshot(log: Log) -> None:
     log.migrate(MOVED)
     flush = log.store.begin_flush()
     rows = {
@@ -199,7 +199,7 @@ def test_old_node_redirects_clients_after_a_migration_even_without_a_quorum(
     assert not read.called
 
 
-def test_whole_transaction_gets_one_moved_error_after_a_migration(client: Any) -> None:
+def test_transaction_is_redirected_as_a_whole_after_a_migration(client: Any) -> None:
     """Clients follow a redirect only if it is not nested in another reply."""
     migrate(client)
 
@@ -210,7 +210,7 @@ def test_whole_transaction_gets_one_moved_error_after_a_migration(client: Any) -
             pipeline.execute(raise_on_error=False)
 
 
-def test_topology_commands_describe_the_new_cluster_after_a_migration(client: Any) -> None:
+def test_cluster_commands_list_the_new_nodes_after_a_migration(client: Any) -> None:
     """Also if a master has several ranges, as after any resharding. Lettuce looks for "myself"."""
     one, other, replica = (["10.0.0.1", 7000 + n, f"{n}" * 40] for n in range(3))
     shards = [[0, 99, [one]], [100, 100, [other, replica]], [101, SLOTS - 1, [one]]]
@@ -246,7 +246,7 @@ def test_undoing_a_migration_makes_the_old_keys_available_again(client: Any) -> 
     assert client.incr("k") == 2
 
 
-def test_ending_the_write_pause_does_not_undo_a_finished_migration(client: Any) -> None:
+def test_unpausing_writes_does_not_undo_a_finished_migration(client: Any) -> None:
     """The target may have been written by then."""
     migrate(client)
 
@@ -265,7 +265,7 @@ def test_migration_cannot_finish_after_writes_have_resumed(client: Any) -> None:
     assert client.incr("k") == 2
 
 
-def test_migration_cannot_finish_if_writes_resumed_between_two_pauses(client: Any) -> None:
+def test_migration_cannot_finish_if_writes_resumed_after_its_original_pause(client: Any) -> None:
     """Writes went on between the two."""
     stop = client.execute_command("HANDOVER", "STOP", 9_000)
     client.execute_command("HANDOVER", "END")
@@ -286,7 +286,7 @@ def test_migration_can_pause_writes_again_after_an_earlier_pause_expired(
     assert client.execute_command("HANDOVER", "STOP", 10_000) > first
 
 
-def test_finished_migration_cannot_pause_writes_again(client: Any) -> None:
+def test_finished_migration_cannot_be_started_again(client: Any) -> None:
     migrate(client)
 
     with pytest.raises(redis.ResponseError, match="moved already"):
@@ -301,7 +301,7 @@ def test_migration_is_refused_until_every_member_supports_it(
         client.execute_command("HANDOVER", "SHOW")
 
 
-def test_migration_lists_each_changed_key_only_once(client: Any) -> None:
+def test_list_of_keys_changed_during_a_migration_has_no_duplicates(client: Any) -> None:
     def changed(since: int) -> tuple[int, int, list[str]]:
         known, revision, keys = client.execute_command("HANDOVER", "CHANGED", since)
         return known, revision, sorted(keys)
@@ -319,7 +319,7 @@ def test_migration_lists_each_changed_key_only_once(client: Any) -> None:
     assert changed(0)[0] == begin, "what was before is not known"
 
 
-def test_flushing_many_keys_resets_the_change_tracking_of_a_migration(
+def test_flushing_many_keys_forces_a_migration_to_start_over(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migration_changes, "EMPTIED_NAMES_MAX", 1)
@@ -331,7 +331,7 @@ def test_flushing_many_keys_resets_the_change_tracking_of_a_migration(
     assert client.execute_command("HANDOVER", "CHANGED", begin) == [begin + 1, begin + 1, []]
 
 
-def test_migration_forgets_the_oldest_changes_when_too_many_keys_change(
+def test_migration_keeps_tracking_recent_changes_when_too_many_keys_change(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a long migration would restart again and again: the caller has the older ones."""

@@ -225,7 +225,7 @@ def test_join_is_rejected_if_the_leader_cannot_reach_the_advertised_address(
     assert len(leader.status.members) == 3
 
 
-def test_node_of_version_0_1_0_may_join_only_at_feature_level_1(
+def test_node_of_version_0_1_0_cannot_join_an_upgraded_cluster(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While that one joins, the system accepts connections for it, and nobody answers.

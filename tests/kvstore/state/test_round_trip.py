@@ -106,11 +106,11 @@ def stores(tmp_path):
         return machine.store, file.load()[1]
 
 
-def test_loaded_store_equals_the_saved_one_in_every_field(stores):
+def test_saving_and_loading_preserves_the_whole_state_of_the_store(stores):
     assert [*differences(*stores, "store", set())] == []
 
 
-def test_fixture_fills_every_field_of_the_store(stores):
+def test_sample_data_for_these_tests_covers_every_attribute_of_the_store(stores):
     """A field that keeps its initial value in ``fill`` would be equal even if it were lost."""
     saved, new = fields_of(stores[0]), fields_of(KeyValueStore())
 
@@ -131,7 +131,7 @@ def test_helper_that_compares_two_stores_detects_a_lost_field(stores):
     assert [*differences(*stores, "store", set())] == ["store.sessions.batches.new_field"]
 
 
-def test_loaded_store_takes_over_the_watched_and_blocked_keys_of_its_node(stores):
+def test_watched_keys_and_blocked_clients_carry_over_when_a_snapshot_is_loaded(stores):
     store, local = stores[1], LocalState()
 
     store.attach(local)

@@ -97,7 +97,7 @@ def node() -> Node:
         ("SET k x", "INCR k", "BAD_REQUEST value is not an integer or out of range"),
     ],
 )
-def test_retried_session_write_returns_the_cached_reply_and_changes_nothing(
+def test_retried_write_returns_the_original_reply_and_changes_nothing(
     node: Node, before: str, line: str, reply: Reply
 ) -> None:
     """A command of any kind is done once; an error of its own is an answer like any other."""
@@ -166,7 +166,7 @@ def test_acknowledged_sequence_number_of_a_session_never_moves_back(node: Node) 
     assert str(node.do(4, "INCR n", first=2)).startswith("FORGOTTEN")
 
 
-def test_session_handles_a_huge_jump_of_the_acknowledged_sequence_number(node: Node) -> None:
+def test_client_can_skip_far_ahead_in_its_request_numbers(node: Node) -> None:
     """Answers are forgotten by the number that there is, not by the number that could have been."""
     node.do(1, "INCR n")
 
@@ -213,7 +213,7 @@ def test_session_stops_caching_replies_at_its_size_limit(node: Node) -> None:
         "SADD z wrong-type",
     ],
 )
-def test_cached_array_reply_is_encoded_exactly_like_the_original(line: str) -> None:
+def test_retried_write_gets_exactly_the_same_array_reply_as_the_original(line: str) -> None:
     """Unless it is too large to keep."""
     store = new_store()
     write_lines(store, "SESSION OPEN 7", "ZADD z 1 a 2 b", "XADD x 1-1 f v", "RPUSH l a b")
@@ -278,7 +278,7 @@ def test_new_write_renews_the_ttl_of_its_session(node: Node) -> None:
     assert str(node.do(1, "INCR n", session=idle)).startswith("NO_SESSION")
 
 
-def test_expired_session_stays_expired_if_timestamps_go_back(node: Node) -> None:
+def test_expired_client_session_stays_expired_if_the_clock_goes_back(node: Node) -> None:
     """The latest timestamp counts, whichever primary's clock gave it."""
     node.now_ms += SESSION_TTL_MS
     node.write(b"SET", b"k", b"1")

@@ -343,7 +343,7 @@ def test_store_replies_to_commands_as_redis_does(node: Node, steps: list[str]) -
         assert node.store.state_hash == node.store.recompute_state_hash(), line
 
 
-def test_failed_cas_reports_the_current_version(node: Node) -> None:
+def test_failed_compare_and_swap_reports_the_current_version_of_the_key(node: Node) -> None:
     """A MismatchError carries the version to try again with."""
     node.write(b"SET", b"a", b"1")
 
@@ -521,7 +521,7 @@ def test_state_hash_does_not_depend_on_write_order() -> None:
 
 
 @pytest.mark.parametrize("level", [1, PROGRAM.level])
-def test_state_hash_covers_key_value_version_and_expiry(level: int) -> None:
+def test_data_checksum_changes_if_any_part_of_a_key_changes(level: int) -> None:
     """Key, value, version and expiry all count, and none can pass for a part of its neighbour."""
     states: list[list[tuple[bytes, bytes, int, int]]] = [
         [],
@@ -620,7 +620,7 @@ def test_active_expiry_deletes_a_key_only_after_its_exact_deadline(node: Node) -
 @pytest.mark.parametrize(
     "line", ["SET a 2", "SET a 2 EX 100", "PERSIST a", "EXPIRE a 100", "DEL a"]
 )
-def test_delayed_expiry_does_not_delete_a_key_that_was_rewritten(node: Node, line: str) -> None:
+def test_rewritten_key_is_not_deleted_because_of_its_old_ttl(node: Node, line: str) -> None:
     """A purge that a former primary proposed can't take what was written since."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.do(line)
@@ -650,7 +650,7 @@ def test_delayed_expiry_does_not_delete_a_key_that_was_rewritten(node: Node, lin
         ("OBJECT ENCODING a", None),
     ],
 )
-def test_key_reads_as_expired_only_after_the_raft_log_confirms_the_time(
+def test_consistent_read_does_not_expire_a_key_by_the_local_clock_alone(
     node: Node, line: str, seen: object
 ) -> None:
     """No answer rests on a reader's own clock, except those that may be stale. The log alone deletes."""
@@ -706,7 +706,7 @@ def test_log_entry_that_deletes_expired_keys_has_a_size_limit(node: Node) -> Non
     assert node.read(b"KEYS", b"*") == []
 
 
-def test_expired_keys_are_listed_earliest_first_until_purged(node: Node) -> None:
+def test_keys_that_expired_first_are_offered_for_deletion_first(node: Node) -> None:
     """The primary learns what to purge, earliest first; a proposal that failed loses nothing."""
     for number in (3, 1, 4, 2):
         node.write(b"SET", b"k%d" % number, b"v", b"PX", b"%d" % number)
@@ -726,7 +726,7 @@ def test_expired_keys_are_listed_earliest_first_until_purged(node: Node) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["SET a 1 EX 9", "PERSIST a", "SET a 1", "DEL a", "FLUSHALL"])
-def test_expiry_index_keeps_no_replaced_ttls(node: Node, line: str) -> None:
+def test_replacing_a_ttl_many_times_does_not_leak_memory(node: Node, line: str) -> None:
     """The index behind ``due`` has the current expiries, and no past ones."""
     for number in range(3000):
         node.write(b"SET", b"a", b"1", b"EX", b"%d" % (number + 1))
@@ -795,7 +795,7 @@ print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
     ("options", "megabytes_max"),
     [("", 250), pytest.param("EX 1000", 300, marks=pytest.mark.exhaustive)],
 )
-def test_memory_of_a_million_keys_is_bounded_and_estimated_within_15_percent(
+def test_million_small_keys_fit_in_the_expected_amount_of_memory(
     options: str, megabytes_max: int
 ) -> None:
     """A node with a million small keys fits in 400 MB: 150 for log and threads, the rest here."""

@@ -47,7 +47,7 @@ def flushed(store: KeyValueStore) -> list[RowSlice]:
 # ---- What is handed out ------------------------------------------------------------------------
 
 
-def test_incremental_save_without_changes_yields_no_rows(store: KeyValueStore) -> None:
+def test_incremental_save_writes_no_keys_if_nothing_changed(store: KeyValueStore) -> None:
     """Entries that change no row show in the flush's index alone."""
     write_lines(store, "SET a 1")
     flushed(store)
@@ -60,7 +60,9 @@ def test_incremental_save_without_changes_yields_no_rows(store: KeyValueStore) -
     assert (flush.state_hash, flush.last_stamp_ms) == (store.state_hash, NOW)
 
 
-def test_incremental_save_yields_the_rows_changed_since_the_last_save(store: KeyValueStore) -> None:
+def test_incremental_save_writes_only_the_keys_changed_since_the_last_save(
+    store: KeyValueStore,
+) -> None:
     """A row that changed twice comes once, as it is now; one that went is named."""
     write_lines(store, "SET a 1", "SET b 2", "SET c 3")
     assert flushed(store) == [
@@ -116,7 +118,7 @@ def test_incremental_save_ignores_writes_made_after_it_began(store: KeyValueStor
 
 
 @pytest.mark.parametrize("slices_taken", [0, 1, 2])
-def test_changes_of_a_failed_incremental_save_are_included_in_the_next(
+def test_next_save_includes_the_changes_that_a_failed_save_missed(
     store: KeyValueStore, slices_taken: int
 ) -> None:
     """Wherever it broke off, no change is forgotten."""
@@ -149,7 +151,7 @@ def test_incremental_save_writes_only_the_sessions_that_changed(store: KeyValueS
     assert flushed(store) == []
 
 
-def test_running_save_keeps_no_old_values_after_reading_all_keys(
+def test_background_save_stops_copying_old_values_after_it_has_read_all_keys(
     store: KeyValueStore,
 ) -> None:
     """To write the file may take much longer, and clients may change all of the data meanwhile."""
@@ -165,7 +167,7 @@ def test_running_save_keeps_no_old_values_after_reading_all_keys(
     assert flushed(store) == [RowSlice(Table.KEY, [(b"a", 3, 0, b"3"), (b"b", 4, 0, b"4")], [])]
 
 
-def test_store_stops_copy_on_write_after_an_incremental_save_ends(store: KeyValueStore) -> None:
+def test_old_values_are_no_longer_copied_after_a_background_save_ends(store: KeyValueStore) -> None:
     """Rows that were kept aside go with the flush: a store that is not flushed keeps no second copy."""
     for saved in (True, False):
         write_lines(store, "SET a 1", "SET b 2")
@@ -195,7 +197,7 @@ def test_keys_and_values_are_not_tracked_by_the_garbage_collector(
 # ---- A store made of rows ----------------------------------------------------------------------
 
 
-def test_loaded_store_keeps_the_lru_order_of_sessions(
+def test_client_sessions_keep_their_eviction_order_after_a_restart(
     store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The one that goes next is not the one with the first row."""

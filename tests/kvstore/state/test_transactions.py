@@ -115,7 +115,7 @@ def test_exec_aborts_if_a_watched_key_has_expired(store: KeyValueStore) -> None:
     assert write(store, *transaction, stamp_ms=NOW + 100) is None
 
 
-def test_transaction_aborts_if_it_was_computed_from_outdated_data(
+def test_transaction_aborts_if_the_data_changed_since_it_was_read(
     store: KeyValueStore,
 ) -> None:
     """What was computed from one state must not be written to another."""
@@ -138,7 +138,9 @@ def test_optimistic_transaction_aborts_if_a_key_expired_since_its_reads(
     assert write(store, *transaction, stamp_ms=NOW + 99) is None
 
 
-def test_two_transactions_in_one_log_entry_get_different_key_versions(store: KeyValueStore) -> None:
+def test_keys_written_by_two_transactions_in_one_log_entry_get_different_versions(
+    store: KeyValueStore,
+) -> None:
     """Clients see their versions one after the other, so each has to differ."""
     write(
         store, *encode_exec([(NO_ENVELOPE, encode_exec(to_writes(f"SET {key} 1"))) for key in "ab"])
@@ -148,7 +150,9 @@ def test_two_transactions_in_one_log_entry_get_different_key_versions(store: Key
 
 
 @pytest.mark.parametrize("line", ["GET a", "HGET h f", "VERSION a"])
-def test_long_read_only_transaction_answers_every_command(store: KeyValueStore, line: str) -> None:
+def test_transaction_of_thousands_of_reads_returns_all_the_right_replies(
+    store: KeyValueStore, line: str
+) -> None:
     """Its arguments belong to many requests, so they say nothing about any one of them."""
     (read,) = to_writes(line)
 
@@ -189,7 +193,7 @@ def ask(server: TCPServer, node: PromptNode) -> Callable[[], Ask]:
     return make
 
 
-def test_session_opened_inside_a_transaction_gets_a_usable_id(ask: Callable[[], Ask]) -> None:
+def test_client_can_open_a_session_inside_a_transaction(ask: Callable[[], Ask]) -> None:
     one = ask()
     one("MULTI")
     one("SESSION OPEN")
@@ -235,7 +239,7 @@ def test_pipelined_nested_multi_is_rejected_without_ending_the_transaction(
         ("DEL a", "[1]"),
     ],
 )
-def test_exec_rejects_growing_writes_if_maxmemory_was_reached_after_queueing(
+def test_exec_rejects_a_queued_write_if_maxmemory_has_since_been_reached(
     ask: Callable[[], Ask], server: TCPServer, command: str, reply: str
 ) -> None:
     client = ask()
@@ -349,7 +353,7 @@ def test_oversized_transaction_is_rejected_while_queueing(
         ("GET a", "[None]"),
     ],
 )
-def test_queued_transaction_may_only_read_or_delete_once_memory_is_full(
+def test_queued_reads_and_deletes_still_run_after_maxmemory_is_reached(
     ask: Callable[[], Ask], line: str, reply: str
 ) -> None:
     one, other = ask(), ask()

@@ -212,7 +212,7 @@ def test_process_holding_a_port_is_described_vaguely_if_psutil_is_missing(
     assert port_owner(1) == "another process, or an outgoing connection"
 
 
-def test_user_is_warned_if_systemd_would_clear_in_memory_data_at_logout(tmp_path: Path) -> None:
+def test_user_is_warned_if_systemd_would_delete_the_data_at_logout(tmp_path: Path) -> None:
     """systemd spares its own users, and those that may linger."""
     nobody = pwd.getpwnam("nobody")
     (tmp_path / "run/systemd/seats").mkdir(parents=True)

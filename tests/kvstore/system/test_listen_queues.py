@@ -48,7 +48,7 @@ def test_listen_backlog_shrinks_only_during_a_retry_storm(times_s, served_s, exp
         pytest.param(0.1, 3, [], id="one burst at a slow server"),
     ],
 )
-def test_retry_storm_is_distinguished_from_one_burst_at_a_slow_server(
+def test_tcp_backlog_shrinks_during_a_retry_storm_but_not_for_a_single_burst(
     left_within_s, accepted_within_s, expected
 ):
     backlogs = []

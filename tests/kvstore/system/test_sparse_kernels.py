@@ -48,7 +48,7 @@ def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_
     [("refusing", 2), ("short", 1), pytest.param("qemu", 1, marks=pytest.mark.exhaustive)],
     indirect=["kernel"],
 )
-def test_nodes_and_proxy_serve_on_kernels_with_missing_features(kernel: None, count: int) -> None:
+def test_nodes_and_proxy_work_without_optional_linux_features(kernel: None, count: int) -> None:
     with (
         Cluster(*STEADY_TIMERS, "--max-memory=1gb", nodes=count, forks=False) as cluster,
         ProxyProcess([node := cluster.address("node1")]) as proxy,
@@ -97,7 +97,7 @@ def test_cgroup_parser_skips_a_truncated_line(tmp_path: Path) -> None:
     assert [*cgroup_directories("memory", membership, tmp_path)] == [tmp_path]
 
 
-def test_memory_trimming_is_skipped_if_the_kernel_does_not_count_page_faults(monkeypatch) -> None:
+def test_node_does_not_trim_memory_if_page_fault_counts_are_unavailable(monkeypatch) -> None:
     monkeypatch.setattr(free_pools, "_has_calls", free_pools._has_calls.__wrapped__)
     monkeypatch.setattr(free_pools, "_watch_for_new_arena", refuse)
     assert not free_pools.FreePools().take_batch()

@@ -18,7 +18,7 @@ def test_benchmark_table_shows_the_median_time_and_its_ratio_to_redis() -> None:
     assert _cells(seconds) == ["add", "1.20 s", "2.40 s (2.00)"]
 
 
-def test_benchmark_table_compares_a_secondary_with_a_secondary_of_the_old_version() -> None:
+def test_benchmark_table_compares_old_and_new_versions_in_the_same_role() -> None:
     seconds: dict[str, list[float | None]] = {"secondary": [2, 2], "before: secondary": [8, 8]}
 
     assert _cells(seconds) == ["add", "2.00 s", "8.00 s (4.00)"]

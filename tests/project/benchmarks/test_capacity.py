@@ -77,7 +77,9 @@ def test_capacity_estimator_rejects_invalid_input(
         ("evalsha", "script: rate limit", 300),
     ],
 )
-def test_estimated_cost_of_a_command_grows_with_its_time_in_redis(name, row, added_us) -> None:
+def test_capacity_estimate_charges_more_for_commands_that_are_slow_in_redis(
+    name, row, added_us
+) -> None:
     """Its own work is the time in Redis, multiplied by the median factor of long commands."""
     figures = costs(100)
     figures["rows"][row] = {**figures["rows"][row], "kv_unpipelined": 7}
@@ -96,7 +98,7 @@ def test_capacity_estimator_uses_the_documented_cpu_limit(percent: int, verdict:
     assert f"{percent} % of a core (Z80). {verdict}" in report(costs(10 * percent), used, 10)
 
 
-def test_table_for_the_largest_dataset_shows_only_measured_operations() -> None:
+def test_benchmark_table_omits_operations_that_were_not_measured() -> None:
     start = {"keys": 2_000_000, "rate": 300, "took_s": 40, "memory_mib": 512, "disk_mib": 1024}
     rows = [
         {"system": "kv", "operation": "start", **start},
@@ -111,7 +113,7 @@ def test_table_for_the_largest_dataset_shows_only_measured_operations() -> None:
     assert "backup" not in text
 
 
-def test_benchmark_summary_says_how_many_times_slower_than_redis_commands_are() -> None:
+def test_benchmark_summary_states_the_slowdown_relative_to_redis() -> None:
     summary = cost_ratios_summary(costs(100))
 
     assert "takes 2 to 45 times" in summary

@@ -12,7 +12,7 @@ from benchmarks.heuristics import HEURISTICS, ROOT, source_without
 
 @pytest.mark.slow
 @pytest.mark.parametrize("heuristic", HEURISTICS, ids=lambda each: each.name)
-def test_each_benchmark_patch_changes_the_source_and_keeps_it_valid(heuristic):
+def test_source_code_stays_valid_when_the_benchmark_disables_a_heuristic(heuristic):
     original = ast.dump(ast.parse((ROOT / heuristic.path).read_text()))
 
     edited = ast.dump(ast.parse(source_without(heuristic)))
@@ -20,7 +20,7 @@ def test_each_benchmark_patch_changes_the_source_and_keeps_it_valid(heuristic):
     assert (edited != original) == bool(heuristic.replacements)
 
 
-def test_benchmark_fails_if_its_patch_no_longer_matches_the_source():
+def test_benchmark_fails_if_it_cannot_find_the_code_that_it_should_disable():
     outdated = HEURISTICS[0]._replace(replacements={"no such line": ""})
 
     with pytest.raises(LoadError, match="update HEURISTICS"):

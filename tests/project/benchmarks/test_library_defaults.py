@@ -30,7 +30,7 @@ NO_HARM = {"errors": 0, "lost": 0, "twice": 0, "overwritten": 0}
         ("k=paid timeout", b"unpaid", {"errors": 1}),
     ],
 )
-def test_benchmark_detects_lost_and_duplicate_writes_from_the_stored_values(call, stored, harm):
+def test_benchmark_detects_lost_and_duplicated_writes(call, stored, harm):
     rounds = [FaultRound("kill", 10.0, None), FaultRound("primary", 20.0, None)]
 
     found = count_outcomes([Call.parse(f"5 21 {call}\n")], rounds, {"k": stored} if stored else {})

@@ -98,7 +98,7 @@ def test_benchmark_fails_if_its_workload_sent_nothing(name: str, port: int) -> N
 
 
 @pytest.mark.cluster
-def test_benchmark_writes_sent_in_sessions_are_really_stored(port: int) -> None:
+def test_load_generator_really_stores_its_values_when_it_uses_sessions(port: int) -> None:
     set_in_sessions(port, connections=5, requests=50, keys=1, value=b"in a session")
 
     check_by_resp(port, 1, b"in a session", 50)
@@ -129,7 +129,7 @@ def test_throughput_is_a_lower_bound_if_the_load_generator_was_saturated(
     assert [cell.strip() for cell in row.strip("|").split("|")] == ["jobs", *cells, "10.00"]
 
 
-def test_relative_throughput_is_an_upper_bound_if_redis_was_not_saturated() -> None:
+def test_benchmark_marks_its_ratio_as_an_upper_bound_if_redis_was_not_saturated() -> None:
     loads = {"queue-list": _load(10, 10), "queue-stream": _load(50, 50)}
 
     for load in loads.values():

@@ -98,7 +98,7 @@ def test_systemd_does_not_restart_a_node_after_a_permanent_failure():
     ]
 
 
-def test_systemd_unit_of_the_server_fits_the_documented_configuration(tmp_path: Path):
+def test_systemd_unit_of_the_server_works_with_the_config_in_the_production_guide(tmp_path: Path):
     """This machine is the first of the three."""
     page = (ROOT / "docs/PRODUCTION.md").read_text()
     (toml,) = re.findall(r"^host = .+?(?=^END)", page, re.MULTILINE | re.DOTALL)
@@ -118,7 +118,7 @@ def proxy_service() -> Mapping[str, str]:
     return unit["Service"]
 
 
-def test_proxy_systemd_stop_timeout_exceeds_the_drain_time():
+def test_systemd_gives_the_proxy_enough_time_to_shut_down_gracefully():
     assert int(proxy_service()["TimeoutStopSec"]) > DRAIN_S
 
 
@@ -128,7 +128,7 @@ def test_systemd_restarts_the_proxy_except_after_a_usage_error():
     assert (service["Restart"], service["RestartPreventExitStatus"]) == ("always", str(EXIT_USAGE))
 
 
-def test_systemd_unit_of_the_proxy_fits_the_documented_configuration(
+def test_systemd_unit_of_the_proxy_works_with_the_config_in_the_production_guide(
     monkeypatch: pytest.MonkeyPatch,
 ):
     service, page = proxy_service(), (ROOT / "docs/PRODUCTION.md").read_text()
@@ -224,7 +224,7 @@ def is_ready(http_port: int) -> bool:
         ("kubernetes.yaml", ["kv-0.kv", "kv-1.kv", "kv-2.kv"]),
     ],
 )
-def test_nodes_become_ready_with_the_compose_and_kubernetes_flags(
+def test_nodes_start_with_the_flags_from_the_docker_compose_and_kubernetes_files(
     file: str, hosts: list[str], tmp_path: Path
 ):
     """Docker and Kubernetes are not there, but the same processes with the same flags."""

@@ -125,7 +125,7 @@ def test_every_guide_step_is_run_by_a_test_scenario(monkeypatch: pytest.MonkeyPa
         ("The last good backup is 5s old.\nHealthy:", "Healthy:"),
     ],
 )
-def test_guide_output_comparison_detects_meaningful_differences(shown: str, other: str):
+def test_output_that_differs_from_the_guide_is_detected(shown: str, other: str):
     assert comparable("kv-cluster status", shown) != comparable("kv-cluster status", other)
 
 

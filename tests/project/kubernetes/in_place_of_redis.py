@@ -38,7 +38,7 @@ def await_ready(docker):
         "sh -c 'echo requirepass secret | redis-server -'",
     ],
 )
-def test_image_accepts_the_command_lines_of_redis_and_valkey_containers(docker, command):
+def test_docker_image_accepts_the_same_command_lines_as_redis_and_valkey(docker, command):
     docker.start(*shlex.split(command))
     await_ready(docker)
 
@@ -48,7 +48,7 @@ def test_image_accepts_the_command_lines_of_redis_and_valkey_containers(docker, 
     assert "Ready to accept connections" in docker.log
 
 
-def test_redis_server_daemonize_returns_once_the_node_serves(docker):
+def test_starting_as_a_daemon_returns_only_when_the_node_is_ready(docker):
     docker.start("sh", "-c", f"redis-server --daemonize yes --requirepass secret && {CLI} INCR a")
 
     assert docker.await_exit() == 0

@@ -312,7 +312,9 @@ def test_scaling_with_kubectl_does_not_change_the_number_of_voters(store, releas
     release.assert_voters(3)
 
 
-def test_draining_machines_evicts_only_one_pod_at_a_time(store, release, application):
+def test_kubernetes_evicts_only_one_pod_at_a_time_when_machines_are_drained(
+    store, release, application
+):
     first, second = (store.pod(name).spec["nodeName"] for name in ("kv-0", "kv-1"))
     store.kubelet.held.add("kv-0")
     try:

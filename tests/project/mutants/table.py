@@ -55,7 +55,7 @@ MUTANTS: Final = (
         "            self._mark_active()\n"
         "            if self._may_await_rest and self._try_reserve(len(data)):\n",
         "            if self._may_await_rest and self._try_reserve(len(data)):\n",
-        "tests/kvstore/connections/test_client_timeouts.py::test_previously_idle_client_that_stalls_mid_request_is_disconnected",
+        "tests/kvstore/connections/test_client_timeouts.py::test_client_that_stalls_in_the_middle_of_a_request_is_disconnected",
     ),
     Mutant(
         "request-does-not-mark-its-client",
@@ -96,7 +96,7 @@ MUTANTS: Final = (
         "kvstore/scripts/runner.py",
         "                if self._limit_error:\n",
         "                if False:\n",
-        "tests/kvstore/memory/test_consumer_reserve.py::test_full_node_refuses_a_script_that_adds_data_before_popping_a_job",
+        "tests/kvstore/memory/test_consumer_reserve.py::test_node_out_of_space_refuses_a_script_whose_first_write_adds_data",
     ),
     Mutant(
         "deleting-script-is-overtaken",
@@ -137,7 +137,7 @@ MUTANTS: Final = (
         "kvstore/scripts/forwarded.py",
         "each.term < changes.term",
         "each.term < self._node.term",
-        "tests/kvstore/scripts/test_forwarded.py::test_forwarded_script_may_be_retried_only_after_the_new_leader_commits",
+        "tests/kvstore/scripts/test_forwarded.py::test_script_is_retried_only_after_the_new_leader_has_committed_an_entry",
     ),
     Mutant(
         "script-outlasts-its-term",
@@ -145,7 +145,7 @@ MUTANTS: Final = (
         "kvstore/scripts/scheduler.py",
         "only_in_term=max((request.term for request in batch.requests), default=0)",
         "only_in_term=0",
-        "tests/kvstore/scripts/test_forwarded.py::test_forwarded_script_may_write_only_in_the_current_term",
+        "tests/kvstore/scripts/test_forwarded.py::test_forwarded_script_can_write_only_in_the_term_in_which_it_ran",
     ),
     # ---- The proxy ----
     Mutant(
@@ -295,7 +295,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "(session.batch, session.attempt, session.done_count):",
         "(session.batch, session.attempt, session.done_count - 1):",
-        "tests/kvstore/state/test_batch_sessions.py::test_session_rejects_a_repeated_or_out_of_order_command",
+        "tests/kvstore/state/test_batch_sessions.py::test_duplicate_or_out_of_order_write_from_a_client_is_rejected",
     ),
     Mutant(
         "fence-ends-nothing",
@@ -303,7 +303,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "        if (batch, attempt, position) < (session.batch, session.attempt, session.done_count):\n",
         "        if (batch, position) < (session.batch, session.done_count):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_retrying_a_batch_blocks_late_commands_from_its_earlier_attempts",
+        "tests/kvstore/state/test_batch_sessions.py::test_late_write_from_an_earlier_attempt_is_rejected_after_the_client_retries",
         seed=9,
     ),
     Mutant(
@@ -312,7 +312,7 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "        if session.batch > self.floor:\n",
         "        if session.batch < self.floor:\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_expired_session_rejects_a_retry_but_accepts_new_requests",
+        "tests/kvstore/state/test_batch_sessions.py::test_retry_of_a_write_is_rejected_after_the_client_session_expires",
     ),
     Mutant(
         "kept-replies-drop-a-session",
@@ -338,7 +338,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        if any(batches.refusal(tag, now_ms) for tag, _ in runs):\n",
         "        if all(batches.refusal(tag, now_ms) for tag, _ in runs):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_rejected_write_does_not_affect_other_sessions_in_the_same_entry",
+        "tests/kvstore/state/test_batch_sessions.py::test_rejecting_a_write_of_one_client_does_not_affect_other_clients",
     ),
     Mutant(
         "fenced-script-applied",
@@ -346,7 +346,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        if transaction.read_version and self._has_refused_tag(transaction.commands):\n",
         "        if transaction.read_version and self._has_refused_tag(()):\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_outdated_attempt_of_a_script_applies_none_of_its_writes",
+        "tests/kvstore/state/test_batch_sessions.py::test_script_writes_nothing_if_the_client_has_already_retried_it",
     ),
     Mutant(
         "read-before-a-write-not-kept",
@@ -362,7 +362,7 @@ MUTANTS: Final = (
         "kvstore/state/unacked_pops.py",
         "            return int(batches.is_pop_settled(session, batch))\n",
         "            return 1\n",
-        "tests/kvstore/execution/test_resume.py::test_client_that_confirms_a_pop_too_late_learns_that_the_element_was_put_back",
+        "tests/kvstore/execution/test_resume.py::test_reconnected_client_learns_that_its_popped_element_was_requeued",
     ),
     Mutant(
         "nack-requeues-twice",
@@ -370,7 +370,7 @@ MUTANTS: Final = (
         "kvstore/state/unacked_pops.py",
         "        self._batches.set_settled_pop(session, 0 if is_undone else batch)\n",
         "",
-        "tests/kvstore/state/test_batch_sessions.py::test_pop_is_undone_only_once_if_client_and_server_both_try",
+        "tests/kvstore/state/test_batch_sessions.py::test_popped_element_is_not_duplicated_if_client_and_server_both_put_it_back",
     ),
     # ---- A witness ----
     Mutant(
@@ -414,7 +414,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if not able or self.now_ticks",
         "        if not able or self.log.commit_index < last_index or self.now_ticks",
-        "tests/raft/core/test_witness.py::test_witness_hands_over_leadership_without_waiting_for_a_commit",
+        "tests/raft/core/test_witness.py::test_elected_witness_hands_over_leadership_even_before_anything_is_committed",
     ),
     Mutant(
         "witness-asks-only-one",
@@ -422,7 +422,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        progress[chosen].asked_ticks = self.now_ticks\n",
         "",
-        "tests/raft/core/test_witness.py::test_witness_tries_each_follower_in_turn_until_one_takes_the_leadership",
+        "tests/raft/core/test_witness.py::test_elected_witness_offers_the_leadership_to_each_follower_in_turn",
     ),
     Mutant(
         "witness-sends-a-state",
@@ -430,7 +430,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self._is_witness:\n",
         "        if False:\n",
-        "tests/raft/core/test_witness.py::test_witness_that_cannot_send_a_snapshot_reports_which_node_to_start",
+        "tests/raft/core/test_witness.py::test_witness_tells_the_operator_which_node_to_start_to_end_an_outage",
         seed=43,
     ),
     Mutant(
@@ -490,7 +490,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "self._core.is_serving_leader",
         'self._core.role == "LEADER"',
-        "tests/raft/core/test_witness.py::test_witness_never_sets_the_cluster_time",
+        "tests/raft/core/test_witness.py::test_witness_never_acts_as_the_time_source_of_the_cluster",
     ),
     Mutant(
         "failure-tolerated-without-data",
@@ -498,7 +498,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self.is_keeping_up(member_id) and not (",
         "        return not (",
-        "tests/raft/core/test_witness.py::test_witness_gives_no_fault_tolerance_while_the_follower_needs_a_snapshot",
+        "tests/raft/core/test_witness.py::test_cluster_with_a_witness_tolerates_no_failure_while_a_replica_needs_a_snapshot",
     ),
     Mutant(
         "witness-named-as-leader",
@@ -506,7 +506,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return None if self.leader_id == witness_id else self.leader_id\n",
         "        return self.leader_id\n",
-        "tests/raft/core/test_witness.py::test_clients_are_never_redirected_to_a_witness_leader",
+        "tests/raft/core/test_witness.py::test_clients_are_never_redirected_to_a_witness_even_while_it_leads",
         seed=3,
     ),
     # ---- Elections ----
@@ -653,7 +653,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
-        "tests/raft/core/test_paper_rules.py::test_follower_commits_no_further_than_the_last_entry_the_append_matched",
+        "tests/raft/core/test_paper_rules.py::test_follower_commits_only_entries_known_to_match_the_leader",
         seed=2,
     ),
     Mutant(
@@ -784,7 +784,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.membership_is_settled\n",
-        "tests/raft/core/test_membership_changes.py::test_membership_does_not_change_before_an_entry_of_the_own_term_is_committed",
+        "tests/raft/core/test_membership_changes.py::test_new_leader_must_commit_an_entry_before_it_changes_the_membership",
         seed=5,
     ),
     Mutant(
@@ -876,7 +876,7 @@ MUTANTS: Final = (
         "raft/core/membership.py",
         "        return [m for m in self.members if (m.member_id, m.host, m.peer_port) not in known]\n",
         "        return [m for m in self.members if m not in former.members or not known]\n",
-        "tests/raft/test_node.py::test_learner_stays_reachable_when_its_promotion_entry_has_a_stale_address",
+        "tests/raft/test_node.py::test_learner_whose_address_has_changed_stays_reachable_after_promotion",
     ),
     Mutant(
         "transfer-too-early",
@@ -925,7 +925,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):\n",
         "        if False or (ping.reaches_all and self._core.role is Role.LEADER):\n",
-        "tests/raft/core/test_early_failover.py::test_early_failover_replaces_a_silent_leader_in_under_a_second",
+        "tests/raft/core/test_early_failover.py::test_silent_leader_is_replaced_in_under_a_second",
     ),
     Mutant(
         "pings-never-end",
@@ -933,7 +933,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "            has_requests=self._active_ticks > 0,\n",
         "            has_requests=self.is_active,\n",
-        "tests/raft/core/test_early_failover.py::test_idle_cluster_sends_no_pings",
+        "tests/raft/core/test_early_failover.py::test_failure_detector_sends_nothing_while_the_cluster_is_idle",
     ),
     Mutant(
         "leader-suspected-alone",
@@ -965,7 +965,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if report is not None and report.is_in_long_work:\n",
         "        if report is not None and False:\n",
-        "tests/raft/core/test_early_failover.py::test_pause_that_a_node_announced_in_advance_causes_no_election",
+        "tests/raft/core/test_early_failover.py::test_stall_causes_no_election_if_a_node_warned_that_it_would_be_busy",
     ),
     Mutant(
         "committing-leader-suspected",
@@ -1005,7 +1005,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        return [each for each in self._core.membership.voters if each != me and each not in old]\n",
         "        return [each for each in self._core.membership.voters if each != me or each in old]\n",
-        "tests/raft/core/test_early_failover.py::test_leader_that_supports_no_pings_is_replaced_only_after_the_election_timeout",
+        "tests/raft/core/test_early_failover.py::test_leader_of_an_older_version_is_replaced_only_after_the_election_timeout",
     ),
     Mutant(
         "early-failover-always-on",
@@ -1013,7 +1013,7 @@ MUTANTS: Final = (
         "raft/core/failure_detector.py",
         "        if leader is None or has_committed or not core.config.early_failover:\n",
         "        if leader is None or has_committed:\n",
-        "tests/raft/core/test_early_failover.py::test_leader_that_supports_no_pings_is_replaced_only_after_the_election_timeout",
+        "tests/raft/core/test_early_failover.py::test_leader_of_an_older_version_is_replaced_only_after_the_election_timeout",
     ),
     Mutant(
         "stalled-log-unnoticed",
@@ -1037,7 +1037,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if self.leadership.steps_down_after_transfer and self.leadership.transferee is None:\n",
         "        if False and self.leadership.transferee is None:\n",
-        "tests/raft/core/test_automatic_transfers.py::test_leader_steps_down_if_nobody_takes_over_within_a_second",
+        "tests/raft/core/test_automatic_transfers.py::test_leader_steps_down_if_its_leadership_transfer_stalls_for_a_second",
     ),
     Mutant(
         "distant-leader-slow",
@@ -1109,7 +1109,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            and not self.detector.is_overdue(member_id)\n",
         "",
-        "tests/raft/core/test_automatic_transfers.py::test_preferred_leader_does_not_take_over_soon_after_a_stall",
+        "tests/raft/core/test_automatic_transfers.py::test_preferred_leader_does_not_take_over_soon_after_it_was_unresponsive",
     ),
     Mutant(
         "pipeline-unbounded",
@@ -1133,7 +1133,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        return core.is_term_durable and not (is_behind or is_lagging)\n",
         "        return core.is_term_durable and not is_behind\n",
-        "tests/raft/driver/test_sick_nodes.py::test_stuck_follower_can_be_configured_to_refuse_writes",
+        "tests/raft/driver/test_sick_nodes.py::test_follower_with_a_stalled_disk_can_be_configured_not_to_forward_writes",
     ),
     # ---- The log on disk ----
     Mutant(
@@ -1474,7 +1474,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        if serial in session.answers or not 0 <= ",
         "        if not 0 <= ",
-        "tests/kvstore/state/test_sessions.py::test_retried_session_write_returns_the_cached_reply_and_changes_nothing",
+        "tests/kvstore/state/test_sessions.py::test_retried_write_returns_the_original_reply_and_changes_nothing",
         seed=1,
     ),
     Mutant(
@@ -1522,7 +1522,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "            reply = self._error_as_reply(argv, error)\n        self.sessions.cache_reply(",
         "            raise\n        self.sessions.cache_reply(",
-        "tests/kvstore/state/test_sessions.py::test_retried_session_write_returns_the_cached_reply_and_changes_nothing",
+        "tests/kvstore/state/test_sessions.py::test_retried_write_returns_the_original_reply_and_changes_nothing",
     ),
     Mutant(
         "sessions-in-wrong-order",
@@ -1530,7 +1530,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         'key=attrgetter("last_used_position")',
         'key=attrgetter("id")',
-        "tests/kvstore/state/test_store_flush.py::test_loaded_store_keeps_the_lru_order_of_sessions",
+        "tests/kvstore/state/test_store_flush.py::test_client_sessions_keep_their_eviction_order_after_a_restart",
     ),
     Mutant(
         "revision-is-the-index",
@@ -1538,7 +1538,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "index if is_level_1 else context.revision + 1\n",
         "index\n",
-        "tests/kvstore/state/test_levels.py::test_cas_command_rejects_a_key_version_from_before_a_backup_was_restored",
+        "tests/kvstore/state/test_levels.py::test_compare_and_swap_rejects_a_version_that_was_read_before_a_restore",
         seed=1,
     ),
     Mutant(
@@ -1547,7 +1547,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        self.context.revision = max(self.context.revision, int(argv[1]))\n",
         "",
-        "tests/kvstore/state/test_levels.py::test_cas_command_rejects_a_key_version_from_before_a_backup_was_restored",
+        "tests/kvstore/state/test_levels.py::test_compare_and_swap_rejects_a_version_that_was_read_before_a_restore",
         seed=3,
     ),
     Mutant(
@@ -1556,7 +1556,7 @@ MUTANTS: Final = (
         "kvstore/data/table/record_hashes.py",
         " + version + expires_at\n",
         " + version\n",
-        "tests/kvstore/state/test_store.py::test_state_hash_covers_key_value_version_and_expiry",
+        "tests/kvstore/state/test_store.py::test_data_checksum_changes_if_any_part_of_a_key_changes",
     ),
     Mutant(
         "hash-keeps-the-deleted",
@@ -1598,7 +1598,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "        directory.boundaries[stays] = directory.boundaries[left]\n",
         "",
-        "tests/kvstore/data/engine/test_blocks.py::test_block_map_behaves_like_a_python_dict",
+        "tests/kvstore/data/engine/test_blocks.py::test_storage_for_large_hashes_behaves_like_a_python_dict",
     ),
     Mutant(
         "older-block-stays",
@@ -1606,7 +1606,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "        if directory.keys[goes] > directory.keys[stays]:\n",
         "        if directory.keys[goes] < directory.keys[stays]:\n",
-        "tests/kvstore/data/engine/test_blocks.py::test_scanning_a_map_misses_no_key_while_its_storage_blocks_split_and_merge",
+        "tests/kvstore/data/engine/test_blocks.py::test_hash_scan_misses_no_field_while_other_fields_are_added_and_deleted",
     ),
     Mutant(
         "merged-beside-the-place",
@@ -1614,7 +1614,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "            self._merge_with_neighbour(at - bisect_left(empty, at))\n",
         "            self._merge_with_neighbour(at)\n",
-        "tests/kvstore/data/test_large_collections.py::test_bulk_removal_merges_underfull_blocks",
+        "tests/kvstore/data/test_large_collections.py::test_hash_is_compacted_after_most_of_its_fields_are_deleted",
     ),
     Mutant(
         "texts-split-at-a-gap-of-their-own",
@@ -1631,7 +1631,7 @@ MUTANTS: Final = (
         'b"%d %d %b" % (context.next_revision,',
         'b"%d %d %b" % (context.revision,',
         "tests/kvstore/scripts/test_script_replies.py"
-        "::test_replaying_the_raft_log_gives_the_same_replies_that_scripts_saw",
+        "::test_replaying_the_raft_log_reproduces_the_results_of_scripts",
     ),
     Mutant(
         "removed-member-keeps-its-rank",
@@ -1680,7 +1680,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "(self._stopping and not self._is_taken)",
         "(self._stopping and not self._unfinished)",
-        "tests/raft/apply/test_applier.py::test_applier_shutdown_finishes_a_half_applied_entry",
+        "tests/raft/apply/test_applier.py::test_node_finishes_applying_the_current_entry_before_it_shuts_down",
     ),
     Mutant(
         "failure-spreads",
@@ -1703,7 +1703,7 @@ MUTANTS: Final = (
         "            context.now_ms = now_ms\n",
         "        context.now_ms = now_ms\n"
         "        for (envelope, argv), function in zip(writes, functions, strict=True):\n",
-        "tests/kvstore/state/test_levels.py::test_all_commands_of_an_entry_use_its_timestamp_despite_interleaved_reads",
+        "tests/kvstore/state/test_levels.py::test_concurrent_read_cannot_expire_a_key_midway_through_a_log_entry",
     ),
     Mutant(
         "plain-writes-without-memory",
@@ -1711,7 +1711,7 @@ MUTANTS: Final = (
         "kvstore/execution/admission.py",
         "lambda service: service.write_rejection() is None",
         "lambda service: True",
-        "tests/kvstore/execution/test_pipelines.py::test_fast_path_at_maxmemory_refuses_writes_except_deletions",
+        "tests/kvstore/execution/test_pipelines.py::test_node_at_maxmemory_refuses_writes_but_allows_deletions",
     ),
     Mutant(
         "plain-writes-in-a-transaction",
@@ -1752,7 +1752,7 @@ MUTANTS: Final = (
         "kvstore/protocol/arguments.py",
         "        at = end\n",
         "        at += 1\n",
-        "tests/kvstore/access/test_users.py::test_key_extraction_is_not_confused_by_arguments_named_like_options",
+        "tests/kvstore/access/test_users.py::test_key_names_are_not_confused_with_command_options",
     ),
     Mutant(
         "password-in-the-log",
@@ -1802,7 +1802,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])",
         "entries[1:]",
-        "tests/raft/core/test_chunks.py::test_long_commands_are_reassembled_the_same_way_despite_restarts",
+        "tests/raft/core/test_chunks.py::test_restart_does_not_change_how_a_large_write_is_rebuilt_from_its_pieces",
     ),
     Mutant(
         "parts-not-saved",
@@ -1810,7 +1810,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        self.chunks = store.parts.saved()\n",
         "        self.chunks = []\n",
-        "tests/kvstore/state/test_chunks.py::test_chunked_command_completes_after_a_restart_between_its_chunks",
+        "tests/kvstore/state/test_chunks.py::test_large_write_completes_even_if_the_node_restarts_halfway_through",
         seed=1,
     ),
     Mutant(
@@ -1851,7 +1851,7 @@ MUTANTS: Final = (
         "kvstore/backups/log_replay.py",
         "    store.parts.apply([entry], partial(_apply, store), with_timestamp)\n",
         "    _apply(store, [entry])\n",
-        "tests/kvstore/state/test_chunks.py::test_log_replay_completes_a_long_command_that_a_backup_holds_in_part",
+        "tests/kvstore/state/test_chunks.py::test_large_write_that_spans_a_backup_is_restored_from_the_log",
     ),
     # ---- The library ----
     Mutant(
@@ -1861,7 +1861,7 @@ MUTANTS: Final = (
         "        if not inbound.is_authenticated and self.auth.is_required():\n"
         '            raise FrameError("it does not',
         '        if not self.auth:\n            raise FrameError("it does not',
-        "tests/raft/test_replica.py::test_new_node_refuses_to_join_a_cluster_that_lacks_its_secret",
+        "tests/raft/test_replica.py::test_new_node_refuses_to_join_a_cluster_with_a_different_secret",
     ),
     Mutant(
         "saved-after-a-fault",
@@ -1897,7 +1897,7 @@ MUTANTS: Final = (
         "            self._term, self._number, self._stream = core.term, 0, 0\n",
         "            self._term, self._number, self._stream = core.term, 0, 0\n"
         "            writes._requeue_lost(core.term)\n",
-        "tests/raft/requests/test_forwarding.py::test_batch_forwarded_to_the_old_leader_is_not_resent_when_a_new_one_appears",
+        "tests/raft/requests/test_forwarding.py::test_forwarded_write_is_not_blindly_resent_to_a_new_leader",
         seed=3,
     ),
     Mutant(
@@ -1915,7 +1915,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "        if self._core.role is not Role.LEADER or proposal.term != self._core.term:\n",
         "        if self._core.role is not Role.LEADER or proposal.term > self._core.term:\n",
-        "tests/raft/requests/test_forwarding.py::test_leader_accepts_forwarded_batches_only_for_its_own_term",
+        "tests/raft/requests/test_forwarding.py::test_leader_ignores_writes_that_were_forwarded_in_another_term",
         seed=28,
     ),
     Mutant(
@@ -1933,7 +1933,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "                if entry.data.startswith(boot):\n",
         "                if entry.data:\n",
-        "tests/raft/requests/test_pending_writes.py::test_forwarded_write_is_not_completed_by_the_entries_of_another_batch",
+        "tests/raft/requests/test_pending_writes.py::test_forwarded_write_never_gets_the_result_of_an_unrelated_write",
         seed=3,
     ),
     Mutant(
@@ -1959,7 +1959,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        pending.error = error if not pending.results else OutcomeUnknownError(str(error))\n",
         "        pending.error = error\n",
-        "tests/raft/requests/test_pending_writes.py::test_write_refused_after_being_partly_applied_has_an_unknown_outcome",
+        "tests/raft/requests/test_pending_writes.py::test_write_that_fails_halfway_is_reported_with_an_unknown_outcome",
     ),
     Mutant(
         "received-state-says-not-done",
@@ -1976,7 +1976,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        while position and self._appended[position - 1].term > term:\n",
         "        while position and self._appended[position - 1].term > term + 99:\n",
-        "tests/raft/requests/test_pending_writes.py::test_new_leader_answers_both_its_own_writes_and_those_it_had_forwarded",
+        "tests/raft/requests/test_pending_writes.py::test_follower_that_becomes_leader_still_completes_the_writes_it_had_forwarded",
         seed=3,
     ),
     Mutant(
@@ -1985,7 +1985,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        pending.needs_timestamp = True  # the write has waited, so it gets a fresh timestamp\n",
         "",
-        "tests/raft/requests/test_pending_writes.py::test_requeued_write_gets_a_new_timestamp",
+        "tests/raft/requests/test_pending_writes.py::test_write_that_is_retried_after_a_leader_change_gets_a_new_timestamp",
     ),
     Mutant(
         "read-index-of-an-earlier-leader",
@@ -2001,7 +2001,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "(entry.term, entry.index) == (placed[0].term, placed[0].next_index)",
         "entry.index == placed[0].next_index",
-        "tests/raft/requests/test_pending_writes.py::test_overwritten_write_does_not_get_the_result_of_its_replacement",
+        "tests/raft/requests/test_pending_writes.py::test_write_whose_log_entry_was_replaced_does_not_get_the_wrong_result",
     ),
     # ---- Clients that wait for an element ----
     Mutant(
@@ -2020,7 +2020,7 @@ MUTANTS: Final = (
         "                left = count_servable_clients(keys, key, queue, incoming)\n",
         "                left = 99 * count_servable_clients(keys, key, queue, incoming)\n",
         "tests/kvstore/feeds/blocking/test_blocked_clients.py::"
-        "test_one_element_for_many_blocked_clients_puts_one_pop_in_the_log",
+        "test_pushing_one_element_replicates_one_pop_even_if_many_clients_are_blocked",
     ),
     Mutant(
         "element-seen-on-its-way",
@@ -2046,7 +2046,7 @@ MUTANTS: Final = (
         " and self.is_in_doubt(delivery) and ",
         " and False and ",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
-        "test_node_that_hung_does_not_deliver_an_element_that_may_have_been_put_back",
+        "test_node_recovering_from_a_hang_does_not_deliver_a_possibly_requeued_element",
     ),
     Mutant(
         "unknown-delivery-kept",
@@ -2055,7 +2055,7 @@ MUTANTS: Final = (
         "            return name not in self._known\n",
         "            return False\n",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
-        "test_node_puts_back_popped_elements_whose_delivery_it_has_lost_track_of",
+        "test_node_requeues_popped_elements_that_may_not_have_been_delivered",
     ),
     # ---- Clients that keep what they read ----
     Mutant(
@@ -2083,7 +2083,7 @@ MUTANTS: Final = (
         "                if redirection is not None and redirection.count >= int(count):\n",
         "                if redirection is not None:\n",
         "tests/kvstore/feeds/tracking/test_redirects.py::"
-        "test_receiver_of_redirected_invalidations_is_disconnected_if_a_message_is_lost",
+        "test_caching_client_is_disconnected_if_an_invalidation_is_lost_between_nodes",
     ),
     # ---- Time ----
     Mutant(
@@ -2092,7 +2092,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/execution_context.py",
         "            raise ExpiredKeysError\n",
         "            return True\n",
-        "tests/kvstore/state/test_store.py::test_key_reads_as_expired_only_after_the_raft_log_confirms_the_time",
+        "tests/kvstore/state/test_store.py::test_consistent_read_does_not_expire_a_key_by_the_local_clock_alone",
         seed=0,
     ),
     Mutant(
@@ -2209,7 +2209,7 @@ MUTANTS: Final = (
         "kvstore/state/replica_stream.py",
         "    elif not mark:\n",
         "    else:\n",
-        "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_that_lost_the_replication_stream_waits_for_a_new_replication_id",
+        "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_without_a_replication_backlog_starts_one_only_under_a_new_id",
     ),
     Mutant(
         "replica-stream-restored",
@@ -2302,7 +2302,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "revision < self.acl_revision and ",
         "False and ",
-        "tests/kvstore/execution/test_stale_admission.py::test_async_replication_knows_which_writes_an_acl_change_or_pause_may_refuse",
+        "tests/kvstore/execution/test_stale_admission.py::test_async_replication_does_not_assume_a_write_succeeds_after_an_acl_change",
     ),
     Mutant(
         "pause-not-loaded",
@@ -2310,6 +2310,6 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        store.pause = Pause.decode(store.system_value(PAUSE_KEY))\n",
         "",
-        "tests/kvstore/state/test_round_trip.py::test_loaded_store_equals_the_saved_one_in_every_field",
+        "tests/kvstore/state/test_round_trip.py::test_saving_and_loading_preserves_the_whole_state_of_the_store",
     ),
 )

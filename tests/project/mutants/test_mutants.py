@@ -90,7 +90,9 @@ def test_harmless_or_broken_mutant_does_not_count_as_caught(
     assert verdict.by.startswith(by)
 
 
-def test_mutant_is_rejected_unless_its_pattern_matches_exactly_once(tmp_path: Path) -> None:
+def test_mutation_testing_refuses_an_edit_that_does_not_match_exactly_one_place(
+    tmp_path: Path,
+) -> None:
     """It would change nothing, or more than it says."""
     (tmp_path / "a.py").write_text("x = 1\nx = 1\n")
 

@@ -173,7 +173,7 @@ def test_snapshot_waits_for_a_half_applied_entry_to_finish(
         assert saved[0].result(WAIT_TIMEOUT_S) is False
 
 
-def test_applier_shutdown_finishes_a_half_applied_entry() -> None:
+def test_node_finishes_applying_the_current_entry_before_it_shuts_down() -> None:
     """Otherwise the state could not be saved any more."""
     applying = ApplierHarness(3)
     begun, go_on = threading.Event(), threading.Event()

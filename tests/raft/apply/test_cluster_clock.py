@@ -50,7 +50,7 @@ def test_cluster_time_ignores_wall_clock_jumps() -> None:
     assert (ahead_ms - begun_ms, server.clock.now_ms() - begun_ms) == (1000, 2000)
 
 
-def test_new_leader_continues_the_cluster_time_of_the_old_leader() -> None:
+def test_time_does_not_jump_back_when_the_new_leader_has_a_slow_clock() -> None:
     """The new leader's wall clock is a minute behind.
 
     Locks must not last a minute longer for that.
@@ -66,7 +66,7 @@ def test_new_leader_continues_the_cluster_time_of_the_old_leader() -> None:
     assert new.clock.now_ms() == old.clock.now_ms()
 
 
-def test_restarted_node_adopts_the_leaders_cluster_time_over_its_wall_clock() -> None:
+def test_restarted_node_trusts_the_clock_of_the_leader_more_than_its_own() -> None:
     """Its wall clock may be ahead. If it led, everybody's locks would end early."""
     sure, new = Server("a"), Server("b", last_stamp_ms=UNIX_MS - 7, wall_ms=UNIX_MS + HOUR_MS)
     sure.clock.become_authoritative(["a", "b"])
@@ -117,14 +117,14 @@ def test_cluster_time_after_a_restart_is_never_before_the_last_applied_timestamp
     assert server.clock.now_ms() == UNIX_MS + 100
 
 
-def test_restarted_node_derives_cluster_time_from_the_replicated_clock_offset() -> None:
+def test_restarted_node_corrects_its_clock_by_the_last_agreed_offset() -> None:
     """Unix time minus the offset is what the others would say."""
     server = Server(last_stamp_ms=UNIX_MS - HOUR_MS - 500, offset_ms=HOUR_MS)
 
     assert server.clock.now_ms() == UNIX_MS - HOUR_MS
 
 
-def test_restarted_node_takes_its_time_from_the_log_rather_than_the_snapshot() -> None:
+def test_restarted_node_prefers_the_newer_timestamp_in_the_log_to_the_snapshot() -> None:
     """The saved state may have an older one. Here all clocks were years behind at the bootstrap."""
     founded_ms = 1000
     leader = Server(last_stamp_ms=founded_ms)
@@ -137,7 +137,7 @@ def test_restarted_node_takes_its_time_from_the_log_rather_than_the_snapshot() -
     assert leader.clock.now_ms() == founded_ms + 520
 
 
-def test_wrong_clock_of_the_leader_is_outvoted_after_a_full_outage() -> None:
+def test_majority_of_clocks_overrules_a_wrong_leader_clock_after_a_full_outage() -> None:
     """It only guessed the time when it heard the others' clocks.
 
     Now it knows better, and that counts.
@@ -162,7 +162,7 @@ def test_wrong_clock_of_the_leader_is_outvoted_after_a_full_outage() -> None:
         ({"a": HOUR_MS}, HOUR_MS),
     ],
 )
-def test_proposed_clock_offset_is_the_median_of_a_majority_of_wall_clocks(
+def test_cluster_uses_the_median_wall_clock_of_its_nodes(
     ahead_ms: dict[str, int | None], due_ms: int | None
 ) -> None:
     """The offset decides what an expiry in Unix time means, and so when keys expire."""
@@ -224,7 +224,7 @@ def test_rounding_errors_do_not_make_cluster_time_run_fast(
     assert one.now_ms() - begun_ms == passed_ns // 1_000_000
 
 
-def test_stall_between_clock_readings_does_not_push_cluster_time_ahead() -> None:
+def test_clock_does_not_run_ahead_if_the_process_stalls_while_reading_it() -> None:
     """Otherwise a restore to the present moment lacks a write that was answered before it."""
     readings_ms = count(step=10)  # each reading of a clock takes that long
     clock = ClusterClock(

@@ -35,21 +35,21 @@ def test_latency_breakdown_shows_no_replication_time_for_an_async_write() -> Non
 
 
 @pytest.mark.parametrize("later", [[], [WRITTEN]], ids=["still writing", "written"])
-def test_latency_breakdown_shows_no_replication_time_if_the_commit_beats_the_disk(later):
+def test_write_committed_before_the_local_fsync_shows_no_replication_delay(later):
     trace = traced(BEGAN, (2.0, "committed", 7), *later)
 
     assert trace.phases(7, began_s=0.5, ended_s=4.0) == WritePhases(0.5, 1.0, 0.0, 2.0)
 
 
 @pytest.mark.parametrize("later", [[], [BEGAN], [BEGAN, WRITTEN]], ids=len)
-def test_latency_breakdown_shows_queueing_time_if_an_entry_arrives_committed(later):
+def test_wait_for_an_already_committed_entry_is_reported_as_queueing_delay(later):
     """A secondary can learn of an entry and of its commit at once, after a long script."""
     trace = traced((0.75, "committed", 7), *later)
 
     assert trace.phases(7, began_s=0.25, ended_s=4.0) == WritePhases(0.5, 0.0, 0.0, 3.25)
 
 
-def test_write_without_a_log_entry_has_no_latency_breakdown() -> None:
+def test_refused_write_has_no_latency_statistics() -> None:
     """A write that was refused has no entry. Its client may have written before, or never (index 0)."""
     trace = traced(BEGAN, WRITTEN, (3.0, "committed", 7))
 

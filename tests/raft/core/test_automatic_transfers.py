@@ -51,7 +51,7 @@ def test_leader_with_a_hung_disk_transfers_leadership_without_waiting_for_the_di
     assert cluster["a"].is_writing
 
 
-def test_leader_steps_down_if_nobody_takes_over_within_a_second() -> None:
+def test_leader_steps_down_if_its_leadership_transfer_stalls_for_a_second() -> None:
     """The driver calls it at each tick, which must not prolong the transfer."""
     cluster = with_hung_leader()
     cluster["b"].may_campaign = cluster["c"].may_campaign = False
@@ -117,7 +117,7 @@ def test_leader_that_is_slow_from_load_keeps_leadership() -> None:
 
 
 @pytest.mark.parametrize(("slow", "found"), [("abc", ""), ("b", "b")])
-def test_leader_keeps_leadership_if_all_nodes_or_only_a_follower_are_slow(
+def test_leader_stays_in_office_unless_it_is_slower_than_its_followers(
     slow: str, found: str
 ) -> None:
     """A slow server finds all peers late, and accuses none."""
@@ -277,7 +277,7 @@ def test_preferred_leader_takes_over_after_keeping_up_for_a_minute(
 @pytest.mark.parametrize(
     "setup", [{"witness": "c"}, {"voters": "ab", "learners": "c"}, {"voters": "abd"}], ids=str
 )
-def test_preferred_leader_is_ignored_unless_it_is_a_full_voter(
+def test_witness_or_learner_never_takes_over_even_if_configured_as_preferred_leader(
     setup: dict[str, Any],
 ) -> None:
     cluster = TimedCluster(preferred_leader="c", **setup)
@@ -301,7 +301,7 @@ def test_unhealthy_preferred_leader_does_not_take_over(fault: str) -> None:
     assert cluster.is_undisturbed
 
 
-def test_preferred_leader_does_not_take_over_soon_after_a_stall() -> None:
+def test_preferred_leader_does_not_take_over_soon_after_it_was_unresponsive() -> None:
     """A machine that flaps would get the leadership, and lose it with an outage."""
     cluster = TimedCluster(preferred_leader="c")
     wait(cluster, PREFERRED_S - 10)
@@ -358,7 +358,7 @@ def test_leadership_transfer_skips_a_failed_voter(handover, fault, failed, other
 
 
 @pytest.mark.parametrize(("dead", "transferee"), [("b", None), ("c", "b")])
-def test_leadership_transfer_aborts_at_once_only_if_its_target_has_died(dead, transferee) -> None:
+def test_leadership_transfer_aborts_immediately_if_the_target_dies(dead, transferee) -> None:
     cluster = TimedCluster()
     cluster.frozen = "b"
     cluster["a"].transfer_leadership_to("b")

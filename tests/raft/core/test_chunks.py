@@ -83,7 +83,7 @@ def test_chunked_command_with_missing_chunks_is_not_applied(what: str) -> None:
     assert len(server.commands) == (what == "was done")
 
 
-def test_chunked_command_gets_the_timestamp_of_its_final_entry() -> None:
+def test_write_split_over_several_entries_gets_the_timestamp_of_the_last_entry() -> None:
     """Other entries stay as they are. Without a time, so does the command."""
     its_parts, (end,) = cut(LONG)
     log = [chunks.with_timestamp(EntryChunk(each), 77) for each in (*its_parts, end)]
@@ -95,7 +95,7 @@ def test_chunked_command_gets_the_timestamp_of_its_final_entry() -> None:
     assert server.commands == [LONG + b"@77"]
 
 
-def test_long_write_is_rejected_while_unfinished_writes_use_too_much_memory(
+def test_large_write_is_rejected_while_other_large_writes_use_too_much_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its whole size counts from its first chunk on, so what has begun can be finished."""
@@ -110,7 +110,9 @@ def test_long_write_is_rejected_while_unfinished_writes_use_too_much_memory(
 
 @pytest.mark.slow
 @given(data=st.data())
-def test_long_commands_are_reassembled_the_same_way_despite_restarts(data: st.DataObject) -> None:
+def test_restart_does_not_change_how_a_large_write_is_rebuilt_from_its_pieces(
+    data: st.DataObject,
+) -> None:
     """Chunks of two writes come in any order, also twice, with drops between them."""
     one, other = cut(LONG, b"x", b"abcdefg"), cut(b"ABCDEFGHI", write_id=2)
     whole = [*one[0], *other[0], *one[1], *other[1]]
@@ -132,7 +134,7 @@ def test_long_commands_are_reassembled_the_same_way_despite_restarts(data: st.Da
     assert {*single.commands} <= {LONG, b"x", b"abcdefg", b"ABCDEFGHI"}
 
 
-def test_long_command_is_reassembled_only_once_even_if_applied_in_steps() -> None:
+def test_large_write_is_rebuilt_from_its_pieces_only_once() -> None:
     its_parts, (end,) = cut(LONG)
     server, seen = Server(), list[Entry]()
     server.apply(its_parts)
@@ -147,7 +149,7 @@ def test_long_command_is_reassembled_only_once_even_if_applied_in_steps() -> Non
     assert seen[0] is seen[1]
 
 
-def test_outdated_node_keeps_the_chunks_of_a_command_that_it_cannot_apply() -> None:
+def test_node_that_needs_an_upgrade_keeps_the_large_write_that_it_cannot_apply() -> None:
     """The state is saved before that entry, and the log may no longer have the chunks."""
     its_parts, (end,) = cut(LONG)
     older = Server()
@@ -162,7 +164,7 @@ def test_outdated_node_keeps_the_chunks_of_a_command_that_it_cannot_apply() -> N
     assert Server(older.parts.saved()).apply([end]) == [LONG]
 
 
-def test_malformed_chunks_are_rejected() -> None:
+def test_malformed_pieces_of_a_large_write_are_rejected() -> None:
     """At the peer port, and in a saved state: to apply them would end the node."""
     (first, second, _), (end,) = cut(LONG)
     for good in (first, end, chunks.drop_marker(1)):
@@ -182,7 +184,7 @@ def test_malformed_chunks_are_rejected() -> None:
             ChunkAssembler(saved)
 
 
-def test_chunk_entries_keep_the_byte_format_of_protocol_7() -> None:
+def test_log_format_for_the_pieces_of_a_large_write_does_not_change() -> None:
     """Logs hold them."""
     (_, _, last), (end,) = cut(LONG, write_id=0xAB)
 

@@ -79,7 +79,9 @@ def test_only_the_partitioned_nodes_detect_isolation_within_a_second(
 @pytest.mark.parametrize("setup", [{}, {"voters": "abcde"}, {"delay_ms": 100}], ids=str)
 @pytest.mark.parametrize("name", "ab")
 @pytest.mark.slow
-def test_frozen_node_is_not_mistaken_for_a_network_partition(name, setup, seconds, early_failover):
+def test_no_node_reports_a_partition_just_because_one_node_freezes(
+    name, setup, seconds, early_failover
+):
     cluster = TimedCluster(**setup, clients="bc", early_failover=early_failover)
 
     cluster.frozen = name
@@ -89,7 +91,7 @@ def test_frozen_node_is_not_mistaken_for_a_network_partition(name, setup, second
     assert during | ever_cut_off(cluster, 2) == set()
 
 
-def test_follower_is_not_partitioned_while_it_reaches_a_working_leader():
+def test_follower_does_not_report_a_partition_while_it_can_reach_the_leader():
     cluster = TimedCluster("abcde")
 
     cluster.cut("b", "cde")
@@ -106,7 +108,7 @@ def test_node_with_a_lagging_event_loop_does_not_consider_itself_partitioned():
     assert "b" not in ever_cut_off(cluster, 3)
 
 
-def test_announced_pause_of_the_peers_is_not_mistaken_for_a_partition():
+def test_node_reports_no_partition_if_its_peers_announced_they_are_busy():
     cluster = TimedCluster(clients="a")
     for name in "bc":
         cluster.report(name, is_in_long_work=True)
@@ -153,7 +155,7 @@ def test_busy_leader_does_not_mistake_repeatedly_stalled_followers_for_a_partiti
 
 
 @pytest.mark.parametrize("others", ["a", "ac"])
-def test_idle_node_pings_its_peers_on_a_health_probe_and_detects_a_partition(others):
+def test_health_checks_let_an_idle_node_detect_a_partition(others):
     cluster = TimedCluster(clients="")
     cluster.pings.clear()
     run_asking(cluster, "b", 3)

@@ -44,7 +44,7 @@ def stall_unnoticed(cluster: TimedCluster, seconds: float) -> None:
     ],
     ids=str,
 )
-def test_early_failover_replaces_a_silent_leader_in_under_a_second(
+def test_silent_leader_is_replaced_in_under_a_second(
     setup: dict[str, Any],
 ) -> None:
     """Requests on one server are enough: the others join in its pings."""
@@ -59,7 +59,7 @@ def test_early_failover_replaces_a_silent_leader_in_under_a_second(
 @pytest.mark.parametrize(
     "setup", [{"clients": ""}, {"early_failover": False}, {"old": "a"}], ids=str
 )
-def test_leader_that_supports_no_pings_is_replaced_only_after_the_election_timeout(
+def test_leader_of_an_older_version_is_replaced_only_after_the_election_timeout(
     setup: dict[str, Any],
 ) -> None:
     """A leader of an older version answers no ping, however well it is."""
@@ -83,7 +83,7 @@ def test_leader_behind_a_one_way_partition_is_replaced(lost: tuple[str, ...]) ->
     assert cluster.seconds_until_replaced() <= 1.5
 
 
-def test_followers_return_to_a_suspected_leader_that_answers_before_an_election() -> None:
+def test_followers_accept_the_leader_again_if_it_recovers_before_an_election() -> None:
     cluster = TimedCluster()
     cluster["b"].may_campaign = cluster["c"].may_campaign = False
     cluster.freeze("a", 1.5)
@@ -140,7 +140,7 @@ def test_pause_of_all_servers_causes_no_election() -> None:
 
 
 @pytest.mark.parametrize("working", ["a", "bc"])
-def test_pause_that_a_node_announced_in_advance_causes_no_election(working: str) -> None:
+def test_stall_causes_no_election_if_a_node_warned_that_it_would_be_busy(working: str) -> None:
     """The leader can't answer then, and followers can't read its answers."""
     cluster = TimedCluster()
     for name in working:
@@ -154,7 +154,7 @@ def test_pause_that_a_node_announced_in_advance_causes_no_election(working: str)
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
-def test_leader_survives_a_two_second_stall_only_if_it_reports_high_load(is_busy: bool) -> None:
+def test_leader_under_high_load_is_not_replaced_for_a_two_second_stall(is_busy: bool) -> None:
     cluster = TimedCluster()
     cluster.report("a", is_busy=is_busy)
     stall_unnoticed(cluster, 0.7)
@@ -278,7 +278,7 @@ def test_failure_detector_timeout_is_never_below_the_configured_minimum(wait_s: 
     assert wait_s <= cluster.seconds_until_replaced() <= wait_s + 0.4
 
 
-def test_followers_with_a_lagging_event_loop_tolerate_a_short_leader_stall() -> None:
+def test_overloaded_followers_do_not_replace_a_leader_that_stalls_briefly() -> None:
     """The leader's answers may be waiting to be read."""
     cluster = TimedCluster()
     for name in "bc":
@@ -305,7 +305,7 @@ def test_failover_stays_fast_when_successive_leaders_hang(hang_s: float, is_busy
 
 
 @pytest.mark.slow
-def test_repeated_short_leader_stalls_stop_causing_elections() -> None:
+def test_cluster_learns_to_tolerate_a_leader_that_often_stalls_briefly() -> None:
     """No server is deposed twice for the same noise."""
     cluster = TimedCluster(clients="abc")
 
@@ -361,7 +361,7 @@ def test_round_trip_estimate_counts_ping_replies_that_arrive_in_bursts() -> None
 
 
 @pytest.mark.slow
-def test_idle_cluster_sends_no_pings() -> None:
+def test_failure_detector_sends_nothing_while_the_cluster_is_idle() -> None:
     """Also after it was active: servers must not keep each other pinging."""
     cluster = TimedCluster(clients="")
     assert cluster.pings == []
@@ -396,7 +396,7 @@ def test_unanswered_ping_is_resent_after_a_reconnect() -> None:
     assert detector.on_connected("c") == []
 
 
-def test_ping_with_a_higher_term_does_not_depose_the_leader() -> None:
+def test_health_check_with_a_higher_term_does_not_depose_the_leader() -> None:
     """Its sender may not have that term on disk."""
     cluster = TimedCluster()
 
@@ -433,7 +433,7 @@ def test_follower_with_a_hung_disk_notices_that_its_log_is_stuck() -> None:
     assert cluster.seconds_until(lambda: not cluster["c"].is_log_stalled) <= 0.3
 
 
-def test_follower_that_cannot_persist_a_new_term_reports_a_stalled_log() -> None:
+def test_follower_that_cannot_save_a_new_term_reports_itself_as_stalled() -> None:
     cluster = TimedCluster(clients="")
     cluster.hung_disks = "c"
 
@@ -442,7 +442,7 @@ def test_follower_that_cannot_persist_a_new_term_reports_a_stalled_log() -> None
     assert cluster.seconds_until(lambda: cluster["c"].is_log_stalled) <= 2.5
 
 
-def test_follower_does_not_blame_its_own_log_while_the_leader_is_unreachable() -> None:
+def test_follower_does_not_report_itself_as_stalled_while_the_leader_is_unreachable() -> None:
     """No other server would do better, so its requests wait for the next leader."""
     cluster = TimedCluster(early_failover=False)
     cluster.has_writes, cluster.hung_disks, cluster.pipelines = True, "c", False
@@ -471,7 +471,7 @@ def test_leader_detects_a_cut_link_between_two_followers() -> None:
     assert cluster.is_undisturbed
 
 
-def test_leader_ignores_a_peer_that_claims_it_cannot_reach_itself() -> None:
+def test_leader_ignores_a_report_of_a_broken_link_from_a_node_to_itself() -> None:
     """A peer that lacks a change of the membership reports by the old positions."""
     cluster = TimedCluster(clients="")
 
@@ -497,7 +497,7 @@ def test_leader_ignores_a_peer_that_claims_it_cannot_reach_itself() -> None:
         ("a", "", "a", [], 0),
     ],
 )
-def test_number_of_tolerated_failures_accounts_for_cut_links(
+def test_reported_fault_tolerance_takes_broken_links_into_account(
     voters: str, witness: str, alive: str, cuts: list[str], tolerated: int
 ) -> None:
     members = membership(voters, witness=witness)

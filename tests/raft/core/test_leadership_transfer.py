@@ -164,7 +164,7 @@ def test_target_of_a_leadership_transfer_skips_the_pre_vote() -> None:
     assert all(request.transfer and not request.pre_vote for request in requests)
 
 
-def test_leadership_transfer_from_an_older_term_is_ignored() -> None:
+def test_timeout_now_message_from_an_older_term_is_ignored() -> None:
     core = lead(server("b"))
     core.step(TimeoutNow("a", "b", core.term - 1))
 
@@ -185,7 +185,7 @@ def test_vote_request_of_a_leadership_transfer_overrides_leader_stickiness() -> 
     assert VoteReply("a", "b", term, True, False) in sent(core)
 
 
-def test_leader_may_campaign_again_after_a_temporary_step_down() -> None:
+def test_leader_that_steps_down_temporarily_may_run_for_election_again() -> None:
     core = lead()
 
     core.step_down_temporarily()

@@ -51,7 +51,7 @@ def test_log_returns_entries_up_to_the_byte_limit_but_at_least_one() -> None:
     assert log.entries(4, 1 << 20) == ()
 
 
-def test_disk_write_of_truncated_entries_does_not_advance_the_stable_index() -> None:
+def test_finished_disk_write_does_not_mark_replaced_entries_as_durable() -> None:
     """If the entries of a write are replaced before it ends, it says nothing about the new ones."""
     log = RaftLog()
     log.append(log_of(1, 1))
@@ -118,7 +118,7 @@ def test_consistency_check_passes_for_any_index_that_was_compacted_away() -> Non
 @pytest.mark.parametrize(
     ("index", "term", "expected"), [(6, 3, 4), (6, 2, 4), (9, 4, 6), (3, 2, 3), (1, 1, 1)]
 )
-def test_backward_search_by_term_stops_at_the_start_of_a_compacted_log(
+def test_search_for_the_last_entry_of_a_term_stops_at_the_compaction_point(
     index: int, term: int, expected: int
 ) -> None:
     """It goes back to the base at most: the terms before it are not known."""
@@ -208,7 +208,7 @@ def test_shrinking_the_log_cache_evicts_applied_entries_at_once() -> None:
     assert log.entries(3, 100) is not None
 
 
-def test_log_reports_apply_lag_when_unapplied_entries_fill_its_cache() -> None:
+def test_node_is_flagged_as_behind_when_too_many_entries_are_not_yet_applied() -> None:
     log = make_log(1, 1, 1, 1, window_bytes_max=30)
     log.commit_to(4)
     before = log.is_applying_behind

@@ -279,7 +279,7 @@ def test_learner_that_repeatedly_needs_a_snapshot_is_removed() -> None:
     assert core.membership.get("d") is None
 
 
-def test_learner_is_not_dropped_while_another_change_is_in_progress() -> None:
+def test_unresponsive_learner_is_not_removed_during_another_membership_change() -> None:
     """One change at a time (thesis 4.1)."""
     core = leader_with_silent_learner(member("d", voter=False))
     put_member(core, member("b")._replace(port=1))
@@ -327,7 +327,7 @@ def test_membership_is_rolled_back_when_its_entry_is_truncated() -> None:
     assert core.membership == membership("abc")
 
 
-def test_membership_does_not_change_before_an_entry_of_the_own_term_is_committed() -> None:
+def test_new_leader_must_commit_an_entry_before_it_changes_the_membership() -> None:
     """Otherwise two leaders could use majorities that have no server in common (thesis 4.1)."""
     core = elect(server())
     with pytest.raises(BusyError):
@@ -351,7 +351,7 @@ def test_only_one_membership_change_may_be_pending_at_a_time() -> None:
     assert put_member(core, member("e", voter=False)) == 3
 
 
-def test_new_leader_promotes_an_inherited_learner_and_counts_it_in_the_quorum() -> None:
+def test_new_leader_promotes_a_learner_that_an_earlier_leader_added() -> None:
     """Two of three were enough; with four voters it takes three."""
     core = lead(server(learners="d"))
 
@@ -390,7 +390,7 @@ def test_new_member_is_refused_if_its_name_or_address_is_taken() -> None:
     assert members.reason_not_to_add(member("x")._replace(port=1)) == ""
 
 
-def test_member_cannot_move_to_the_address_of_another_member() -> None:
+def test_two_members_cannot_have_the_same_address() -> None:
     """It may keep its own name and its own port."""
     alone = Membership((member("a"), member("b")._replace(port=1)))
 
@@ -487,7 +487,7 @@ def test_leader_that_removes_itself_no_longer_counts_itself_in_the_quorum() -> N
         (DiskSpace.NONE, (DiskSpace.PLENTY, DiskSpace.PLENTY), DiskSpace.NONE),
     ],
 )
-def test_disk_counts_as_full_if_the_leader_or_a_majority_lacks_space(
+def test_cluster_is_out_of_disk_space_if_the_leader_or_a_majority_is(
     own: DiskSpace, others: tuple[DiskSpace, DiskSpace], left: DiskSpace
 ) -> None:
     """And on its own disk.
@@ -724,7 +724,7 @@ def test_server_remembers_its_removal_after_log_compaction() -> None:
     assert core.is_removed
 
 
-def test_leader_keeps_replicating_to_a_member_that_reconnects() -> None:
+def test_leader_does_not_forget_a_member_that_connected_before_being_added() -> None:
     """It gets the log as long as it is a member. A new server may connect before it is added."""
     core, follower = lead(), server()
     core.leadership.on_connected("d")

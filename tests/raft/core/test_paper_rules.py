@@ -366,7 +366,7 @@ def test_follower_truncates_its_log_from_the_first_conflicting_entry() -> None:
         ((4, 1), 0, 0, 1),  # never lower
     ],
 )
-def test_follower_commits_no_further_than_the_last_entry_the_append_matched(
+def test_follower_commits_only_entries_known_to_match_the_leader(
     after: tuple[int, int], entries: int, leader_commit: int, expected: int
 ) -> None:
     """To min(leaderCommit, index of last new entry), and never back (paper figure 2)."""

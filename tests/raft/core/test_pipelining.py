@@ -18,7 +18,7 @@ def sends(core: RaftCore, data: bytes = b"x", *, is_late: bool = True) -> list[i
     return [entry.index for entry in due.entries] if isinstance(due, AppendEntries) else []
 
 
-def test_leader_pipelines_appends_only_when_the_previous_reply_is_late() -> None:
+def test_leader_sends_more_entries_without_waiting_if_a_follower_replies_late() -> None:
     core = lead()
 
     assert sends(core, is_late=False) == [2]
@@ -44,7 +44,7 @@ def test_leader_limits_how_many_appends_are_unacknowledged(
     assert [sends(core, data) for _ in range(2)] == [[5, 6], []]
 
 
-def test_append_pipeline_restarts_with_a_full_window_after_a_lost_append(
+def test_leader_resumes_pipelining_entries_after_a_message_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(leadership, "PIPELINED_BYTES_MAX", 2500)

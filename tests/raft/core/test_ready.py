@@ -289,7 +289,7 @@ def test_leader_refuses_proposals_while_too_many_bytes_are_uncommitted() -> None
     assert core.propose([b"x"]) == core.log.last_index
 
 
-def test_proposals_of_an_earlier_term_do_not_count_toward_the_backlog_limit() -> None:
+def test_uncommitted_entries_of_an_earlier_term_do_not_block_new_proposals() -> None:
     """They may have been replaced, and then no commit would ever take them off the sum."""
     core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
     core.propose([bytes(200)])
@@ -334,7 +334,7 @@ def test_message_still_arriving_from_the_leader_resets_the_election_timer() -> N
     assert core.role is Role.PRE_CANDIDATE
 
 
-def test_leader_counts_a_follower_as_alive_while_its_long_message_arrives() -> None:
+def test_follower_counts_as_alive_while_it_is_still_sending_a_large_message() -> None:
     """Its answers stand behind a long proposal. A leader that needs it for a majority must not step down."""
     core = lead()
 

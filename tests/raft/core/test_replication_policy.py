@@ -95,7 +95,7 @@ def test_reconnected_follower_gets_the_current_commit_index_without_delay() -> N
     assert leader.iterate()["c"].commit_index == leader.core.log.commit_index
 
 
-def test_leader_of_five_voters_sends_at_once_only_to_the_two_fastest_followers() -> None:
+def test_leader_of_five_nodes_sends_entries_first_to_the_two_fastest_followers() -> None:
     leader = Leader("abcde")
 
     assert [leader.write("edcb") for _ in range(2)] == ["bcde", "de"]
@@ -118,7 +118,7 @@ def test_follower_that_replies_first_gets_the_next_entries_first() -> None:
     assert [leader.write("cb") for _ in range(2)] == ["bc", "c"]
 
 
-def test_leader_sends_entries_to_the_other_follower_if_a_commit_is_late() -> None:
+def test_leader_falls_back_to_the_slower_follower_if_a_commit_is_late() -> None:
     leader = Leader()
     leader.write()
 
@@ -162,7 +162,7 @@ def test_slow_commits_make_the_leader_replicate_to_all_followers_immediately() -
     ],
     ids=["it subscribes", "another waits for all", "it reads", "it is to lead"],
 )
-def test_follower_that_needs_new_entries_gets_them_without_delay(
+def test_follower_with_waiting_clients_gets_new_entries_immediately(
     make_wanted: Callable[[Leader], None],
 ) -> None:
     leader = Leader()
@@ -173,7 +173,7 @@ def test_follower_that_needs_new_entries_gets_them_without_delay(
     assert len(leader.iterate()["c"].entries) == 1
 
 
-def test_follower_stops_getting_prompt_updates_when_its_request_for_them_expires() -> None:
+def test_follower_stops_getting_commits_immediately_unless_it_keeps_asking() -> None:
     leader = Leader()
     leader.subscribe("c")
 
@@ -183,7 +183,7 @@ def test_follower_stops_getting_prompt_updates_when_its_request_for_them_expires
     assert [(leader.write(), leader.notified) for _ in range(2)] == [("b", "")] * 2
 
 
-def test_heartbeat_does_not_carry_entries_that_the_leader_is_holding_back() -> None:
+def test_heartbeat_does_not_carry_entries_that_are_waiting_to_be_batched() -> None:
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 
@@ -205,7 +205,7 @@ def test_follower_that_is_far_behind_gets_entries_without_delay() -> None:
     assert "c" in leader.iterate()
 
 
-def test_commit_index_goes_first_to_followers_that_asked_for_it() -> None:
+def test_followers_with_waiting_clients_learn_of_a_commit_first() -> None:
     leader = Leader()
     leader.subscribe("c")
     leader.propose()
@@ -233,7 +233,7 @@ def test_new_commit_index_travels_in_the_same_message_as_pending_entries() -> No
     assert not leader.iterate()
 
 
-def test_waiting_follower_gets_only_the_awaited_commit_early() -> None:
+def test_follower_with_a_pending_read_gets_priority_only_until_that_read_can_run() -> None:
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 
@@ -242,7 +242,7 @@ def test_waiting_follower_gets_only_the_awaited_commit_early() -> None:
     assert [(leader.write(), leader.notified) for _ in range(2)] == [("bc", "c"), ("b", "")]
 
 
-def test_waiting_follower_gets_new_commits_even_if_its_acknowledgements_lag() -> None:
+def test_follower_with_waiting_clients_learns_of_commits_even_if_it_replies_late() -> None:
     leader = Leader()
     leader.subscribe("c")
     assert [leader.write("b") for _ in range(2)] == ["bc", "b"]
@@ -251,7 +251,7 @@ def test_waiting_follower_gets_new_commits_even_if_its_acknowledgements_lag() ->
     assert leader.core.leadership.progress["c"].sent_commit == leader.core.log.last_index
 
 
-def test_leader_pipelines_no_appends_into_a_congested_link() -> None:
+def test_leader_sends_no_more_entries_over_a_congested_link() -> None:
     leader = Leader()
     leader.subscribe("c")
     leader.write("b")
@@ -262,7 +262,7 @@ def test_leader_pipelines_no_appends_into_a_congested_link() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_follower_eventually_learns_every_commit_despite_delayed_replication(
+def test_all_followers_eventually_learn_the_latest_commit_index(
     seed: int,
 ) -> None:
     """Whatever came before, the loop does not go to sleep while something is held back."""

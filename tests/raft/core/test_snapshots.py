@@ -213,7 +213,7 @@ def test_log_write_that_finishes_after_a_snapshot_install_is_ignored() -> None:
     assert ready.log_base == (5, 1)
 
 
-def test_membership_reverts_to_the_snapshot_when_a_later_change_is_overwritten() -> None:
+def test_overwritten_membership_change_is_rolled_back_to_the_members_in_the_snapshot() -> None:
     """A state brings its membership along. Source: paper section 7 ("the latest configuration")."""
     core = server("z", "")
     core.restore(Snapshot(5, 1, membership("abz"), 3))
@@ -369,7 +369,7 @@ def test_follower_gets_a_snapshot_if_the_entries_it_needs_were_compacted() -> No
     assert core.leadership.next_append_for_follower("c") == SnapshotDue(index)
 
 
-def test_leader_counts_a_follower_as_alive_while_it_receives_a_snapshot() -> None:
+def test_follower_that_is_receiving_a_snapshot_counts_as_alive() -> None:
     """A follower that is busy with a state is alive. Source: thesis 6.2 (check-quorum)."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
@@ -429,7 +429,7 @@ def test_log_compaction_does_not_interrupt_a_snapshot_transfer() -> None:
     assert core.leadership.next_append_for_follower("c") is None
 
 
-def test_reconnect_or_late_rejection_does_not_interrupt_a_snapshot_transfer() -> None:
+def test_snapshot_transfer_continues_when_the_follower_reconnects() -> None:
     """The driver repeats the chunk. The core only repeats the heartbeat."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")

@@ -243,7 +243,7 @@ def test_leader_keeps_leadership_only_while_a_majority_answers(
     assert (core.role is Role.LEADER) is is_majority
 
 
-def test_leader_never_campaigns_again_after_a_permanent_step_down() -> None:
+def test_leader_that_steps_down_permanently_never_runs_for_election_again() -> None:
     """Its state machine can't be trusted to answer clients. Its log still helps the others."""
     core = lead()
 
@@ -320,7 +320,7 @@ def test_follower_campaigns_sooner_if_another_candidate_cannot_win(
     assert 10 * rank + 2 <= pause <= 10 * rank + 5
 
 
-def test_repeated_failed_elections_slow_down_to_the_normal_timeout() -> None:
+def test_candidate_backs_off_after_repeated_failed_elections() -> None:
     """A vote may take long. After some attempts the evidence is worth no more than silence."""
     first = ticks_between_campaigns(follower_with_evidence("a"), DEAD_LEADER_ATTEMPTS_MAX + 2)
     second = ticks_between_campaigns(follower_with_evidence("c"), DEAD_LEADER_ATTEMPTS_MAX + 2)
@@ -334,7 +334,7 @@ def test_repeated_failed_elections_slow_down_to_the_normal_timeout() -> None:
         assert FAST.election_ticks_min <= pause <= FAST.election_ticks_max
 
 
-def test_follower_grants_a_pre_vote_at_once_only_if_it_knows_its_leader_died() -> None:
+def test_follower_grants_a_pre_vote_immediately_if_it_knows_the_leader_is_dead() -> None:
     """A server with evidence no longer protects the leader. All others still do (thesis 4.2.3)."""
     core = follower_with_evidence()
     assert replies(core, pre_vote(2)) == [VoteReply("a", "c", 2, True, True)]
@@ -348,7 +348,7 @@ def test_follower_grants_a_pre_vote_at_once_only_if_it_knows_its_leader_died() -
     assert without.leader_id == "b"
 
 
-def test_leader_ignores_a_report_of_its_own_death() -> None:
+def test_leader_does_not_step_down_when_told_that_it_has_died() -> None:
     """It knows that it lives."""
     core = lead()
 
@@ -396,7 +396,7 @@ def test_freshly_restarted_majority_does_not_depose_a_live_leader() -> None:
     assert (core.role, core.term, core.leader_id) == (Role.FOLLOWER, 1, "c")
 
 
-def test_new_server_quickly_retries_a_pre_vote_that_one_voter_refused() -> None:
+def test_node_retries_a_failed_pre_vote_quickly_at_startup() -> None:
     """A voter that was behind in terms, or knew a leader that has died since, may now agree."""
     core = started("abcd")
     for voter, granted in (("b", True), ("c", True), ("d", False)):
@@ -465,7 +465,7 @@ def test_former_leader_waits_a_full_election_timeout_before_campaigning() -> Non
     assert core.role is Role.FOLLOWER
 
 
-def test_server_that_may_not_lead_does_not_campaign_at_startup() -> None:
+def test_node_that_is_not_allowed_to_lead_starts_no_election_at_startup() -> None:
     """It could not lead."""
     learner = server("d", learners="d", config=FAST)
     unfit = server(config=FAST)

@@ -103,7 +103,7 @@ def test_witness_hands_over_leadership_as_soon_as_a_follower_catches_up() -> Non
     assert handed_to(flush(core)) == ["b"]
 
 
-def test_witness_hands_over_leadership_without_waiting_for_a_commit() -> None:
+def test_elected_witness_hands_over_leadership_even_before_anything_is_committed() -> None:
     """Of five voters two are gone, and one needs a state, which a witness can't send."""
     core = elect(server("w", "abcdw", witness="w"))
 
@@ -113,7 +113,7 @@ def test_witness_hands_over_leadership_without_waiting_for_a_commit() -> None:
     assert handed_to(flush(core)) == ["b"]
 
 
-def test_witness_tries_each_follower_in_turn_until_one_takes_the_leadership() -> None:
+def test_elected_witness_offers_the_leadership_to_each_follower_in_turn() -> None:
     core = elect(one_of_three("w"))
     acknowledge(core, "a", "b")
 
@@ -155,7 +155,7 @@ def test_leadership_is_never_transferred_to_a_witness() -> None:
             core.transfer_leadership_to(target)
 
 
-def test_clients_are_never_redirected_to_a_witness_leader() -> None:
+def test_clients_are_never_redirected_to_a_witness_even_while_it_leads() -> None:
     follower, witness = one_of_three("a"), lead(one_of_three("w"))
     answer(follower, append(2, after=(3, 1), heartbeat=1, sender="w"))
 
@@ -184,7 +184,7 @@ def apply_all(core: RaftCore, clock: ClusterClock, directory: Path) -> None:
     assert applier.applied_index == core.log.last_index
 
 
-def test_witness_never_sets_the_cluster_time(tmp_path: Path) -> None:
+def test_witness_never_acts_as_the_time_source_of_the_cluster(tmp_path: Path) -> None:
     """It has not applied how far Unix time is ahead: by its guess, keys would expire too early."""
     clock = ClusterClock("w", 0, 0)
 
@@ -217,7 +217,7 @@ def with_stranded_follower() -> RaftCore:
     return core
 
 
-def test_witness_that_cannot_send_a_snapshot_reports_which_node_to_start() -> None:
+def test_witness_tells_the_operator_which_node_to_start_to_end_an_outage() -> None:
     core = with_stranded_follower()
 
     assert core.leadership.next_append_for_follower("b") is None
@@ -227,7 +227,7 @@ def test_witness_that_cannot_send_a_snapshot_reports_which_node_to_start() -> No
     )
 
 
-def test_follower_names_the_node_to_start_if_the_witness_cannot_update_it() -> None:
+def test_lagging_follower_tells_the_operator_which_node_to_start_to_end_an_outage() -> None:
     core = one_of_three("a", entries=2)
 
     answer(core, append(2, after=(5, 1), heartbeat=1, sender="w"))
@@ -235,7 +235,7 @@ def test_follower_names_the_node_to_start_if_the_witness_cannot_update_it() -> N
     assert outage_reason(core, {"b": REFUSED}, 0).endswith("in its log: start b")
 
 
-def test_witness_resumes_replication_once_the_follower_has_installed_a_snapshot() -> None:
+def test_leading_witness_sends_entries_to_a_follower_that_caught_up_by_snapshot() -> None:
     """The last leader had sent all of that state before it died."""
     core = with_stranded_follower()
     for _ in range(CONFIG.heartbeat_ticks):
@@ -310,7 +310,7 @@ def test_last_voter_with_all_the_data_cannot_be_removed() -> None:
     remove_member(core, "a")
 
 
-def test_witness_gives_no_fault_tolerance_while_the_follower_needs_a_snapshot() -> None:
+def test_cluster_with_a_witness_tolerates_no_failure_while_a_replica_needs_a_snapshot() -> None:
     core = lead(one_of_three("a"))
     assert core.failures_tolerated == 1
 

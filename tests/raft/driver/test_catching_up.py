@@ -36,7 +36,7 @@ def test_follower_is_not_caught_up_until_the_new_leader_has_committed() -> None:
 
 
 @pytest.mark.proof
-def test_applying_a_new_entry_does_not_make_a_node_count_as_lagging(
+def test_node_still_counts_as_caught_up_while_it_applies_a_new_entry(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So it is under load, and for a state machine that asks while it applies an entry."""
@@ -72,13 +72,13 @@ def read_wait_s(backlog_count: int, commits_per_s: int, applies_per_s: int) -> f
 
 @pytest.mark.parametrize("commits_per_s", [0, 500, 4000, 4600])
 @pytest.mark.parametrize("backlog_count", [0, 10, 19_000, 100_000])
-def test_node_counts_as_caught_up_only_when_reads_would_be_fast(
+def test_node_counts_as_caught_up_only_when_its_remaining_lag_is_short(
     backlog_count: int, commits_per_s: int
 ) -> None:
     assert read_wait_s(backlog_count, commits_per_s, 5000) <= PROMPT_ROUND_S
 
 
-def test_node_with_a_steady_backlog_eventually_counts_as_caught_up() -> None:
+def test_node_under_constant_heavy_load_eventually_counts_as_caught_up() -> None:
     """Otherwise a rolling restart of a saturated cluster would never go on."""
     assert read_wait_s(10_000, 5000, 5000) == pytest.approx(2, abs=0.01)
 

@@ -49,7 +49,9 @@ def test_follower_read_sees_the_latest_write_without_waiting_for_a_heartbeat(tri
         assert follower.holds("k") == b"%d" % number
 
 
-def test_follower_still_gets_prompt_commit_updates_after_a_leader_change(trio: Trio) -> None:
+def test_waiting_follower_still_learns_of_commits_immediately_after_a_leader_change(
+    trio: Trio,
+) -> None:
     leader = trio.leader()
     waiting, other = trio.others(leader)
 
@@ -58,7 +60,7 @@ def test_follower_still_gets_prompt_commit_updates_after_a_leader_change(trio: T
     write_and_await(trio.elect(other), waiting)
 
 
-def test_one_follower_can_ask_the_leader_to_update_all_followers_promptly(trio: Trio) -> None:
+def test_follower_can_ask_the_leader_to_send_commits_to_everyone_immediately(trio: Trio) -> None:
     leader = trio.leader()
 
     trio.others(leader)[0].node.replicate_promptly()
@@ -66,7 +68,9 @@ def test_one_follower_can_ask_the_leader_to_update_all_followers_promptly(trio: 
     write_and_await(leader, *trio.others(leader))
 
 
-def test_follower_of_an_older_version_gets_prompt_commit_updates_after_a_read(trio: Trio) -> None:
+def test_follower_of_an_older_version_learns_of_commits_immediately_after_a_read(
+    trio: Trio,
+) -> None:
     leader = trio.leader()
     older = trio.others(leader)[0]
     member_id, links = older.member.member_id, leader.driver.links

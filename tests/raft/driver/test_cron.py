@@ -41,7 +41,7 @@ def due() -> Iterator[Sequence[bytes]]:
     yield [b"c"]
 
 
-def test_cron_proposes_the_next_batch_only_after_the_previous_one_is_applied(leader: Any) -> None:
+def test_background_task_waits_for_its_earlier_writes_before_proposing_more(leader: Any) -> None:
     cron = Cron(leader, due)
 
     waits_s = [cron(), cron()]
@@ -55,7 +55,7 @@ def test_cron_proposes_the_next_batch_only_after_the_previous_one_is_applied(lea
     assert cron() == INTERVAL_S, "nothing is left"
 
 
-def test_periodic_task_proposes_its_commands_again_after_a_leader_change(leader: Any) -> None:
+def test_background_task_proposes_its_writes_again_after_a_leader_change(leader: Any) -> None:
     """Its log may never be as long again."""
     cron = Cron(leader, due)
     cron()
@@ -69,7 +69,7 @@ def test_periodic_task_proposes_its_commands_again_after_a_leader_change(leader:
     assert leader.log == [b"a", b"b"]
 
 
-def test_cron_returns_to_its_normal_interval_after_the_leader_steps_down(leader: Any) -> None:
+def test_background_task_stops_polling_rapidly_after_the_leader_steps_down(leader: Any) -> None:
     """It may stay in its term for days."""
     cron = Cron(leader, due)
     cron()

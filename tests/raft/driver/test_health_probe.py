@@ -72,7 +72,7 @@ def test_node_counts_as_busy_while_its_outgoing_traffic_is_high(node: Node) -> N
     assert not node.after(1.1 * LOAD_WINDOW_S, 0).is_busy
 
 
-def test_node_warns_of_a_long_pause_when_applying_entries_takes_much_cpu(node: Node) -> None:
+def test_node_reports_itself_as_busy_while_it_applies_an_expensive_entry(node: Node) -> None:
     applier = node.driver.applier
     applier.is_applying = True
 
@@ -85,7 +85,7 @@ def test_node_warns_of_a_long_pause_when_applying_entries_takes_much_cpu(node: N
     assert not node.after(0, 1).is_in_long_work
 
 
-def test_node_warns_of_a_long_pause_when_the_application_announces_one(node: Node) -> None:
+def test_node_reports_itself_as_busy_when_its_state_machine_starts_long_work(node: Node) -> None:
     node.driver.long_work_count = 1
 
     assert node.after(0, 0).is_in_long_work

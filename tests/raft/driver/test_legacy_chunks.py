@@ -16,7 +16,7 @@ def legacy_chunks_of(data: bytes, size_bytes: int = 4) -> list[LegacyChunk]:
     ]
 
 
-def test_follower_tells_an_older_leader_where_to_resume_a_large_entry() -> None:
+def test_follower_reports_its_progress_on_a_large_entry_to_a_legacy_leader() -> None:
     held = LegacyChunkBuffer()
     first, second, third = legacy_chunks_of(b"0123456789")
 
@@ -29,7 +29,7 @@ def test_follower_tells_an_older_leader_where_to_resume_a_large_entry() -> None:
     assert held.add(first, 0.0) == 10, "a leader that begins anew need not send it again"
 
 
-def test_large_entry_is_discarded_if_its_digest_is_wrong() -> None:
+def test_entry_received_in_pieces_is_discarded_if_its_checksum_is_wrong() -> None:
     """A reference must never bring in other bytes than the leader's."""
     held = LegacyChunkBuffer()
     (piece,) = legacy_chunks_of(b"0123")
@@ -38,7 +38,7 @@ def test_large_entry_is_discarded_if_its_digest_is_wrong() -> None:
     assert held.get(piece.digest, 0.0) is None
 
 
-def test_follower_eventually_evicts_buffered_chunks_from_an_older_leader() -> None:
+def test_follower_eventually_frees_unused_pieces_of_large_entries() -> None:
     """Leaders that die in the middle must not fill a follower's memory."""
     held = LegacyChunkBuffer(bytes_max=9)
     oldest, used, unused = (legacy_chunks_of(data)[0] for data in (b"aaaa", b"bbbb", b"cccc"))

@@ -66,7 +66,7 @@ def test_number_of_snapshot_chunks_in_flight_grows_up_to_a_limit():
     assert counts == [min(count, CHUNKS_MAX) for count in range(1, 21)]
 
 
-def test_send_window_takes_no_round_trip_sample_from_a_resent_chunk():
+def test_resent_data_is_not_used_to_measure_the_round_trip_time():
     window = SendWindow()
     send_all(window, 0)
     window.rewind()

@@ -61,7 +61,7 @@ def test_partitioned_leader_stops_acknowledging_async_writes(
     assert done == []
 
 
-def test_follower_with_a_hung_disk_keeps_applying_until_the_append_pipeline_is_full(
+def test_follower_with_a_hung_disk_keeps_applying_entries_for_a_while(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trio = make_trio(REFUSING)
@@ -83,7 +83,7 @@ def test_follower_with_a_hung_disk_keeps_applying_until_the_append_pipeline_is_f
     eventually(lambda: not sick.node.stall_reason, "it follows again")
 
 
-def test_stuck_follower_can_be_configured_to_refuse_writes(
+def test_follower_with_a_stalled_disk_can_be_configured_not_to_forward_writes(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So the error is definite, also for a write that came while the stall was only suspected."""
@@ -107,7 +107,7 @@ def test_stuck_follower_can_be_configured_to_refuse_writes(
     assert leader.set("other", "v") == last_index + 1
 
 
-def test_stuck_follower_queues_writes_by_default(
+def test_follower_with_a_stalled_disk_delays_client_writes_by_default(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Programs written for 0.6.0 expect no NotLeaderError while a node catches up."""

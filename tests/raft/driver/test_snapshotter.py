@@ -162,7 +162,7 @@ def test_follower_that_needs_back_to_back_snapshots_is_reported_as_too_slow(
     assert "can't keep up" in caplog.text
 
 
-def test_follower_is_not_called_too_slow_just_because_the_machine_recently_booted(
+def test_first_snapshot_request_after_boot_does_not_flag_a_follower_as_too_slow(
     kept: SnapshotterHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The monotonic clock starts near 0 when the machine boots."""

@@ -216,7 +216,7 @@ def test_write_is_queued_while_the_leader_has_too_many_uncommitted_bytes(
 
 
 @pytest.mark.slow
-def test_write_that_was_authorized_under_outdated_rules_is_rejected(
+def test_write_is_rejected_if_permissions_changed_after_it_was_authorized(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Neither the leader nor a follower that has yet to learn why."""
@@ -281,7 +281,7 @@ def test_request_timeout_shrinks_the_longer_the_cluster_has_no_leader(
     assert wait_limit_s() == pytest.approx(0.1 * timeout_s, abs=WAIT_TIMEOUT_S)
 
 
-def test_write_restricted_to_one_term_is_refused_in_any_other_term(
+def test_write_is_refused_if_the_current_term_is_not_the_term_it_requires(
     make_trio: Callable[..., Trio],
 ) -> None:
     trio = make_trio(ENDLESS)

@@ -133,7 +133,7 @@ def test_chunked_write_interrupted_by_a_leader_change_must_be_retried(
     assert follower.machine.parts.saved() == []
 
 
-def test_all_queued_long_writes_fail_when_one_chunk_times_out() -> None:
+def test_all_queued_large_writes_fail_when_the_first_times_out() -> None:
     """Or each would wait for as long as all before it, and be done when nobody expects it any more."""
     sent: list[PendingRequest] = []
     writes = ChunkedWrites(ENDLESS.in_ticks(), Random(1), sent.append, lambda size_bytes: 0.0)
@@ -179,7 +179,7 @@ def test_leftover_chunks_are_cleaned_up_even_after_two_failed_writes() -> None:
     assert drop not in apply_chunk().commands
 
 
-def test_follower_refuses_a_chunked_write_when_forwarding_is_off(trio: Trio) -> None:
+def test_follower_refuses_a_large_write_unless_asked_to_forward_it(trio: Trio) -> None:
     with pytest.raises(NotLeaderError):
         trio.servers[1].node.propose([LONG])
 
@@ -248,7 +248,7 @@ def test_oversized_chunked_write_is_refused_without_blocking_the_next(
     assert taken.results == ["OK"]
 
 
-def test_unfinished_long_write_is_rejected_when_its_node_stops(trio: Trio) -> None:
+def test_large_write_in_progress_fails_when_its_node_shuts_down(trio: Trio) -> None:
     follower = trio.servers[1]
     write = PausedWrite(follower, [LONG])
 

@@ -18,7 +18,7 @@ def follower() -> RaftCore:
     return core
 
 
-def test_idle_follower_does_not_ask_for_commit_updates(follower: RaftCore) -> None:
+def test_idle_follower_does_not_ask_to_be_notified_of_commits(follower: RaftCore) -> None:
     subscriber = CommitSubscriber(follower)
 
     subscriber.resync()
@@ -26,7 +26,7 @@ def test_idle_follower_does_not_ask_for_commit_updates(follower: RaftCore) -> No
     assert subscriber.next_message() is None
 
 
-def test_follower_asks_for_commit_updates_only_once_for_many_waiting_clients(
+def test_follower_does_not_ask_twice_to_be_notified_of_commits(
     follower: RaftCore,
 ) -> None:
     subscriber = CommitSubscriber(follower)
@@ -37,7 +37,7 @@ def test_follower_asks_for_commit_updates_only_once_for_many_waiting_clients(
     assert subscriber.next_message() is None
 
 
-def test_follower_keeps_asking_for_commit_updates_while_clients_wait(
+def test_follower_renews_its_request_to_be_notified_of_commits_while_needed(
     follower: RaftCore,
 ) -> None:
     subscriber, sent_ticks = CommitSubscriber(follower), []
@@ -52,7 +52,7 @@ def test_follower_keeps_asking_for_commit_updates_while_clients_wait(
     assert sent_ticks == [0, 100, 200, 300]
 
 
-def test_follower_asks_for_commit_updates_as_soon_as_it_knows_a_leader() -> None:
+def test_follower_asks_for_commit_notifications_as_soon_as_a_leader_is_known() -> None:
     core = server("a", "abc")
     subscriber = CommitSubscriber(core)
     subscriber.expect_commits()
@@ -63,9 +63,9 @@ def test_follower_asks_for_commit_updates_as_soon_as_it_knows_a_leader() -> None
     assert subscriber.next_message() == CommitSubscription("a", "c", 4)
 
 
-def test_waiting_for_commits_on_the_leader_does_not_wake_its_event_loop() -> None:
+def test_leader_does_not_ask_itself_to_be_notified_of_commits() -> None:
     assert not CommitSubscriber(lead(server("a", "abc"))).expect_commits()
 
 
-def test_leader_of_an_older_version_is_not_asked_for_commit_updates() -> None:
+def test_leader_of_an_older_version_is_not_asked_to_send_commit_notifications() -> None:
     assert not PeerVersion(9, "0.8.0", 8).supports(CommitSubscription("a", "b", 3))

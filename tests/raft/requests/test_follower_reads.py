@@ -103,7 +103,7 @@ def test_read_index_reply_for_an_earlier_term_or_process_is_ignored() -> None:
     assert (to_c.to, to_c.term) == ("c", 2)
 
 
-def test_follower_asks_for_the_leaders_time_only_if_a_read_needs_it() -> None:
+def test_follower_requests_a_timestamp_from_the_leader_only_for_reads_that_need_it() -> None:
     """It costs an entry of the log."""
     reads = asking()
     first = reads.next_request()

@@ -77,7 +77,7 @@ def test_follower_numbers_its_forwarded_batches_from_1_in_each_term() -> None:
     assert proposal == Proposal("a", "c", 3, BOOT, 0, 1, (b"w",))
 
 
-def test_forwarded_batch_carries_the_oldest_index_at_which_its_writes_were_authorized() -> None:
+def test_forwarded_writes_carry_the_log_index_of_their_oldest_permission_check() -> None:
     follower = Follower()
     for admitted_index in (9, 7, 8):
         pending = PendingRequest(
@@ -90,7 +90,7 @@ def test_forwarded_batch_carries_the_oldest_index_at_which_its_writes_were_autho
     assert proposal.admitted_index == 7
 
 
-def test_batch_forwarded_to_the_old_leader_is_not_resent_when_a_new_one_appears() -> None:
+def test_forwarded_write_is_not_blindly_resent_to_a_new_leader() -> None:
     """The next leader may have it in its log."""
     follower = Follower()
     follower.submit(b"x")
@@ -134,7 +134,7 @@ def test_follower_pauses_forwarding_until_the_leader_says_what_it_received() -> 
     assert follower.writes.forwarded_count == 2
 
 
-def test_follower_ignores_an_outdated_answer_about_its_forwarded_writes() -> None:
+def test_follower_ignores_a_stale_acknowledgement_of_its_forwarded_writes() -> None:
     """What it says may no longer be true."""
     follower = Follower()
     follower.submit(b"x")
@@ -169,7 +169,7 @@ def test_follower_keeps_asking_whether_its_forwarded_writes_arrived() -> None:
         assert (question.number, question.stream) == (0, 1)
 
 
-def test_follower_forwards_a_batch_again_after_a_temporary_rejection() -> None:
+def test_follower_forwards_a_write_again_after_a_temporary_rejection() -> None:
     follower = Follower()
     (proposal,) = follower.submit(b"x")
 
@@ -250,7 +250,7 @@ def test_leader_accepts_each_forwarded_batch_once_and_in_order() -> None:
     assert leader.taken == [(encode_origin_entry(BOOT, n), (b"%d" % n,)) for n in (1, 2, 3)]
 
 
-def test_leader_ignores_a_late_batch_after_telling_the_follower_what_arrived() -> None:
+def test_leader_ignores_a_late_forwarded_write_that_it_has_reported_as_missing() -> None:
     """So the follower may give the next number to something else."""
     leader = Leader()
     leader.get(1)
@@ -281,7 +281,7 @@ def test_leader_tells_a_follower_when_none_of_its_writes_arrived() -> None:
         (NoLeaderError("a hand-over"), RejectReason.NOT_NOW),
     ],
 )
-def test_leader_ignores_further_writes_from_a_follower_after_rejecting_a_batch(
+def test_leader_does_not_let_later_forwarded_writes_overtake_a_rejected_write(
     error: RaftError, refusal: RejectReason
 ) -> None:
     """The writes of a caller stay in order."""
@@ -296,7 +296,7 @@ def test_leader_ignores_further_writes_from_a_follower_after_rejecting_a_batch(
     assert leader.numbers == [b"1"]
 
 
-def test_leader_accepts_forwarded_batches_only_for_its_own_term() -> None:
+def test_leader_ignores_writes_that_were_forwarded_in_another_term() -> None:
     """A batch for an earlier leader may be in flight to another one by now."""
     leader = Leader()
 
@@ -307,7 +307,7 @@ def test_leader_accepts_forwarded_batches_only_for_its_own_term() -> None:
     assert leader.numbers == []
 
 
-def test_restarted_follower_may_number_its_forwarded_batches_from_one_again() -> None:
+def test_writes_from_a_restarted_follower_are_not_mistaken_for_duplicates() -> None:
     """One that starts again has forgotten its numbers."""
     leader = Leader()
     leader.get(1)
@@ -349,7 +349,7 @@ def test_forwarded_batch_is_appended_exactly_once_across_a_broken_link(arrives: 
     assert taken == [b"x", b"y"]
 
 
-def test_timed_out_write_is_not_forwarded_again() -> None:
+def test_follower_does_not_resend_a_write_that_has_timed_out() -> None:
     """Its caller has been told that the outcome is unknown, and may have sent it again."""
     follower = Follower()
     follower.submit(b"x")

@@ -41,7 +41,7 @@ def test_lease_read_does_not_wait_behind_reads_that_need_a_heartbeat_round() -> 
     assert reads.take_ready(4, 3) == [by_lease]
 
 
-def test_abandoned_read_is_not_completed_by_a_late_confirmation() -> None:
+def test_cancelled_read_is_not_answered_when_the_leader_later_confirms_it() -> None:
     """To finish it twice would answer its client twice."""
     first, second = read(1, 3), read(1, 3)
     reads = reads_of(first, second)

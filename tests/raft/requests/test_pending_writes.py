@@ -110,7 +110,7 @@ def test_multi_command_write_is_answered_once_all_its_commands_are_applied() -> 
     assert next_one.results == [5]
 
 
-def test_early_acknowledgement_of_a_write_never_carries_partial_results() -> None:
+def test_write_acknowledged_before_it_is_fully_applied_returns_no_partial_results() -> None:
     """With a part of them, its client's other writes would be taken for reads, and done again."""
     half = early_ack_write(b"1", b"2")
     writes = placed(half)
@@ -200,7 +200,7 @@ def test_only_the_uncommitted_commands_of_a_batch_are_resent() -> None:
     assert pending.results == [5, 7, 8]
 
 
-def test_requeued_write_gets_a_new_timestamp() -> None:
+def test_write_that_is_retried_after_a_leader_change_gets_a_new_timestamp() -> None:
     """Else a key that lives for a second would have lived for a part of it before it was written."""
     stamped = write()
     assert not stamped.needs_timestamp
@@ -210,7 +210,7 @@ def test_requeued_write_gets_a_new_timestamp() -> None:
     assert writes.take_first().needs_timestamp
 
 
-def test_overwritten_write_does_not_get_the_result_of_its_replacement() -> None:
+def test_write_whose_log_entry_was_replaced_does_not_get_the_wrong_result() -> None:
     """The leader of term 3 has revived the entries of term 1 (paper, figure 8)."""
     pending = write()
     writes = placed(pending, first=6, term=2)
@@ -222,7 +222,7 @@ def test_overwritten_write_does_not_get_the_result_of_its_replacement() -> None:
     assert pending.results == []
 
 
-def test_new_leader_answers_both_its_own_writes_and_those_it_had_forwarded() -> None:
+def test_follower_that_becomes_leader_still_completes_the_writes_it_had_forwarded() -> None:
     """A new leader proposes before it has applied what the last one left."""
     of_old_leader, own, later = write(), write(), write()
     writes = with_batches_in_flight((2, 1, [of_old_leader]))
@@ -248,7 +248,7 @@ def test_lost_write_of_an_old_term_does_not_block_a_newer_write() -> None:
 # ---- Marks -------------------------------------------------------------------------------------------
 
 
-def test_each_forwarded_write_gets_the_results_of_its_own_entries() -> None:
+def test_each_forwarded_write_gets_its_own_result() -> None:
     two, one, next_one = write(b"1", b"2"), write(), write()
     writes = with_batches_in_flight((2, 1, [two, one]), (2, 2, [next_one]))
 
@@ -262,7 +262,7 @@ def test_each_forwarded_write_gets_the_results_of_its_own_entries() -> None:
 @pytest.mark.parametrize(
     "foreign", [mark(5, 2, 1, boot=8), mark(5, 2, 2), mark(5, 1, 1)], ids=["node", "number", "term"]
 )
-def test_forwarded_write_is_not_completed_by_the_entries_of_another_batch(foreign: Entry) -> None:
+def test_forwarded_write_never_gets_the_result_of_an_unrelated_write(foreign: Entry) -> None:
     """Of another process, or of writes whose callers have long been answered."""
     writes = with_batches_in_flight((2, 1, [write()]))
 
@@ -332,7 +332,7 @@ def test_write_is_retried_if_a_snapshot_proves_that_it_never_committed() -> None
 # ---- Refusals ------------------------------------------------------------------------------------------
 
 
-def test_write_refused_after_being_partly_applied_has_an_unknown_outcome() -> None:
+def test_write_that_fails_halfway_is_reported_with_an_unknown_outcome() -> None:
     """A definite error would say that nothing was done."""
     half, none = write(b"1", b"2"), write()
     writes = placed(half, none, first=5, term=2)
@@ -344,7 +344,7 @@ def test_write_refused_after_being_partly_applied_has_an_unknown_outcome() -> No
     assert none.error is FULL
 
 
-def test_queued_writes_that_were_authorized_under_outdated_rules_are_rejected() -> None:
+def test_queued_writes_are_rejected_if_permissions_changed_after_they_were_authorized() -> None:
     """It may have been allowed by rules that hold no more."""
     half, old, new, on_its_way = (
         write(b"1", b"2", admitted_index=8),

@@ -137,7 +137,7 @@ def test_lease_expires_without_a_new_heartbeat_round() -> None:
     assert not leading.lease.is_valid()
 
 
-def test_lease_is_not_renewed_by_a_reply_to_an_earlier_heartbeat_round() -> None:
+def test_late_reply_to_an_old_heartbeat_does_not_renew_the_lease() -> None:
     leading = Leading()
     leading.begin_round()
     earlier = leading.core.leadership.round

@@ -68,7 +68,7 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_async_write_waits_if_an_earlier_entry_could_make_it_fail(
+def test_write_is_not_acknowledged_early_if_a_preceding_entry_could_make_it_fail(
     leader: Leader,
 ) -> None:
     """Else a client would have OK for a write that is then refused."""
@@ -81,14 +81,14 @@ def test_async_write_waits_if_an_earlier_entry_could_make_it_fail(
     assert leader.is_done_by_its_disk()
 
 
-def test_async_write_waits_if_the_state_machine_could_refuse_it(leader):
+def test_write_is_not_acknowledged_early_if_the_state_machine_could_refuse_it(leader):
     leader.machine.may_refuse = b"stale".__eq__
 
     assert not leader.is_done_by_its_disk(b"stale")
     assert leader.is_done_by_its_disk()
 
 
-def test_new_leader_applies_older_entries_before_acknowledging_async_writes(
+def test_new_leader_acknowledges_no_write_early_until_it_has_applied_its_log(
     leader: Leader,
 ) -> None:
     leader.log.last_index = 5

@@ -39,7 +39,7 @@ from tests.raft.support.clock import SteppedClock
         (100_000, 7, DiskSpace.NONE),
     ],
 )
-def test_free_space_reserve_scales_down_on_a_small_disk(
+def test_node_reserves_less_free_space_on_a_small_disk(
     total_mib: int, free_mib: int, disk_space: DiskSpace
 ) -> None:
     """A reserve as large as the disk would refuse every write."""
@@ -51,7 +51,7 @@ def test_free_space_reserve_scales_down_on_a_small_disk(
     assert watch.disk_space is disk_space
 
 
-def test_each_change_of_the_free_disk_space_level_is_logged(
+def test_node_logs_when_its_disk_fills_up_and_when_it_recovers(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """At the limit it does not go to and fro: the leadership would go with it."""
@@ -99,7 +99,7 @@ def health(clock: SteppedClock) -> DiskHealth:
     return health
 
 
-def test_disk_is_slow_after_several_slow_writes_in_a_row_until_a_fast_one(
+def test_disk_is_reported_as_slow_after_several_slow_writes_in_a_row(
     health: DiskHealth,
 ) -> None:
     for _ in range(2):

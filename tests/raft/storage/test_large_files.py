@@ -62,7 +62,7 @@ def test_space_of_a_large_deleted_file_is_freed_gradually(
     assert truncations() == ([30, 20, 10, 0] if large_files.IS_LINUX else [])
 
 
-def test_deleted_file_with_another_hard_link_is_not_truncated(
+def test_deleting_a_file_does_not_damage_another_hard_link_to_it(
     path: Path, truncations: Callable[[], list[int]]
 ) -> None:
     os.link(path, path.with_name("link"))
@@ -72,7 +72,7 @@ def test_deleted_file_with_another_hard_link_is_not_truncated(
     assert not truncations()
 
 
-def test_gradual_deletion_spares_a_file_that_is_still_open_elsewhere(
+def test_deleting_an_open_file_does_not_disturb_its_reader(
     path: Path, truncations: Callable[[], list[int]]
 ) -> None:
     with path.open("rb") as reader:
@@ -84,7 +84,7 @@ def test_gradual_deletion_spares_a_file_that_is_still_open_elsewhere(
         assert not truncations()
 
 
-def test_gradual_deletion_frees_nothing_if_the_sync_fails(
+def test_deleted_file_keeps_its_contents_if_syncing_the_deletion_fails(
     path: Path, truncations: Callable[[], list[int]]
 ) -> None:
     with pytest.raises(OSError, match="sync failed"), freed_in_steps(path):
@@ -95,7 +95,7 @@ def test_gradual_deletion_frees_nothing_if_the_sync_fails(
 
 
 @pytest.mark.parametrize("error", [None, OSError(errno.EIO, "the disk fails")])
-def test_file_is_flushed_in_the_background_while_other_code_writes_it(
+def test_large_file_is_flushed_in_the_background_while_it_is_being_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: OSError | None
 ) -> None:
     """The kernel reports a failed write only once, so it must not get lost on that thread."""

@@ -128,5 +128,5 @@ def test_reading_a_damaged_archive_segment_raises_a_corruption_error(tmp_path: P
         read(logs, 0)
 
 
-def test_scanning_a_directory_without_a_log_returns_none(tmp_path: Path) -> None:
+def test_no_archived_log_is_found_in_an_empty_directory(tmp_path: Path) -> None:
     assert scan_member_log(tmp_path) is None

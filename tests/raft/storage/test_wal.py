@@ -636,7 +636,7 @@ def test_wal_is_locked_until_the_process_that_opened_it_dies(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_wal_index_uses_under_30_bytes_per_batch() -> None:
+def test_write_ahead_log_needs_under_30_bytes_of_memory_per_write() -> None:
     """A million batches of one entry take less than 30 MB, 30 bytes each."""
     count = 20_000
     tracemalloc.start()

@@ -249,7 +249,7 @@ def test_event_loop_runs_scheduled_tasks_in_a_fixed_order() -> None:
     assert calls == ["z", "a"]
 
 
-def test_event_loop_forgets_a_wakeup_request_once_it_has_run(loop: EventLoop) -> None:
+def test_event_loop_can_be_woken_again_after_each_iteration(loop: EventLoop) -> None:
     loop.schedule_iteration()
 
     loop.run_steps()

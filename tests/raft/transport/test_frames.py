@@ -373,7 +373,7 @@ def test_protocol_version_is_inferred_if_an_old_peer_does_not_send_it(
     assert frames._parse_version_and_auth(version.encode())[0].protocol == protocol
 
 
-def test_part_of_a_long_command_is_never_decoded_as_a_command() -> None:
+def test_piece_of_a_large_write_is_not_mistaken_for_a_whole_command() -> None:
     """As a command, their bytes would reach the state machine."""
     part = chunks.drop_marker(7)
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)

@@ -269,7 +269,7 @@ def long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 # ---- Links: sending ----------------------------------------------------------------------------
 
 
-def test_two_links_exchange_messages_of_every_type_both_ways(peers: Peers) -> None:
+def test_two_peers_can_exchange_every_type_of_message(peers: Peers) -> None:
     """A's messages go over the connection that A dialled, and B's over the one that B dialled."""
     at_a, at_b = Recorder(NODE_A), Recorder(NODE_B)
     port_a, port_b = peers.listener(at_a).address[1], peers.listener(at_b).address[1]
@@ -320,7 +320,7 @@ def test_peer_link_with_a_full_queue_drops_the_oldest_messages(
     heard.wait_for_messages(*(vote(n) for n in range(44, QUEUE_MESSAGES_MAX + 44)))
 
 
-def test_raft_messages_overtake_a_bounded_queue_of_application_messages(
+def test_raft_messages_are_sent_ahead_of_queued_application_messages(
     peers: Peers, heard: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A flood of them must not hold up the leader's heartbeats, nor fill the memory."""
@@ -340,7 +340,9 @@ def test_raft_messages_overtake_a_bounded_queue_of_application_messages(
     )
 
 
-def test_application_message_is_not_sent_to_an_outdated_peer(peers: Peers, heard: Recorder) -> None:
+def test_peer_of_an_older_version_is_not_sent_messages_that_it_cannot_read(
+    peers: Peers, heard: Recorder
+) -> None:
     """That version cuts the connection at a frame that it does not know."""
     link = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
@@ -392,7 +394,7 @@ def test_sending_into_a_full_peer_socket_neither_blocks_nor_interleaves_frames(
 
 
 @pytest.mark.slow
-def test_peer_listener_tells_the_node_that_a_message_is_still_arriving(peers: Peers) -> None:
+def test_node_notices_that_a_peer_is_alive_before_its_whole_message_arrives(peers: Peers) -> None:
     """A long frame may take longer than an election timeout.
 
     The follower must know that its leader lives.
@@ -638,7 +640,9 @@ def test_peer_link_treats_a_tcp_self_connect_as_connection_refused(
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_error_in_a_callback_of_a_link_is_fatal(peers: Peers, heard: Recorder) -> None:
+def test_exception_while_handling_a_new_peer_connection_stops_the_node(
+    peers: Peers, heard: Recorder
+) -> None:
     """The connection is not to blame, and the thread must not go on."""
 
     def fail(member_id: str) -> None:
@@ -798,9 +802,7 @@ def test_newer_connection_of_a_peer_replaces_the_older_without_a_disconnect_even
     assert heard.events == [("connected", A, A), ("connected", A, A), ("disconnected", A)]
 
 
-def test_copy_of_a_member_is_refused_while_the_original_is_connected(
-    peers: Peers, heard: Recorder
-) -> None:
+def test_second_process_with_the_same_member_id_is_refused(peers: Peers, heard: Recorder) -> None:
     """Someone has copied a data directory, and two processes would share one vote."""
     listener = peers.listener(heard)
     hello = encode_handshake(Hello(CLUSTER, A, B, C, False, "node-a"))
@@ -831,7 +833,9 @@ def test_peer_connections_use_tcp_keepalive(peers: Peers, heard: Recorder) -> No
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_error_in_the_handler_of_a_message_is_fatal(peers: Peers, heard: Recorder) -> None:
+def test_exception_while_handling_a_peer_message_stops_the_node(
+    peers: Peers, heard: Recorder
+) -> None:
     """Even an OSError: it can come from the disk, and must not pass for a broken connection."""
 
     class Broken(Recorder):
@@ -925,7 +929,7 @@ def test_calls_on_a_closed_peer_link_do_nothing(peers: Peers, heard: Recorder) -
     ids=["silent", "connected", "replaced"],
 )
 @pytest.mark.parametrize("port_refuses", [False, True])
-def test_peer_process_counts_as_ended_only_when_a_new_process_replaces_it(
+def test_unreachable_peer_is_not_assumed_to_have_exited(
     connected: dict[str, str], is_running: bool | None, port_refuses: bool
 ) -> None:
     """A firewall refuses too, and the process behind it lives."""

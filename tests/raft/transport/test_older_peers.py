@@ -106,7 +106,7 @@ def test_every_message_type_is_assigned_the_protocol_version_that_introduced_it(
 @pytest.mark.parametrize(
     "version", sampled(RELEASED, in_ci={*RELEASED} - {"0.9.0", "0.10.0", "0.11.0"})
 )
-def test_each_old_release_decodes_exactly_the_expected_message_types(
+def test_each_old_release_can_decode_the_messages_that_would_be_sent_to_it(
     tmp_path: Path, version: str
 ) -> None:
     """As the same values; and none of the others."""
@@ -130,7 +130,7 @@ def test_each_old_release_decodes_exactly_the_expected_message_types(
 
 
 @pytest.mark.slow
-def test_follower_does_not_ask_an_old_leader_about_forwarded_writes(
+def test_follower_does_not_ask_a_leader_of_an_older_version_which_writes_arrived(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower asks after each new connection how far the leader has come with its writes."""

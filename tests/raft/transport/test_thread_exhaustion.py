@@ -105,7 +105,7 @@ def test_peer_links_start_once_threads_are_available_again(
         trio.stop()
 
 
-def test_stopped_peer_link_that_never_got_a_thread_leaks_no_descriptor(
+def test_peer_connection_leaks_no_file_descriptor_if_its_thread_cannot_start(
     net: Peers, no_thread: list[str]
 ) -> None:
     """A member that was removed meanwhile must not leave files open, nor be dialled."""

@@ -94,7 +94,7 @@ def test_nonblocking_tls_send_to_a_slow_reader_loses_no_data(
     assert refusals
 
 
-def test_nonblocking_tls_socket_sends_as_much_as_its_limit_allows(
+def test_nonblocking_tls_socket_sends_several_chunks_in_one_call(
     pair: tuple[TlsSocket, TlsSocket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A reply that is sent in part needs another thread for the rest."""
@@ -107,7 +107,7 @@ def test_nonblocking_tls_socket_sends_as_much_as_its_limit_allows(
     assert SocketReader(64 * 1024).receive(client) == data[:2000]
 
 
-def test_tls_receive_leaves_no_decrypted_bytes_buffered(
+def test_reading_from_a_tls_socket_leaves_no_decrypted_bytes_behind(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
     """No poll would tell of bytes that are decrypted already."""

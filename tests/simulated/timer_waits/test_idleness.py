@@ -95,7 +95,7 @@ def test_keys_of_an_idle_cluster_expire_within_a_tick():
 
 
 @simulated
-def test_periodic_tasks_of_an_idle_node_resume_within_a_tick_of_any_activity():
+def test_any_activity_promptly_restarts_the_periodic_tasks_of_an_idle_node():
     watched = WatchedCluster()
     node, ticks = watched.secondaries[0], []
     service = watched.services[node]
@@ -140,7 +140,7 @@ def test_idle_node_stops_without_waiting_for_a_sleeping_thread():
     assert time.monotonic() - began_s < 0.5
 
 
-def test_measured_rate_ignores_an_earlier_idle_period():
+def test_rate_of_operations_per_second_ignores_an_earlier_idle_period():
     clock = SteppedClock()
     meter = RateMeter(clock)
 

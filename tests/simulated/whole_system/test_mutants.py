@@ -58,7 +58,7 @@ SEARCHES = {
 
 
 @pytest.mark.parametrize("name", sample(SEARCHES, every=len(SEARCHES)))
-def test_simulator_catches_each_mutant(name: str) -> None:
+def test_cluster_simulation_catches_each_deliberately_planted_bug(name: str) -> None:
     """Any change of the product gives a seed other interleavings, so further seeds follow the first."""
     search, check = SEARCHES[name]
 

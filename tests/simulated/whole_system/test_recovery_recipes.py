@@ -234,7 +234,7 @@ def test_each_disaster_recovery_recipe_restores_a_healthy_cluster(cell: list[str
 
 @pytest.mark.parametrize("directive", ["user app on >secret +get", "aclfile {users}"])
 @simulated
-def test_last_surviving_node_can_be_backed_up_if_configured_by_redis_conf(
+def test_last_surviving_node_with_a_redis_config_file_can_be_backed_up(
     directive: str,
 ) -> None:
     cluster = Cluster()

@@ -174,7 +174,7 @@ def test_simulator_rejects_an_unknown_workload_name_and_lists_the_valid_ones() -
     assert "jobs" in done.stdout
 
 
-def test_simulator_refuses_to_replay_a_nonexistent_part_of_a_run() -> None:
+def test_simulator_refuses_to_replay_a_step_that_the_seed_does_not_have() -> None:
     """Or a mistyped replay would pass, like a bug that is fixed."""
     done = run_simulator("--seed 1 --parts 99")
 

@@ -33,7 +33,7 @@ def run_id(cluster: Cluster, node_id: str) -> bytes:
         return client.ask("INFO", "server").partition(b"run_id:")[2].split()[0]
 
 
-def test_node_started_by_fork_looks_like_an_independent_process() -> None:
+def test_node_forked_by_the_harness_restarts_like_a_normal_process() -> None:
     with Cluster(*SHORT_TIMERS, nodes=2) as cluster:
         processes = [cluster.process(node_id) for node_id in cluster.node_ids]
         parents = {process.ppid() for process in processes}
@@ -54,7 +54,7 @@ def test_node_started_by_fork_looks_like_an_independent_process() -> None:
         assert not forked.is_running()
 
 
-def test_node_that_needs_a_custom_environment_is_not_started_by_fork(
+def test_harness_starts_a_fresh_process_if_a_node_needs_different_environment_variables(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PYTHONHASHSEED", "70")
@@ -63,7 +63,7 @@ def test_node_that_needs_a_custom_environment_is_not_started_by_fork(
         assert cluster.process("node1").parent() == psutil.Process()
 
 
-def test_list_of_constants_that_differ_between_processes_is_complete() -> None:
+def test_all_module_constants_that_vary_per_process_are_known_to_the_test_harness() -> None:
     one, other = (
         json.loads(subprocess.check_output([sys.executable, "-c", CONSTANTS], cwd=ROOT))
         for _ in range(2)

@@ -236,7 +236,7 @@ def redis(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("cell", CELLS, ids=str)
-def test_full_node_loses_no_more_queued_jobs_than_a_full_redis(
+def test_job_queue_loses_no_more_jobs_than_on_redis_when_space_runs_out(
     store: Bench, redis: Bench, cell: Cell
 ) -> None:
     """``-s`` shows the numbers of each cell."""

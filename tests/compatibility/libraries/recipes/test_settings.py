@@ -160,7 +160,7 @@ def test_celery_broker_url_may_be_a_python_list(fill, make_app):
 @pytest.mark.parametrize(
     ("scheme", "tls"), [("rediss", None), ("rediss", {}), ("rediss", True), ("redis", True)]
 )
-def test_celery_tls_broker_without_a_ca_says_to_set_ssl_ca_certs(fill, make_app, scheme, tls):
+def test_celery_error_explains_how_to_set_the_missing_ca_certificate(fill, make_app, scheme, tls):
     app = make_app(scheme + fill("://{login}{live}"), broker_use_ssl=tls)
 
     with pytest.raises(redis.ConnectionError, match="Name the cluster's CA with ssl_ca_certs"):
@@ -190,7 +190,7 @@ def test_error_for_an_invalid_celery_broker_url_suggests_a_fix(make_app, url, cu
         ("backend", "sentinel://a;sentinel://b"),
     ],
 )
-def test_celery_url_that_would_bypass_the_failover_client_is_refused(setting, url):
+def test_celery_adapter_rejects_a_url_that_would_disable_failover(setting, url):
     app = Celery(set_as_current=False, fixups=[], **{setting: url})
 
     with pytest.raises(ValueError, match=r"would bypass kvstore\.redis"):
@@ -227,7 +227,7 @@ def test_redbeat_connects_with_the_url_and_options_from_the_redbeat_settings(fil
     assert is_protected(get_redis(app).wrapped_connection)
 
 
-def test_celery_adapter_rejects_an_old_redbeat_without_affecting_other_apps():
+def test_celery_adapter_asks_for_an_upgrade_if_redbeat_is_too_old():
     """The settings object of RedBeat 2.2 has no ``is_key_in_conf``."""
     conf = SimpleNamespace(redis_url="redis://a/0", redbeat_redis_options={})
     ours, other = (
@@ -264,7 +264,7 @@ def test_django_cache_works_with_one_url_per_node(fill, make_cache, order, as_se
     assert cache.get("order") == order
 
 
-def test_django_cache_refuses_a_url_that_was_split_at_its_commas(fill, make_cache):
+def test_django_cache_refuses_a_multi_host_url_outside_a_list(fill, make_cache):
     with pytest.raises(ValueError, match="put the URL in a list"):
         make_cache(fill("rediss://{login}{live},{dead}/5")).set("key", 1)
 

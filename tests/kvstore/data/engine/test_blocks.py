@@ -69,7 +69,7 @@ def check_blocks(blocks: Blocks) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_block_map_behaves_like_a_python_dict(seed: int) -> None:
+def test_storage_for_large_hashes_behaves_like_a_python_dict(seed: int) -> None:
     rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", dict[bytes, bytes]()
     for step in range(rng.choice((30, 300, 3000))):
@@ -136,7 +136,7 @@ def test_map_stored_in_blocks_matches_a_dict_after_bulk_inserts_and_removals(see
 
 
 @pytest.mark.parametrize("position", range(40, 60))
-def test_many_entries_can_be_removed_from_a_block_that_holds_an_oversized_value(
+def test_many_fields_can_be_deleted_from_a_hash_that_holds_one_huge_value(
     position: int,
 ) -> None:
     """Its block may be too long with all that is in it, and stays so until something is added."""
@@ -202,7 +202,7 @@ def test_list_stored_in_blocks_behaves_like_a_python_list(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_ids_of_storage_blocks_stay_short_after_many_inserts_at_one_list_position() -> None:
+def test_list_metadata_stays_small_after_many_inserts_at_the_same_position() -> None:
     """The numbers of its blocks get longer there, but not without end."""
     blocks = Blocks(17)
     values = BlockList(blocks)
@@ -215,7 +215,7 @@ def test_ids_of_storage_blocks_stay_short_after_many_inserts_at_one_list_positio
     check_blocks(blocks)
 
 
-def test_scanning_a_map_misses_no_key_while_its_storage_blocks_split_and_merge() -> None:
+def test_hash_scan_misses_no_field_while_other_fields_are_added_and_deleted() -> None:
     """Whatever comes and goes between its steps, so that blocks are divided and joined."""
     rng = random.Random(1)
     names = BlockMap(Blocks(17))
@@ -234,7 +234,7 @@ def test_scanning_a_map_misses_no_key_while_its_storage_blocks_split_and_merge()
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_changes_made_during_a_save_do_not_affect_the_saved_blocks(seed: int) -> None:
+def test_snapshot_of_a_list_is_unaffected_by_writes_made_during_the_save(seed: int) -> None:
     """Whatever is written, copied or deleted while it runs. One that fails is made up for."""
     rng, blocks, disk = random.Random(seed), Blocks(17), dict[bytes, KeyRow]()
     parts = [b""] * 4
@@ -271,7 +271,7 @@ def test_changes_made_during_a_save_do_not_affect_the_saved_blocks(seed: int) ->
     check_blocks(blocks)
 
 
-def test_element_is_found_by_its_index_among_many_storage_blocks() -> None:
+def test_element_of_a_large_collection_is_found_by_its_index() -> None:
     """It counts in pages, whose sums have to follow each change."""
     directory, rng = BlockDirectory(1), random.Random(1)
     for number in range(700):
@@ -284,7 +284,7 @@ def test_element_is_found_by_its_index_among_many_storage_blocks() -> None:
 
 
 @pytest.mark.parametrize("in_order", [True, False])
-def test_block_map_has_little_overhead_for_keys_with_a_long_common_prefix(in_order: bool) -> None:
+def test_hash_fields_with_a_long_common_prefix_have_little_memory_overhead(in_order: bool) -> None:
     """The boundary between two blocks is as long as what such names have in common."""
     names = [b"x" * 500 + b"%05d" % number for number in range(2000)]
     blocks = Blocks(17)
@@ -313,7 +313,7 @@ def test_sequential_inserts_leave_spare_room_in_each_storage_block() -> None:
     assert len(directory.keys) == count
 
 
-def test_collections_are_not_tracked_by_the_garbage_collector() -> None:
+def test_stored_hashes_add_no_work_for_the_python_garbage_collector() -> None:
     """Its pauses would grow with each of them."""
     store = new_store()
     for number in range(100):
@@ -323,7 +323,7 @@ def test_collections_are_not_tracked_by_the_garbage_collector() -> None:
     assert len(store._blocks._rows) == 1, "the one that counts ids"
 
 
-def test_cached_collection_never_goes_stale_after_rename_copy_or_swapdb() -> None:
+def test_reads_return_current_data_after_rename_copy_or_swapdb() -> None:
     """It goes with its key, and no other takes its place."""
     store = new_store()
     scores = {b"%030d" % number: number for number in range(500)}
@@ -354,7 +354,7 @@ def test_cached_collection_never_goes_stale_after_rename_copy_or_swapdb() -> Non
     assert not store._blocks.open_keys, "its memory would stay in use"
 
 
-def test_long_read_is_added_to_the_slowlog_once_its_reply_is_built() -> None:
+def test_slow_read_of_a_large_list_appears_in_the_slowlog() -> None:
     """They leave the store to others, but keep the node busy all the same."""
     store = new_store()
     write(store, b"RPUSH", b"l", *(b"%d" % number for number in range(store_module.READ_MAX + 1)))
@@ -404,7 +404,7 @@ _AT_ONCE = {b"SUNION", b"SORT", b"ZUNION", b"ZINTER", b"HMGET", b"SMISMEMBER"}
         *("HMGET h 001 050 x 002 003 004", "SMISMEMBER s m001 m002 m003 m004 x"),
     ],
 )
-def test_reply_to_a_long_read_is_built_outside_the_store_lock(
+def test_reading_a_large_collection_does_not_block_writes(
     monkeypatch: pytest.MonkeyPatch, request_line: str, protocol: int
 ) -> None:
     """The reply is built lazily, usually in chunks, from the state at the time of the request."""

@@ -82,7 +82,7 @@ def contents(store):
 @pytest.mark.slow
 @pytest.mark.parametrize("line", [*STORES, *MORE_STORES])
 @pytest.mark.parametrize("has_small_blocks", [False, True])
-def test_commands_that_store_a_result_give_the_same_data_with_and_without_batching(
+def test_commands_like_zunionstore_store_the_same_result_as_in_older_versions(
     line, has_small_blocks
 ):
     """Names with the bytes that blocks escape, in slices of about ten."""
@@ -110,7 +110,7 @@ def large_store():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", STORES)
-def test_storing_a_large_result_needs_less_than_four_times_its_size_in_memory(
+def test_commands_like_zunionstore_need_less_memory_than_four_times_their_result(
     large_store, line, monkeypatch
 ):
     """Batches are a sixteenth of their size here, so that this counts as a large result."""

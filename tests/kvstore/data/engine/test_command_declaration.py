@@ -96,7 +96,7 @@ def test_command_handler_without_a_docstring_is_rejected() -> None:
         CommandGroup("hash").read("X key", "1.0.0")(lambda keys, argv: None)
 
 
-def test_commands_sharing_a_handler_get_their_own_summaries_from_its_docstring() -> None:
+def test_one_docstring_can_provide_the_help_text_for_several_commands() -> None:
     commands = CommandGroup("string", level=6)
 
     @commands.write("A key", "1.0.0")
@@ -133,7 +133,7 @@ def test_commands_sharing_a_handler_get_their_own_summaries_from_its_docstring()
         ("XREADGROUP GROUP streams streams COUNT x STREAMS a b > >", "a b"),
     ],
 )
-def test_key_extraction_tolerates_bad_numbers_and_keys_named_like_options(
+def test_keys_can_be_extracted_from_a_command_with_malformed_arguments(
     line: str, keys: str
 ) -> None:
     """Users pass such arguments to ACL DRYRUN."""
@@ -143,7 +143,7 @@ def test_key_extraction_tolerates_bad_numbers_and_keys_named_like_options(
     assert only_reads(row, to_argv(line)) == (len(to_argv(keys)) == 1)
 
 
-def test_acl_check_denies_a_sort_command_whose_get_option_has_no_pattern() -> None:
+def test_acl_check_denies_a_sort_request_with_a_missing_pattern() -> None:
     user, argv = with_rules(new_user("ann"), [b"+@all", b"~k"]), to_argv("SORT k GET")
 
     assert user.denial(lookup(argv), argv) is not None
@@ -174,7 +174,7 @@ def test_blocking_timeout_is_extracted_from_the_command_arguments(
         ),
     ],
 )
-def test_absolute_expiry_is_detected_in_the_command_arguments(line: str) -> None:
+def test_parser_distinguishes_absolute_expiry_times_from_relative_ones(line: str) -> None:
     assert [has_absolute_expiry(to_argv(line.format(at))) for at in ("", "AT")] == [False, True]
 
 

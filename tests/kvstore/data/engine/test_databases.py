@@ -131,7 +131,7 @@ def test_commands_that_span_databases_work_on_databases_above_15(server: TCPServ
     "line",
     ["MOVE k 20", "COPY k l DB 20", "SWAPDB 0 20", "SELECT 20", "SESSION DO 1 1 1 MOVE k 20"],
 )
-def test_nonexistent_database_is_refused_on_every_request_path(
+def test_command_that_names_a_nonexistent_database_is_refused_before_replication(
     server: TCPServer, node: PromptNode, line: str
 ) -> None:
     """An older member would stop at an entry that names one."""
@@ -191,7 +191,7 @@ def test_keyspace_notifications_work_beyond_16_databases(server: TCPServer) -> N
     assert message["data"] in ("new", "set")
 
 
-def test_expired_keys_are_detected_beyond_16_databases() -> None:
+def test_keys_also_expire_in_databases_numbered_above_15() -> None:
     store = store_with(20)
     write(store, b"IN", b"19", b"SET", b"k", b"v", b"PX", b"1")
 

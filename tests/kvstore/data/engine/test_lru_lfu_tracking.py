@@ -100,7 +100,7 @@ def test_commands_that_only_inspect_a_key_do_not_count_as_an_access(
     assert node.uses_count(b"k") == 2 * is_use
 
 
-def test_idle_time_is_never_overestimated_for_a_key_whose_last_access_was_forgotten(
+def test_idle_time_of_a_key_is_never_overestimated(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever deletes what is idle must not delete what is in use."""
@@ -137,7 +137,7 @@ def test_access_tracker_capacity_grows_with_the_number_of_keys(
     assert node.idle_s(b"unused") == 3 * 99
 
 
-def test_key_accesses_are_reported_less_often_when_many_keys_are_in_use(
+def test_nodes_exchange_lru_data_less_often_when_many_keys_are_in_use(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """That is what they cost. At this node nobody sees it."""
@@ -154,7 +154,7 @@ def test_key_accesses_are_reported_less_often_when_many_keys_are_in_use(
     assert 15 <= len([*filter(None, reported)]) <= 20
 
 
-def test_access_tracker_does_not_keep_long_key_names_in_memory(
+def test_lru_tracking_does_not_keep_long_key_names_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A client may ask for keys that are not there, with names of many KiB."""
@@ -172,7 +172,7 @@ def test_access_tracker_does_not_keep_long_key_names_in_memory(
     assert node.idle_s(b"\x03" * 100_000) == 0
 
 
-def test_key_accesses_can_be_merged_while_another_thread_records_new_accesses() -> None:
+def test_lru_tracking_tolerates_key_accesses_from_another_thread() -> None:
     """Cron runs on a thread that is essential to the node."""
 
     class Busy(set[bytes]):
@@ -222,7 +222,7 @@ def test_lfu_counter_grows_as_in_redis(uses_count: int, frequency: int) -> None:
     assert node.uses.frequency(0, b"k") == frequency
 
 
-def test_lfu_counter_includes_each_access_once_even_while_accesses_are_being_merged() -> None:
+def test_lfu_counter_is_correct_even_when_read_during_an_update() -> None:
     node = Node(counts=True)
     lock, merge, has_asked = node.uses._moving, node.uses.merge_recent, threading.Event()
     answers = []
@@ -330,7 +330,7 @@ def test_key_accesses_at_one_node_are_gossiped_to_the_others(counts: bool) -> No
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_node_that_missed_gossip_is_sent_the_full_key_access_history(counts: bool) -> None:
+def test_node_that_missed_lru_updates_gets_a_full_copy_from_a_peer(counts: bool) -> None:
     """As one that has just started. It then knows as much as if it had always been there."""
     here = ClusterNode(counts=counts)
     here.use(*(b"%d" % number for number in range(12_000)))
@@ -370,7 +370,7 @@ def test_key_accesses_are_not_gossiped_until_all_members_are_upgraded() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("counts", [False, True])
-def test_access_tracker_drops_the_oldest_records_at_its_memory_limit(counts: bool) -> None:
+def test_lru_tracking_stays_within_its_memory_limit(counts: bool) -> None:
     node = Node(counts=counts)
     node.keys_count, node.uses.bytes_max = 10**6, 240_000
     tracemalloc.start()
@@ -421,7 +421,7 @@ def test_lfu_counter_of_an_unused_key_decays_as_other_keys_are_accessed() -> Non
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_large_backlog_of_key_accesses_is_compacted_in_small_steps(
+def test_old_lru_data_is_compacted_in_small_steps(
     counts: bool,
 ) -> None:
     node, count = Node(counts=counts), 5 * RETIRED_PER_FLUSH_MAX // 2
@@ -452,7 +452,7 @@ def test_lfu_counter_of_a_deleted_key_is_forgotten() -> None:
     assert ranks == [0, 9]
 
 
-def test_key_access_records_are_spread_evenly_over_shards() -> None:
+def test_lru_data_is_spread_evenly_over_many_small_dicts() -> None:
     generation = AccessGeneration()
     generation.update({crc32(b"session:%d" % number): 1 for number in range(100 * SHARDS)})
 

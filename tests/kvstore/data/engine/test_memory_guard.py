@@ -154,7 +154,7 @@ def test_command_with_a_large_result_gets_oom_unless_the_result_fits(
         "SUNION set",
     ],
 )
-def test_command_with_a_small_result_passes_the_memory_check(
+def test_transaction_that_stores_little_data_is_not_aborted_at_maxmemory(
     store: KeyValueStore, line: str
 ) -> None:
     write(store, b"DEL", b"d")
@@ -186,7 +186,9 @@ def test_commands_that_create_long_strings_make_no_extra_copies(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["DIGEST d", "SET d x IFEQ y", "DELEX d IFDEQ 0123456789abcdef"])
-def test_long_string_is_compared_without_a_copy(store: KeyValueStore, line: str) -> None:
+def test_conditional_write_does_not_copy_a_long_value_to_compare_it(
+    store: KeyValueStore, line: str
+) -> None:
     write(store, b"SET", b"d", bytes(200_000))
     transaction = encode_exec([(NO_ENVELOPE, line.encode().split())])
 
@@ -212,7 +214,7 @@ def test_restore_command_refuses_an_oversized_list_without_fully_decompressing_i
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_restore_command_frees_its_decompressed_data_after_an_oom_error(
+def test_restoring_a_key_leaks_no_memory_after_an_oom_error(
     in_transaction: bool,
 ) -> None:
     store, argv = KeyValueStore(), [b"RESTORE", b"d", b"0", list_dump(40)]
@@ -241,7 +243,7 @@ def test_data_size_accounting_is_the_same_after_a_restart(
 
 @pytest.mark.parametrize("acl_revision", [None, 7])
 @pytest.mark.parametrize("database", [0, 3])
-def test_memory_limit_can_be_encoded_in_a_log_entry_and_read_back(
+def test_raft_log_entry_carries_the_memory_limit_for_its_writes(
     database: int, acl_revision: int | None
 ) -> None:
     writes = [(IN_DATABASE[database], [b"COPY", b"a", b"b"])]
@@ -254,7 +256,7 @@ def test_memory_limit_can_be_encoded_in_a_log_entry_and_read_back(
 # ---- On a node ---------------------------------------------------------------------------------
 
 
-def test_memory_limit_is_not_recorded_in_log_entries_until_all_members_are_upgraded(
+def test_single_write_may_overshoot_maxmemory_until_all_members_are_upgraded(
     node: PromptNode, server: TCPServer
 ) -> None:
     agree_on(node.store, MEMORY_GUARD_LEVEL - 1)

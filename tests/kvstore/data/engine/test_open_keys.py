@@ -39,7 +39,7 @@ _ON_KEYS = (
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow
-def test_caching_decoded_keys_changes_neither_replies_nor_state(seed: int) -> None:
+def test_commands_give_the_same_results_with_and_without_the_value_cache(seed: int) -> None:
     rng, warm, cold = Random(seed), new_store(), new_store()
     cold.keys.blocks.open_name_bytes_max = -1
     with small_blocks():
@@ -66,7 +66,7 @@ def test_caching_decoded_keys_changes_neither_replies_nor_state(seed: int) -> No
     assert warm.state_hash == warm.recompute_state_hash()
 
 
-def test_next_command_does_not_see_an_abandoned_change_to_a_cached_value() -> None:
+def test_unfinished_change_to_a_list_is_invisible_to_the_next_command() -> None:
     store = new_store()
     write_lines(store, "RPUSH l a")
 
@@ -78,7 +78,7 @@ def test_next_command_does_not_see_an_abandoned_change_to_a_cached_value() -> No
     assert read_one(store, [b"LLEN", b"missing"], NOW) == 0
 
 
-def test_key_that_a_stale_read_saw_as_expired_still_exists_for_an_earlier_write() -> None:
+def test_read_with_a_fast_clock_does_not_expire_a_key_for_writers() -> None:
     store = new_store()
     write_lines(store, "RPUSH l a", "PEXPIRE l 10", "RPUSH l b")
 
@@ -95,7 +95,7 @@ def test_key_that_a_stale_read_saw_as_expired_still_exists_for_an_earlier_write(
         ("XADD x MAXLEN ~ 9 * f v", "XREADGROUP GROUP g c STREAMS x >", "XACK x g 1-1"),
     ],
 )
-def test_queue_stays_cached_when_it_is_repeatedly_filled_and_emptied(
+def test_busy_queue_is_not_decoded_again_for_each_push_and_pop(
     lines: tuple[str, ...],
 ) -> None:
     store = new_store()
@@ -107,7 +107,7 @@ def test_queue_stays_cached_when_it_is_repeatedly_filled_and_emptied(
     assert opened.call_count == 0
 
 
-def test_rpush_computes_a_checksum_only_over_the_new_elements() -> None:
+def test_rpush_does_not_recompute_the_checksum_of_the_whole_list() -> None:
     store = new_store()
     write(store, b"RPUSH", b"l", *[b"0123456789"] * 400)
     write_lines(store, "RPUSH l first")
@@ -128,7 +128,7 @@ def test_repeated_zpopmin_calls_sort_the_members_only_once() -> None:
     assert (popped, parsed.call_count) == ([[b"a", 1], [b"b", 2], [b"c", 3]], 1)
 
 
-def test_decoded_key_cache_is_bounded_in_size_and_key_length() -> None:
+def test_cache_of_recently_used_values_has_a_bounded_size() -> None:
     store = new_store()
 
     for number in range(2 * OPEN_KEYS_MAX + 1):

@@ -26,7 +26,7 @@ _QUEUES = {
 
 @pytest.mark.usefixtures("short_pages")
 @pytest.mark.parametrize("seed", range(3))
-def test_paged_list_of_counts_behaves_like_a_python_list(seed: int) -> None:
+def test_list_split_into_pages_behaves_like_a_python_list(seed: int) -> None:
     rng, paged, plain = random.Random(seed), PagedCounts(()), list[int]()
     for _ in range(500):
         start = rng.choice((0, len(plain), rng.randint(0, len(plain))))
@@ -72,7 +72,7 @@ def _lists_in(holder: object) -> list[list[object]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", _QUEUES)
-def test_pushing_and_popping_on_a_long_queue_moves_only_a_small_part_of_its_index(
+def test_push_and_pop_stay_cheap_on_a_long_queue(
     queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In flat lists, each job would move thousands."""
@@ -98,7 +98,7 @@ def test_pushing_and_popping_on_a_long_queue_moves_only_a_small_part_of_its_inde
 
 
 @pytest.mark.parametrize("queue", _QUEUES)
-def test_splitting_the_block_index_into_pages_does_not_change_the_stored_data(
+def test_checksum_of_a_queue_does_not_depend_on_its_layout_in_memory(
     queue: str, request: pytest.FixtureRequest
 ) -> None:
     def blocks_hash() -> int:

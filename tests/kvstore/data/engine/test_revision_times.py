@@ -10,7 +10,7 @@ from kvstore.data.engine.lru_lfu_tracking import JUST_NOW, RevisionTimes
 CRON_INTERVAL_MS = 100
 
 
-def test_time_of_a_write_is_estimated_from_the_next_clock_sample() -> None:
+def test_time_of_a_past_write_is_rounded_up_to_the_next_recorded_time() -> None:
     times = RevisionTimes()
     for revision, now_ms in ((10, 1000), (10, 2000), (20, 3000)):
         times.record(revision, now_ms)
@@ -36,7 +36,7 @@ def test_estimated_age_of_a_write_is_accurate_to_two_percent() -> None:
         assert 0 <= times.time_of(revision) - then_ms <= CRON_INTERVAL_MS + (now_ms - then_ms) / 50
 
 
-def test_restarted_node_learns_the_times_of_earlier_writes_from_a_peer() -> None:
+def test_restarted_node_learns_from_a_peer_when_keys_were_last_written() -> None:
     """If both know a time, the earlier one is right: a node may learn of a change late."""
     old, new = RevisionTimes(), RevisionTimes()
     for revision in range(1, 10):

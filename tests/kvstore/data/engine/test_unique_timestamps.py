@@ -55,13 +55,13 @@ def test_timestamps_are_unique_across_any_number_of_members(
     assert len(found) == 50 * len(sources)
 
 
-def test_seven_members_get_the_same_last_timestamp_digits_as_in_version_0_6() -> None:
+def test_time_command_stays_compatible_with_version_0_6_in_a_seven_node_cluster() -> None:
     assert [node_timestamp_slot(node, 7) for node in range(7)] == [
         (digit, 10) for digit in range(3, 10)
     ]
 
 
-def test_unique_timestamps_do_not_repeat_when_far_ahead_of_the_clock() -> None:
+def test_timestamps_stay_unique_even_if_the_clock_stands_still() -> None:
     times = UniqueTimestamps()
 
     found = [times.next(NOW_US, 3, CLOCK_STEP_BACK_US // 10) for _ in range(30)]
@@ -72,7 +72,7 @@ def test_unique_timestamps_do_not_repeat_when_far_ahead_of_the_clock() -> None:
 @pytest.mark.parametrize(
     ("set_back_us", "is_followed"), [(CLOCK_STEP_BACK_US // 2, False), (3600 * 10**6, True)]
 )
-def test_unique_timestamps_go_backwards_only_if_the_clock_is_set_far_back(
+def test_timestamps_go_backwards_only_if_the_clock_is_set_far_back(
     set_back_us: int, is_followed: bool
 ) -> None:
     """For an hour a rate limiter would let nobody pass."""
@@ -82,7 +82,9 @@ def test_unique_timestamps_go_backwards_only_if_the_clock_is_set_far_back(
     assert (times.next(NOW_US - set_back_us, 0) < first) is is_followed
 
 
-def test_time_command_returns_the_cluster_clock(node: PromptNode, server: TCPServer) -> None:
+def test_clients_get_the_time_agreed_by_the_cluster_rather_than_the_local_time(
+    node: PromptNode, server: TCPServer
+) -> None:
     """By it keys expire, and scripts see it too. The clock of one machine may be wrong."""
     agree_on(node.store, PROGRAM.level)
     node.cluster_clock.agreed_offset_ms += 3_600_000

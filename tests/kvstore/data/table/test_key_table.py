@@ -90,7 +90,7 @@ def test_key_table_exposes_few_objects_to_the_garbage_collector() -> None:
     assert len(gc.get_referents(*filter(gc.is_tracked, chunks))) < 10_000 / 20
 
 
-def test_most_recently_expired_key_does_not_wait_behind_all_older_expired_keys() -> None:
+def test_newly_expired_key_is_deleted_promptly_despite_a_backlog_of_expired_keys() -> None:
     """Its ``expired`` event must not wait for all others."""
     store = large_store(1000)
     write_lines(store, "SET late v PX 50", "SET alive v PX 51")
@@ -162,7 +162,7 @@ def test_saved_snapshot_stays_consistent_when_databases_are_swapped_during_the_s
         disk = saved if is_saved else disk
 
 
-def test_saving_swapped_databases_does_not_list_all_their_keys_at_once() -> None:
+def test_save_after_swapdb_handles_only_a_few_keys_at_a_time() -> None:
     store = large_store(5000)
 
     write_lines(store, "SWAPDB 0 1")
@@ -209,7 +209,7 @@ def test_deleted_large_collection_is_freed_lazily(
     assert getrefcount(block) == references - 1
 
 
-def test_flushall_drops_large_values_in_bulk_with_the_same_resulting_state(
+def test_flushall_leaves_the_same_state_as_deleting_large_values_one_by_one(
     tmp_path: Path,
 ) -> None:
     """The same as on a member of 0.7.0, which drops them one by one."""

@@ -101,7 +101,7 @@ def test_scan_in_a_transaction_deletes_no_expired_key() -> None:
     assert len(store) == 2
 
 
-def test_cached_order_for_the_scan_command_is_discarded_after_many_writes() -> None:
+def test_index_built_for_a_key_scan_is_discarded_after_many_writes() -> None:
     """Writes pay for it. A scan makes a new one."""
     store = KeyValueStore()
     order = store.keys._table.scan_order()

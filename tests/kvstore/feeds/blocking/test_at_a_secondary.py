@@ -15,7 +15,7 @@ from tests.support.processes.cluster import eventually
 
 
 @pytest.mark.slow
-def test_secondary_forwards_a_push_and_the_pop_it_unblocks_in_one_message(
+def test_secondary_forwards_lpush_and_a_waiting_brpop_in_one_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So they share a commit."""

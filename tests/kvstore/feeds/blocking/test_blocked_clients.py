@@ -226,7 +226,7 @@ def test_pausing_writes_delays_blpop_but_not_a_blocking_xread(
     taker.expect("*2 $1 q $1 1")
 
 
-def test_blocking_xread_returns_existing_entries_while_writes_are_paused(
+def test_blocking_xread_is_answered_even_while_writes_are_paused(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Redis answers it at once."""
@@ -440,7 +440,7 @@ def test_readers_do_not_see_an_element_that_is_on_its_way_to_a_blocked_client(
     reader.expect("*0")
 
 
-def test_blpop_whose_reply_is_skipped_does_not_delay_earlier_replies(
+def test_blpop_with_its_reply_turned_off_does_not_hold_back_earlier_replies(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -479,7 +479,7 @@ def test_client_unblock_ends_blpop_with_null_or_an_error(
     assert say(server, f"CLIENT UNBLOCK {row['id']}") == 0
 
 
-def test_one_element_for_many_blocked_clients_puts_one_pop_in_the_log(
+def test_pushing_one_element_replicates_one_pop_even_if_many_clients_are_blocked(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     talks = [wait("BLPOP q 0") for _ in range(10)]
@@ -556,7 +556,7 @@ def test_xread_accepts_the_same_stream_twice_with_different_ids(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("real_time")
-def test_kvstore_client_blocks_for_longer_than_its_request_timeout(
+def test_client_timeout_does_not_cut_a_blocking_command_short(
     server: TCPServer, node: PromptNode
 ) -> None:
     """For longer than it waits for other answers."""
@@ -594,7 +594,7 @@ def hold_write(server: TCPServer, *lines: str) -> RawClient:
         ("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "XADD s 1-1 f v", "*1 *2 $1 s *1 *2 $3 1-1"),
     ],
 )
-def test_blocked_pop_is_proposed_before_the_push_commits(
+def test_waiting_blpop_is_replicated_without_waiting_for_the_push_to_commit(
     server: TCPServer, wait: Wait, line: str, push: str, reply: str
 ) -> None:
     client_of(server).xgroup_create("s", "g", mkstream=True)
@@ -621,7 +621,7 @@ def test_blocked_pop_is_proposed_before_the_push_commits(
         ("MULTI; SELECT 1; MOVE p 0; SELECT 0; RPUSH q y; EXEC", False, "p"),
     ],
 )
-def test_blocked_pop_is_proposed_with_a_push_only_if_no_earlier_command_could_serve_it(
+def test_blpop_on_several_keys_pops_from_the_key_that_was_filled_first(
     server: TCPServer, node: PromptNode, wait: Wait, commands: str, is_early: bool, key: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -699,7 +699,7 @@ def test_blocked_client_keeps_its_queue_position_when_a_push_fails(
     first.expect("*2 $1 q $1 1")
 
 
-def test_receipt_for_a_popped_element_shares_a_log_entry_with_the_next_pop(
+def test_confirming_a_delivered_pop_shares_a_raft_entry_with_the_next_pop(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     client = wait("BLPOP q 0")
@@ -716,7 +716,7 @@ def test_receipt_for_a_popped_element_shares_a_log_entry_with_the_next_pop(
     assert [b"DELIVER", b"DELIVERED"] in entries
 
 
-def test_primary_needs_no_leadership_check_for_a_blpop_that_is_served_quickly(
+def test_primary_serves_a_short_blpop_without_an_extra_quorum_check(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     node.read_errors.append(NoLeaderError())

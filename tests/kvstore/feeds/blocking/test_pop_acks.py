@@ -93,7 +93,7 @@ def test_delivered_element_is_never_put_back_when_the_connection_ends(
     assert node.store.databases[0].get(b"q") is None
 
 
-def test_popped_element_is_not_put_back_if_only_later_replies_were_unread(
+def test_popped_element_is_not_requeued_if_the_client_reads_it_and_disconnects(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -262,7 +262,7 @@ def test_stopping_node_does_not_put_back_an_element_that_the_client_has_read(
     assert has_settled(node)
 
 
-def test_node_puts_back_popped_elements_whose_delivery_it_has_lost_track_of(
+def test_node_requeues_popped_elements_that_may_not_have_been_delivered(
     server: TCPServer, node: PromptNode, push: Callable[[], None]
 ) -> None:
     """The outcome of its request was unknown, or it is from before a restart."""
@@ -277,7 +277,7 @@ def test_node_puts_back_popped_elements_whose_delivery_it_has_lost_track_of(
     assert sorted(client_of(server).lrange("q", 0, -1)) == ["a", "b"]
 
 
-def test_node_repeats_its_proposal_to_put_back_an_element_only_after_a_failure(
+def test_node_retries_requeuing_an_element_only_if_the_first_attempt_failed(
     server: TCPServer, node: PromptNode, push: Callable[[], None], monkeypatch, caplog
 ) -> None:
     caplog.set_level("INFO")
@@ -296,7 +296,7 @@ def test_node_repeats_its_proposal_to_put_back_an_element_only_after_a_failure(
     assert caplog.text.count("requeuing elements") == 1
 
 
-def test_receipt_for_a_popped_element_is_not_proposed_while_a_script_runs(
+def test_confirming_a_delivered_pop_waits_for_a_running_script(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """An entry in between would spoil what the script has seen, and it would run again."""
@@ -315,7 +315,7 @@ def test_receipt_for_a_popped_element_is_not_proposed_while_a_script_runs(
     eventually(is_reported, "the log has it")
 
 
-def test_receipt_for_a_popped_element_is_not_logged_until_the_next_write(
+def test_delivery_of_a_popped_element_is_replicated_only_with_the_next_write(
     server: TCPServer, node: PromptNode
 ) -> None:
     client = client_of(server)
@@ -330,7 +330,7 @@ def test_receipt_for_a_popped_element_is_not_logged_until_the_next_write(
 
 
 @pytest.mark.parametrize(("silent_s", "is_requeued"), [(4.9, False), (5.0, True), (None, True)])
-def test_element_popped_through_an_unresponsive_node_is_put_back_after_a_timeout(
+def test_undelivered_element_is_requeued_if_the_node_that_popped_it_stops_responding(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -359,7 +359,7 @@ def test_element_popped_through_an_unresponsive_node_is_put_back_after_a_timeout
 
 
 @pytest.mark.parametrize("healed_s", [4.0, 4.9, 5.1, 7.0])
-def test_primary_gives_peers_time_to_confirm_their_pops_after_a_partition_heals(
+def test_primary_waits_before_requeuing_popped_elements_after_a_partition_heals(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -390,7 +390,7 @@ def test_primary_gives_peers_time_to_confirm_their_pops_after_a_partition_heals(
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "requeued", "cut off"])
 @pytest.mark.slow
-def test_node_that_hung_does_not_deliver_an_element_that_may_have_been_put_back(
+def test_node_recovering_from_a_hang_does_not_deliver_a_possibly_requeued_element(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -413,7 +413,7 @@ def test_node_that_hung_does_not_deliver_an_element_that_may_have_been_put_back(
     assert waiter.file.readline() == (b"*2\r\n" if meanwhile == "nothing" else b"")
 
 
-def test_node_pops_again_if_it_cannot_tell_whether_the_element_was_put_back(
+def test_blocked_client_still_gets_its_element_after_an_uncertain_commit(
     clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
@@ -502,7 +502,7 @@ def test_blocked_pop_with_an_unknown_outcome_is_retried_and_gets_the_element(
     assert not unsure
 
 
-def test_undelivered_element_recorded_by_an_older_version_is_put_back(
+def test_element_popped_but_not_delivered_before_an_upgrade_is_requeued(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)

@@ -112,9 +112,7 @@ def test_blocked_worker_gets_its_job_after_minutes_without_network(way, size_byt
 @PLAIN_WAYS
 @pytest.mark.parametrize("size_bytes", [100_000, 1_000_000])  # more than its own kernel takes
 @simulated
-def test_frozen_client_keeps_its_popped_job_while_its_host_answers_keepalives(
-    way, size_bytes
-) -> None:
+def test_job_is_not_requeued_while_its_frozen_client_is_still_reachable(way, size_bytes) -> None:
     node, worker, received = start_plain_worker(way, keepalive_s=10)
 
     worker.freeze()
@@ -146,7 +144,7 @@ def test_job_of_a_dead_worker_is_put_back_after_two_keepalive_periods(way, size_
 
 @pytest.mark.parametrize("has_outage", [False, True])
 @simulated
-def test_proxy_puts_back_the_job_of_a_dead_worker_even_with_a_long_keepalive(has_outage) -> None:
+def test_proxy_eventually_requeues_the_job_of_an_unreachable_worker(has_outage) -> None:
     """In the outage, some of the proxy's renewals are lost."""
     node, worker, _ = start_plain_worker("proxy", keepalive_s=330)
 
@@ -188,7 +186,7 @@ def test_keepalive_still_detects_a_dead_worker_after_an_earlier_network_stall(wa
 
 @EITHER_SIZE
 @simulated
-def test_job_is_put_back_within_a_minute_if_the_failover_client_is_unreachable(
+def test_popped_job_is_requeued_within_a_minute_if_the_client_is_unreachable(
     size_bytes,
 ) -> None:
     network.buffer_bytes = 64 << 10
@@ -222,7 +220,7 @@ def test_slow_reader_is_not_disconnected_while_receiving_a_large_job(way) -> Non
 
 
 @simulated
-def test_frozen_failover_client_does_not_get_a_job_that_went_to_another_worker() -> None:
+def test_frozen_client_never_gets_a_job_that_another_client_took() -> None:
     node, address, _ = serve("node")
     worker, jobs = start_worker(address, {})
 
@@ -238,7 +236,7 @@ def test_frozen_failover_client_does_not_get_a_job_that_went_to_another_worker()
 
 
 @simulated
-def test_failover_client_gives_back_the_job_of_a_timed_out_pop_after_an_outage() -> None:
+def test_client_requeues_a_job_if_its_blpop_timed_out_during_an_outage() -> None:
     node, address, _ = serve("node")
     worker, jobs = start_worker(address, {"failover_timeout": 5, "socket_timeout": 3})
 
@@ -252,7 +250,7 @@ def test_failover_client_gives_back_the_job_of_a_timed_out_pop_after_an_outage()
 
 @pytest.mark.parametrize("decodes", [False, True])
 @simulated
-def test_failover_client_returns_a_popped_job_even_if_confirming_receipt_times_out(decodes) -> None:
+def test_blpop_returns_its_job_even_if_the_network_fails_right_after_the_reply(decodes) -> None:
     node, address, _ = serve("node")
     options = {"failover_timeout": 2, "socket_timeout": None, "decode_responses": decodes}
     jobs = []

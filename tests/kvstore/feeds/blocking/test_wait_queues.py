@@ -55,13 +55,13 @@ def requests(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
     ],
     ids=["chain", "circle", "itself", "long-chain", "first-in-the-queue"],
 )
-def test_chain_of_blocked_list_moves_is_served_in_one_round(
+def test_one_push_unblocks_a_whole_chain_of_blmove_clients(
     lines: tuple[Line, ...], wanted: tuple[int, ...]
 ) -> None:
     assert requests(*lines, woken="a", writes=("RPUSH a x",)) == [lines[each] for each in wanted]
 
 
-def test_blpop_prefers_a_key_that_was_pushed_to_over_a_key_that_blmove_fills_later() -> None:
+def test_blpop_takes_a_directly_pushed_element_before_one_moved_by_blmove() -> None:
     lines = ("BLPOP c b 0", "BLMOVE a c LEFT LEFT 0")
 
     asked = requests(*lines, woken="a b", writes=("RPUSH a x", "RPUSH b y"))
@@ -69,7 +69,7 @@ def test_blpop_prefers_a_key_that_was_pushed_to_over_a_key_that_blmove_fills_lat
     assert asked == ["BLMOVE a c LEFT LEFT 0", "BLPOP b 0"]
 
 
-def test_clients_blocked_on_a_rotated_list_are_served_before_those_on_other_keys() -> None:
+def test_blmove_within_one_list_does_not_change_the_order_of_blocked_clients() -> None:
     lines = ("BLPOP b 0", "BLMOVE a a LEFT LEFT 0", "BLMOVE a b LEFT LEFT 0")
 
     asked = requests(*lines, woken="a b", writes=("RPUSH a x", "RPUSH b y"))
@@ -116,9 +116,7 @@ def test_element_with_a_pop_in_flight_is_not_assigned_to_a_second_waiter() -> No
         ("FLUSHALL", True),
     ],
 )
-def test_pipeline_is_split_before_a_command_that_could_overtake_a_blocked_client(
-    line: Line, is_cut: bool
-) -> None:
+def test_pipelined_command_cannot_overtake_a_blocked_client(line: Line, is_cut: bool) -> None:
     queues = WaitQueues[int]({})
     queues.enqueue(0, wait_targets(new_store().databases[0], b"BLMOVE a b LEFT LEFT 0".split()))
     pipeline = PipelineSplitter(queues)
@@ -129,7 +127,7 @@ def test_pipeline_is_split_before_a_command_that_could_overtake_a_blocked_client
 
 
 @pytest.mark.parametrize(("line", "is_cut"), [("EVAL code 1 k", False), ("EVAL code 0", True)])
-def test_pipeline_yields_to_blocked_clients_after_a_script_that_declares_no_keys(
+def test_blocked_clients_are_checked_after_a_script_that_declares_no_keys(
     line: Line, is_cut: bool
 ) -> None:
     """It may have written anything."""

@@ -55,7 +55,7 @@ def port(server: TCPServer, node: PromptNode) -> int:
 
 
 @pytest.mark.parametrize(("blocks", "feeds", "takes"), _KINDS)
-def test_blocked_client_is_served_first_even_if_a_script_pushes_to_an_undeclared_key(
+def test_pipelined_pop_cannot_steal_from_a_blocked_client_after_a_script_pushes(
     port: int, blocks: str, feeds: str, takes: str
 ) -> None:
     assert not _last_reply(port, blocks, [[*_SCRIPT, *feeds.split()], takes.split()])
@@ -77,13 +77,13 @@ def test_blocked_client_is_served_first_even_if_a_script_pushes_to_an_undeclared
         ],
     ],
 )
-def test_blocked_client_is_served_before_a_pipelined_pop_however_the_element_arrives(
+def test_blocked_client_gets_a_new_element_before_a_pipelined_pop_does(
     port: int, requests: list[list[str]]
 ) -> None:
     assert _last_reply(port, "BLPOP q 0", requests) is None
 
 
-def test_pipelined_scripts_still_share_log_entries_while_an_unrelated_client_is_blocked(
+def test_blocked_client_does_not_prevent_batching_of_unrelated_scripts(
     port: int, node: PromptNode
 ) -> None:
     counting = [[*_SCRIPT, "INCR", "undeclared"]] * 50
@@ -94,7 +94,7 @@ def test_pipelined_scripts_still_share_log_entries_while_an_unrelated_client_is_
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_blocked_client_is_served_first_when_a_script_pushes_at_a_secondary(trio: Cluster) -> None:
+def test_pipelined_pop_on_a_secondary_cannot_steal_from_a_blocked_client(trio: Cluster) -> None:
     port = trio.address(trio.secondaries()[0]).port
     for blocks, feeds, takes in _KINDS:
         assert not _last_reply(port, blocks, [[*_SCRIPT, *feeds.split()], takes.split()])

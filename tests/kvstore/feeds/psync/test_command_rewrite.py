@@ -85,7 +85,7 @@ def test_replica_gets_del_for_an_expired_key_before_the_command_that_touches_it(
     )
 
 
-def test_replica_gets_the_deletion_of_an_expired_watched_key_before_the_transaction() -> None:
+def test_replica_is_sent_a_del_for_a_watched_key_that_has_expired() -> None:
     store = new_store()
     write_lines(store, "SET a 1", "SET k 1 PX 10")
     heard = RecordedEffects(store)
@@ -104,14 +104,14 @@ def test_replica_gets_hdel_when_expired_hash_fields_are_purged() -> None:
     assert _spelled(_effects(setup, "HINCRBY h f 1", after_ms=10)) == "HSET h f 1"
 
 
-def test_zremrangebylex_on_mixed_scores_is_replicated_as_a_restore_command() -> None:
+def test_ambiguous_zremrangebylex_is_replicated_as_a_dump_of_the_result() -> None:
     """What Redis finds in that case is nondeterministic."""
     (restore,) = _effects("ZADD z 1 a 2 b 3 c", "ZREMRANGEBYLEX z [a [a")
 
     assert restore[0] == b"RESTORE"
 
 
-def test_stored_result_of_the_sort_command_is_replicated_as_a_restore_command() -> None:
+def test_sorting_into_a_key_is_replicated_as_a_dump_of_the_result() -> None:
     dump = encode_dump(ListValue([b"1", b"2"]))
 
     assert _effects("RPUSH l 2 1", "SORT l STORE m") == [
@@ -150,7 +150,7 @@ def test_hash_field_expiry_reaches_redis_replicas_only_after_the_cluster_is_upgr
     assert expiries == [[b"h", b"f", b"%d" % (NOW + 5100)]] * (2 if level == 8 else 0)
 
 
-def test_replicas_get_expired_keys_in_sorted_order_when_the_clock_is_set_back() -> None:
+def test_expired_keys_are_deleted_on_replicas_in_a_deterministic_order() -> None:
     """The order in which a node finds them depends on how it got its state."""
     setup = f"SET b 1 PXAT {NOW + 5010}\nSET a 1 PXAT {NOW + 5010}"
 

@@ -186,7 +186,7 @@ def test_redis_cli_rdb_backup_has_all_previously_acknowledged_writes(
         assert saved_by_redis_cli(server, says_more=says_more) == b"2 keys"
 
 
-def test_backup_with_redis_cli_never_gets_a_snapshot_started_before_its_request(
+def test_redis_cli_never_gets_an_rdb_file_older_than_its_request(
     server: TCPServer, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     began, may_end = threading.Event(), threading.Event()
@@ -379,7 +379,7 @@ def test_replica_gets_a_full_resync_if_nodes_disagree_on_the_replication_stream(
 # ---- The pace ------------------------------------------------------------------------------------
 
 
-def test_replica_waits_longer_for_each_consecutive_full_sync() -> None:
+def test_repeated_full_syncs_of_a_replica_are_delayed_exponentially() -> None:
     now_s = 0.0
     pace = SyncBackoff(Clock(lambda: now_s))
     delays = []
@@ -404,7 +404,7 @@ def test_full_sync_backoff_is_capped_at_a_minute() -> None:
     assert pace.delay_s(("a", 0)) == 60
 
 
-def test_startup_deletes_only_its_own_temporary_full_sync_directories(tmp_path) -> None:
+def test_startup_removes_files_left_by_a_full_sync_and_nothing_else(tmp_path) -> None:
     for name in f"{FOLDER}abcdefgh", "copy-20261231":
         (tmp_path / name).mkdir()
 

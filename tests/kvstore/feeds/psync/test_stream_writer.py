@@ -118,7 +118,7 @@ def test_replication_stream_switches_back_to_database_0_after_using_another_data
     ]
 
 
-def test_transaction_is_replicated_between_multi_and_exec(node: Written) -> None:
+def test_transaction_is_sent_to_replicas_wrapped_in_multi_and_exec(node: Written) -> None:
     args = encode_exec([(NO_ENVELOPE, [b"INCR", b"a"]), (NO_ENVELOPE, [b"INCR", b"b"])])
     node.apply((NO_ENVELOPE, args))
 
@@ -170,7 +170,7 @@ def test_restarted_node_continues_the_same_replication_stream(
     assert node.text.endswith(PING.decode().replace("\r\n$4", "").replace("\r\n", " "))
 
 
-def test_node_that_installs_a_snapshot_continues_the_senders_replication_stream(
+def test_replication_stream_is_identical_on_a_node_that_installed_a_snapshot(
     node: Written, tmp_path: Path
 ) -> None:
     (directory := tmp_path / "behind").mkdir()
@@ -207,7 +207,7 @@ def test_write_still_succeeds_if_it_cannot_be_rewritten_for_redis_replicas(
     assert again.machine.store.stream is None, "a restarted node must not go on with it"
 
 
-def test_node_that_lost_the_replication_stream_waits_for_a_new_replication_id(
+def test_node_without_a_replication_backlog_starts_one_only_under_a_new_id(
     node: Written,
 ) -> None:
     """A heartbeat begins no stream: only another id does."""
@@ -223,7 +223,7 @@ def test_node_that_lost_the_replication_stream_waits_for_a_new_replication_id(
     assert store.stream is not None
 
 
-def test_starting_a_new_cluster_history_discards_the_replication_stream(node: Written) -> None:
+def test_restored_cluster_does_not_reuse_the_old_replication_id(node: Written) -> None:
     """The old cluster may go on with the same id, and with other data."""
     node.say("RENEW 100000")
 

@@ -99,7 +99,7 @@ def wire() -> Wire:
     return wire
 
 
-def test_idle_node_does_not_time_out_a_new_redirect_of_invalidations() -> None:
+def test_client_tracking_can_redirect_to_a_node_that_has_long_been_idle() -> None:
     wire = Wire()
     wire.pass_time(100)
 
@@ -154,7 +154,7 @@ def test_client_that_missed_invalidations_while_busy_gets_one_full_cache_flush(w
     assert wire.listener.heard == [encode_push([b"invalidate", None], 3)]
 
 
-def test_idle_tracking_redirect_between_nodes_stays_alive(wire: Wire) -> None:
+def test_invalidations_still_reach_another_node_after_a_long_idle_period(wire: Wire) -> None:
     assert wire.begin(), "a second client names the same target"
     wire.pass_time(10 * TIMEOUT_S)
     wire.one.send_invalidations(TARGET, [[b"a"]])
@@ -165,7 +165,7 @@ def test_idle_tracking_redirect_between_nodes_stays_alive(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("more", [0, 1])
-def test_receiver_of_redirected_invalidations_is_disconnected_if_a_message_is_lost(
+def test_caching_client_is_disconnected_if_an_invalidation_is_lost_between_nodes(
     wire: Wire, more: int
 ) -> None:
     """With the next message, or when the other node says how many there were."""
@@ -182,7 +182,7 @@ def test_receiver_of_redirected_invalidations_is_disconnected_if_a_message_is_lo
     assert wire.lost == [TARGET]
 
 
-def test_invalidations_are_no_longer_redirected_once_the_link_between_nodes_breaks(
+def test_caching_client_is_disconnected_if_the_link_between_nodes_breaks(
     wire: Wire,
 ) -> None:
     wire.is_up = False
@@ -192,7 +192,7 @@ def test_invalidations_are_no_longer_redirected_once_the_link_between_nodes_brea
     assert wire.lost == [TARGET]
 
 
-def test_receiver_of_invalidations_is_disconnected_if_the_sending_node_goes_silent(
+def test_caching_client_is_disconnected_if_the_node_tracking_its_keys_goes_silent(
     wire: Wire,
 ) -> None:
     """It may hang, or be cut off by a network that says nothing. The connection still looks well."""
@@ -209,7 +209,7 @@ def test_redirecting_invalidations_survives_a_pause_of_the_whole_cluster(wire: W
     assert not (wire.listener.is_cut_off or wire.lost)
 
 
-def test_receiver_of_invalidations_is_disconnected_if_the_sending_node_restarts(wire: Wire) -> None:
+def test_caching_client_is_disconnected_if_the_node_tracking_its_keys_restarts(wire: Wire) -> None:
     """The tracking clients are gone, and the new process tracks no keys for them."""
     wire.one = wire._make("node1", {})
     wire.pass_time(1)
@@ -217,7 +217,7 @@ def test_receiver_of_invalidations_is_disconnected_if_the_sending_node_restarts(
     assert wire.listener.is_cut_off
 
 
-def test_node_soon_learns_that_a_remote_receiver_of_invalidations_has_disconnected(
+def test_node_notices_when_a_caching_client_disconnects_from_another_node(
     wire: Wire,
 ) -> None:
     del wire.clients[TARGET]

@@ -147,7 +147,7 @@ def test_enabling_tracking_in_a_transaction_with_reads_invalidates_the_whole_cac
     reader.expect("+OK +QUEUED +QUEUED *2 +OK _ >2 $10 invalidate _")
 
 
-def test_pipelined_values_arrive_before_their_invalidations(
+def test_reply_to_a_pipelined_read_arrives_before_the_key_is_invalidated(
     server: TCPServer,
 ) -> None:
     """Even a value so long that another thread sends it in chunks."""
@@ -177,7 +177,7 @@ def test_blocked_client_still_gets_invalidations(
     reader.expect("*2 $4 list $1 x")
 
 
-def test_noloop_option_hides_only_own_writes_when_two_clients_are_unblocked_together(
+def test_noloop_client_still_gets_invalidations_for_another_clients_blmove(
     server: TCPServer,
 ) -> None:
     """What they ask for is proposed at the same time."""
@@ -197,7 +197,7 @@ def test_noloop_option_hides_only_own_writes_when_two_clients_are_unblocked_toge
     two.expect(invalidation("b") + " $1 y +PONG")
 
 
-def test_blocked_client_still_gets_invalidations_after_another_client_takes_its_element(
+def test_client_still_gets_invalidations_while_it_stays_blocked_in_blmove(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Invalidations are held while it is about to get an element. But now it may wait for hours."""
@@ -288,7 +288,7 @@ def test_info_command_reports_statistics_on_client_tracking(server: TCPServer) -
         )
 
 
-def test_lowering_the_limit_of_tracked_keys_sharply_invalidates_the_whole_cache(
+def test_large_cut_in_the_limit_of_tracked_keys_invalidates_the_whole_cache(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log waits for that: key by key it would take seconds for a million."""

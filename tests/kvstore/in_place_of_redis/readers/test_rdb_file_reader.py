@@ -79,7 +79,7 @@ _WITH_SLOTS_COMING = (
 )
 
 
-def test_rdb_reader_decodes_hashes_whose_field_names_are_stored_only_once(tmp_path: Path) -> None:
+def test_rdb_reader_decodes_hashes_that_share_a_template_of_field_names(tmp_path: Path) -> None:
     with written(tmp_path / "dump.rdb", _WITH_TEMPLATE) as data:
         _, *found = read_records(data, 0, 0)
 
@@ -172,7 +172,7 @@ def test_aof_beside_an_rdb_file_is_found_whatever_its_modification_time(
     assert find_aof(path) is None
 
 
-def test_base_file_of_a_rewritten_aof_is_found_beside_an_rdb_file(tmp_path: Path) -> None:
+def test_reader_finds_the_aof_that_belongs_to_an_rdb_file(tmp_path: Path) -> None:
     """The base itself has all data, as long as its increment is empty."""
     path, base = tmp_path / "dump.rdb", tmp_path / "appendonlydir/appendonly.aof.2.base.rdb"
     increment = base.with_name("appendonly.aof.2.incr.aof")

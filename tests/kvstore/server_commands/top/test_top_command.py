@@ -37,7 +37,7 @@ def send(client, commands):
         pipeline.execute()
 
 
-def test_healthy_node_shows_no_problem_in_the_top_command(client, clock):
+def test_activity_report_shows_no_problem_on_a_healthy_node(client, clock):
     send(client, [("SET", f"k{n}", "v") for n in range(100)])
     clock.advance(3)
 
@@ -47,7 +47,7 @@ def test_healthy_node_shows_no_problem_in_the_top_command(client, clock):
     assert (report["window_s"], calls(report)["SET"]) == (3, 100)
 
 
-def test_statistics_of_the_top_command_cover_only_the_last_minute(client, clock):
+def test_activity_report_covers_only_the_last_minute(client, clock):
     send(client, [("INCR", "old")] * 50)
     for _ in range(recent.INTERVALS):
         clock.advance(recent.INTERVAL_S)
@@ -60,7 +60,7 @@ def test_statistics_of_the_top_command_cover_only_the_last_minute(client, clock)
     assert ("INCR" in calls(report), report["hot_keys"], report["window_s"]) == (False, [], 60)
 
 
-def test_resetting_statistics_clears_the_output_of_the_top_command(client, clock):
+def test_resetting_statistics_clears_the_activity_report(client, clock):
     send(client, [("INCR", "old")] * 50)
     clock.advance(recent.INTERVAL_S)
     client.config_resetstat()
@@ -73,7 +73,7 @@ def test_resetting_statistics_clears_the_output_of_the_top_command(client, clock
 
 
 @pytest.mark.slow
-def test_only_the_truly_hot_key_is_listed_by_the_top_command(client):
+def test_activity_report_lists_a_hot_key_and_no_cold_keys(client):
     """It is every third request, so a fixed gap between samples could miss it altogether."""
     send(client, [("GET", "hot" if n % 3 == 0 else f"cold:{n}") for n in range(15_000)])
     client.ping()  # reads are recorded after their reply
@@ -85,7 +85,7 @@ def test_only_the_truly_hot_key_is_listed_by_the_top_command(client):
 
 
 @pytest.mark.slow
-def test_hot_key_is_detected_as_the_first_key_of_a_long_mget(client):
+def test_hot_key_is_detected_even_inside_a_long_mget(client):
     send(client, [("MGET", "hot", *(f"cold:{n}:{m}" for m in range(50))) for n in range(500)])
     client.ping()
 
@@ -94,14 +94,14 @@ def test_hot_key_is_detected_as_the_first_key_of_a_long_mget(client):
     assert (row["key"], row["percent"] > 90) == ("hot", True)
 
 
-def test_time_of_a_transaction_is_not_counted_twice(server):
+def test_activity_report_does_not_count_the_time_of_a_transaction_twice(server):
     times = server.service.machine.slow_log.command_times
     times.totals_s.update({b"EXEC": 3.0, b"incr": 2.0, b"GET": 1.0})
 
     assert dict(times.take()) == {"GET": 1.0, "INCR": 2.0}
 
 
-def test_short_connections_of_one_client_share_a_row_in_the_top_command(server, client):
+def test_activity_report_merges_the_many_connections_of_one_client(server, client):
     for _ in range(30):
         with client_of(server) as brief:
             brief.client_setname("php")
@@ -113,7 +113,7 @@ def test_short_connections_of_one_client_share_a_row_in_the_top_command(server, 
     assert first["percent"] > 60
 
 
-def test_blocked_clients_are_grouped_by_key_in_the_top_command(server, client, clock):
+def test_activity_report_groups_blocked_clients_by_key(server, client, clock):
     workers = [RawClient(server) for _ in range(3)]
     for worker, key in zip(workers, ("jobs", "jobs", "mail"), strict=True):
         worker.send_lines(f"BLPOP {key} other 0")
@@ -127,7 +127,7 @@ def test_blocked_clients_are_grouped_by_key_in_the_top_command(server, client, c
     client.rpush("other", 1, 2, 3)
 
 
-def test_pause_of_all_clients_is_reported_by_the_top_command(server, client):
+def test_activity_report_says_when_all_clients_are_paused(server, client):
     writer = RawClient(server)
     client.execute_command("CLIENT PAUSE", 60_000, "ALL")
     writer.send_lines("SET k v")
@@ -138,7 +138,7 @@ def test_pause_of_all_clients_is_reported_by_the_top_command(server, client):
     client.client_unpause()
 
 
-def test_reply_of_the_top_command_always_has_the_same_fields(server, client):
+def test_activity_report_always_has_the_same_fields(server, client):
     client.set(b"\xff\x1b", "v")
     (queued,) = client.pipeline().execute_command("TOP").execute()
     line = ask(server.socket.getsockname(), "TOP")
@@ -186,7 +186,7 @@ def top_of(server, client, *rules):
         return top(app)
 
 
-def test_unrestricted_user_sees_everything_in_the_top_command(client, secrets):
+def test_activity_report_hides_nothing_from_an_unrestricted_user(client, secrets):
     report = top(client)
 
     assert report["cause"]["text"].startswith("SORT secret:list ran for 2 s, ")
@@ -198,7 +198,7 @@ def test_unrestricted_user_sees_everything_in_the_top_command(client, secrets):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", ["~app:*", "%R~app:*", "(+get ~app:*)"])
-def test_user_sees_only_permitted_keys_in_the_top_command(server, client, secrets, keys):
+def test_activity_report_hides_keys_that_the_user_may_not_read(server, client, secrets, keys):
     report = top_of(server, client, "+@all", "%W~secret:*", keys)
 
     assert "secret:" not in str(report)
@@ -219,7 +219,7 @@ def test_user_sees_only_permitted_keys_in_the_top_command(server, client, secret
         ("client|list", {"clients", "blocked", "connections"}),
     ],
 )
-def test_user_sees_only_permitted_sections_in_the_top_command(
+def test_activity_report_hides_the_output_of_commands_that_the_user_may_not_run(
     server, client, secrets, denied, hidden
 ):
     report = top_of(server, client, "+@all", "~*", f"-{denied}")
@@ -230,7 +230,7 @@ def test_user_sees_only_permitted_sections_in_the_top_command(
 
 
 @pytest.mark.parametrize(("rule", "shown"), [("-select", 0), ("+select|3", 1), ("+select", 1)])
-def test_user_sees_only_permitted_databases_in_the_top_command(server, client, rule, shown):
+def test_activity_report_hides_databases_that_the_user_may_not_access(server, client, rule, shown):
     send(client, [("SELECT", 3), *[("GET", "secret")] * 100, ("SELECT", 0)])
 
     report = top_of(server, client, "+@all", "~*", "-select", rule)
@@ -247,7 +247,7 @@ def test_acl_treats_the_top_command_as_dangerous(server, client):
 
 
 @pytest.mark.parametrize("batch", [1, 7, 1000])
-def test_request_count_is_estimated_accurately_from_few_samples(batch):
+def test_activity_report_estimates_the_number_of_requests_within_two_percent(batch):
     sampler, weights, events = Sampler(random.Random(batch), recent.REQUEST_DENSITY), [], 280_000
     for _ in range(events // batch):
         sampler.left -= batch
