@@ -577,7 +577,8 @@ class ClusterManager(ClusterOperator):
                     names = ", ".join(each.node_id for each in left)
                     raise ManagerError(f"{error}\nStill to be restarted: {names}.") from error
                 left.remove(node)
-            report(f"All nodes were restarted; {self._status_locked().tolerance_text}.")
+            status = self._await_reconnects(self._status_locked)
+            report(f"All nodes were restarted; {status.tolerance_text}.")
             self._report_flags(report)
 
     def _next_to_restart(self, left: Sequence[LocalNode]) -> LocalNode:
@@ -777,7 +778,7 @@ class ClusterManager(ClusterOperator):
         """Return a phrase that says how many failures are tolerated, or why there is an outage."""
         status = self._await_election(self._status_locked)
         if status.healthy:
-            return status.tolerance_text
+            return self._await_reconnects(self._status_locked).tolerance_text
         return f"the cluster does not serve: {status.outage_reason}"
 
     # ---- Members ----
@@ -879,7 +880,8 @@ class ClusterManager(ClusterOperator):
         report(f"Starting {node.node_id} on port {node.port} ({node.role})...")
         _report_each(self._describe_settings(node), report)
         self._spawn(node)
-        status = self._await_ready([node], self._deadline(), progress)
+        self._await_ready([node], self._deadline(), progress)
+        status = self._await_reconnects(self._status_locked)
         what = "has caught up, and stays a learner" if node.learner else "is a voter"
         what = "is the witness" if node.witness else what
         report(f"{node.node_id} {what}; {status.tolerance_text}.")

@@ -44,6 +44,9 @@ MONITOR_INTERVAL_S: Final = 0.5
 # than this to apply that index. Comparing with the latest index would not work, because under load
 # every secondary is always a little behind.
 LAG_S: Final = 1.0
+# After a node has started, the other nodes take up to this long to connect to it. They retry a
+# broken link about once a second.
+RECONNECT_S: Final = 2.0
 
 
 def quorum_risk(status: ClusterStatus, without: str, *, voters: int) -> str:
@@ -131,6 +134,20 @@ class ClusterOperator:
                 break
             time.sleep(POLL_S)
         return status
+
+    def _await_reconnects(self, get_status: Callable[[], ClusterStatus]) -> ClusterStatus:
+        """Return the cluster's status, once the other nodes have connected to a started node.
+
+        Until then, the status counts the node as failed although it follows the primary. This waits
+        for RECONNECT_S at most.
+        """
+        deadline = self._clock() + RECONNECT_S
+        while True:
+            status = get_status()
+            expected = len(status.following) - status.voters // 2 - 1
+            if status.failures_tolerated >= expected or self._clock() >= deadline:
+                return status
+            time.sleep(POLL_S)
 
     def health(self) -> ClusterStatus:
         """Return the cluster's status, including the list of its problems.

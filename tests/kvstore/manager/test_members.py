@@ -9,10 +9,12 @@ import socket
 import socketserver
 import subprocess
 import threading
+from dataclasses import replace
 
 import pytest
 
 from cluster_manager import ManagerError
+from kvstore.manager import manager
 from kvstore.manager.node_client import query_node
 from tests.kvstore.manager.managed import Cluster, FakeTimeoutClock, command, run
 from tests.raft.support.waits import eventually
@@ -93,6 +95,28 @@ def test_rolling_restart_restarts_the_primary_last_after_a_leadership_transfer(c
     assert not set(before.values()) & set(after.values())
     assert cluster.running() == ["node1", "node2", "node3"]
     assert cluster.status().primary == "node2"
+
+
+def test_rolling_restart_reports_its_result_after_the_nodes_have_reconnected(
+    cluster: Cluster, monkeypatch
+):
+    """A restarted node follows the primary a moment before the other nodes have connected to it."""
+    collect_status, early_answers = manager.collect_status, iter(range(3))
+
+    def collect_early_status(*args):
+        status = collect_status(*args)
+        is_last_node_back = (
+            "(3 of 3)" in "".join(cluster.output_lines) and len(status.following) == 3
+        )
+        if is_last_node_back and next(early_answers, None) is not None:
+            return replace(status, failures_tolerated=0)
+        return status
+
+    monkeypatch.setattr(manager, "collect_status", collect_early_status)
+
+    cluster.restart(cluster.output_lines.append)
+
+    assert cluster.output_lines[-1] == "All nodes were restarted; 3 nodes tolerate 1 failure."
 
 
 def test_rolling_restart_stops_at_a_node_that_does_not_come_back(cluster: Cluster, monkeypatch):

@@ -39,8 +39,6 @@ _VARYING: Final = {
     r"(PRIMARY|SECONDARY)( \d+){4}|CANDIDATE( \d+){3}": "ROLE",  # with term, commit, applied and lag
     r"\S+ is primary": "NODE is primary",
     r"\bnode\d\b": "NODE",  # a restart on one machine takes the primary last
-    # The last line of a restart may come before all nodes know that the last one is back.
-    r"(restarted; 3 nodes tolerate) \d failures?": r"\1 FAILURES",
     r"does not answer [\d.]+-6379": "does not answer NODE",
     r"timed out|[Nn]o route to host": "SILENCE",
 }
