@@ -599,8 +599,8 @@ MUTANTS: Final = (
         "all-asked-only-once",
         "a server that has just started asks all voters once, when some links are not up yet",
         "raft/core/election_timer.py",
-        "        self._pause_ticks = self._random_startup_ticks()\n",
-        "        self._start_ticks = 0\n",
+        "        self._pause_ticks = self._random_startup_ticks()\n        return True\n",
+        "        self._start_ticks = 0\n        return True\n",
         "tests/raft/core/test_thesis_rules.py::test_freshly_started_server_repeats_its_pre_vote_at_short_intervals",
     ),
     Mutant(
@@ -1697,12 +1697,10 @@ MUTANTS: Final = (
         "readers-clock-in-an-entry",
         "a read between two commands of an entry sets the time for the second one",
         "kvstore/state/store.py",
-        "        for (envelope, argv), function in zip(writes, functions, strict=True):\n"
-        "            # Set the time again for each command. The caller may have run a read, with its own\n"
-        "            # clock, while this generator was suspended.\n"
-        "            context.now_ms = now_ms\n",
-        "        context.now_ms = now_ms\n"
-        "        for (envelope, argv), function in zip(writes, functions, strict=True):\n",
+        "            context.now_ms = now_ms\n            context.next_revision = ",
+        "            if argv is writes[0][1]:\n"
+        "                context.now_ms = now_ms\n"
+        "            context.next_revision = ",
         "tests/kvstore/state/test_levels.py::test_concurrent_read_cannot_expire_a_key_midway_through_a_log_entry",
     ),
     Mutant(
