@@ -101,12 +101,12 @@ class Progress:
         self.asked_ticks = -math.inf
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
-        # A client of the follower is waiting for this index to commit. Up to here, the leader
-        # reports each new commit index at once instead of batching. Infinity means that all commits
-        # are awaited.
+        # A client of the follower waits for the entries up to this index. So the leader tells the
+        # follower at once when any of those entries commits. The value is infinite while the
+        # follower has subscribed to all commits.
         #
-        # It starts at this term's first entry. The follower needs that commit to learn whether the
-        # writes that it forwarded to the previous leader have survived.
+        # The initial value is the index of this term's first entry. When that entry commits, the
+        # follower learns whether the writes that it forwarded to earlier leaders have survived.
         self.awaited_index: float = next_index
         self.subscribed_until_ticks = 0
         # True if the last commit reached a majority without this follower. Such a *spare* gets its
@@ -294,8 +294,8 @@ class Leadership:
         # A witness that leads keeps asking other voters to take over. This is the earliest tick at
         # which it may send the next TimeoutNow.
         self._next_successor_ticks = 0
-        # The commit index at two earlier times, one election timeout apart, the older first. A
-        # follower that lacks even the older index is lagging (``is_keeping_up``).
+        # Two samples of the commit index, the older one first. A sample is taken once per election
+        # timeout. ``is_keeping_up`` compares a follower's log with the older sample.
         self._earlier_commits = log.commit_index, log.commit_index
 
     # ---- Uncommitted entries ----
@@ -381,8 +381,8 @@ class Leadership:
     def replicate_to_non_member(self, member_id: MemberId) -> None:
         """If ``member_id`` is not a member, replicate the log to it for a while anyway.
 
-        Such a server is about to be added, or was removed without knowing it. Only the log can tell
-        it which. A removed server would otherwise request votes forever.
+        Such a server is about to be added, or was removed without knowing it. The server can learn
+        of either change only from the log. A removed server would otherwise request votes forever.
         """
         if self.term and self.membership.get(member_id) is None:
             self._add_follower(member_id)
@@ -423,8 +423,8 @@ class Leadership:
         A majority's answer to that round proves that this server still led when the read arrived.
         If earlier reads are still waiting for their round, the new round starts after theirs.
         """
-        # The read needs a heartbeat that is sent after the read arrived. Since any earlier
-        # heartbeat, a new leader may have been elected and acknowledged writes.
+        # The read needs a heartbeat that is sent after the read arrived. An earlier heartbeat is
+        # not enough, because a new leader may have been elected after it and acknowledged writes.
         self._wanted_round = self.round + 1
         self._start_read_round()
         return self._wanted_round
@@ -458,9 +458,9 @@ class Leadership:
             self.transferee = None  # the transfer timed out: resume (thesis 3.10)
         for progress in self.progress.values():
             if progress.subscribed_until_ticks == self.now_ticks:
-                # The follower's subscription to immediate commit notifications has expired. Keep
-                # notifying it at once for the entries already in the log, because its clients may
-                # be waiting for those.
+                # The follower's subscription to commits has expired. Its clients may still be
+                # waiting for entries that are already in the log. So the leader still reports the
+                # commits of those entries without delay.
                 progress.awaited_index = self.log.last_index
         confirmed_round = self.confirmed_round
         is_stuck = self._confirmed_at_tick == confirmed_round < self._round_at_tick
@@ -536,9 +536,9 @@ class Leadership:
     def _append(
         self, member_id: MemberId, progress: Progress, entries: tuple[Entry, ...], commit_index: int
     ) -> AppendEntries:
-        # An append can double as a heartbeat, by carrying the current heartbeat number for the
-        # follower to echo. Do that if a heartbeat is due. Also do it if there are entries, since it
-        # then costs no extra reply.
+        # An append doubles as a heartbeat if it carries the current round's number, which the
+        # follower echoes. Attach the number if a heartbeat is due. Also attach it to an append with
+        # entries, because the follower replies to such an append anyway.
         is_due = progress.sent_round < (self.round if entries else progress.due_round)
         heartbeat = self.round if is_due else 0
         progress.sent_round = max(progress.sent_round, heartbeat)
@@ -707,8 +707,9 @@ class Leadership:
     def failures_tolerated(self) -> int:
         """How many more voters may fail while a majority can still commit.
 
-        Only voters that can acknowledge entries now are counted. The witness, which has no data,
-        counts too, because every majority includes at least one voter with data.
+        Only voters that can acknowledge entries now are counted. The witness (a voter without data)
+        is counted too. It is never a majority alone, so the remaining voters always include one
+        with the data.
         """
         serving = filter(self._can_acknowledge, self.active_members)
         return max(0, sum(map(self.membership.is_voter, serving)) - self.membership.quorum)

@@ -44,9 +44,9 @@ def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
     """
     if progress.match_index < progress.catch_up_index or not progress.match_index:
         return False
-    # Both the start of this round and the learner's last reply must be less than an election
-    # timeout ago. The second test avoids promoting a dead server, which would make a majority
-    # harder to reach.
+    # Promote the learner if its catch-up round took less than an election timeout. The learner must
+    # also have replied within the last election timeout. Otherwise it may be dead, and a dead voter
+    # would make a majority harder to reach.
     oldest = min(progress.catch_up_since_ticks, progress.heard_ticks)
     if oldest > leadership.now_ticks - leadership.config.election_ticks_min:
         return True

@@ -82,7 +82,8 @@ class DiskSpace(IntEnum):
     """How much free disk space a server has. The number is the byte on the wire."""
 
     PLENTY = 0
-    # Almost full. New writes are refused unless they free space. Writes in progress still fit.
+    # Almost full. The application may refuse new writes unless they free space. Writes in progress
+    # still fit.
     LOW = 1
     NONE = 2
 
@@ -258,7 +259,7 @@ class RejectReason(IntEnum):
 
 
 class ProposalReply(NamedTuple):
-    """Leader to follower: which forwarded writes were accepted, and why the rest were not."""
+    """Leader to follower: the last ``Proposal`` that it accepted, and why it rejected the next."""
 
     sender: MemberId
     to: MemberId

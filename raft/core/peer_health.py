@@ -7,7 +7,8 @@ peer. Round trips need a finer clock, whose milliseconds the caller passes in. U
 A *stall* is a pause of either server (SIGSTOP, a paused VM). A *hang* is a stall so long that it
 counts as a failure. The statistics treat them differently:
 
-- The median and minimum round trip describe the network, so they leave out all stalls.
+- The median and minimum round trip describe the network, so they leave out stalls. The exception
+  is a series of the peer's stalls, which suggests a congested link.
 - The maximum and the count of late answers include all stalls.
 - ``noise_ms``, a slowly decaying maximum from which ping timeouts are derived, includes the peer's
   stalls but not its hangs.
@@ -44,8 +45,8 @@ NOISE_SAMPLES_MIN: Final = 10
 # The decay of a peer's longest recent round trip (``noise_ms``). The factor is applied at each
 # answered ping, so an old peak halves in two minutes of pinging.
 NOISE_DECAY: Final = 0.5 ** (1 / 1200)
-# The estimate of a peer's typical round trip is capped at the longest one within this time. So the
-# estimate drops quickly once a slow link has recovered.
+# A peer's typical round trip (``distance_ms``) is capped at its longest round trip of the last
+# HEALED_MS. So the estimate drops quickly once a slow link has recovered.
 HEALED_MS: Final = 1000
 REPORT_MS_MAX: Final = 1000  # how long the status reported in a peer's ping stays valid
 

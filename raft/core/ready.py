@@ -26,8 +26,8 @@ class RaftConfig:
     # A server that has just started repeats a pre-vote to find out whether anybody leads. The
     # interval between those pre-votes is random, from this many ticks to twice as many.
     startup_prevote_ticks: int = 10
-    # How long a server gives an election to finish before it campaigns again. This replaces the
-    # election timeout at startup and after a leader's death.
+    # How long a server gives an election to finish before it campaigns again. This applies at
+    # startup and after a leader's death, when servers do not wait for the election timeout.
     vote_ticks: int = 50
     # If True, servers use pings to replace a silent or slow leader before the election timeout. See
     # raft/core/failure_detector.py and raft/core/transfer_policy.py.

@@ -10,7 +10,7 @@ clients waits for a commit (``Progress.awaited_index``), or during a leadership 
 Rule 2: otherwise, a follower that was not part of the last commit's majority is a *spare*. It gets
 its entries once per DELAY_S. Each commit decides anew which followers are spares.
 
-Rule 3: if no client waits for a new commit index, the follower is told at most once per DELAY_S.
+Rule 3: if no client waits for a new commit index, the follower is told about once per DELAY_S.
 The index normally travels with the next entries. It is sent alone only after DELAY_S without
 another commit.
 
@@ -44,10 +44,10 @@ LATE_S: Final = 0.003
 # How long entries or a commit index may be held back from a follower. The two delays can add up, so
 # a follower applies an entry at most 2 * DELAY_S after its commit.
 DELAY_S: Final = 0.01
-# A slow commit suggests a slow follower, so the leader stops holding entries back from the others.
-# But on a CPU-bound leader, commits are slow anyway, and batching helps. So a commit may take this
-# many times the leader's own work for the previous commit. The result is clamped between LATE_S and
-# DELAY_S.
+# When a commit is late, the leader stops holding entries back for batching. But on a CPU-bound
+# leader, all commits are slow, and batching helps. So a commit counts as late only after
+# WORK_FACTOR times the leader's working time between the last two commits. That limit is at least
+# LATE_S and at most DELAY_S.
 WORK_FACTOR: Final = 4
 
 Due = AppendEntries | DiskReadNeeded | SnapshotDue
@@ -69,8 +69,9 @@ class ReplicationPolicy:
         self._log = log
         # The commit index, and when it was last seen to move.
         self._commit_index, self._committed_s = 0, 0.0
-        # If the next commit has not happened by this time, the leader stops holding entries back
-        # for batching. It is infinite while all entries are committed.
+        # The time at which the next commit becomes late. The leader then stops holding entries
+        # back, because the commit may need the followers that lack them. The value is infinite
+        # while all entries are committed.
         self._commit_late_s = math.inf
         self._was_commit_late = False
         self._busy_s = 0.0  # the ``busy_s`` that ``due_appends`` was given at the last commit

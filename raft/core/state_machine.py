@@ -72,12 +72,12 @@ class StateMachine(Protocol):
         Only the thread ``raft-applier`` calls this method. To keep the event loop from applying
         entries in the meantime, return True from ``is_busy``.
 
-        A save can't begin while entries are being applied. So if a save is wanted and ``is_busy``
-        is true, this method is also called between two batches, with no entries. Sleep then, to let
-        the save begin.
+        A call without entries asks for a pause in which a save can begin. The thread makes that
+        call before a batch if the machine is busy and wants a save (``wants_save`` or
+        ``wants_save_retry``).
 
-        Other threads may use the state machine during that call. So this method, ``wants_save`` and
-        ``wants_save_retry`` must be cheap and thread-safe.
+        Other threads may use the state machine meanwhile. So this method and those two properties
+        must be cheap and thread-safe.
         """
         return
 
@@ -136,7 +136,7 @@ class StateMachine(Protocol):
 
     @property
     def refuses(self) -> bool:
-        """Whether ``apply`` is refusing ordinary commands now, for example during a write pause.
+        """Whether the present state makes ``apply`` refuse commands that it normally executes.
 
         By default, ``may_refuse`` returns this value for every command.
         """
@@ -160,10 +160,10 @@ class StateMachine(Protocol):
 
     @property
     def level(self) -> int:
-        """The lowest application version that can use the current state, as a number.
+        """The lowest level that a version of the application must have to read the current state.
 
-        The application raises this number with each release that adds commands. Each node announces
-        the number that it supports in ``raft.core.messages.PeerVersion``.
+        A version's *level* is a number that grows with each release that adds commands. Each node
+        announces its own level in ``raft.core.messages.PeerVersion``.
         """
         return 1
 

@@ -27,8 +27,8 @@ PAUSE_S_MIN: Final = 60
 PAUSE_S_MAX: Final = 3600
 # A voter that was slow or had a bad disk is not chosen as a transfer target for this long.
 SICK_MS: Final = 600_000
-# The cooldown between automatic leadership transfers doubles with each transfer. If this much time
-# passes after a cooldown without a new transfer, the next cooldown is PAUSE_S_MIN again.
+# After an automatic leadership transfer, no other may start during a pause. The pause doubles with
+# each transfer. It returns to PAUSE_S_MIN if the last pause ended at least this long ago.
 HELPED_MS: Final = 600_000
 # For this long after the leader was under high load, it ignores its followers' reports that it is
 # slow. Another leader would be just as slow under that load.
@@ -145,8 +145,8 @@ class TransferPolicy:
         members = leadership.membership.members
         preferred = next((each.member_id for each in members if each.node_id == name), None)
         report = self._detector.standing_report(preferred or "")
-        # Don't transfer to the preferred leader if there is a voter that we can reach and it can't.
-        # As leader it would notice that, and hand the leadership to a better connected node again.
+        # Don't transfer the leadership if the preferred node can't reach a voter that we can reach.
+        # The preferred node would only hand the leadership on to a better connected node.
         misses_more = (
             report is not None and report.unreachable_bits & ~self._detector.unreachable_bits
         )

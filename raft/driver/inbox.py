@@ -171,7 +171,7 @@ class Inbox:
         leads = self._core.role is Role.LEADER
         if leads and clock.due_offset_ms(voters, clock.agreed_offset_ms) is not None:
             # The voters' wall clocks have moved relative to the cluster's shared clock. Run the
-            # periodic task now, because that task logs the new difference between the two.
+            # periodic task now, because that task proposes a log entry with the new offset.
             self._driver.applier.wake_cron_locked()
 
     def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
@@ -268,9 +268,10 @@ class Inbox:
         If the peer is our leader, also tell it that this node is alive.
         """
         with self._driver.core_lock:
-            # A partial message normally resets our election timer, but not if the leader runs
-            # version 0.1.0. That leader does not understand our keepalives, so it will soon step
-            # down, and an election will be needed.
+            # A partial message from the leader normally resets our election timer, and we answer
+            # with a keepalive so that the leader does not step down. A leader of version 0.1.0 does
+            # not understand keepalives, and will soon step down. So let the timer run on for such a
+            # leader.
             if not self._links.version_of(
                 member_id
             ).is_protocol_1 and self._core.on_partial_message(member_id):

@@ -52,7 +52,7 @@ class Replicator:
     # ---- Caller holds the node's lock ----------------------------------------------------------
 
     def queue_due_locked(self, now_s: float, busy_s: float = 0.0) -> float | None:
-        """Queue the append that is due for each follower, or start a disk read or snapshot for it.
+        """Queue each follower's due append, or start the disk read or snapshot the follower needs.
 
         Return the seconds until more appends are due, or None if none will be.
         """

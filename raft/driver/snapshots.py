@@ -541,8 +541,9 @@ class Snapshotter:
         to be logged too.
         """
         free_bytes = self._disk.bytes_free()
-        # Keep the configured limit if there is enough free space. A witness always keeps it,
-        # because its log is all the data that it has.
+        # The log keeps its configured size limit while there is enough free space. A witness keeps
+        # that limit even if space is short. It saves no state, so the entries that it drops are
+        # lost to it.
         if free_bytes >= DISK_WARNING_BYTES or self._disk.is_witness:
             return self._log_bytes_max
         shortest_bytes = self._log_bytes_max // SHORT_LOG_DIVISOR

@@ -41,7 +41,7 @@ from raft.requests.pending import PendingRequest, with_error
 
 @dataclass(slots=True)
 class _ChunkedWrite:
-    """A write that is too large for one log entry, and is being proposed chunk by chunk."""
+    """A write with long commands, which are being proposed chunk by chunk."""
 
     write_id: int
     pending: PendingRequest
@@ -153,8 +153,8 @@ class ChunkedWrites:
             admitted_index=pending.admitted_index,
         )
         self._write(sent)
-        # Forget the ids only now. If ``_write`` had raised, their drop markers would have to be
-        # proposed again.
+        # The entries that discard the failed writes' chunks are now proposed, so those writes can
+        # leave ``_failed_ids``. If ``_write`` raises, they stay there for the next attempt.
         for _ in drops:
             self._failed_ids.popleft()
         self._sent, self._is_chunk_done = sent, False

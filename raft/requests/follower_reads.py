@@ -11,6 +11,11 @@ no other leader was elected before the request was sent. Normally a heartbeat ro
 proves that (``raft/requests/read_index.py``). Among three voters, the request itself is the proof.
 A newer leader would have needed the vote of this leader or of the requesting follower, and both
 were still in the old term. The same holds whenever those two are a majority.
+Rule 3: the read must happen in the term of the request (``RaftNode.is_outdated``). In a later term,
+the follower's state may hold writes that the old leader lacks. The old leader may still serve reads
+under its lease, and a later read there would miss those writes.
+Rule 4: messages may be lost, so an unanswered request is resent. A request's number is never used
+for another request, not even after a restart.
 
 **Time.** The reply also carries the leader's time, which decides what has expired. But the next
 leader's clock may be behind, and expired data would then reappear. No leader's clock is ever behind

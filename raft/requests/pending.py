@@ -62,15 +62,18 @@ class PendingRequest:
         self.term = term
         self.deadline_s = deadline_s
         self.on_done = on_done
-        # Each item becomes one log entry. A command that is too long for one entry is replaced here
+        # Each item becomes one log entry. A long command that is logged in chunks is replaced here
         # by its ``EntryChunk`` items.
         self.commands = commands
         # If True, a follower forwards the request to the leader, and the request survives a leader
         # change. If False, the request fails if this node is not the leader, or loses the
         # leadership.
         self.forward_to_leader = forward_to_leader
-        # If True for a write, its commands are stamped with the current time when they are
-        # appended. If True for a read, the leader logs the current time before the read is served.
+        # For a write, True means that its commands are stamped with the current time when they are
+        # appended.
+        #
+        # For a read, True means that the leader first appends an entry with the current time. Data
+        # that the read finds expired then stays expired under any later leader.
         self.needs_timestamp = needs_timestamp
         # For a write: the caller has checked permissions or other preconditions against the state
         # as of this log index. See ``RaftNode.reject_older_than``.
@@ -89,8 +92,8 @@ class PendingRequest:
         # These options of a write are explained in ``RaftNode.propose_later``.
         self.ack_before_apply = self.preserve_order = False
         self.only_in_term = 0
-        # True if the write had to wait for a leader. Its caller may have given up by now, so the
-        # write fails with AskAgainError instead of being executed late.
+        # True if the write had to wait for a leader. Its caller may have given up by now. So once a
+        # leader accepts writes, this write is not proposed, but fails with AskAgainError.
         self.was_held = False
         self.results: list[Any] = []
         self.error: RaftError | None = None

@@ -248,7 +248,7 @@ class PendingWrites:
         return _with_definite_error(refused, error)
 
     def fail_held_writes_for_retry(self) -> list[PendingRequest]:
-        """Fail the writes that had to wait for a leader with AskAgainError, and return them.
+        """Fail and return the writes that had to wait for a leader. They get AskAgainError.
 
         During the wait, a client may have timed out and sent its write to another node. Executing
         the write here too would run it twice. A caller whose client is still waiting simply
@@ -268,10 +268,11 @@ class PendingWrites:
             self.queued_bytes -= pending.size_bytes
 
     def reject_admitted_before(self, admitted_index: int) -> list[PendingRequest]:
-        """Fail with OutdatedError, and return, the queued writes whose checks are too old.
+        """Fail and return the queued writes that were checked against an outdated state.
 
-        Callers check a write against the state, for example for permissions. A check is too old if
-        the state had not yet reached ``admitted_index``. See ``RaftNode.reject_older_than``.
+        Callers check a write before proposing it, for example for permissions. A write gets
+        OutdatedError if its check was made before the entry at ``admitted_index`` was applied. See
+        ``RaftNode.reject_older_than``.
         """
         outdated = [pending for pending in self.queued if pending.admitted_index < admitted_index]
         if not outdated:

@@ -79,8 +79,9 @@ class Lease:
     A majority's answer to a heartbeat grants a lease. The lease is counted from when the heartbeat
     was sent.
 
-    Followers may replace a leader that seems dead before the election timeout, while its lease is
-    still valid. To let that lease expire, a new leader answers no client for one election timeout.
+    If a leader seems dead, its followers elect another without waiting for the election timeout.
+    The old leader's lease may then still be valid. To let that lease expire, a new leader answers
+    no client for one election timeout.
 
     The caller holds the node's lock. If leases are disabled, no lease is ever valid.
     """

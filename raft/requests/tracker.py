@@ -119,12 +119,13 @@ class RequestTracker:
             core.config, rng, self._write_unchunked, self.deadline_s
         )
         # Callers check writes against the state, for example for permissions. A write is rejected
-        # if the state had not reached this log index when it was checked. See
+        # if its check was made before the entry at this index was applied. See
         # ``RaftNode.reject_older_than``.
         self.min_admitted_index = 0
-        # Asynchronous replication's early acknowledgements are suspended until this index is
-        # applied. An entry up to here, such as a permission change, could make later writes fail
-        # (``StateMachine.may_refuse_others``).
+        # The log up to this index may hold a command that makes later writes fail, such as a
+        # permission change (``StateMachine.may_refuse_others``). Until this index is applied, a
+        # write's success is not certain. So asynchronous replication acknowledges no new write
+        # early until then.
         self._refusing_index = 0
         # Applied writes that can't be acknowledged until the previous leader's lease has expired.
         self._held_for_lease: list[PendingRequest] = []
@@ -135,8 +136,9 @@ class RequestTracker:
         self._proposal_receiver = ProposalReceiver(core)
         self.proposals: deque[Proposal] = deque()  # forwarded by followers, not yet appended
         self.forwarded_bytes = 0  # the total size of the commands accepted from followers
-        # Set by the application. While it returns True, the leader appends no writes, neither its
-        # own nor those from followers. They stay queued.
+        # Set by the application. While it returns True, the leader appends neither its queued
+        # writes nor those that followers have forwarded. A new write that bypasses the queue is
+        # still appended.
         self.should_hold_writes: Callable[[], bool] = lambda: False
         self.commit_subscriber = CommitSubscriber(core)
         # The disk space available to writes, as this node computes it and as the leader reported
@@ -404,11 +406,13 @@ class RequestTracker:
     def _is_success_certain(self, commands: Sequence[bytes]) -> bool:
         """Whether the state machine is sure to accept ``commands`` when it applies them.
 
-        Only then may a write be acknowledged early, before it is applied. The answer is False while
-        the log has an unapplied entry that could matter, such as a permission change.
+        Only then may a write be acknowledged early, before it is applied. The answer is False if
+        the present state may refuse the commands. It is also False while the log has an unapplied
+        entry that could matter, such as a permission change.
         """
-        # Check the applied index first, and ask the state machine second. In the other order, both
-        # checks would miss a permission change that is applied between them.
+        # Read the applied index before calling ``may_refuse``. In the other order, a permission
+        # change could be applied in between. ``may_refuse`` would not have seen the change yet, and
+        # the index would no longer show it as pending.
         is_applied = self._applier.applied_index >= self._refusing_index
         return is_applied and not any(map(self._machine.may_refuse, commands))
 

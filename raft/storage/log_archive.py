@@ -143,8 +143,8 @@ def _range_at(logs: Sequence[MemberLog], index: int) -> SegmentRange | None:
         if at and index < (end := min(log.ranges[at - 1].end, end_max)):
             return SegmentRange(index, end, log.ranges[at - 1].path)
         if at < len(log.ranges):
-            # This log has a gap at ``index``. Less up-to-date logs may fill the gap, but only up to
-            # where this log resumes.
+            # This member's log lacks ``index``, but resumes at a later index. The next members'
+            # logs are less up to date, so use them only to fill this gap.
             end_max = min(end_max, log.ranges[at].first)
     return None
 

@@ -292,9 +292,10 @@ class ReplicationLog:
         offset = next_record_offset(last.records_end)
         size_bytes = offset + len(record)
         is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
-        # Start a new segment if the last one is full. Also start one if these entries overwrite the
-        # log from before the last segment's first index. That applies even to an empty segment,
-        # which a failed append may have left behind.
+        # Start a new segment if the last one is full. Also start one if these entries begin below
+        # the last segment's first index, because a segment can't hold such entries. That happens
+        # when they overwrite entries of an earlier segment. The last segment may even be empty
+        # then, if its first write has failed.
         if first < last.first_index or is_full:
             last = self._create_segment(first, self.term_at(first - 1))
             offset = next_record_offset(last.records_end)

@@ -155,13 +155,14 @@ class SegmentHeader(NamedTuple):
     """The header of a segment file: the log's position and hard state when it was created.
 
     With the header, a segment can be read without the earlier ones. If those exist, recovery checks
-    that they end in the state that this header records.
+    that they agree with this header.
     """
 
     sequence: int  # the segment's number, which grows by 1 with each new file
     is_reset: bool  # True if all earlier segments are obsolete: see ReplicationLog.reset
-    # The index of the segment's first entry, and its lowest. It need not grow from one segment to
-    # the next, because a new leader can overwrite older entries.
+    # The index of the first entry that was written to the segment. No entry in the segment has a
+    # lower index. A later segment may have a lower ``first_index``, because a new leader can
+    # overwrite older entries.
     first_index: int
     base_term: int  # the term of the entry before first_index
     hard_state: HardState
@@ -184,7 +185,9 @@ def decode_segment_header(path: Path, data: bytes) -> SegmentHeader:
     magic, version = data[:4], int.from_bytes(data[4:8], "big")
     if len(data) < 8 or magic != _SEGMENT_MAGIC:
         raise CorruptLogError(path, 0, "not a segment of the log")
-    # Another version's header may be longer or shorter, but it ends with its checksum too.
+    # Verify the checksum at the header's end. The header of another format version has an unknown
+    # length, so try every length. A match shows that the file is of another version, and not
+    # damaged.
     for end in [SEGMENT_HEADER_BYTES] if version == FORMAT_VERSION else range(12, len(data) + 1):
         if data[:end] == _with_crc(data[: end - _CRC_BYTES]):
             break

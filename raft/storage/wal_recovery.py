@@ -90,9 +90,9 @@ class WalRecovery:
             self._replay(is_last=header is headers[-1])
         last = self.segments.get(self.last_sequence)
         if last is not None and len(headers) > 1 and last.records_end == SEGMENT_HEADER_BYTES:
-            # The last segment is empty, so the node crashed right after creating it. The next
-            # append may not begin at the first index in its header. So delete the segment; a new
-            # one is created when needed.
+            # The last segment is empty, so the node crashed right after creating it. If it was
+            # created to overwrite older entries, its first index is too low for the next append. So
+            # delete the segment; a new one is created when needed.
             disk.unlink(self.segments.pop(self.last_sequence).path)
             self.last_sequence -= 1
 

@@ -282,7 +282,8 @@ class EventLoop:
     def run_steps(self) -> None:
         """Run the tasks in ``steps`` that have been scheduled. Call this within an iteration.
 
-        Earlier calls of ``wake`` count as served by this, and cause no extra iteration.
+        This also cancels the extra iteration that earlier calls of ``wake`` have requested. The
+        rest of the current iteration does that work.
         """
         self._is_due = False
         for step in filter(_is_due, self.steps):

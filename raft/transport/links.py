@@ -419,11 +419,11 @@ class PeerLink:
             sock.close()
 
     def _detect_peer_death(self, boot_id: str) -> None:
-        """After a reconnect attempt, report the peer as dead if its former process is gone.
+        """After a reconnect attempt, report the peer as dead if its former process seems gone.
 
         ``boot_id`` identifies the process that answered. A new id means that the peer has
-        restarted, and "" means that its port refused the connection. Both prove that the former
-        process is gone.
+        restarted, and "" means that its port refused the connection. Both count as the death of the
+        former process, although a firewall can refuse connections too.
 
         Don't call this after a timeout, which proves nothing: a dying process may accept one more
         connection and then say nothing.
@@ -534,7 +534,7 @@ def _disconnect_reason(sock: socket.socket) -> str:
 
 
 class PeerLinks(dict[MemberId, PeerLink]):
-    """The outbound links by member id. Also tracks which peers are connected or known to be dead.
+    """The outbound links by member id. Also tracks which peers are connected or seem dead.
 
     It has no lock of its own, so the caller must hold the node's lock. Methods that would start,
     stop or redial a link return a function that does so. Call that function after releasing the
@@ -547,7 +547,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
         # For each peer that has an inbound connection to us: the random id of its process (boot
         # id).
         self.connected: dict[MemberId, str] = {}
-        # Peers whose process is known to have died: their port refused our connection, or a new
+        # Peers whose process seems to have died: their port refused our connection, or a new
         # process answered there.
         self.dead: set[MemberId] = set()
         self.versions: dict[MemberId, PeerVersion] = {}  # each peer's last known version
@@ -557,8 +557,8 @@ class PeerLinks(dict[MemberId, PeerLink]):
         """Whether there is a live connection to or from this peer.
 
         Returns False if the peer is connected with the boot id ``except_boot_id``, which lets the
-        caller rule out one process. Also returns False if the peer is known to have died, because a
-        connection can look open long after a power loss.
+        caller rule out one process. Also returns False if the peer's port suggests that it has
+        died, because a connection can look open long after a power loss.
         """
         if member_id in self.dead:
             return False
@@ -572,7 +572,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
         return self.versions.get(member_id, FIRST_VERSION)
 
     def seems_dead(self, member_id: MemberId) -> bool:
-        """Whether the peer's process is known to have died, and no new one has connected to us."""
+        """Whether the peer's port suggests that it has died, and it has no connection to us."""
         return member_id in self.dead and member_id not in self.connected
 
     def is_process_running(self, member_id: MemberId, boot_id: str) -> bool | None:

@@ -290,11 +290,13 @@ class PeerListener:
                 raise FrameError("a refusal instead of a Hello")
             if hello.cluster_id == NO_CLUSTER:
                 answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
-                # A Hello without a cluster id is either an admin request or a probe, which only
-                # asks who listens here. An admin request has ``hello.to == NO_CLUSTER``.
+                # A Hello without a cluster id begins either an admin request or a probe. The
+                # receiver's id tells them apart: an admin request is addressed to NO_CLUSTER. A
+                # probe is addressed to a member id, and only asks who listens here.
                 #
-                # Never serve a probe as an admin request, even if it is authenticated. Nodes probe
-                # untrusted addresses, and an attacker there could relay the handshake to this port.
+                # Never serve a probe as an admin request, even if it is authenticated. Nodes send
+                # probes to untrusted addresses. An attacker at such an address could relay the
+                # probe's handshake to this port, and so authenticate without knowing the secret.
                 if (
                     self.auth.server_handshake(sock, hello, answer, timeout_s)
                     and hello.to == NO_CLUSTER

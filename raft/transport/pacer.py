@@ -18,9 +18,9 @@ from typing import Final
 from raft.transport.event_loop import EventLoop, Step
 
 TOKENS_MAX: Final = 64
-# The rate at which ``Pacer`` runs the callbacks in its queue. A callback typically wakes a thread.
-# At this rate those threads hold the GIL about half of the time, which leaves the other half to the
-# event loop. Tokens accrue by elapsed time, so long loop iterations do not lower the rate.
+# The rate at which ``Pacer`` runs the callbacks in its queue. If each callback wakes a thread with
+# little to do, those threads hold the GIL about half of the time. Tokens accrue by elapsed time, so
+# long loop iterations do not lower the rate.
 TOKENS_PER_S: Final = 4000
 ITERATION_TOKENS_MIN: Final = 4
 # ``Pacer`` runs its queued callbacks in batches, with this pause in between. The pause lets the

@@ -100,8 +100,8 @@ class PeerAuth:
     ) -> Hello | Refused:
         """As the side that dials: send ``hello``, authenticate, and return the listener's reply.
 
-        The reply's ``is_authenticated`` is True if the listener has authenticated with the same
-        secret that this node uses, which is the first of its secrets. Raises OSError, FrameError or
+        This node may accept several secrets. The reply's ``is_authenticated`` is True only if the
+        listener has authenticated with the first of them. Raises OSError, FrameError or
         PeerAuthError.
         """
         known = self._known_secrets()

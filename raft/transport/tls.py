@@ -65,9 +65,9 @@ class TlsSocket(socket.socket):
         self._lock = threading.Lock()  # guards ``_engine``, the ``ssl.SSLObject``
         self._sending = threading.Lock()  # held during a whole send, including network I/O
         self._rest = b""  # encrypted, and yet to be sent
-        # True if the next ``send`` must skip its first byte, because that byte is already
-        # encrypted. When encrypted data is left unsent, ``send`` reports one byte too few, so that
-        # the caller calls again. See rule 2 in the module's docstring.
+        # True if the last ``send`` left ciphertext unsent. That ``send`` reported one byte less
+        # than it had encrypted, so that the caller calls again with this byte. The next ``send``
+        # must skip the byte, because it is already encrypted.
         self._is_byte_owed = False
 
     def handshake(self, timeout_s: float) -> None:
@@ -80,10 +80,12 @@ class TlsSocket(socket.socket):
         self.settimeout(before_s)
 
     def continue_handshake(self) -> bool:
-        """Do as much of the handshake as is possible without waiting. True if it is complete.
+        """Do as much of the handshake as is possible without waiting. Call this when data arrives.
 
-        Raises the same errors as ``handshake``. BlockingIOError means that the socket is not ready,
-        and only the blocking ``handshake`` can continue.
+        Return True if the handshake is complete, and False if the other side must send more first.
+
+        Raises the same errors as ``handshake``. Also raises BlockingIOError if a read or write
+        would block. The caller must then finish with the blocking ``handshake``.
         """
         self._receive_handshake(socket.MSG_DONTWAIT)
         return self._step_handshake(DONT_WAIT)
@@ -353,7 +355,8 @@ class Certificates:
         """Yield a warning for each CA certificate that expires soon.
 
         ``issuer`` names the CA that signed this node's certificate. An already expired CA is
-        reported only if it is in that CA's chain. Any other expired CA may simply be unused.
+        reported only if it is in that CA's chain, or if that chain is unknown. Any other expired CA
+        may simply be unused.
         """
         # The newest certificate of each CA, by subject. During a renewal the file may hold two.
         latest = {each["subject"]: each for each in sorted(self._authorities, key=_expiry_s)}

@@ -32,7 +32,10 @@ def parse_json(
 
 
 def _is_too_deep(text: str, depth_max: int) -> bool:
-    """Whether the JSON text is nested deeper than ``depth_max``. ``[]`` and ``{}`` add no depth."""
+    """Whether the JSON text is nested deeper than ``depth_max``.
+
+    An empty array or an empty object does not count as a level.
+    """
     if text.count("[") + text.count("{") <= depth_max:
         return False
     depth = 0
