@@ -105,7 +105,7 @@ def variable_directives(environ: Mapping[str, str]) -> list[Directive]:
 
 
 def apply_variables(settings: Settings, environ: Mapping[str, str]) -> Settings:
-    """Apply the password variables of Redis' Docker images, such as ALLOW_EMPTY_PASSWORD.
+    """Apply ALLOW_EMPTY_PASSWORD and the password variables of other Redis images.
 
     Raises ConfigError.
     """

@@ -339,8 +339,8 @@ def _from_redis(
 
 def _as_single_node(given: Mapping[str, RawValue]) -> dict[str, RawValue]:
     """Add the settings that make a node bootstrap a one-node cluster, like a standalone Redis."""
-    # "," is an empty --join list. Without it, the node would look for a cluster on the ports 6379
-    # to 6381.
+    # The value "," sets --join to an empty list. If --join were left unset, the node would look for
+    # a cluster on the ports 6379 to 6381.
     given = {"primary": RawValue("true", SINGLE_NODE), **given, "join": RawValue(",", SINGLE_NODE)}
     if given["host"].text in ("*", *EVERY_INTERFACE):
         given.setdefault("advertise-host", RawValue(_address_of_hostname(), "the host's name"))
@@ -389,7 +389,8 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _parser() -> argparse.ArgumentParser:
-    # --help shows the name by which the program was started: pip's name for it, or the script's.
+    # --help shows the program as kv-store-server if it was started by that name, which pip
+    # installs. Otherwise --help shows the script's file name.
     installed = "kv-store-server"
     parser = _Parser(
         prog=installed if Path(sys.argv[0]).name == installed else "kv_store_server.py",
@@ -580,8 +581,9 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     # the same.
     if values.may_be_renamed:
         values.data_dir = values.data_dir or home / f"learner-{values.port}"
-    # Several nodes may share one command line, if it has --bootstrap-expect, or --learner without
-    # --host. Name such nodes after their addresses, so that the names are unique.
+    # Two kinds of nodes may be started with the same command line on many machines: nodes with
+    # --bootstrap-expect, and learners that detect their own address. Name such nodes after their
+    # addresses, so that the names are unique.
     is_named_by_address = values.bootstrap_expect or finds_address
     usual_name = "witness" if values.witness else "node1"
     values.node_id = values.node_id or (

@@ -4,7 +4,7 @@ Several Redis servers may share a ``dir`` if their ``dbfilename`` differs, but e
 data directory of its own. The code calls that directory a *store*. It is chosen like this:
 
 - A node whose ``dbfilename`` is dump.rdb uses ``DIR`` itself, unless a node with another
-  ``dbfilename`` already has its data there.
+  ``dbfilename`` already has its data there. That other node then keeps ``DIR``.
 - Any other node uses ``DIR/kv-stores/NAME.d/``. If this directory exists, it is always used.
 
 Each data directory records its node's ``dbfilename`` setting, in a file that is also called
@@ -71,7 +71,8 @@ class RedisDataFiles:
         The subdirectory is used in two cases:
 
         - It exists already.
-        - ``data_dir`` belongs to a node with another ``dbfilename``, and ``may_be_shared`` is True.
+        - ``data_dir`` belongs to another ``dbfilename``, and ``may_be_shared`` is True. A
+          ``data_dir`` that no node has used yet belongs to dump.rdb.
         """
         if os.path.isdir(self.separate_store):
             return self.separate_store
@@ -82,10 +83,10 @@ class RedisDataFiles:
 
 
 def saves_in_data_dir(store: Path) -> bool:
-    """Return whether SAVE defaults to the data directory ``store``, not the working directory.
+    """Return whether SAVE writes into the data directory ``store`` when no ``dir`` is set.
 
-    This is so for directories from version 0.9.0 or earlier, and for directories that were created
-    without a Redis configuration.
+    Normally SAVE then writes into the working directory, as Redis does. The exceptions are data
+    directories from version 0.9.0 or earlier, and those created without a Redis configuration.
     """
     is_unclaimed = os.path.exists(store / IDENTITY_NAME) and _owner(store) is None
     return is_unclaimed or os.path.exists(store / KEEPS_DUMP_FILE)

@@ -248,10 +248,12 @@ def _bind(result: Translation, directive: Directive) -> None:
     else:  # prefer a non-loopback address, which other nodes can reach, and then IPv4
         host = min(needed, key=lambda each: (bool(_LOOPBACK.fullmatch(each)), ":" in each))
     result.set("host", host, directive)
-    # A leading dash makes a ``bind`` address optional: the node starts even if it can't listen
-    # there. Extra addresses are optional if they are loopback, or if ``bind`` also has 0.0.0.0. The
-    # machine may lack such an address (::1, for example). Version 0.9.0 tolerated that, so an
-    # upgraded node must too.
+    # ``host`` is the main address, and the other ``bind`` addresses go into ``more_hosts``. There,
+    # a leading dash means that the node starts even if it can't listen on that address.
+    #
+    # Add a dash to each loopback address, and to all addresses if ``host`` is 0.0.0.0. The machine
+    # may lack such an address (::1, for example). Version 0.9.0 starts anyway, so an upgraded node
+    # must too.
     result.more_hosts = tuple(
         each
         if each in needed and host != "0.0.0.0" and not _LOOPBACK.fullmatch(each)

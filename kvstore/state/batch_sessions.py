@@ -67,9 +67,9 @@ UNDO_RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024
 # A reply up to this size is always cached for a client's retry, even if the cached replies of its
 # batch exceed BATCH_REPLIES_BYTES_MAX.
 SHORT_REPLY_BYTES: Final = 64
-# An error reply up to this size is always cached for a client's retry. Without it, the retry would
-# be told that the failed command was executed. Longer errors come only from scripts that did
-# execute.
+# An error reply up to this size is always cached for a client's retry. If a reply is too large to
+# cache, the retry is told "executed, but the reply was not kept". That would be wrong for a command
+# that failed. It is right for a longer error, which can only come from a script that has run.
 SHORT_ERROR_BYTES: Final = 1024
 # The memory overhead of one session, and of one reply that is cached for a retry.
 SESSION_OVERHEAD_BYTES: Final = 500
@@ -103,7 +103,7 @@ _UNDO_POSITION: Final = -1
 
 
 class BatchExpiredError(KVError):
-    """The cluster has forgotten the client's session, so it can't tell which commands have run.
+    """The cluster does not know the client's session, and may have dropped it mid-batch.
 
     To rule out duplicates, none of the remaining commands in the client's batch will be executed.
     """
@@ -136,9 +136,9 @@ class BatchSession:
         # The position in the batch of the next command that may execute. Each earlier command has
         # been executed, or never will be.
         self.done_count = 0
-        # The batch number of the client's last blocking pop that the cluster must not undo by
-        # itself, or 0. It is set when the client acknowledges the element, or when an attempt to
-        # put the element back has failed.
+        # The batch number of the client's latest *settled* blocking pop, or 0. A pop is settled
+        # once the client has acknowledged the element. A pop is also settled if putting the element
+        # back has failed, because the client must then keep the element.
         self.settled_pop = 0
         # A copy of the last popped element that the client has acknowledged. The client can still
         # ask to put the element back, with ONCE NACK.
@@ -282,11 +282,11 @@ class BatchSessions:
         return None
 
     def are_independent(self, session_ids: Sequence[int]) -> bool:
-        """Return True if executing one session's commands can't get another's refused.
+        """Return True if a command in one of these sessions can't cause a refusal in another.
 
         Return False if a session is listed twice, or if the new sessions would exceed
-        BATCH_SESSIONS_MAX. Exceeding it evicts a session, which raises the lowest batch number that
-        a new session may use.
+        BATCH_SESSIONS_MAX. An old session would then be dropped. That can raise ``floor``, and a
+        new session is refused unless its batch number is above ``floor``.
         """
         distinct = {*session_ids}
         new_count = sum(session_id not in self._sessions for session_id in distinct)
@@ -393,10 +393,13 @@ class BatchSessions:
         return session is not None and session.settled_pop == batch != 0
 
     def set_settled_pop(self, session_id: int, batch: int) -> None:
-        """Exempt the blocking pop in batch number ``batch`` from automatic undo. 0 means no pop.
+        """Record that the client keeps the element that it popped in batch number ``batch``.
 
-        Call this when the client has acknowledged the element, or putting it back has failed. The
-        session's ``undo_record`` is discarded. Does nothing if the session does not exist.
+        Call this when the client has acknowledged the element, or when the element could not be put
+        back. A ``batch`` of 0 clears the mark.
+
+        Either way, the session's ``undo_record`` is discarded. Does nothing if the session does not
+        exist.
         """
         if session := self._sessions.get(session_id):
             # Keep this call first. Besides discarding the record, it lets a running save to disk
@@ -424,12 +427,16 @@ class BatchSessions:
         session.undo_record = record
         self._with_undo_record[session_id] = session
         self._undo_records_bytes += len(record)
-        # Mark the session as just used. After a restart, ``_with_undo_record`` is rebuilt in order
-        # of last use, and that order must match the other nodes'.
+        # The session is now last in ``_with_undo_record``, so make it the most recently used
+        # session too. A restarted node rebuilds ``_with_undo_record`` in order of last use, and
+        # must get the same order as the nodes that kept running.
         self._advance(session_id, session.batch, session.attempt, 0, now_ms)
 
     def undo_record(self, session_id: int, batch: int) -> bytes:
-        """Return the saved copy of the element popped in batch number ``batch``, or b"" if none."""
+        """Return the record that lets ONCE NACK undo the acknowledged pop in batch ``batch``.
+
+        The record holds the command that puts the element back. Return b"" if no record is kept.
+        """
         session = self._sessions.get(session_id)
         return session.undo_record if session and session.settled_pop == batch else b""
 

@@ -61,11 +61,11 @@ def needs_dry_run(commands: Sequence[Argv], headroom_bytes: int) -> bool:
 
 
 def only_first_may_not_fit(keys: Keyspace, writes: Sequence[Write]) -> bool:
-    """Return True if the writes after a transaction's first one can't exceed the memory limit.
+    """Return True if all writes of a transaction but the first are sure to fit in memory.
 
-    Such a transaction need not be tried out on a scratch copy, because the first write checks the
-    limit before it changes anything. For example, ZUNIONSTORE followed by EXPIRE is computed only
-    once.
+    Such a transaction needs no dry run, because the first write checks the memory limit itself
+    before it changes anything. Skipping the dry run saves time: for ZUNIONSTORE followed by EXPIRE,
+    a dry run would compute the union a second time.
     """
     headroom_bytes = keys.blocks.memory_guard.bytes_max - keys.data_bytes
     return not needs_dry_run([argv for _, argv in writes[1:]], headroom_bytes)
@@ -108,17 +108,19 @@ class DryRun:
         return self
 
     def __exit__(self, *_: object) -> None:
-        # If the dry run ran out of memory, tell the store how much it needed. Eviction then frees
-        # that much, so that the client's retry succeeds.
+        # If the dry run ran out of memory, tell the store how much it needed. Eviction can then
+        # make room for the client's retry.
         self._store_guard.copy_wanted_from(self._guard)
         self._overlay.close()
 
     def run(self, writes: Sequence[Write], bytes_max: int, admitted: Sequence[Argv]) -> None:
         """Try a transaction's or script's writes on a scratch view of the store.
 
-        Raises OutOfMemoryError if they grow the data beyond the limit. The limit is ``bytes_max``
-        plus the size of ``admitted``, the client's commands for which the node has already found
-        room. A ``bytes_max`` of 0 means no limit.
+        Raises OutOfMemoryError if they grow the data beyond the limit. The limit is ``bytes_max``,
+        or the data's current size if that is larger. A ``bytes_max`` of 0 means no limit.
+
+        ``admitted`` are the commands that the client sent. The limit is raised by their size,
+        because the node checked that size when it accepted the request.
         """
         context, databases, guard = self._overlay.context, self._overlay.databases, self._guard
         context.next_revision = context.revision + 1

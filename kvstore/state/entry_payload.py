@@ -10,8 +10,8 @@ The *cluster level*, the feature version that all members support, decides which
 written. There are four formats:
 
 - Format 4 holds many commands. After the header comes one array (*column*) for each envelope field
-  in use, and then the arguments. An entry with only ``SET key value`` commands keeps them in RESP
-  instead. The flag constants below describe these variants, and the header's optional fields.
+  in use, and then the arguments. An entry with only ``SET key value`` commands may keep them in
+  RESP instead. The flag constants below describe these variants, and the header's optional fields.
 - Format 3 holds many commands, without columns. Clusters below level 6 use it.
 - Format 2 holds one command of a client session. Clusters at level 1 use it.
 - Format 1 holds one command. The servers use it for their internal entries.

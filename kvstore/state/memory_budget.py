@@ -58,8 +58,9 @@ _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
-# Job queue workers may write some data beyond the limit, so that they can drain a full node. This
-# caps that allowance at a quarter of --max-memory, which matters only below 32 MiB.
+# Job queue workers may write some data beyond the limit, so that they can drain a full node. That
+# allowance is normally 8 MiB or more, which is too much for a tiny --max-memory. So the allowance
+# is capped at a quarter of --max-memory.
 _RESERVE_SHARE: Final = 4
 _BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
 
@@ -134,23 +135,24 @@ def data_bytes_max(memory_bytes_max: int) -> int:
 def covers_process(memory_bytes_max: int) -> bool:
     """Whether this ``--max-memory`` limits the whole process, and not only the data.
 
-    A small value does not count the memory of the interpreter and the caches.
+    If the limit is small, some or all of the memory for the interpreter and the caches comes on top
+    of the limit.
     """
     return data_bytes_max(memory_bytes_max) + _overhead_bytes(memory_bytes_max) <= memory_bytes_max
 
 
 def command_margin_bytes(memory_bytes_max: int) -> int:
-    """Return how much extra memory one write may use while it executes, even on a full node.
+    """Return how far one write may exceed the data limit while it executes.
 
-    This includes the write's temporary copies of values.
+    The write's temporary copies of values count toward this margin.
     """
     return max(memory_bytes_max // _COMMAND_SHARE, _COMMAND_BYTES_MIN)
 
 
 def consumer_reserve_bytes(memory_bytes_max: int) -> int:
-    """Return how many extra bytes a job queue's worker may write, to requeue a job on a full node.
+    """Return by how many bytes a queue worker may exceed the data limit, to put a job back.
 
-    The reserve is taken out of ``command_margin_bytes``, not added to it.
+    The result is at most half of ``command_margin_bytes``. The two allowances do not add up.
     """
     return min(memory_bytes_max // _RESERVE_SHARE, command_margin_bytes(memory_bytes_max) // 2)
 

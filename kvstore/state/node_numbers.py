@@ -45,9 +45,8 @@ def assign_node_numbers(
     newcomers = sorted(members - numbers.keys())
     if not newcomers:
         return numbers
-    # When all node numbers are taken, the loop below takes the number of the first member in
-    # ``changed``. So sort removed members first. The sort is stable, so they stay in the order in
-    # which they left.
+    # Move the removed members to the front, because the loop below reuses the first member's number
+    # when no number is free. The sort is stable, so the member that left first stays first.
     changed = dict(sorted(numbers.items(), key=lambda each: each[0] in members))
     for newcomer in newcomers:
         number = len(changed)

@@ -25,8 +25,9 @@ from zlib import crc32
 # The cluster metadata key that holds the id of the replication stream for Redis replicas. It exists
 # only while the stream does.
 #
-# Writing "id offset checksum" to this key makes every node append a PING to its copy of the stream.
-# Each node also checks that its copy had that offset and checksum at the previous PING.
+# To send a heartbeat, a node writes "id offset checksum" to this key. The two numbers describe that
+# node's copy of the stream at the previous heartbeat. Every node then compares the numbers with
+# those of its own copy, and appends a PING.
 REPLICA_STREAM: Final = b"replica stream"
 
 PING: Final = b"*1\r\n$4\r\nPING\r\n"

@@ -236,11 +236,11 @@ class ClientSession:
 
 
 def _as_resp2_lists(reply: Reply) -> Reply:
-    """Convert a cached RESP3 reply to the plain lists that RESP2 would use.
+    """Convert pairs and maps in a reply to the lists that RESP2 uses, before it is cached.
 
-    The client library speaks RESP2, and a retry must return the same shape as the first attempt. So
-    ``Pairs`` become one flat list, and a map (such as XREAD's reply) becomes a list of [key, value]
-    pairs.
+    The cache is in RESP3, but the client library speaks RESP2, and a retry must return the same
+    shape as the first attempt. So ``Pairs`` become one flat list, and a map (such as XREAD's reply)
+    becomes a list of [key, value] pairs.
     """
     if isinstance(reply, Pairs):
         return reply.flat()

@@ -39,7 +39,8 @@ PEER_AUTH_REQUIRED: Final = b"proofs needed"
 LIBRARIES: Final = b"libraries"
 # The prefix of a loaded script, followed by its SHA-1 (``kvstore/scripts/script_cache.py``).
 SCRIPT: Final = b"script "
-# This key is rewritten by each SCRIPT FLUSH.
+# Each SCRIPT FLUSH sets this key to a new random value. A node that sees a new value clears its own
+# script cache (``kvstore/scripts/script_cache.py``).
 SCRIPTS_FLUSHED: Final = b"scripts flushed"
 # Set once any client has used FOLLOW, which streams the changes of keys. From then on, all nodes
 # keep a history of recent changes, so that a FOLLOW client can reconnect to any node and resume.

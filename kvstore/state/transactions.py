@@ -5,8 +5,8 @@ A transaction is a single command in the log, which makes it atomic:
     EXEC read_version  count (database key version)*  (argc command)*
 
 - ``read_version`` is empty for a client's transaction. A script's writes are logged as an EXEC too,
-  and there it is the version of the data that the script read. If the data has changed since, the
-  EXEC does nothing.
+  and there it is the version of the whole store that the script ran on. If the store has changed
+  since, the EXEC does nothing.
 - ``count`` is the number of watched keys. Each must still have the given version, where 0 means
   that the key must not exist.
 - Each queued command is preceded by its argument count. A command may have a prefix that names its
@@ -129,11 +129,11 @@ class CommandQueue:
 
 
 class ReadVersion(NamedTuple):
-    """Identifies the data that a script saw. If that data changes, the script's writes are void."""
+    """The version of the whole store that a script ran on. Its writes are void on any other."""
 
     revision: int
-    # The time at which the script ran. It is needed besides the write counter ``revision``, because
-    # keys can expire without any write.
+    # The time at which the script ran. The write counter ``revision`` alone does not identify what
+    # the script saw, because keys can expire without any write.
     now_ms: int
 
 

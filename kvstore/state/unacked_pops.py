@@ -2,7 +2,7 @@
 
 A *delivery* is a blocking pop whose client has not yet confirmed that it got the element. Each
 delivery has a unique *name*. Under that name the state keeps an *undo record*: the command that
-puts the element back if the client is lost. Nodes write these commands to the log:
+puts the element back if the client is lost.
 
 Nodes write these commands to the log:
 
@@ -20,13 +20,15 @@ Some clients send their requests in numbered, retryable batches
 and batch:
 
     ONCE ACK session batch
-        The client has received the element. Drop the undo record.
+        The client has received the element. Move the undo record to its session, for a NACK.
     ONCE NACK session batch
         The client could not hand the element to the application. Put it back, even after an ACK.
     UNACK session batch attempt pop-batch undo...
-        Written by the node if the client disconnects before it has the reply to its ACK. Put the
-        element back, unless the client has retried the ACK at another node. ``batch`` and
-        ``attempt`` identify the ACK, and ``pop-batch`` the pop. ``undo`` puts the element back.
+        Put the element back, unless the client has retried its ACK at another node.
+
+UNACK comes from the node, when a client disconnects before it has the reply to its ACK. ``batch``
+and ``attempt`` identify the ACK, and ``pop-batch`` identifies the pop. ``undo`` is the command that
+puts the element back.
 
 A delivery's name starts with the member and the process to which the client is connected. If that
 process is gone, the primary requeues its deliveries. ``kvstore/feeds/blocking/pop_acks.py``
@@ -68,22 +70,22 @@ def delivery_name(owner: DeliveryOwner, number: int) -> bytes:
 
 
 def batch_suffix(session: int, batch: int) -> bytes:
-    """Return the suffix ":<session>:<batch>" for the id of a blocking pop.
+    """Return the suffix ":<session>:<batch>" for the name of a blocking pop.
 
-    The two numbers identify the client's request. A client that confirms a pop sends only these
-    numbers, so the node finds the pop by the suffix.
+    The two numbers identify the client's request. ONCE ACK and ONCE NACK carry only these numbers,
+    so the node finds the pop by the suffix.
     """
     return b":%d:%d" % (session, batch)
 
 
 def batch_of_delivery(name: bytes) -> tuple[int, int] | None:
-    """Return the session id and batch number with which a pop's id ends, or None if it has none."""
+    """Return the session id and batch number that end a pop's name, or None if it has none."""
     _, *numbers = name.rpartition(b" ")[2].split(b":")
     return (int(numbers[0]), int(numbers[1])) if numbers else None
 
 
 def delivery_owner(name: bytes) -> DeliveryOwner:
-    """Extract from a blocking pop's id the node process to which the client is connected."""
+    """Return the node process that serves a blocking pop, parsed from the pop's name."""
     return DeliveryOwner(*name.decode().rsplit(" ", 2)[:2])
 
 
@@ -121,11 +123,11 @@ class UnackedPopTable:
         self._batches = store.sessions.batches
         self._system = system
         self._memory_guard = memory_guard
-        # The ids of all unacknowledged pops. The store holds a reference to this dict, so never
+        # The names of all unacknowledged pops. The store holds a reference to this dict, so never
         # replace it.
         self.names: dict[bytes, None] = {}
-        # Finds the ids in ``names`` by the client request that made the pop. A request is
-        # identified by its session id and batch number.
+        # An index into ``names``. It maps (session id, batch number) to the names of the pops that
+        # the client made in that batch.
         self._by_batch: dict[tuple[int, int], list[bytes]] = {}
 
     def commands(self) -> dict[bytes, CommandFunction]:
@@ -197,14 +199,15 @@ class UnackedPopTable:
         The client had sent ONCE ACK to confirm the pop, but never got the reply. Without that reply
         a client does not use the element, so the element would be lost.
 
-        Also caches the reply for a retry of the ONCE ACK. That reply is 0 ("pop again") if the
-        element was put back, and 1 ("use the element") otherwise.
+        The client may reconnect and retry its ONCE ACK, so the reply for that retry is cached here.
+        The reply is normally 0 ("pop again"). It is 1 ("use the element") if the element could not
+        be put back (see ``_undo_pop``).
         """
         session, batch, attempt, pop_batch = map(int, argv[1:5])
         batches, now_ms = self._batches, self._context.now_ms
-        # Do nothing if this UNACK is a duplicate, or if the client has already retried its ACK at
-        # another node. The session's duplicate check detects both, if we pretend that UNACK is the
-        # second command in the ACK's batch.
+        # Treat UNACK as the second command in the batch that holds the ACK. A session refuses a
+        # command that has already run, and a command whose batch the client has since retried. So a
+        # duplicate UNACK does nothing, and neither does one that comes after the client's retry.
         if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
             return 0
         # Put the element back now, not in a later log entry. The client may reconnect and pop again

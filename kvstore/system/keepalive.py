@@ -34,8 +34,8 @@ PROBE_INTERVAL_S: Final = 1  # the shortest interval that the kernel allows
 # A host counts as silent once this many TCP probes or retransmissions are unanswered. One is not
 # enough, because its answer may be on its way.
 SILENT_PROBES_MIN: Final = 2
-# Tells a client that gave up waiting from one that never wanted the reply. A client that closes its
-# connection sooner than this after its request does not count as timed out.
+# A client counts as timed out only if it waited at least this long after its request before it
+# closed the connection. A client that closes sooner never wanted the reply.
 PROMPT_S: Final = 0.1
 HOST_GONE: Final = "its host has answered nothing for twice tcp-keepalive"
 _USER_TIMEOUT_S_MAX: Final = (2**31 - 1) // 1000  # the kernel's maximum: 24 days

@@ -39,9 +39,9 @@ class ListenQueues:
         # each client closed its connection, and ``_counted_s`` when this server noticed.
         self._counted_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
         self._left_s: deque[float] = deque(maxlen=STORM_CLIENTS_MIN)
-        # A *burst* is STORM_CLIENTS_MIN client timeouts within STORM_S. These two times mark the
-        # start of the current series of bursts, and its latest burst. A series ends after STORM_S
-        # without a burst.
+        # ``_first_left_s`` is when the current series of bursts began, and ``_last_burst_s`` is the
+        # time of its latest burst. A *burst* is STORM_CLIENTS_MIN client timeouts within STORM_S. A
+        # series ends after STORM_S without a burst.
         self._first_left_s = self._last_burst_s = -math.inf
         self._is_short = False
 
@@ -77,8 +77,10 @@ class ListenQueues:
         """Restore the listen backlog once a storm of client retries is over. Call periodically."""
         if self._is_short and now_s >= self._last_burst_s + STORM_S:
             self._is_short = False
-            # The storm may resume now that the backlog is back to normal. Record a burst of
-            # timeouts, so that the very next burst can lower the backlog again.
+            # Clients may start timing out again now that the backlog is back to normal. Pretend
+            # that a burst of timeouts has just happened, so that the current series of bursts stays
+            # open. Another burst then lowers the backlog at once, without the usual wait of
+            # STORM_S.
             self._last_burst_s = now_s
             self._listen(self._backlog)
 

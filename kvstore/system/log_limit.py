@@ -56,9 +56,9 @@ class LogLimit(logging.Filter):
         return True
 
     def flush(self, handler: logging.Handler) -> None:
-        """Report the dropped lines of each kind that is within its rate limit again.
+        """Report dropped lines as soon as the rate limit allows it. Call this periodically.
 
-        The last dropped line is logged, with the number of the others. Call this periodically.
+        For each kind of line, the last dropped line is logged, with the number of the others.
         """
         for kind in [*self._kinds.values()]:
             if (record := kind.last_omitted) is not None and _has_token(kind, self._now_s()):

@@ -14,13 +14,13 @@ after ``kv-cluster import``.
 Rule 3: a line may give a password to a user who had none. After its next start, the node demands a
 password for that user, even before the line is imported. The operator must still be able to log in
 to run the import. So the node also accepts the passwords in some lines that are not imported yet,
-called *early lines*. These passwords work only for clients that could otherwise have logged in
-without one. The early lines are:
+called *early lines*. Protected mode still applies to such a login, as it does to a login without a
+password. These lines are early lines:
 
-- the line that gives the user a password;
-- the lines of new users, if the user who gets a password is ``default``, or if no administrator can
-  log in otherwise;
-- the line of ``default``, if that user has no password left and no administrator can log in.
+- A line that gives a password to a user who had none.
+- The lines of all new users, if ``default`` is getting its first password, or if no administrator
+  could log in otherwise.
+- The line of ``default``, if that user has no password left and no administrator can log in.
 
 Rule 4: an upgrade never leaves a node without a password. Versions before 0.10.0 read the lines
 only at the first start, so an operator may have deleted the line of ``default`` as unneeded. If
@@ -106,14 +106,15 @@ class UserFiles:
             outage = (each.text for each in alarms if each.kind is AlarmKind.NOT_SERVING)
             return "; ".join((_AWAITS_LOG, *outage))
         if self._must_wait and len(service.node.membership.members) > 1:
-            # Other nodes have joined. In a cluster, edits of the ACL file are reported but never
-            # applied automatically.
+            # This node is no longer alone: other nodes have joined it. Only a single node applies
+            # edits of the ACL file by itself, so from now on just report them.
             self._applies = False
         is_due = self._must_wait and self._applies
         if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
-            # The ACL file can't be applied until the cluster level has been raised, which takes a
-            # write. Normally, wait for that. But if writes are refused (a full disk, say) and the
-            # file has no edits to apply, go on, so that reads are served.
+            # Applying the ACL file needs a higher cluster level, so normally wait until the level
+            # has risen. But raising the level takes a write, and the wait could be endless while
+            # writes are refused (on a full disk, say). In that case, start anyway if the file has
+            # no edits to apply, so that reads are served.
             if not (rejection := service.write_rejection()) or self._changes(self._lines):
                 why = rejection or "it is raising its level"
                 return f"this node can't apply the users of its files yet: {why}"
@@ -123,9 +124,9 @@ class UserFiles:
             except (KVError, RaftError) as error:
                 return f"this node can't apply the users of its files yet: {error}"
         if self._must_wait:
-            # Save the ACL users to disk now. Otherwise, after a restart, this node would again need
-            # the cluster before it admits clients. If the majority were lost, nobody could connect
-            # to rescue the node's data.
+            # Save the state with its ACL users now. A node that restarts with an empty state admits
+            # no client until it has caught up with the log. If the majority were lost by then,
+            # nobody could ever connect to rescue the node's data.
             with suppress(OSError):  # a failed save raises the alarm SAVE_FAILS anyway
                 service.node.save_state()
         changes = self._changes(self._lines)
@@ -161,8 +162,9 @@ class UserFiles:
         if change.line is not None:
             has_lost_records = self._is_upgrade and service.store.system_value(OLD_DEFAULT_USER)
             return change.is_held or bool(has_lost_records and change.may_undo_a_command)
-        # The user's line was removed from the ACL file. Removing ``default`` is doubtful if this is
-        # an upgrade, and the node would be left without any password.
+        # The user's line was removed from the ACL file. If the user is ``default``, applying the
+        # removal may leave the node without any password. An upgrade from a version before 0.10.0
+        # must not do that, so such a removal is only reported.
         if change.name == DEFAULT_USER:
             would_open = change.result is None and not service.access.node_hashes
             return would_open and (self._is_upgrade or change.is_held)
@@ -191,13 +193,13 @@ class UserFiles:
     def _compare(self) -> str:
         """Return an alarm text that lists the unapplied edits of the ACL file, or "" if none.
 
-        If a user already matches its edited line, a write to the log marks that edit as done.
-        Raises KVError or a RaftError.
+        If a user already matches its edited line, this method records the line as applied, in the
+        replicated state. Raises KVError or a RaftError.
         """
         access, path = self._service.access, self._settings.acl_file
-        # Users in ``early_lines`` may log in although the cluster has not imported them from the
-        # ACL file yet. End that exception where it is not needed any more. Do this first, because
-        # the file may be missing or invalid.
+        # ``early_lines`` holds lines of the ACL file that this node honors before they are
+        # imported. Drop those that are no longer needed. Do so before reading the file, because
+        # this method returns early if the file is missing or invalid.
         if access.early_lines:
             self._drop_early_lines(self._changes(self._lines))
         if path is not None and not self._applies and not os.path.exists(path):
@@ -223,11 +225,11 @@ class UserFiles:
         return f"these users are not as {path or 'redis.conf'} says: {', '.join(shown)}"
 
     def _drop_early_lines(self, unapplied: Sequence[LineChange]) -> None:
-        """Remove users from ``access.early_lines`` once they do not need to be there.
+        """Drop the lines in ``access.early_lines`` that are no longer needed.
 
-        Those users may log in although the cluster has not imported them from the ACL file yet.
-        ``unapplied`` lists the file's edits that still await the import. This method never adds a
-        user; only a start of the node does.
+        *Early lines* are lines of the ACL file that this node honors before the cluster has
+        imported them. ``unapplied`` lists the file's edits that still await the import. This method
+        never adds a line; only a start of the node does.
         """
         access, still = self._service.access, self._early_lines(unapplied)
         access.early_lines = {
@@ -270,9 +272,9 @@ class UserFiles:
     def _early_lines(self, unapplied: Sequence[LineChange]) -> dict[str, User]:
         """Return the users of the ACL file who may log in before the cluster has imported them.
 
-        If the file gives a password to a user who had none, the node demands a password at once.
-        The cluster does not know that password yet, so the operator could not log in to run
-        ``kv-cluster import``. See rule 3 in the module's docstring.
+        If the file gives a password to a user who had none, the node demands a password from its
+        next start on. The cluster does not know that password yet, so the operator could not log in
+        to run ``kv-cluster import``. See rule 3 in the module's docstring.
         """
         store, has_node_password = self._service.store, bool(self._service.access.node_hashes)
         if not unapplied:

@@ -15,7 +15,7 @@
 8. If the archived log takes disk space that the node needs, its oldest segments are deleted.
 9. If a ``save`` point is reached, a thread writes ``dump.rdb``.
 10. If the nodes' passwords differ, or the users do not match the ACL file, that is reported.
-11. If a member has no Raft connection, its client port is asked whether it is still loading data.
+11. If a member has no Raft connection, it is asked whether it is still loading its data.
 
 The checks query other nodes through ``kvstore/bootstrap/admin_client.py``. During a network
 partition each query waits for its timeout, which delays all later checks. So periodic work that
@@ -94,7 +94,8 @@ class HealthChecks:
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
         # When this node last had a leader and was itself listed as a member.
         self._heard_s = self._service.clock.now_s()
-        # The last time at which no primary was claiming that this node is removed from the cluster.
+        # When this node last seemed to be a member. This time stops advancing while a primary
+        # reports that the node was removed from the cluster.
         self._unremoved_s = self._heard_s
 
     def stop(self) -> None:

@@ -96,7 +96,7 @@ class Applier:
 
     @property
     def is_applying(self) -> bool:
-        """Whether the state machine is in use while committed entries are waiting for it."""
+        """Whether a thread is using the state machine, and some committed entries are unapplied."""
         return self._is_taken and self.applied_index < self._core.log.commit_index
 
     def apply_committed(self, *, may_take_long: bool = False) -> None:

@@ -29,8 +29,8 @@ class Backlog:
 
     def __init__(self) -> None:
         self.is_applied = False  # once True, it stays True
-        # The current round of catching up ends when this index is applied. It was the commit index
-        # when the round began, at ``_began_s``. It is 0 before the first round.
+        # The node catches up in rounds. The current round ends when this index is applied. The
+        # index is the commit index at the start of the round, or 0 before the first round.
         self._target_index = 0
         self._began_s = 0.0
         self._shortest_round_s = math.inf
@@ -39,9 +39,9 @@ class Backlog:
     def update(self, commit_index: int, applied_index: int, now_s: float) -> None:
         """Check whether the node has caught up with the committed log; if so, set ``is_applied``.
 
-        Under load, the node may never reach the moving commit index. So it times how long it takes
-        to reach a fixed commit index, again and again. It counts as caught up once that time is
-        short. It also does once that time stops improving, because waiting longer would not help.
+        Under load, the node may never reach the moving commit index. So the node measures *rounds*:
+        each round lasts until everything that was committed at its start is applied. The node has
+        caught up when a round is short, or when the rounds stop getting shorter.
 
         ``commit_index`` is the cluster's commit index, or 0 while this node does not know it.
         """

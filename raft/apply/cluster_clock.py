@@ -97,9 +97,9 @@ class ClusterClock:
         offset_ms = report.wall_ms - report.cluster_ms if report.is_synchronized else None
         self._peer_clocks[report.sender] = _PeerClock(report.wall_ms - steady, offset_ms)
         if report.is_synchronized:
-            # Cluster time never goes back, so take the later of the sender's time and ours. If we
-            # have just started, our time is only a guess, and may be too far ahead. Use the
-            # timestamp of the last applied entry instead of that guess.
+            # Adopt the peer's cluster time if it is later than the time that we know. If we are not
+            # synchronized yet, our own time is only a guess, and may be too far ahead. All that we
+            # know then is the timestamp of the last applied entry.
             known = self._ahead_ms if self.is_synchronized else self._last_stamp_ms - steady
             self._ahead_ms = max(known, report.cluster_ms - steady)
             self.is_synchronized = True
@@ -164,9 +164,9 @@ class ClusterClock:
     def _offset_of(self, peer_clock: _PeerClock) -> int:
         if peer_clock.offset_ms is not None:
             return peer_clock.offset_ms
-        # The peer had just started, and could not compute its own offset. Compute it here from the
-        # peer's wall clock. ``on_report`` would be too early for that, because this server may have
-        # just started too.
+        # The peer did not know the cluster time when it sent its report. So subtract our cluster
+        # time from the peer's wall clock. This is done here and not in ``on_report``, because we
+        # may not have known the cluster time then either.
         return round(peer_clock.wall_ms - self._ahead_ms)
 
     def skews_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:

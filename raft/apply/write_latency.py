@@ -34,7 +34,8 @@ class LatencyTrace:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         # The most recently started disk write, as (last index, start time, end time). The end time
-        # here is always infinity; the real one goes into ``_written``.
+        # stays infinite, and only gives the tuple the same shape as the items of ``_written``.
+        # Before the first write, the tuple is a placeholder that matches no index.
         self._writing = -1, math.inf, math.inf
         self.clear()
 
@@ -64,8 +65,8 @@ class LatencyTrace:
         ``index``. Returns None if that entry's timestamps were discarded, or if the entry is older
         than ``began_s``.
         """
-        # The disk thread moves a finished write from ``_writing`` to ``_written``. Read the fields
-        # in that order, or a write that finishes between the two reads could be missed in both.
+        # Read ``_writing`` before ``_written``. In the other order, the disk write could finish and
+        # the next one begin between the two reads. The write would then be found in neither field.
         writing = self._writing
         write = _event_for(index, self._written) or _event_for(index, [writing])
         commit = _event_for(index, self._committed)

@@ -79,7 +79,8 @@ def split_commands(
     replaced by its *end marker*: a short entry that joins the command's chunks and executes it.
     """
     rest: list[bytes] = []
-    # The long commands are treated as one byte stream. These are (offset in the stream, command).
+    # The commands longer than ``long_bytes`` are concatenated into one byte stream, to which the
+    # chunks' offsets refer. Each item here is (offset in the stream, command).
     stream: list[tuple[int, memoryview]] = []
     size_bytes = 0
     for command in commands:
@@ -234,8 +235,8 @@ class ChunkAssembler:
             if not self._is_complete(write_id):
                 return ChunkOutcome.MISSING
             if offset + size_bytes < self._incomplete[write_id].size_bytes:
-                # More split commands of the same write follow. They share one buffer of chunks, so
-                # keep it.
+                # The buffered chunks also hold another long command, which was proposed together
+                # with this one and has not been executed yet. So keep the chunks.
                 return result
         self._incomplete.pop(write_id, None)
         return result

@@ -361,9 +361,10 @@ class RaftCore:
         """Adopt the message's newer term where Raft allows. Return False to ignore the message."""
         match message:
             case VoteRequest() if self._has_live_leader and not message.transfer:
-                # Ignore the request, so that the candidate can't depose a live leader (thesis
-                # 4.2.3). The candidate may be a removed member that does not know of its removal. A
-                # leader replicates the log to it, so that it finds out.
+                # Don't vote, and don't adopt the term, so that the candidate can't depose a live
+                # leader (thesis 4.2.3). The candidate may have been removed from the cluster
+                # without knowing it. In that case, if this server leads, it sends the candidate the
+                # log, which contains the removal.
                 self.leadership.replicate_to_non_member(message.sender)
                 return False
             case VoteRequest(pre_vote=True) | VoteReply(pre_vote=True, granted=True):
@@ -398,8 +399,8 @@ class RaftCore:
     def _answer_older_term(self, message: Message) -> None:
         """Handle a message from an older term.
 
-        A request gets a rejection that carries our term. A reply is dropped, because it is out of
-        date.
+        An append, a snapshot chunk or a vote request gets a rejection that carries our term. Any
+        other message is dropped, because it is out of date.
         """
         match message:
             case AppendEntries() | SnapshotChunk() | LegacyChunk():
@@ -455,11 +456,12 @@ class RaftCore:
             self.term += 1
             # The own vote is counted only in ``advance``, once it is on disk.
             self.voted_for = self.member_id
-            # A newly started server repeats its pre-vote often. Postpone the next one, so that this
-            # election can finish.
+            # A newly started server repeats its pre-vote often. Postpone the next pre-vote, so that
+            # the election that begins here has time to finish.
             #
-            # Do not reset the election timer here. If messages arrive in bursts, two candidates
-            # could reset their timers at the same moment, and split the vote again and again.
+            # Do not reset the election timer here. If messages are delayed and then arrive
+            # together, two candidates could reach this line at the same moment. Both would restart
+            # their timers, and split the vote again and again.
             self._timer.on_voted()
         self._request_votes(pre_vote=pre_vote, transfer=transfer)
 
@@ -490,9 +492,9 @@ class RaftCore:
                 self.voted_for = message.sender
                 self._timer.reset_elapsed()
                 self._timer.on_voted()
-        # After the leader's death, the servers take turns to campaign. With two or three voters, a
-        # candidate needs every survivor's vote, so the one that we have just refused can't win.
-        # Campaign one turn sooner instead of waiting for it.
+        # After the leader's death, the servers take turns to campaign. We refuse this candidate if
+        # its log is behind ours. With two or three voters, the candidate needs every survivor's
+        # vote, and so can't win. Then move our own campaign one turn forward.
         if not up_to_date and len(self.membership.voters) - 1 <= self.membership.quorum:
             self._timer.on_candidate_lost()
         self._answer_vote(message, granted=granted)
@@ -516,9 +518,9 @@ class RaftCore:
     def _count_vote(self, voter: MemberId, granted: bool) -> None:
         self._votes[voter] = granted  # by voter, so that a repeated answer counts once
         if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):
-            # This server has just started, and has not waited an election timeout to hear from a
-            # leader. Any voter that has not granted the pre-vote might be that leader, so keep
-            # waiting.
+            # This campaign began right after startup, so it needs the pre-vote of every voter. A
+            # voter that has not granted the pre-vote may be a live leader. Wait for more replies,
+            # or for the next campaign.
             return
         if self.membership.has_quorum(m for m, yes in self._votes.items() if yes):
             if self.role is Role.PRE_CANDIDATE:
@@ -906,10 +908,11 @@ class RaftCore:
         if others := [*filter(self.may_take_over, leadership.next_transferees)]:
             self._set_transferee(others)
         elif not self._is_transferee_notified or transferee in self.detector.local.down_links:
-            # End the leadership transfer now, so that writes resume.
+            # No other voter can take over, so end the leadership transfer and let writes resume.
             #
-            # We don't do this if the target was sent TimeoutNow and is still connected. That target
-            # will campaign when it wakes up, and new writes would make it lose the election.
+            # This branch leaves out a silent target that was sent TimeoutNow and is still
+            # connected. That server may just be hung, and will campaign when it recovers. It can
+            # win only if nothing was written meanwhile, so its transfer runs until the deadline.
             leadership.transfer_until_ticks = leadership.now_ticks
 
     def _continue_leader_transfer(self) -> None:

@@ -36,12 +36,12 @@ LONGEST_ROUND_TRIPS: Final = 2
 # For this long after the leader has answered one of its pings, a server reports "I hear the leader"
 # to its peers.
 HEARD_MS: Final = 250
-# A server must go this long without an answer from the leader before it trusts a peer's claim "I
-# hear the leader". Any sooner, the claim might date from before the leader failed: it can be stale
-# by HEARD_MS plus a ping interval.
+# A peer's report "I hear the leader" can be out of date by HEARD_MS plus a ping interval, and so
+# may date from before the leader failed. A server therefore ignores such reports until it has
+# itself had no answer from the leader for this long.
 DOUBT_TICKS: Final = 40
-# A server counts as cut off if, for this long, a peer hears the leader while the server itself does
-# not. The count begins only after the leader has been silent for DOUBT_TICKS.
+# Suppose that the leader has not answered this server for DOUBT_TICKS. If a peer goes on hearing
+# the leader for this much longer, the leader is alive, and this server counts as cut off.
 BYPASSED_TICKS: Final = 35
 
 

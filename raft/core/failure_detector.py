@@ -38,11 +38,11 @@ PING_TICKS: Final = 10
 # ``tick`` advances by at most this many ticks in one call. A bigger jump means that this server
 # itself was paused, and that time must not count as a peer's silence.
 TICKS_AT_ONCE_MAX: Final = 12
-# Servers ping each other only while the cluster is in use, to detect failures fast. A server keeps
-# pinging its peers for this long after a client's last request.
+# Servers ping each other at the full rate while the cluster is in use, to detect failures fast. A
+# server keeps up that rate for this long after a client's last request.
 ACTIVE_TICKS: Final = 500
-# A server without clients pings for this long after hearing that a peer has client requests. A fast
-# failover needs the pings of a majority, not only of the servers in use.
+# When a peer reports that it has client requests, this server pings for this long too, even if it
+# has no requests itself. A fast failover needs a majority of the servers to be pinging.
 JOINED_TICKS: Final = 100
 # An idle server normally sends no pings. But if the application asks whether the server is cut off
 # from the cluster, the server pings to find out. This is the shortest interval between those pings.
@@ -61,12 +61,15 @@ LONGEST_ROUND_TRIPS_MIN: Final = 4
 # A peer may be silent for one ping interval plus this many times its longest recent round trip
 # before it counts as failed.
 NOISE_FACTOR: Final = 2
-# A peer's ping timeout grows with its longest recent round trip. The growth is capped here, so that
-# a failover can still finish within a second.
+# The cap on the ping timeout that NOISE_FACTOR gives, so that a failover can still finish within a
+# second. The timeout exceeds this cap only if the peer's longest recent round trip plus one ping
+# interval does.
 MARGIN_TICKS_MAX: Final = 60
 # A busy leader gets a longer ping timeout, derived from its longest round trip to us. If another
-# voter already suspects the leader, that timeout is capped at this value. The other voter evidently
-# sees no such long round trips, so ours were not caused by the leader's load.
+# voter already suspects the leader, that timeout is capped at this value.
+#
+# The reason is that a leader's load delays all followers alike. If the other voter has a shorter
+# timeout, our long round trips must have had another cause.
 SECONDED_MS_MAX: Final = 1500
 # A link between two voters must work for this long to count as good, or fail for this long to count
 # as cut.
@@ -121,8 +124,9 @@ class FailureDetector:
         self.now_ms = 0  # the current time, as last given to ``tick`` or ``on_ping``
         # When this server last resumed after it had not run for a while, as after SIGSTOP.
         self._awake_since_ms = -math.inf
-        # A server pings only while one of these countdowns is positive. ``_active_ticks`` restarts
-        # when this server has client requests, and ``_joined_ticks`` when a peer does.
+        # A server pings at the full rate while one of these countdowns is positive.
+        # ``_active_ticks`` restarts when this server has client requests, and ``_joined_ticks``
+        # when a peer does.
         self._active_ticks = self._joined_ticks = 0
         self._ticks_since_ping = 0
         self._pings_count = 0
@@ -227,9 +231,10 @@ class FailureDetector:
             self.peers[ping.sender].on_report(ping, now_ms, self._awake_since_ms)
         # Start pinging if the sender has client requests.
         #
-        # A leader also starts if the sender can reach every voter. The sender may be pinging
-        # because of requests on a third server, whose own pings don't reach the leader. Followers
-        # must not do the same, or the servers would keep each other pinging forever.
+        # A leader also starts if the sender reaches every voter. Such a sender may be pinging
+        # because a third server has requests. If the link between that server and the leader is
+        # cut, the leader can learn of the requests in no other way. Followers must not do the same,
+        # or the servers would keep each other pinging forever.
         if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):
             self._joined_ticks = JOINED_TICKS
         if not ping.is_answer:
@@ -360,8 +365,8 @@ class FailureDetector:
         noise_ms = math.inf if self.local.is_loop_late else peer.noise_ms
         noise_ticks = noise_ms / config.tick_ms
         ticks = min(PING_TICKS + NOISE_FACTOR * noise_ticks, MARGIN_TICKS_MAX)
-        # Always allow at least the peer's longest recent round trip, even beyond MARGIN_TICKS_MAX.
-        # Otherwise a leader that stalls regularly would be deposed at each stall.
+        # The peer may always be silent for its longest recent round trip, even if that exceeds
+        # MARGIN_TICKS_MAX. Otherwise a leader that stalls regularly would be deposed at each stall.
         ticks = max(ticks, PING_TICKS + noise_ticks)
         return max(min(ticks, config.suspicion_ticks), config.suspicion_ticks_min)
 
@@ -375,8 +380,9 @@ class FailureDetector:
             return config.election_ticks_min
         wait_ms: float = ROUND_TRIPS_MIN * leader.distance_ms
         if report is not None and report.is_busy:
-            # A busy leader's timeout is a multiple of its longest round trip. Leave out very long
-            # round trips from before its election, because they may have been hangs and not load.
+            # A busy leader may be silent for a multiple of its longest round trip. A long delay
+            # during its term is taken as normal for its load. A long delay from before its term may
+            # have been a hang, so that delay is left out.
             longest_ms = leader.longest_since_ms(max(self._led_since_ms, self._awake_since_ms))
             busy_ms = LONGEST_ROUND_TRIPS_MIN * longest_ms
             if busy_ms > SECONDED_MS_MAX and any(each.suspects_leader for each in self.reports()):
@@ -395,7 +401,7 @@ class FailureDetector:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this server and the voters that still answer its pings are no majority.
+        """Whether so many voters have stopped answering pings that this server lacks a majority.
 
         The silent voters may then be electing another leader.
         """

@@ -74,8 +74,8 @@ class AppliedChanges:
 
     def __init__(self, *, is_snapshot: bool = False) -> None:
         self.is_snapshot = is_snapshot  # after a snapshot, anything may have changed
-        # The term of the last applied entry. A proposal from an earlier term that has not been
-        # applied by now never will be.
+        # The term of the last applied entry. Terms never decrease along the log. So a proposal from
+        # an earlier term is either applied already, or lost for good.
         self.term = 0
         self.is_new_term = False
         self.system_keys: list[bytes] = []  # the names of the system keys that were set or deleted
@@ -131,8 +131,8 @@ class ApplyObserver:
         """Return whether to call ``on_sets``, ``on_command`` and ``on_write_end`` from now on.
 
         The store asks when an observer is added or removed, and after installing a snapshot. It
-        also asks right after each change to a replicated setting. So the answer can depend on such
-        a setting, and change at the same log position on all nodes.
+        also asks right after a SYSTEM command has changed a system key (cluster metadata). So the
+        answer can depend on such a key, and change at the same log position on all nodes.
         """
         return False
 

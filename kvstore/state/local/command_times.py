@@ -33,8 +33,9 @@ class CommandTimes:
         # The moving average of the execution time, for each write command and script. Secondaries
         # update it too.
         self.means_s: dict[bytes, float] = {}
-        # For each item of ``means_s``, when ``expire_means`` first saw it. Every call of a command
-        # changes its mean, so an old item shows that the command has not been called.
+        # Maps (command name, average) to the time at which ``expire_means`` first saw that pair. A
+        # call of a command changes its average. So an old pair means that the command has not been
+        # called since.
         self._unchanged_since_s: dict[tuple[bytes, float], float] = {}
 
     def update_mean(self, name: bytes, took_s: float) -> None:

@@ -100,7 +100,7 @@ class ReleasedMembers(ABC):
     def take_script_results(self) -> Sequence[ScriptResult] | None:
         """Return the results of forwarded scripts that were applied since the last call.
 
-        If there are none, return [] if a new script request was applied, and None otherwise.
+        Return None if neither a result nor a new script request was applied.
         """
         changes = self.local.take_changes()
         has_news = changes.has_script_requests or changes.script_results

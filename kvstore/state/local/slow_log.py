@@ -24,9 +24,9 @@ from raft.util.clock import REAL_CLOCK
 # shown is replaced by a note of how many were left out.
 SLOW_ARGS_MAX: Final = 32
 SLOW_ARG_BYTES_MAX: Final = 128
-# A slow write is recorded without its client's address, which is added when the reply is sent. At
-# most UNCLAIMED_MAX slow writes wait for an address. Each stops waiting after UNCLAIMED_ENTRIES_MAX
-# further Raft log entries.
+# A slow write is recorded when it is applied. Its client's address is filled in later, when the
+# reply is sent. The slow log remembers at most UNCLAIMED_MAX writes for that purpose, and only
+# those from the last UNCLAIMED_ENTRIES_MAX entries of the Raft log.
 UNCLAIMED_MAX: Final = 32
 UNCLAIMED_ENTRIES_MAX: Final = 100
 
@@ -146,8 +146,9 @@ class SlowLog:
             while self.unclaimed and self.unclaimed[0].index <= last_index - UNCLAIMED_ENTRIES_MAX:
                 self.unclaimed.popleft()
             due = [e for e in self.unclaimed if e.index <= last_index and not e.address]
-        # Release the lock before this search. There may be very many commands to compare, and the
-        # thread that applies the Raft log needs the lock too.
+        # Match the clients' commands against the entries in ``due``, without holding the lock.
+        # There may be very many commands, and the thread that applies the Raft log needs the lock
+        # too.
         keys = {arg[:SLOW_ARG_BYTES_MAX] for entry in due for arg in entry.args[1:2]}
         for commands, address, client_name in done if due else ():
             for argv in map(unwrap_session, commands):
