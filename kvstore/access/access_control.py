@@ -277,11 +277,12 @@ def _with_early_line(user: User | None, line: User) -> User:
     """Return the user to enforce while this node's ACL file and the cluster disagree.
 
     ``line`` is the user as the ACL file defines it, and ``user`` is the replicated user of the same
-    name. The first case that matches decides:
+    name. The file may be outdated, so it must not bring back a revoked password or a disabled user.
+    The first case that matches decides:
 
     1. There is no replicated user: use ``line``.
-    2. ``user`` has a password, or is locked out: use ``user``. A ``default`` user that has not been
-       given its first password yet does not count as locked out.
+    2. ``user`` is disabled or needs a password: use ``user``. The exception is a ``default`` user
+       that may run ACL SETUSER, but whose password list is empty. Case 3 handles that user.
     3. ``user`` may run ACL SETUSER: use ``line``, because ``user`` could grant itself those
        permissions anyway.
     4. Otherwise use ``user``, with the passwords of ``line``.
@@ -315,13 +316,13 @@ class AccessControl:
         self._is_protected = settings.redis.is_protected
         self._is_single_node = settings.redis.is_single_node
         self._disabling_rules = disabling_rules(settings.redis.disabled_commands)
-        # The users who have a password in this node's ACL file, but none in the replicated state
-        # yet. This node demands a password from them anyway. Set by
-        # ``kvstore/watchdog/user_files.py``.
+        # The users who can't log in to this node without a password, even if the replicated user is
+        # ``nopass``. This node's ACL file disables them or requires a password, and the cluster has
+        # not imported that yet. Set by ``kvstore/watchdog/user_files.py``.
         self.locked_names: frozenset[str] = frozenset()
-        # The users who may log in as this node's ACL file defines them, before the file is imported
-        # into the replicated state. Protected mode still applies to these logins. Set by
-        # ``kvstore/watchdog/user_files.py``.
+        # Users from this node's ACL file, by name, whom this node accepts before the cluster has
+        # imported them. A client that protected mode would refuse can't log in as one of them. Set
+        # by ``kvstore/watchdog/user_files.py``.
         self.early_lines: Mapping[str, User] = {}
         password = os.fsencode(settings.redis.password)
         self._requirepass_hashes = (hash_password(password),) if password else ()
@@ -414,7 +415,10 @@ class AccessControl:
         return not (is_protected and client.socket.is_untrusted_remote)
 
     def _log_new_host(self, client: AclClient, how: str) -> None:
-        """Log each client host once, and once more if it gets in without a login."""
+        """Log the client's host, unless it was already logged with the same note ``how``.
+
+        ``how`` marks a client that gets in without a login only because of ``--access-optional``.
+        """
         if (client.socket.host, how) not in self._hosts and len(self._hosts) < ADDRESSES_MAX:
             self._hosts.add((client.socket.host, how))
             log.info("clients come from host=%s%s", client.socket.host, how)

@@ -2,7 +2,7 @@
 
 A node's password file is meant to be local. But in versions up to 0.9.0, ``ACL SETUSER default``
 copies its passwords into the replicated state. The copies look just like passwords that were set on
-purpose. So every password that an old version has stored is a *suspect*.
+purpose. So if an old version has changed that user, each of its passwords is a *suspect*.
 
 When the last member has been upgraded (cluster level PASSWORD_SOURCES_LEVEL), the store takes a
 snapshot of the ``default`` user, under the system key ``OLD_DEFAULT_USER``. The passwords in that

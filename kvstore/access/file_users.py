@@ -27,9 +27,9 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import FILE_USER, USER
 
-# The cluster stores a copy of each user's line in the ACL file, to detect edits. This prefix marks
-# the copy of a line that the cluster chose not to apply. The prefix alone marks a user whom the
-# cluster chose to keep after the line was removed.
+# The replicated state keeps a copy of each user's line in the ACL file, to detect edits. At an
+# upgrade, an edit that may be unintended is only reported, and not applied. The copy of that line
+# then gets this prefix. If the edit removed the line, the copy is just the prefix.
 HELD: Final = b"? "
 
 
@@ -38,10 +38,11 @@ class LineChange(NamedTuple):
 
     name: str
     line: User | None  # the user as the ACL file defines it now; None if its line was removed
-    # The user as the previous version of its line defined it; None if the line is new.
+    # The user as the cluster's copy of its line defines it; None if there is no such copy.
     record: User | None
     stored: User | None  # the user as the cluster has it now; None if it is not stored
-    # True if this change was already detected earlier, and deliberately left unapplied.
+    # True if an earlier start saw this same edit, but did not apply it because it may be
+    # unintended. See ``HELD``.
     is_held: bool
 
     @property
@@ -96,9 +97,9 @@ class LineChange(NamedTuple):
             return self.line
         if self.stored is None or self.record is None or _is_same(self.stored, self.record):
             return None
-        # The line for ``default`` was removed from the ACL file. Normally that resets the user, so
-        # that it needs no password. But ACL SETUSER has changed this user too, so remove only the
-        # passwords that came from the file.
+        # The line for ``default`` was removed from the ACL file. Normally that resets the user to
+        # ``nopass``. But ACL SETUSER has changed this user too, and a reset would drop any password
+        # that it has set. So remove only the passwords that came from the file.
         kept = (each for each in self.stored.passwords if each not in self.record.passwords)
         return replace(self.stored, passwords=tuple(kept))
 
@@ -108,8 +109,8 @@ def line_changes(
 ) -> list[LineChange]:
     """Return the edits to an ACL file that have not been applied to the replicated users yet.
 
-    ``lines`` are the users that the file defines now. ``named`` is the result of
-    ``recorded_names``, and is needed to detect users that were removed from the file.
+    ``lines`` are the users that the file defines now. ``named`` has the names of the users that the
+    file defined before (see ``recorded_names``), so that removed lines are found too.
     """
     by_name: dict[str, User | None] = dict.fromkeys(named)
     # Convert the lines to their stored form, so that two spellings of the same rules are equal.
@@ -130,8 +131,8 @@ def line_changes(
 def recorded_names(store: KeyValueStore) -> list[str]:
     """Return the names of the users that the cluster has taken from an ACL file so far.
 
-    This includes the cluster's initial users, unless they have been changed since. The caller holds
-    the store lock.
+    A user that was created along with the cluster came from such a file too, and counts until that
+    user is first changed. The caller holds the store lock.
     """
     first = filter(store.is_first_user, store.user_names())
     return sorted(map(decode_arg, {*first, *store.file_user_names()}))

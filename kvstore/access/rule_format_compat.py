@@ -60,17 +60,16 @@ def from_stored(rules: Sequence[str]) -> list[str]:
     As an exception, the result may allow more HELP subcommands, such as CONFIG HELP.
     """
     added = _category_fixup_rules(rules, _STORED_CATEGORIES, _CURRENT_CATEGORIES)
-    # Drop added rules like ``-config|help``. In 0.6.0, -@dangerous denies four HELP subcommands,
-    # and reproducing that would add four rules to every user with -@dangerous.
+    # Leave out denials of HELP subcommands, such as ``-config|help``. In 0.6.0, -@dangerous denies
+    # four of them. Preserving that would add four rules to every user with -@dangerous.
     return [*rules, *(rule for rule in added if rule[0] == "+" or not rule.endswith("|help"))]
 
 
 def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categories) -> list[str]:
     """Return the extra ACL rules that keep the meaning of ``rules`` in another version.
 
-    Two versions may put a command into different ACL categories. The argument ``meant`` has the
-    categories that ``rules`` were written for. The argument ``read`` has the categories of the
-    other version.
+    Two versions may put a command into different ACL categories. ``rules`` were written for the
+    categories in ``meant``, but will be interpreted with the categories in ``read``.
     """
     positions = {rule[1:]: at for at, rule in enumerate(rules)}
 
@@ -84,8 +83,8 @@ def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categ
         at, read_at = deciding(name, meant), deciding(name, read)
         if rules[at][0] != rules[read_at][0]:
             added.append(rules[at][0] + name)
-        # If we have just appended ``-select``, it would override an earlier ``+select|0``. So
-        # repeat such narrower rules after it.
+        # In the other version, a later denial such as ``-delex`` could override a rule that allows
+        # one first argument, such as ``+delex|key``. So repeat those narrower rules at the end.
         if at != read_at and rules[at][0] == "-":
             added += [rule for rule in rules[at:] if rule.startswith(f"+{name}|")]
     return added

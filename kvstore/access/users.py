@@ -621,8 +621,8 @@ def _parse_selector(rule: bytes, *, is_stored: bool) -> User:
             or keyword in _SELECTOR_KEYWORDS
             or _is_database_rule(keyword)
         )
-        # Reject a rule such as ``~a)`` inside a selector. When the stored user is parsed again,
-        # that parenthesis would be taken for the end of the selector.
+        # Reject a rule that ends in ")", such as ``~a)``, inside a selector. Users are stored as
+        # text, and in that text the parenthesis would look like the end of the selector.
         if rule[-1:] != b")" or token[-1:] == b")" or not is_known:
             raise BadRequestError("Syntax error")
         builder.apply(token)

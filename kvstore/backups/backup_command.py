@@ -93,9 +93,9 @@ class BackupCommand:
     def alarm_text(self) -> str:
         """Return an alarm text if ``--backup-command`` can't be found or has failed; else "".
 
-        Any voter may have to take over the backups. So all voters check that the program exists,
-        and the operator learns of a missing one early. The node starts anyway: if nodes refused to
-        start for lack of an upload tool, the cluster could lose its majority.
+        Every node that may have to take over the backups checks that the program exists, so the
+        operator learns of a missing one early. The node starts anyway: if nodes refused to start
+        for lack of an upload tool, the cluster could lose its majority.
         """
         if not self._settings.learner and shutil.which(self._settings.backup_command[0]) is None:
             problem = "names a program that is missing or not executable"

@@ -120,9 +120,9 @@ class BackupFolder:
     def list_replaced(self) -> list[Path]:
         """Return the backups of the old cluster that a restore has replaced, the oldest first.
 
-        A cluster that has made a backup since our oldest one is still running, so its backups are
-        left out. Addresses alone can't tell, because clusters on different machines may all use
-        127.0.0.1. Raises OSError.
+        Another cluster may look like the old one but still be running, because clusters on
+        different machines may all use 127.0.0.1. So a cluster's backups are left out if any of them
+        is newer than this cluster's oldest backup. Raises OSError.
         """
         own_dates = [_split_name(path.name)[0] for path in self.list_paths()]
         foreign = {path: _split_name(path.name) for path in self.list_foreign()}
@@ -133,17 +133,17 @@ class BackupFolder:
     def _is_of_replaced_cluster(self, path: Path) -> bool:
         """Whether the backup at ``path`` was made by the cluster that our restore replaced.
 
-        Our data must descend from that cluster's data, and the two clusters must share a member's
-        address. Either test alone is not enough: a staging copy has the same data at other
+        The data of the two clusters must have the same origin, and the clusters must share a
+        member's address. Either test alone is not enough: a staging copy has the same data at other
         addresses, and a new cluster at the same addresses has other data.
         """
         try:
             if (header := read_backup_header(path)) is None:
                 return False
             former = Membership.decode(header.membership).members
-            # The version of the internal key PEER_AUTH_REQUIRED is a fingerprint of the data. It is
-            # derived from the time at which the original cluster was created, and a restore keeps
-            # it.
+            # The internal key PEER_AUTH_REQUIRED is set once, when a cluster is first created, and
+            # restores keep it. Revisions start from the clock, so the revision at which that key
+            # was set identifies the cluster that the data first came from.
             origin = read_system_version(path, PEER_AUTH_REQUIRED)
         except (OSError, ValueError, StateDbError):
             return False
@@ -180,8 +180,8 @@ class BackupFolder:
         except FileNotFoundError:
             return None
         except ValueError:
-            # The file should hold the data's earlier size, but version 0.12.0 leaves it empty.
-            # Compare with the size of the newest good backup instead.
+            # The marker file should hold the data's size at the time of the deletion, but version
+            # 0.12.0 leaves it empty. Use the size of the newest good backup instead.
             sizes = [each.file.size_bytes for each in self.list_backups() if each.is_good]
             return max(0, size_bytes - sizes[-1]) if sizes else 0
 
@@ -228,12 +228,13 @@ def find_superseded(
 ) -> list[Backup]:
     """Return this node's backups that can be deleted because the nodes have enough newer ones.
 
-    A backup is returned if all of this holds:
+    ``own`` are this node's backups, and ``others`` are those that the other nodes have announced. A
+    backup is returned if all of this holds:
 
     - It is older than ``oldest_unix_s``.
     - It is not among the ``keep`` newest backups of all nodes.
-    - It is not also in ``others``. If it is, the nodes share the folder, and cleaning up is left to
-      the node that makes the next backup.
+    - No other node has announced it too. Such a backup is in a shared folder, which is cleaned up
+      by the node that makes the next backup.
     """
     newest = sorted({*others, *(each.known for each in own)})[-keep:]
     return [

@@ -97,8 +97,8 @@ class BackupSchedule:
         # The folder's backups as last listed, the oldest first.
         self._backups: Sequence[Backup] = ()
         self._is_on_data_disk = False
-        # Whether the backup disk has been completely full at every check since a backup last failed
-        # to fit.
+        # Set if a new backup does not fit, and the disk is full even without it. Cleared as soon as
+        # a check finds that the disk is not full.
         self._has_stayed_full = False
         self._command = BackupCommand(host.settings, host.node, host.clock)
         # When the last good backup was made. With --backup-command, only a copied backup counts.
@@ -280,9 +280,10 @@ class BackupSchedule:
                 break
             if path != self._command.in_use and (freed_bytes := _bytes_freed_by_deleting(path)):
                 chosen[path] = freed_bytes
-        # If an earlier attempt deleted backups and still failed, deleting more could destroy them
-        # all. So delete more only if the data has grown enough to explain the shortage. The growth
-        # counts twice, because the backup and the state file may share this disk.
+        # An earlier attempt may have deleted backups to make room, and failed anyway. Repeating
+        # that could destroy all backups. So delete more only if the data has since grown enough to
+        # account for ``missing_bytes``. The growth counts twice, because the backup and the state
+        # file may share this disk.
         growth_bytes = self._folder.growth_since_displacement(size_bytes)
         has_lost_room = growth_bytes is not None and missing_bytes > 2 * growth_bytes
         # Another program may fill the disk for just a few seconds, which should not cost us several

@@ -41,9 +41,8 @@ def remove_expired_segments(
     if not clock.is_synchronized:
         return
     oldest_ms = clock.now_ms() + clock.agreed_offset_ms - int(1000 * retention_s(settings))
-    # Ignore backups that should have been deleted by now. We keep the log for every backup that we
-    # know of, and an unreachable node's list of backups is never updated. Its stale entries would
-    # make us keep the log for ever.
+    # Ignore backups that should have been deleted by now. An unreachable node's list of backups is
+    # never updated, so a stale entry in it could make us keep the log for ever.
     newest = sorted({*backups})[-settings.backup_keep :]
     backups = [each for each in backups if each in newest or each.unix_ms > oldest_ms]
     oldest = min(backups, key=lambda base: base.unix_ms, default=None)
@@ -53,9 +52,9 @@ def remove_expired_segments(
         disk.forget_cut(needed.applied_index + 1)
     ranges = archived_ranges(settings.data_dir)
     unneeded = [each for each in ranges if needed is None or each.end <= needed.applied_index + 1]
-    # Keep the segments that were modified within the retention period. But a file's time is too new
-    # if this host's clock was ahead, so don't trust it where the log's order proves it wrong. A
-    # segment has expired if a later segment or a later backup dates from before the period.
+    # Keep the segments that were modified within the retention period. An old segment can look new,
+    # though, if this host's clock was ahead. So a segment also counts as expired if a later segment
+    # has expired, or if it precedes a backup that is older than the period.
     is_before_period = needed is not None and needed.unix_ms < oldest_ms
     while unneeded and not is_before_period and unneeded[-1].written_ms() >= oldest_ms:
         unneeded.pop()

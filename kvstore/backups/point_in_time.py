@@ -38,15 +38,15 @@ from raft.storage.log_archive import (
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
 # A point-in-time restore reports the most recent mass deletion. A write counts as one if it deleted
-# at least _LARGE_SHARE of all keys, and at least _LARGE_KEYS keys. The second condition does not
-# apply to FLUSHDB and FLUSHALL.
+# at least _LARGE_SHARE of all keys, and at least _LARGE_KEYS keys. A FLUSHDB or FLUSHALL that left
+# no key at all counts too.
 _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
 MANUAL_BACKUPS_SHOWN: Final = 3
 _SCHEDULED: Final = "kv-*.backup"
 # The name prefix for backups of a cluster whose backups have all been empty so far. It sorts before
 # every dated name. So if a cluster is started empty by mistake, its backups don't look like the
-# newest ones.
+# newest ones in the bucket that backups are copied to.
 EMPTY_PREFIX: Final = "kv-0_empty_"
 _NON_CLIENT_COMMANDS: Final = {*INTERNAL, b"SESSION", b"ONCE"}
 
@@ -181,8 +181,8 @@ class Replay:
         # All writes up to this Unix time are known to be committed. It rises during the replay, and
         # starts at 0.
         self.certain_ms = 0
-        # The first client write that is not known to be committed. A restore to ``certain_ms``
-        # would omit it.
+        # The first client write that is not known to be committed. A restore that stops at the last
+        # write known to be committed would lose it.
         self.first_uncertain_write: WriteSummary | None = None
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
@@ -224,10 +224,12 @@ class Replay:
     def _ends_at_last_committed(self, header: StateHeader, store: KeyValueStore) -> bool:
         """Whether the replay should end now, at the last entry that is known to be committed.
 
-        With the logs of only a minority, later entries may be uncommitted, and a restore that needs
-        them is refused. But if this entry has exactly the target time, we stop here instead, and
-        omit later writes of the same millisecond. Otherwise the operator would have to choose an
-        earlier time, and would lose this entry too.
+        It should if we have the logs of only a minority, and this entry has exactly the target
+        time. Later writes of the same millisecond are then omitted, because they may be
+        uncommitted.
+
+        Refusing the restore would be worse. The operator would have to choose an earlier
+        millisecond, and would lose this committed entry too.
         """
         is_last = store.applied_index == self._history.committed_index
         return is_last and _last_unix_ms(store) == self._unix_ms and not self._has_quorum(header)

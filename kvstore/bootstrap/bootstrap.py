@@ -86,9 +86,9 @@ class LocalFiles:
     """
 
     disk: Disk = Disk.EMPTY
-    # The digest of the --restore-from file, or "" if there is no readable one. This never switches
-    # between empty and non-empty while the node runs, because it affects which node creates the
-    # cluster.
+    # The digest of the --restore-from file, or "" if there is no readable one. It must not switch
+    # between "" and a digest while the node runs. Otherwise the node's rank would change, and the
+    # nodes could disagree on which of them creates the cluster.
     backup: str = ""
     backup_error: str = ""  # why the --restore-from file can't be read
     # An error message, set if a stopped node's data lies inside or beside our data directory. The
@@ -121,9 +121,9 @@ class Join:
 
     address: Address
     cluster_id: str
-    # True if this node has --restore-from, but joins a cluster that seems to have been restored
-    # earlier. That cluster may have newer writes than the backup. We assume this if we never saw
-    # another node waiting to restore a backup.
+    # True if this node has --restore-from, but never saw another node waiting to restore a backup.
+    # The cluster that it joins was then probably restored earlier, and may have newer writes than
+    # the backup.
     is_earlier_restore: bool = False
 
 
@@ -241,9 +241,9 @@ class Bootstrap:
         if fits and address != self._here:
             self._callers[member_id] = address
         # A node creates a cluster only once every other node lists it in the reply field ``heard``.
-        # So we can veto an empty cluster by listing only the nodes that have --restore-from. This
-        # also works against versions before 0.9.0, which don't check whether another node wants a
-        # restore.
+        # A node without --restore-from would create an empty cluster, so we can veto that by
+        # leaving such nodes out. This also works against versions before 0.9.0, which don't check
+        # whether another node wants a restore.
         allows_empty = not (self._me.restores or self._files.unused_data_error)
         heard = (node.boot_id for node in self._heard.values() if node.restores or allows_empty)
         return replace(self._me, known=tuple(self._callers.values()), heard=tuple(heard))
@@ -265,9 +265,9 @@ class Bootstrap:
             del self._callers[former]
         for former in _ids_at(address, self._rivals) - {member_id}:
             if former in self._callers:
-                # The node ``former`` advertises a different address, so it probably still exists,
-                # and ``address`` is something like a load balancer. From now on, ask that node at
-                # its advertised address.
+                # The node ``former`` answered at ``address`` earlier, but advertises another
+                # address. So ``address`` probably leads to several nodes, like a load balancer, and
+                # ``former`` still exists. From now on, ask it at its own address.
                 self._rivals[former] = self._callers[former]
             else:
                 self._forget_rival(former)
@@ -320,15 +320,16 @@ class Bootstrap:
         """Return whether this node may join the cluster of ``member``.
 
         A node with --restore-from may join only a cluster that was restored from the same backup.
-        If our own file is unreadable, the --restore-from file of any other node stands in for it.
+        If this node can't read its file, it accepts any backup whose digest another node has
+        reported.
         """
         me = self._me
         if not me.restores:
             return True
         heard = self._backups()
-        # This node has --primary, so it expects to do the restore itself. Another node could have
-        # just done it only if that node has the same backup, or precedes us in --join. If neither
-        # holds, the cluster is an older one, and its data may differ from the backup.
+        # This node has --primary, so it expects to do the restore itself. It leaves that only to a
+        # node that has the same backup, or that precedes it in --join. If there is no such node,
+        # the cluster of ``member`` is an older one, and its data may differ from the backup.
         if me.restores_alone and me.backup not in heard and not self._follows_in_join():
             return False
         return any(
@@ -454,10 +455,10 @@ class Bootstrap:
         return ""
 
     def _if_data_is_unused(self) -> Refuse | None:
-        """Refuse to form an empty cluster if a stopped node's data lies near our data directory.
+        """Return ``Refuse`` if an empty cluster would be formed despite a stopped node's data.
 
-        Returns None while any known node has yet to answer, because that node may have a cluster
-        for us to join.
+        That data lies inside or beside our data directory. Don't refuse while any known node has
+        yet to answer, because that node may have a cluster for us to join.
         """
         nodes = (self._me, *self._others())
         would_be_empty = any(n.may_found for n in nodes) and not any(n.restores for n in nodes)
@@ -546,9 +547,9 @@ class Bootstrap:
         if not self._me.backup:
             return Found()
         silent = self._silent_in_join()
-        # If all nodes have --primary and the same backup, each could restore its own cluster. The
-        # first node in --join restores without waiting for the others. So give that node some time
-        # to answer before we restore too.
+        # If all nodes have --primary and the same backup, each could restore a cluster of its own.
+        # The first node in --join restores without waiting for the others. So wait a while for that
+        # node, and restore here only if it stays silent.
         awaits_first = self._follows_in_join() and self._settings.join[0] in silent
         if awaits_first and self._elapsed_s <= RESTORE_WAIT_S:
             return Wait(

@@ -42,7 +42,7 @@ class UnjoinedNode:
     # older than 0.10.0, and reports no digest.
     backup: str | None = ""
     # Whether the node has both --restore-from and --primary. Such a node restores its backup
-    # without waiting for nodes that have never answered.
+    # without waiting for unreachable nodes that it has never heard of.
     restores_alone: bool = False
     is_creating: bool = False  # whether the node has already decided to create the cluster
 

@@ -71,9 +71,9 @@ log = logging.getLogger(__name__)
 # The status of a restoring node. Don't change it: nodes of version 0.9.0 match this text.
 RESTORING: Final = "this node restores a backup"
 _BAD_BACKUP_ADVICE: Final = "Nothing was restored: give --restore-from another backup"
-# A restored cluster must not reuse the old cluster's revisions (write numbers). Normally it starts
-# counting at the Unix time in microseconds. If that is below the backup's last revision, the
-# cluster jumps past that revision by a random amount, up to this limit (about eleven days).
+# The largest random gap between a backup's last revision (write number) and the restored cluster's
+# first one. ``_restored_revision_base_ns`` says when and why there is such a gap. Revisions start
+# at the Unix time in microseconds, so this is like setting the clock eleven days ahead.
 REVISION_JITTER_US: Final = 10**12
 
 
@@ -364,7 +364,8 @@ def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
         if node := UnjoinedNode.from_reply(reply, member_id):
             return node
         if reply.get("status") == "OK":
-            # Between our two requests, the other node got a cluster. It has admitted us.
+            # The other node has entered a cluster between our STATUS and our MEMBER JOIN, and has
+            # admitted us to that cluster.
             return _with_admission(ClusterMember(member_id, ""), reply)
     if not reply and "peer_port" in public:
         reply = {"message": "nothing on its peer port: let that port through the firewall"}
@@ -399,9 +400,9 @@ class _FileReader:
         self._hashed: tuple[int, ...] = ()
 
     def read(self) -> LocalFiles:
-        """Return the current state of the local files that affect how this node gets a cluster.
+        """Return the current state of the --restore-from file, and of stopped nodes' data.
 
-        Those are the --restore-from file, and any data of stopped nodes nearby. Raises ConfigError
+        Such data counts if it lies inside or beside this node's data directory. Raises ConfigError
         or OSError if the --restore-from file has become unreadable since an earlier call.
         """
         if (path := self._settings.restore_from) is not None and not self._backup_error:
@@ -456,8 +457,8 @@ def _restore(
 def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
     """Return the first log entries of a new cluster that has these ACL users.
 
-    The users come before the entry that sets the internal key PEER_AUTH_REQUIRED. That key
-    therefore marks the point from which a node has all initial users.
+    The users come before the entry that sets the internal key PEER_AUTH_REQUIRED. So a node that
+    sees that key knows that it has the initial users too, and can admit clients.
     """
     now_ns = time.time_ns()
     level, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
@@ -468,14 +469,15 @@ def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
 
 
 def _restored_revision_base_ns(revision: int) -> int:
-    """Return the start value for a restored cluster's revisions, as a Unix time in nanoseconds.
+    """Return the Unix time, in nanoseconds, from which a restored cluster counts revisions.
 
-    Revisions number the writes, and must never be reused: a watcher that resumes from a reused one
-    would miss changes. Normally they start at the current time in microseconds.
+    Revisions number the writes. The first revision is this time, converted to microseconds.
+    Normally the result is the current time.
 
-    If the clock is slow, that could be below ``revision``, the backup's last one. The start is then
-    above ``revision`` by a large random amount, to avoid the numbers that the old cluster or
-    another restore has used.
+    A slow clock could put the first revision below ``revision``, the backup's last one. But
+    revisions must not be reused, or a watcher that resumes from one would miss changes. So the
+    count then starts above ``revision``, by a large random amount. That avoids the numbers that the
+    old cluster or another restore has used.
     """
     now_ns = time.time_ns()
     if now_ns // 1000 > revision:

@@ -95,8 +95,9 @@ def data_dir_naming_warning(settings: Settings) -> str:
 def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
     """Return the unused data directories that may be this node's own, under an old name.
 
-    A node without --node-id is named after its address, so a new address gives it a new name.
-    Directories of the other nodes in --join that run on this machine are left out.
+    This applies only to a node with --bootstrap-expect and without --node-id. Such a node is named
+    after its address, so a new address gives it a new name. Directories of the other nodes in
+    --join that run on this machine are left out.
     """
     if not settings.bootstrap_expect or settings.learner or "node-id" in settings.origins:
         return []
@@ -108,8 +109,8 @@ def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
         for address in settings.join
         if is_local_address(address.host)
     }
-    # Also skip data that has our current node id. It can be outside our data directory only because
-    # an operator moved it aside, so that this node starts empty and copies the cluster's data.
+    # Also leave out a directory whose node has our current name. We assume that an operator moved
+    # it aside on purpose, so that this node starts empty and copies the cluster's data.
     return [each for each in found if each.node_id not in {settings.node_id, *peers}]
 
 

@@ -83,17 +83,17 @@ def before_start(cluster: ClusterOperator, pod: str, size: int, data: Path, repo
     Only pods with an ordinal below ``size`` may join. Raises ManagerError for any other pod that is
     not a member already.
 
-    This must run in an init container, which runs once per pod. The main container of a removed
-    node keeps restarting until its pod is deleted. If this ran at each of those restarts, the node
-    would join again.
+    This must run in an init container, so that it runs only once per pod. After a node is removed,
+    its main container keeps restarting until the pod is deleted. Those restarts must not undo the
+    removal by joining again.
     """
     path = data / IDENTITY_NAME
     identity = decode_identity(path, path.read_bytes()) if path.exists() else None
     is_member = identity is not None and bool(identity.cluster_id)
     if identity is not None and is_member:
-        # Ask the cluster whether this pod was removed by scaling down. The first SIZE_MIN pods
-        # never are, so they don't wait for an answer. After a full restart there would be none
-        # until they have started.
+        # Ask the cluster whether this pod was removed by scaling down. Scaling down never removes
+        # the first SIZE_MIN pods, so those pods don't wait for an answer. They must not wait: after
+        # a full restart, the cluster can't answer until they have started.
         may_be_removed = is_beyond(pod, pod.rpartition("-")[0], SIZE_MIN)
         status = _await_members(cluster, MEMBERS_WAIT_S if may_be_removed else 0)
         if may_be_removed and (failure := dns_failure(status)):
@@ -183,8 +183,9 @@ def shrink(
         report(_NO_CLUSTER)
         return
     # If the cluster has no primary, a Helm rollback may be the repair, and should go ahead at once.
-    # Wait for a primary only if members may have to be removed: there are more than ``size``
-    # voters, or their number is unknown.
+    # But a rollback may also shrink the cluster, and removing members needs a primary. So a
+    # rollback waits for one only if there are more than ``size`` voters, or their number is
+    # unknown.
     is_hidden = not status.is_known or dns_failure(status)
     may_shrink = is_hidden or any((node.voters or 0) > size for node in status.nodes)
     seen = deque([status], maxlen=1)

@@ -291,8 +291,8 @@ def _apply_endpoints_variable(
     except argparse.ArgumentTypeError as error:
         parser.error(f"{ENDPOINTS_VARIABLE}: {error}")
     options.expected_endpoints = endpoints
-    # A restore without --from reads the local data directory. Ignore KV_ENDPOINTS for such a
-    # restore, because it may name a different cluster, which must not get this data.
+    # A restore without --from reads the local data directory, so it must act on the local cluster.
+    # KV_ENDPOINTS may name a different cluster, which must not get this data.
     needs_data_dir = options.action == "restore" and (
         creates_cluster_by_restore(options) or not getattr(options, "from")
     )

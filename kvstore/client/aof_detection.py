@@ -52,7 +52,7 @@ def _seems_newer(log: Path, written_s: float, dump: Path) -> bool:
         return True  # incremental files are always newer than their base file
     if log.suffix != ".aof":
         # This is an AOF's base RDB file, or a compressed AOF. Its modification time is not the time
-        # of its last write command, so we can't tell whether it is newer.
+        # of its last write command, so we can't tell whether it has newer writes than the dump.
         return False
     with dump.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         began_s = rdb_file_reader.creation_time_s(data)

@@ -64,15 +64,15 @@ class SessionHandle:
         return min(self._lowest.copy().values())
 
     def next_serial(self) -> int:
-        """Return the sequence number for a new write. The caller must call ``begin`` first."""
+        """Return the serial number for a new write. The caller must call ``begin`` first."""
         serial = self._last_serial = next(self._serials)
         return serial
 
     def end(self, caller: object) -> None:
         """Unregister a finished call.
 
-        The call will not retry its writes, so later writes let the cluster drop their cached
-        replies.
+        ``begin`` then ignores the call's serial numbers, so the cluster may drop the replies that
+        it has cached for this call.
         """
         self._lowest.pop(caller, None)
 
@@ -181,9 +181,9 @@ class Call:
         self.on_reply(OutcomeUnknownError(f"The answer was lost: {why}"))
 
     def on_session_refused(self, error: KVError) -> None:
-        """Fail this call with ``error`` if it is a write, because no session could be opened.
+        """Fail this call with ``error`` if it needs a session, because none could be opened.
 
-        Reads need no session, and are not affected.
+        Other calls, such as reads and scripts, are not affected.
         """
         if self.in_session:
             self.reply, self.open = error, False
@@ -285,8 +285,8 @@ def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
     # since the first attempt.
     kills = spec.name == "CLIENT" and argv[1].upper() in (b"KILL", b"UNBLOCK")
     reads = not (changes or kills or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
-    # A blocking command such as BLPOP can be retried like a read. If the reply does not reach the
-    # client, the server puts the popped element back.
+    # A blocking command such as BLPOP can be retried like a read. If the server knows that its
+    # reply did not reach the client, it puts the popped element back.
     wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
     if wait_s and spec.name == "XREADGROUP" and _has_noack(argv):
         # Never retry a blocking XREADGROUP with NOACK. If its reply was lost, the entries count as

@@ -795,9 +795,8 @@ class KVStoreClient:
             raise call.reply if call.reply.definite else NoPrimaryError(str(call.reply))
         session = SessionHandle(expect_type(int, call.reply))
         if self._pool is not pool:
-            # While we waited for the reply, another thread found a new cluster at our addresses, as
-            # after a restore. The session may belong to the old cluster, so don't use it. It will
-            # expire.
+            # Meanwhile this client has switched to a new cluster at our addresses, as after a
+            # restore. The session may belong to the old cluster, so don't use it. It will expire.
             return
         if pool.session is None:
             pool.session = session
@@ -932,8 +931,8 @@ def _next_pipeline_batch(
                 waiting.popleft()
                 continue
             # Each write carries the serial number of the oldest unanswered write, so that the
-            # cluster knows which cached replies it must keep. Among these calls, the first write is
-            # the oldest.
+            # cluster knows which cached replies it must keep. ``waiting`` is in sending order, so
+            # its first write is this pipeline's oldest.
             first_unanswered = first_unanswered or session.begin(caller, call.serial)
             call.prepare(first_unanswered)
         size += len(call.data)

@@ -66,8 +66,8 @@ def to_json(content: RdbValue) -> dict[str, object]:
         case ExpiringHashValue():
             return {
                 "hash": _pairs_to_json((name, _bytes_to_json(value)) for name, value, _ in content),
-                # Loading this JSON would reject an expiry before UNIX_MS_MIN (1973) as a likely
-                # mistake. So write UNIX_MS_MIN instead, which has also expired.
+                # The import rejects an expiry before UNIX_MS_MIN (1973) as a likely mistake. So
+                # raise such an expiry to UNIX_MS_MIN. The field has expired either way.
                 FIELD_EXPIRIES_FIELD: _pairs_to_json(
                     (name, max(ms, UNIX_MS_MIN)) for name, _, ms in content if ms
                 ),

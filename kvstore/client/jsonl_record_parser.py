@@ -142,9 +142,9 @@ def _extract_known_fields(
     names: dict[str, str] = {}
     for name, value in all_pairs(found):
         field, resembles = _resolve_field_name(name)
-        # Ignore an unknown field. Also ignore a misspelling such as "Value" if the line has "value"
-        # too. But two spellings of an option such as expires_ms must agree, which the next branch
-        # checks.
+        # Ignore an unknown field. Also ignore a variant spelling such as "Value" if the line has
+        # "value" too. Options such as expires_ms are the exception: both spellings are read, and
+        # the next branch refuses different values.
         if field is None or (field != name and field in found and field not in _OPTIONS):
             hint = f" If it is meant as {resembles}, rename it." if resembles else ""
             notes.add(_ignored_field_note(name) + hint)

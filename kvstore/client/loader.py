@@ -131,8 +131,9 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         lines = _rdb_items(file, position) if is_dump else parsed
         for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
-            # Items for a database that the cluster lacks are already rejected, and will not be
-            # sent. ``_store_batch`` still needs a client, so use the one for database 0.
+            # If the cluster lacks this database, all items of the batch are marked as rejected, and
+            # ``_store_batch`` only reports them. It still takes a client, so use the one for
+            # database 0.
             number = there if there < databases else 0
             is_long = len(batch[0].raw) > LOAD_BATCH_BYTES_MAX
             which = number, is_long

@@ -263,9 +263,8 @@ class NodeDirectory:
         primary, nodes = self._primary, self.nodes()
         if primary is not None and primary not in self._unreachable:
             return primary
-        # The primary is unknown or did not answer. Before retrying its address, try the nodes that
-        # have not failed yet. One of them may be the new primary, or the same primary under an
-        # address that works.
+        # The primary is unknown or did not answer, so first try the nodes that have not failed yet.
+        # One of them may be the new primary, or the same primary under an address that works.
         for node in nodes:
             if node not in self._unreachable and node not in asked:
                 return node
@@ -305,8 +304,8 @@ class NodeDirectory:
         That happens after a restore, for example. The new cluster must have a primary, and members
         at more than half of our voters' addresses.
         """
-        # A view without a primary does not count. It may come from a leftover node of an old
-        # cluster, which lists the same addresses as ours but can't win an election alone.
+        # A leftover node of an old cluster may list the same addresses as ours. It can't win an
+        # election alone, so requiring a primary keeps us from mistaking it for a new cluster.
         ours = self._view
         if ours is None or ours.cluster_id == view.cluster_id or view.primary is None:
             return False
@@ -407,7 +406,7 @@ class ConnectionPool:
         return self._in_use.pop(caller)
 
     def release_caller_resources(self, caller: object) -> None:
-        """Clean up after a call: close any connection it holds, and end its session retries."""
+        """Clean up after a call: close its connection, if any, and unregister from the session."""
         self.discard(caller)
         session = self.session  # read once, because another thread may set it to None
         if session is not None:

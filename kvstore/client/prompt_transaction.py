@@ -3,7 +3,7 @@
 Rule 1: the prompt queues the commands itself, and sends them only at EXEC. So a failover while the
 user types loses nothing, except a WATCH.
 
-Rule 2: EXEC does nothing if WATCH returned an error, or if there was any error since MULTI. A
+Rule 2: EXEC does nothing if WATCH failed in any way, or if there was any error since MULTI. A
 command that was meant for a transaction never runs outside of it, or without its WATCH.
 
 Rule 3: the prompt never retries an EXEC.
@@ -72,7 +72,7 @@ class PromptTransaction:
             self.reset()
 
     def on_refused_line(self, line: str = "") -> None:
-        """Handle an input line that could not be parsed.
+        """Handle an input line that is refused as invalid.
 
         If the line is inside MULTI, or begins with WATCH, the next EXEC will fail.
         """

@@ -90,8 +90,9 @@ def interact(
     Set ``is_legacy_script`` for input that is piped into ``kv-client --demo interactive``. Hashes
     are then printed as flat lists. SUBSCRIBE is refused, because it would never end.
     """
-    # The commands whose replies are shown as "name: value" lines. Piped input gets fewer of them or
-    # none, because existing scripts expect flat lists.
+    # The commands whose replies are shown as "name: value" lines. With piped input, only HGETALL is
+    # shown that way, because existing scripts expect flat lists. With ``is_legacy_script``, no
+    # command is.
     paired = _MAP_COMMANDS if lines is None else () if is_legacy_script else (b"HGETALL",)
     on_terminal = lines is None and sys.stdout.isatty()
     with ExitStack() as clients_to_close:
@@ -514,7 +515,7 @@ def _as_map(reply: Reply) -> Reply:
 
 
 def _mark_reply_as_key_names(reply: Reply) -> Reply:
-    """Make ``format_reply`` show key names literally, even if a name looks like JSON."""
+    """Make ``format_reply`` keep the quotes in a key name that looks like a JSON string."""
     if isinstance(reply, bytes) and isinstance(json_or_text(reply), str):
         return text_or_json_bytes(reply.decode("utf-8", "surrogateescape"))
     return [*map(_mark_reply_as_key_names, reply)] if isinstance(reply, list) else reply

@@ -4,8 +4,9 @@ The client groups its requests into numbered batches. This module gives each com
 (session, batch, attempt and position), by which the store recognizes a retry. See docs/adr/0038.
 
     ONCE HELLO
-        Begins session mode. Returns the cluster's current time in ns. Batch numbers must not be
-        lower. From then on every write must be in a batch, and WATCH answers ``OK token``.
+        Begins session mode. Returns the lowest batch number to use, which is normally the
+        cluster's current time in ns. From then on every write must be in a batch, and WATCH answers
+        ``OK token``.
     ONCE BATCH session batch count
         Has no reply. ``count`` ordinary requests follow, within the limits of
         ``kvstore/protocol/limits.py``. The session is a random number below 2^62. Batch numbers
@@ -188,9 +189,9 @@ class BatchSessionMode:
     """
 
     def __init__(self, scripts_added_count: int = 0) -> None:
-        # How many scripts had been added to the script cache when this session began. The cache
-        # uses that count as its clock. A script that was last used at a lower count can't have come
-        # from this connection.
+        # How many scripts had been added to the script cache when this connection sent ONCE HELLO.
+        # The cache records each script's last use by that count. So the count tells whether the
+        # cache may have evicted a script that this connection has sent.
         self.scripts_added_count = scripts_added_count
         # True once the client has sent an invalid batch. The connection is then closed.
         self.is_broken = False
@@ -326,10 +327,10 @@ def _tag_commands(
 
 
 def precedes_write(argv: Argv) -> bool:
-    """Return whether a write follows this command among those that the client sent together.
+    """Return whether a write follows this command in the client's batch.
 
-    If so, a retry must not execute this command again, because the command would see the effect of
-    that later write. Its reply has to be stored for the retry instead.
+    If so, the command's reply must be stored, and a retry gets that stored reply. Executing the
+    command a second time would let it see the later write.
     """
     tag: BatchTag | None = getattr(argv, "tag", None)
     return tag is not None and bool(tag.flags & PRECEDES_WRITE)

@@ -124,7 +124,7 @@ class Client:
         self.protocol = 2  # the version of RESP
         self.is_cluster_aware = False  # set once the client has sent CLUSTER
         self.is_probing = False  # set once the client has sent ONCE PROBE, which needs no login
-        # Set once kv-proxy has identified itself on this connection. Commands such as ROLE and INFO
+        # Set by ONCE PROXY, with which kv-proxy identifies itself. Commands such as ROLE and INFO
         # then hide the other nodes.
         self.is_proxied = False
         self.is_readonly = False  # set by READONLY; a secondary may then answer its reads
@@ -244,7 +244,11 @@ class Client:
 
     @property
     def group(self) -> ClientGroup:
-        """The client's host, name and user. TOP and the health checks group clients by these."""
+        """The group in which TOP and the health checks count this client.
+
+        A group has one host, name and user. Clients whose last command is in TOOL_COMMANDS are
+        grouped separately.
+        """
         user = self.user  # another thread may change it meanwhile
         return ClientGroup(
             self.socket.address.rpartition(":")[0],

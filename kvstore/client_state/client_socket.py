@@ -144,8 +144,8 @@ class ClientSocket:
     def start_probing(self, timeout_s: int) -> None:
         """Send frequent TCP keepalives, to notice within seconds if the client's host vanishes.
 
-        This is called for commands such as BLPOP. It is never turned off again, because such a
-        client is usually a queue worker that will soon block again.
+        This is called for commands such as BLPOP. Probing stays on after the command, because such
+        a client is usually a queue worker that will soon block again.
         """
         if not self._is_probed:
             self._is_probed = True

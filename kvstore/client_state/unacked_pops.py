@@ -64,9 +64,8 @@ class UnackedPops:
         # Some clients confirm each popped element with the command ONCE ACK. This is the pop for
         # which that confirmation is still expected, if any.
         self._awaiting_ack: Delivery | None = None
-        # The client's latest pop, if it confirms its pops with ONCE ACK. The tuple is (pop, output
-        # offset at which the reply ends, timer for the ACK). The thread server-cron reads this
-        # field.
+        # Only for a client that confirms its pops with ONCE ACK: (latest pop, output offset at
+        # which the reply ends, timer for the ACK). The thread server-cron reads this field.
         self._latest: tuple[Delivery, int, PopTimer] | None = None
         self._transit_watch = TransitWatch()  # owned by thread server-cron
         # Whether the last periodic check found a popped element still on its way to the client.
@@ -126,8 +125,9 @@ class UnackedPops:
         """
         if (latest := self._latest) is not None and self._is_outstanding(latest[0]):
             return True
-        # ``_was_in_transit`` asks for one more check after a popped element has arrived. That check
-        # restores the socket option TCP_USER_TIMEOUT, which is off during the delivery.
+        # The socket option TCP_USER_TIMEOUT is off while a popped element is on its way to the
+        # client. ``disconnect_if_gone`` must run once more after the delivery, to turn the option
+        # back on. ``_was_in_transit`` stays true until then.
         return self._was_in_transit or any(not each.is_settled for each, _ in self._unacked[-1:])
 
     def _is_outstanding(self, delivery: Delivery) -> bool:
@@ -152,8 +152,8 @@ class UnackedPops:
     def disconnect_if_gone(self, unsent: Delivery | None, timeout_s: int) -> None:
         """Disconnect the client if its host has died while a popped element was on its way.
 
-        This is for ordinary Redis clients, which don't confirm their pops. ``unsent`` is the popped
-        element in the reply that is being sent, if any. Called periodically.
+        This applies only to clients that don't send ONCE ACK. It is called periodically. If a reply
+        with a popped element is still being written to the socket, ``unsent`` is that element.
         """
         is_in_transit = self._was_in_transit = self._is_plain_pop_in_transit(unsent)
         if self._transit_watch.check(self._socket.sock, timeout_s, is_in_transit=is_in_transit):
@@ -162,8 +162,9 @@ class UnackedPops:
     def stall_limit_s(self, unsent: Delivery | None, usual_s: float) -> float:
         """Return how long a send may block because the client does not read its replies.
 
-        The limit is ``usual_s``, unless an element from a command such as BLPOP is being delivered.
-        ``unsent`` is that element, if it is in the replies being sent.
+        ``unsent`` is the popped element in those replies, if any. Without a popped element on its
+        way, the limit is ``usual_s``. With one, the limit is POP_TIMEOUT_S if the client confirms
+        pops with ONCE ACK. Other clients then have no limit.
         """
         if self._is_plain_pop_in_transit(unsent):
             # Wait as long as the client's host is alive. ``disconnect_if_gone`` detects a dead
@@ -200,10 +201,10 @@ class UnackedPops:
             self._held_bytes.pop(self, None)
 
     def unack_if_disconnected(self, ack: BatchTag, pop_batch: int) -> bool:
-        """Requeue a popped element if the client sent ONCE ACK for it, and then disconnected.
+        """Requeue a popped element if the client disconnected before its ONCE ACK was answered.
 
-        A client hands the element to its application only after the reply to ONCE ACK. Without that
-        reply, the element would be lost. Returns whether the element is requeued.
+        A client hands the element to its application only when it gets the reply to ONCE ACK. This
+        client never will, so the element would be lost. Returns whether the element is requeued.
         """
         delivery = self._awaiting_ack
         if delivery is None or batch_of_delivery(delivery.name) != (ack.session, pop_batch):

@@ -178,8 +178,8 @@ def count_servable_clients(
 ) -> int:
     """Return how many of the clients that are blocked on ``key`` could get a reply now.
 
-    ``queue`` is the clients' wake-up condition. A list counts as having ``coming`` more elements,
-    which are about to be pushed.
+    ``queue`` is the condition that the clients wait for. ``coming`` is the number of elements that
+    are about to be pushed. If the clients wait for a list, those elements are counted too.
 
     If the clients wait in XREADGROUP, and their stream or group was deleted, this raises an error.
     The caller sends that error to the clients.

@@ -176,8 +176,8 @@ _SESSION: Final = COMMANDS["SESSION"]
 def simple_request_kind(items: Sequence[ParsedRequest]) -> str:
     """Return "read" or "write" if all requests are of that kind and may take the fast path.
 
-    Otherwise return "". The fast path does not look at each command's arguments, so it can't handle
-    these:
+    Otherwise return "". The fast path makes one admission check for the whole pipeline. So it can't
+    handle commands that need a check of their own, such as these:
 
     - A command that may block.
     - A command with an absolute expiry, such as EXPIREAT. The node may first have to write a log

@@ -59,8 +59,10 @@ def encode_changes(form: MessageFormat, revision: int, changes: Sequence[Change]
         case MessageFormat.EVENTS:
             # Server-sent events: a browser that reconnects resumes after the last event id it has
             # seen. A write has one event per key, and only the last gets an id, so the browser
-            # never resumes in the middle of a write. Without changes, send only an id, which the
-            # page's JavaScript does not see.
+            # never resumes in the middle of a write.
+            #
+            # A progress notification is an id without data, so the page's JavaScript does not see
+            # it.
             events = [b"data: %b\n" % line for line in _json_lines(changes)] or [b"\n"]
             if revision:
                 events[-1] = b"id: %d\n%b" % (revision, events[-1])

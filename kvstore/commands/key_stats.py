@@ -52,8 +52,9 @@ def _all_accessed_keys(commands: Sequence[Argv], *, with_sets: bool) -> list[byt
 
 def record_key_access(tracker: KeyAccessTracker, database: int, commands: Sequence[Argv]) -> None:
     """Record the key accesses of validated requests that this node has just executed."""
-    # A plain ``SET key value`` counts as an access only under LFU. LRU does not need it, because
-    # the time of a key's last write can be looked up from the key's version number.
+    # A plain ``SET key value`` is recorded only under LFU. LRU does not need it: each key stores
+    # the revision of its last write, and ``RevisionTimes`` maps revisions to times. Skipping it
+    # also lets LRU evict a write-only key before a key that was read in the same second.
     if type(commands) is FastPathGets or (type(commands) is FastPathSets and tracker.is_lfu):
         tracker.record(database, commands.keys)
     elif type(commands) is not FastPathSets:

@@ -160,9 +160,10 @@ class RequestParser(Parser):
 
 
 def _is_inline_resp(line: bytes) -> bool:
-    """Whether a connection's first line, which has no leading ``*``, is a Redis inline command.
+    """Whether a connection's first line selects RESP although it has no leading ``*``.
 
-    If so, the connection speaks RESP, and not this server's plain-text protocol.
+    Only PING, AUTH and a line that can't be split into words do, and only if they end in CR LF. Any
+    other line selects this server's plain-text protocol.
     """
     if line[-1:] != b"\r":
         return False
