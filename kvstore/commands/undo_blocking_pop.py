@@ -43,8 +43,9 @@ def undo_pop_command(argv: Argv, reply: Reply) -> Argv:
 def requeue(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
     """Put popped elements back, by executing a command that ``undo_pop_command`` has built.
 
-    Yield (command, reply) for each command that is executed. Undoing a BLMOVE executes two
-    commands: an LREM and a push. Do nothing if the key has changed its type since the pop.
+    Yield (command, reply) for each command that is executed. Undoing a BLMOVE or BRPOPLPUSH
+    executes two commands: an LREM and a push. Do nothing if the key has changed its type since the
+    pop.
     """
     with suppress(WrongTypeError):
         if argv[0] == b"LMOVE":

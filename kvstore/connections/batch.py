@@ -32,11 +32,11 @@ from raft.transport.event_loop import Step
 # A batch of writes must fit into one message to the primary. This many requests fit even at their
 # maximum size, so a smaller batch needs no size check.
 _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // STEP_ITEM_BYTES_MAX
-# New requests wait for the previous batch to finish, but for at most LATE_S. The limit is needed
-# because their own timeout has not started yet.
+# New requests wait for the previous batch to finish, but for at most LATE_S. Nothing else would
+# limit that wait, because a request's timeout starts only when the request is submitted.
 #
-# If the network delay between the nodes is DISTANT_LATE_S or more, writes wait for at most
-# DISTANT_LATE_S instead.
+# Between distant nodes, waiting for the previous batch would cost a write up to one more round
+# trip. So if a round trip takes DISTANT_LATE_S or more, writes wait for at most DISTANT_LATE_S.
 LATE_S: Final = 0.1
 DISTANT_LATE_S: Final = 0.003
 # If a write pushes an element that a blocked client waits for, that client's pop is proposed right

@@ -152,9 +152,9 @@ class ClientMover:
     def _try_end(self, connection: ClientConnection) -> bool:
         """Arrange for a connection to close after its pending replies, and return True.
 
-        Returns False and does nothing if the client is just subscribing, because closing could lose
-        its messages. A SUBSCRIBE that comes after a successful call is refused
-        (``Executor._prepare_for_pushes``).
+        Returns False and does nothing if the client is in the middle of subscribing, because
+        closing could lose its messages. Once this method has returned True, a SUBSCRIBE on the
+        connection is refused (``Executor._prepare_for_pushes``).
         """
         client, tracking = connection.client, self._service.feeds.tracking
         with tracking.lock:
@@ -174,8 +174,9 @@ class ClientMover:
         if client.id not in self._service.clients:
             return False
         # The node must not stop before a subscriber has its ticket for resuming at another node. A
-        # proxy disconnects once it has read the ticket, so wait for that. A client library may not
-        # read for a while, so just wait until the ticket is sent.
+        # proxy disconnects once it has read the ticket, so wait until the proxy is gone. A client
+        # library might leave its socket unread for a while, so wait only until its ticket has been
+        # sent.
         output = client.output_buffer
         return (
             client.state is not OPEN or client.is_proxied or not (output is None or output.is_empty)

@@ -55,7 +55,7 @@ class IdleQueue:
 
 
 class ClientTimeouts:
-    """Closes stalled and idle connections, and requeues elements that BLPOP failed to deliver."""
+    """Closes stalled and idle connections, and requeues popped elements that never arrive."""
 
     def __init__(self, service: Service, connections: Mapping[int, ClientConnection]) -> None:
         """``connections`` has the open connections by client id, and is kept up to date by its owner."""
@@ -91,9 +91,10 @@ class ClientTimeouts:
         connection.disconnect_if_stalled(now_s)
         pops.requeue_if_overdue(now_s)
         self._close_if_idle(connection, now_s)
-        # Read ``is_at_rest`` before ``needs_check``. When a BLPOP finishes, another thread sets
-        # ``needs_check`` first and ``is_at_rest`` second. If we read them in that same order, we
-        # could miss the pop, and never check this client again.
+        # Read ``is_at_rest`` before ``needs_check``, because a pop may finish on another thread
+        # between the two reads. In the opposite order, we could see no pop yet, and then a
+        # connection with no request left. We would never check this client again, although its pop
+        # is unconfirmed.
         return not connection.is_at_rest or pops.needs_check
 
     def _close_if_idle(self, connection: ClientConnection, now_s: float) -> None:

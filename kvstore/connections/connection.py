@@ -154,7 +154,8 @@ class ClientConnection:
         # Input that the event loop has received after ``items``, but had no time to parse.
         self._unparsed = b""
         self._at_eof = False
-        # The client's host has reset the connection without closing it first.
+        # True if the connection has ended with a TCP reset from the client's host, rather than with
+        # a normal close.
         self._was_reset = False
         # True while the client is blocked and its socket is only watched for a disconnect, not
         # read.
@@ -482,8 +483,11 @@ class ClientConnection:
     def _on_left_unanswered(self) -> None:
         """Handle a client that has disconnected while the event loop was executing its request.
 
-        If the client had been waiting for a while, count a client timeout, which helps to detect a
-        retry storm. If only setup commands such as HELLO and AUTH remain, skip them as pointless.
+        If the client had been waiting for a while, it is counted as timed out. That count helps to
+        detect a retry storm.
+
+        The client's unanswered commands in ``items`` are dropped if they all just set up the
+        connection, as HELLO and AUTH do.
         """
         client, now_s = self.client, self._service.clock.now_s()
         if now_s >= client.last_request.at_s + PROMPT_S or has_timed_out(self._sock):
@@ -715,7 +719,7 @@ class ClientConnection:
     # ---- The thread that completes a batch: it must not block ----
 
     def retry_on_client_thread(self, commands: Sequence[Argv]) -> None:
-        """Have the client's thread execute these commands. None may have been proposed to Raft."""
+        """Have the client's thread execute these commands, which must not have been proposed."""
         self._returned = commands
         self._return_to_thread()
 
@@ -777,9 +781,9 @@ class ClientConnection:
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
-            # A direct write must not overtake buffered output, so it requires an empty buffer. The
-            # buffer stays empty during the write, because invalidation messages are held back until
-            # ``engine.finish``.
+            # A direct write must not overtake buffered output, so it requires an empty buffer.
+            # Nothing can enter the buffer during the write. Only invalidations for client-side
+            # caching could, and they are held back until ``engine.finish``.
             is_free = output_buffer is None or output_buffer.is_empty
             if (delivery := self.client.delivery) and self.client.unacked_pops.is_in_doubt(
                 delivery

@@ -111,9 +111,9 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
 
     daemon_threads = True
     request_queue_size = LISTEN_BACKLOG
-    # If the system limits the number of threads, the node keeps some in reserve. This is the
-    # fraction of that reserve which is off limits to this server's connections. 1.0 means all of
-    # it.
+    # If the system limits the number of threads, the node keeps some in reserve for its own work.
+    # Connections to this port must leave this fraction of the reserve free. With 1.0 they may use
+    # none of the reserve, and with 0.5 half of it.
     task_reserve_share = 1.0
 
     def __init__(self, host: str, port: int, clock: Clock) -> None:
@@ -128,8 +128,8 @@ class LimitedTCPServer(AcceptLoopServer, socketserver.ThreadingTCPServer):
         # listed after it has logged in, until a search for a connection to close finds and removes
         # it.
         self._unauthenticated: dict[object, ConnectionSlot] = {}
-        # The connections that clients use only to check whether this node is alive. They are never
-        # closed to make room, although they don't log in.
+        # The connections that eviction has spared, because clients use them only to check whether
+        # this node is alive. They take at most PROBING_SHARE_MAX of the slots.
         self._spared: set[object] = set()
 
     @property

@@ -56,8 +56,8 @@ TRANSITIONS: Final[Mapping[str, Mapping[ConnectionState, ConnectionState]]] = {
     "end_batch": {BATCHED: IDLE, BACKLOGGED: AWAKE},
     "return": {BATCHED: RETURNED, BACKLOGGED: RETURNED},
     "take_back": {RETURNED: AWAKE},
-    # The event loop stops reading the socket. This event can repeat, because the socket may be
-    # reported as readable once more. So the other states map to themselves.
+    # The event loop stops reading the socket. "leave_loop" can happen again afterwards, because the
+    # socket may be reported as readable once more. Such a repeat leaves the state unchanged.
     "leave_loop": {IDLE: AWAKE, LISTENING: AWAKE, BATCHED: BACKLOGGED}
     | {state: state for state in (POSTPONED, BACKLOGGED, RETURNED, AWAKE, CLOSED)},
     "close": {IDLE: CLOSED, LISTENING: CLOSED, AWAKE: CLOSED},

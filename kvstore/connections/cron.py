@@ -101,7 +101,8 @@ class ServerCron:
             self._stopped.wait(INTERVAL_S)
         elif not self._stopped.is_set():
             self._resumed.wait(max(INTERVAL_S, self._checks_due_s - service.clock.now_s()))
-            # Losing the primary would have ended the wait above, so the node had one until now.
+            # Count the sleep as time with a primary. Losing the primary would have woken this
+            # thread.
             self._had_primary_s = service.clock.now_s()
 
     def tick(self) -> None:

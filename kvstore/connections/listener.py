@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 SHUTDOWN_DRAIN_S: Final = 3.0  # How long a stopping node waits for its last replies to be sent.
 # Normally the event loop accepts new connections. When accepting might block, a separate thread
 # does it instead. That thread tries to hand the job back to the event loop after each connection,
-# and at this interval.
+# and once more if no connection follows within this time.
 POLL_INTERVAL_S: Final = 0.1
 # The event loop stops accepting when it is within this many clients of the limit on connections or
 # threads. The margin is needed because other threads accept at the same time.
@@ -97,8 +97,9 @@ class TCPServer(LimitedTCPServer):
         # The reserved slots in use, by accepted socket. They let operators connect beyond the
         # limit. Guarded by ``_slot_freed``.
         self._reserved: dict[object, ReservedSlot] = {}
-        # True if a connection beyond --max-clients has taken a reserved thread. Threads are
-        # reserved for operators if the system limits their number.
+        # If the system limits the number of threads, the last threads are off limits to regular
+        # connections. This is True if an operator's connection beyond --max-clients has taken one
+        # of those threads.
         self._uses_thread_reserve = False
         # True once accepting has stopped. It is set before ``close_clients`` goes through the
         # connections, so a connection that opens later closes itself.
@@ -226,7 +227,8 @@ class TCPServer(LimitedTCPServer):
     def step_down(self) -> None:
         """After losing leadership, disconnect the clients that only the primary may serve."""
         if self.service.settings.witness:
-            # A witness stores no keys and serves no data, so it has no clients to disconnect.
+            # A witness stores no keys and never serves as the primary, so none of its clients needs
+            # the primary.
             return
         if not self.service.serves_as_secondary:
             self.close_clients()
@@ -250,8 +252,9 @@ class TCPServer(LimitedTCPServer):
 
         Returns when the next accept might block. The calling thread then takes over again.
 
-        The event loop must not wait for a client's thread to start. So if connections are pending
-        and no thread is idle, first have threads started in the background.
+        Each new connection needs a client thread, and starting one would block the event loop. So
+        if connections are pending and no client thread is idle, this method also switches to
+        starting client threads in the background.
         """
         if not self._client_threads.has_idle_thread and wait_readable(self.sockets[index], 0):
             self._client_threads.starter.activate()
@@ -268,10 +271,10 @@ class TCPServer(LimitedTCPServer):
         return self._client_threads.has_idle_thread and self._is_thread_reserve_free()
 
     def _is_thread_reserve_free(self) -> bool:
-        """Whether none of the threads that are reserved for admin connections is in use.
+        """Whether all the threads that are reserved for operators are free.
 
-        If this is False, a regular connection must not reuse an idle thread. That thread may be a
-        reserved one, and the connection could keep it for ever.
+        While a reserved thread is in use, regular connections must not reuse idle threads. A
+        regular connection could get the reserved thread that way, and keep it for ever.
         """
         if self._uses_thread_reserve and self._allows(1):
             self._uses_thread_reserve = False
@@ -384,7 +387,7 @@ class TCPServer(LimitedTCPServer):
         return self.service.certificates is not None and request.family != socket.AF_UNIX
 
     def _try_promote(self, request: object) -> bool:
-        """Make a connection that was admitted beyond ``--max-clients`` regular, if there is room.
+        """Promote a connection beyond ``--max-clients`` to a regular one, if a slot is free.
 
         Returns whether the connection is now a regular one.
         """

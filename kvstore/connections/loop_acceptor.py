@@ -57,9 +57,8 @@ class LoopAcceptor:
         """
         self._returned.clear()
         if self._can_accept(0) and not self._is_stopped:
-            # ``is_peer`` gives the socket the same priority as the links to other nodes. Under
-            # load, the loop then calls ``_on_readable`` without polling first, even if no
-            # connection is waiting.
+            # ``is_peer`` gives the socket the same priority as the links to other nodes. As a side
+            # effect, the event loop may call ``_on_readable`` when no connection is waiting.
             self._loop.register(self._fd, self._on_readable, is_peer=True)
             self._returned.wait()
             self._loop.unregister(self._fd)
@@ -76,8 +75,8 @@ class LoopAcceptor:
         for accepted_count in range(ACCEPTS_MAX):
             if not self._can_accept(accepted_count):
                 # The next accept might block, so it is left to the accepting thread. Wake that
-                # thread only on the first pass. After a successful accept the backlog may be empty,
-                # and if it is not, this method is called again.
+                # thread only if this call has accepted nothing. Otherwise there may be no
+                # connection left to accept. If one is left, the event loop calls this method again.
                 if not accepted_count:
                     self._give_back()
                 return

@@ -64,16 +64,16 @@ class ClientReader:
         # Groups of connections that are waiting, with a timeout, for this node to catch up with the
         # log. The oldest group is first.
         self._timed_barriers: deque[_Waiting] = deque()
-        # The connections whose input was too long to parse at once, each with its estimated parsing
-        # time in seconds.
+        # The connections with a long input that the event loop has had no time to parse yet, each
+        # with its estimated parsing time in seconds.
         self._postponed: deque[tuple[ClientConnection, float]] = deque()
         # The estimated seconds spent on parsing long inputs in this iteration of the event loop.
         self._parsed_s = 0.0
         self._deferred_step = Step(self._loop, self._run_deferred)
         self._barrier_step = Step(self._loop, self._advance_barriers)
         self._loop.steps = self._order_steps()
-        # Another thread may have scheduled a step before ``steps`` was set. Wake the event loop, so
-        # that it notices.
+        # Another thread may have scheduled one of these tasks before the event loop had the list.
+        # Wake the event loop, so that it runs that task.
         self._loop.wake()
 
     def _order_steps(self) -> list[Step]:
@@ -91,8 +91,8 @@ class ClientReader:
             self._barrier_step,
             # Deliver the pending pub/sub messages, and then reply to their PUBLISH commands.
             self._feeds.step,
-            # Propose the clients' writes, and right after them the acknowledgements of delivered
-            # BLPOP elements. Both then commit in one Raft round.
+            # Propose the clients' writes, and right after them the acknowledgements for the
+            # elements that BLPOP and the like have delivered. Both then commit in one Raft round.
             self._batch.step,
             self._service.pop_acks.step,
             # Work on TLS handshakes only now, because requests of established connections go first.

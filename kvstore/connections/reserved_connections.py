@@ -96,8 +96,9 @@ class ReservedSlot(ConnectionSlot):
         self.is_operator = False  # The client has sent an administration command.
         self.used_s = service.clock.now_s()  # When the client connected, or sent its last command.
         self._service = service
-        # Guards the next three fields. Another thread may evict this connection, and checks them
-        # first. It must not send its error in the middle of a command, a reply or a TLS handshake.
+        # Guards setting the next three fields to True. Another thread may evict this connection,
+        # and checks them first. That thread must not send its error in the middle of a command, a
+        # reply or a TLS handshake.
         self._lock = threading.Lock()
         self.is_refused = False
         self._is_answering = False

@@ -8,10 +8,10 @@ Rule 1: it holds no secret. A flag whose value may be secret is written as ``--n
 Rule 2: it omits the flags that the manager gives to all nodes, because ``cluster.json`` has them.
 The constant ``SHARED`` is written in their place.
 
-Rule 3: the file is valid only if the file ``lock`` ends with an empty line. A node appends that
-line after it has updated ``last-flags``. Versions up to 0.12.0 don't update ``last-flags``, and
-rewrite ``lock`` without the line, so an outdated file is detected. Unlike a modification time, the
-line survives copying the directory.
+Rule 3: an empty line at the end of the file ``lock`` *confirms* that ``last-flags`` is current. A
+node appends that line after it has updated ``last-flags``. Versions up to 0.12.0 don't update
+``last-flags``, and rewrite ``lock`` without the line. So the line proves that no such version has
+run since. Unlike a modification time, the line survives copying the directory.
 
 The node writes the file on thread ``main``, and ``kvstore/manager/last_start.py`` interprets it.
 """

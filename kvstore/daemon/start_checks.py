@@ -109,8 +109,8 @@ def check_restore_and_users(settings: Settings, identity: Identity) -> list[User
 def _file_users(settings: Settings, identity: Identity) -> list[User]:
     """Return the ACL users that --acl-file or a redis.conf defines.
 
-    An invalid user raises ConfigError if this node may create a new cluster, or runs as a
-    standalone replacement for Redis. Other nodes get their users from the cluster, so for them an
+    An invalid user raises ConfigError only if this start may apply the users. That is so if this
+    node may create a new cluster, or runs as a standalone replacement for Redis. On other nodes, an
     invalid file just gives an empty list.
     """
     if settings.witness:

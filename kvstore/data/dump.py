@@ -251,8 +251,8 @@ def _cluster_level_for_restore(argv: Argv) -> int:
     """Return the cluster level (feature version) that this RESTORE needs, given its dump's type."""
     kind = argv[3][:1]
     if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
-        # A dump of type 0 holds a string. Nodes have supported those for longer than collections,
-        # so a lower cluster level is enough.
+        # A dump of type 0 holds a string. Even members that are too old to support collections can
+        # restore it.
         return USERS_LEVEL
     return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP_TYPE else BLOCKS_LEVEL
 
@@ -289,7 +289,7 @@ def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) ->
     if expires_at is None or not keys.context.has_passed(expires_at):
         keys.put(key, import_value(keys, _decode_if_it_fits(keys, dump)), expires_at, "restore")
     elif is_there:
-        # The given expiry has already passed, so this ``put`` only deletes the old key. It is
-        # skipped if there is no old key, because it would trigger a WATCH although nothing changed.
+        # The given expiry has already passed, so this ``put`` only deletes the old key. Without an
+        # old key, ``put`` must not be called: it would trigger a WATCH although nothing changed.
         keys.put(key, b"", expires_at)
     return OK

@@ -58,8 +58,9 @@ def page_of_large_keys(
     This uses an index, and so does not have to visit the small keys.
     """
     assert large_bytes >= LARGE_BYTES_MIN
-    # The index knows only a string's length, but a key's size also includes its name and overhead.
-    # So search with a generous margin, half of ``large_bytes``, and then filter by the exact size.
+    # ``external_page`` selects strings by their length, but a key's size also includes overhead. So
+    # a string somewhat shorter than ``large_bytes`` may qualify too. Fetch all strings of at least
+    # half that length, and then filter by the exact size.
     names, position = keys.external_page(position, PAGE_KEYS, large_bytes // 2)
     return (size for size in _sizes(keys, names) if size.is_large(large_bytes)), position
 

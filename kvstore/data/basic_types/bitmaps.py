@@ -128,7 +128,8 @@ def bitcount(keys: Keyspace, key: bytes, args: Argv) -> Reply:
     if len(args) == 1:
         raise syntax_error()
     if len(args) in (2, 3) and parse_int(args[1]) < parse_int(args[0]) < 0:
-        # As in Redis, return 0 for a range such as -1 -5 before checking the BYTE|BIT argument.
+        # Both indexes are negative, and the end is before the start. As in Redis, such a range
+        # gives 0 even if the BYTE|BIT argument is invalid.
         return 0
     return sum(
         _read_bitfield(data, start % 8, stop - start).bit_count()

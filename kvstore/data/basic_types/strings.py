@@ -102,9 +102,9 @@ def get(keys: Keyspace, key: bytes) -> Reply:
 def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
-    # Look up all keys first, even if the reply then turns out to be too large. In a logged
-    # transaction, a lookup deletes an expired key, and every node must delete the same keys. Nodes
-    # that run other releases look up all of them.
+    # Look up all keys before checking the size of the reply. If MGET is part of a transaction in
+    # the Raft log, each lookup deletes its key if the key has expired. Nodes of other releases look
+    # up all keys, so stopping early would make the nodes diverge.
     values = keys.get_all(names)
     replies: list[Reply] = [*values]
     size_bytes = 0  # a key that is named twice counts twice

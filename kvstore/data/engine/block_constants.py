@@ -27,13 +27,13 @@ INLINE_BYTES_MAX: Final = 4096
 BLOCK_BYTES_MAX: Final = 1024
 # Two neighbouring blocks are merged if their combined size is at most this.
 MERGED_BYTES_MAX: Final = 512
-# Each block of a large hash or set has a *boundary*: the shortest prefix that separates its fields
-# from those of the previous block. A boundary is stored both in the block and in the index of
-# blocks.
+# Each block of a large map, such as a hash or set, has a *boundary*: the shortest prefix that
+# separates its fields from those of the previous block. A boundary is stored both in the block and
+# in the index of blocks.
 #
-# If fields share a long prefix, boundaries are long, and small blocks would waste memory. So a
-# block is split only if its size is at least BOUNDARY_RATIO_MIN times that of the new boundary. A
-# block above LONG_BLOCK_BYTES_MAX is always split.
+# If fields share a long prefix, boundaries are long, and small blocks would waste memory. So an
+# oversized block is split only if its size is at least BOUNDARY_RATIO_MIN times that of the new
+# boundary, or is above LONG_BLOCK_BYTES_MAX.
 LONG_BLOCK_BYTES_MAX: Final = 16 * 1024
 BOUNDARY_RATIO_MIN: Final = 8
 
@@ -56,8 +56,9 @@ FEW_SCORES_MAX: Final = 20
 
 BOUNDARY_DIGITS: Final = 16
 BOUNDARY_DIGITS_MAX: Final = 64
-# Each block of a list starts with a number, and these numbers define the order of the blocks. Fresh
-# numbers are this far apart, so that blocks can be inserted between them.
+# Each block of a list starts with a number, and these numbers define the order of the blocks. When
+# all blocks are renumbered, their numbers are this far apart, so that blocks can be inserted
+# between them.
 BOUNDARY_GAP: Final = 2**32
 
 # ---- Streams: limits on the lists of field names that a stream's entries share

@@ -677,10 +677,7 @@ def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
 
 
 def _remove_from_block(block: bytes, names: Sequence[bytes]) -> bytes:
-    """Return ``block`` without the fields ``names``, all of which must be in it.
-
-    This does not work for streams, because their values contain the separator byte VALUE_MARK.
-    """
+    """Return ``block`` without the fields ``names``, all of which must be in it."""
     if len(names) <= _LINEAR_SEARCH_MAX:
         return _pop_from_block(block, names, {})
     is_removed = map({*names}.__contains__, _names(block))

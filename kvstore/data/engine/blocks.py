@@ -124,8 +124,9 @@ class ValueBlocks:
     def move_blocks(self, start: int, stop: int) -> Originals:
         """Defragment a long string, and return the old objects for the caller to free.
 
-        Only small objects are reallocated, and a string has few of them. So the call with ``start
-        == 0`` does all the work, and later calls do nothing.
+        Only the block keys and the last block are reallocated. The other blocks are full, and so
+        too large to cause fragmentation. That leaves little work, so the first call (``start ==
+        0``) does all of it, and later calls do nothing.
         """
         if start:
             return ()
@@ -226,7 +227,8 @@ class BlockDirectory(ValueBlocks):
         """Insert entries for new blocks into this directory. Each is given as (position, entry).
 
         The positions must ascend, and refer to the directory as it was before the call. The new
-        blocks' keys must ascend too, and no existing key may sort between them.
+        blocks' storage keys must have been allocated consecutively, because they go into ``by_age``
+        in one piece.
         """
         new_keys: list[bytes] = []
         for index, neighbours in groupby(infos, itemgetter(0)):
@@ -324,14 +326,16 @@ class Blocks:
         # Frees large deleted values a little at a time. ``KeyValueStore`` replaces this default
         # with the instance that the whole node shares.
         self.lazy_free = LazyFree()
-        # A reply with more elements than this is built piece by piece while it is sent. Only a
-        # snapshot sets a limit, because live data could change between two pieces.
+        # A reply with more elements than this is built piece by piece while it is sent. The default
+        # means that no reply is split, because live data could change between two pieces. A
+        # snapshot can't change, so it uses a lower number.
         self.reply_chunk_max = _ALL
         # A cache of the collections that ``Keyspace.open`` has decoded recently, by key name. It is
         # cleared whenever a small collection becomes large, or a large one is deleted.
         #
-        # The cached collections refer back to this object. Clear the cache before discarding this
-        # object, or only the garbage collector can free it.
+        # The cached collections refer back to this ``Blocks``, which forms a cycle. So clear the
+        # cache before discarding a ``Blocks``. Otherwise its memory stays in use until the garbage
+        # collector runs.
         self.open_keys: dict[bytes, OpenKey] = {}
         # A key whose name is longer than this is not cached in ``open_keys``. -1 disables the
         # cache.
@@ -502,8 +506,9 @@ class Blocks:
     ) -> list[_T]:
         """Return the items in sorted order, or only the first ``limit`` of them.
 
-        One ``sorted`` call holds the GIL until it ends. Slow reads run on a snapshot, where this
-        method sorts small batches and merges them. Other threads can then run in between.
+        A long read runs on a snapshot, so that other threads can go on. But one ``sorted`` call
+        would hold the GIL until it ends. So on a snapshot, this method sorts small batches and
+        merges them.
         """
         items = [*items]
         if limit is not None and limit < len(items) // _HEAP_SHARE:
@@ -523,8 +528,8 @@ class Blocks:
     def build_reply(self, parts: Iterator[Reply]) -> Reply:
         """Return an array reply that consists of the chunks in ``parts``.
 
-        On a snapshot, each chunk is built only when it is sent. Live data could change in between,
-        so there ``parts`` must yield the whole reply as one chunk.
+        If this object is a snapshot, each chunk is built only when it is sent. Otherwise the data
+        could change between two chunks, so ``parts`` must yield the whole reply as one chunk.
         """
         return next(parts) if self.reply_chunk_max == _ALL else ChunkedList(parts)
 
@@ -544,8 +549,7 @@ class Blocks:
     def add_copies(self, source: Blocks, parts: Iterable[bytes]) -> None:
         """Copy from ``source`` the large values that the pointers in ``parts`` refer to.
 
-        The copies share their immutable blocks with ``source``, so ``memory_bytes`` does not
-        change.
+        The copies share their immutable blocks with ``source``. ``memory_bytes`` does not change.
         """
         for part in filter(is_pointer, parts):
             rows = source._rows_of(part)
@@ -676,7 +680,7 @@ class Blocks:
     def _move_blocks(self, number: int, start: int) -> Originals:
         """Defragment up to _MOVED_BLOCKS blocks of the value ``number``, from index ``start`` on.
 
-        Each block is copied to new memory. Returns the originals for the caller to free, or an
+        Small objects are copied to new memory. Returns the originals for the caller to free, or an
         empty tuple if no blocks are left.
         """
         rows = self._rows.get(number)
@@ -734,8 +738,8 @@ def _row(
 ) -> KeyRow | None:
     """Look up the block ``key``, and return it in the on-disk row format; None if it is missing.
 
-    A save writes the state as of its start, including values that were deleted since. ``lost`` has
-    the blocks of those values, so it is searched too.
+    A save must write the data as it was when the save began. So this also looks in ``lost``, which
+    has the blocks of the values that were deleted during the save.
     """
     number = value_id_of(key)
     block = (values[number].blocks if number in values else lost.get(number, {})).get(key)

@@ -35,9 +35,10 @@ DECODED_BYTES_MAX: Final = 1 << 20
 # ``ExternalSort`` joins this many pairs into one byte string, a *page*. While it merges, it decodes
 # only one page of each sorted run at a time.
 _PAGE_PAIRS: Final = 64
-# To save memory, a large SUNION or the like is computed in several passes, each over one range of
-# members. This is the most passes. With 16, one pass needs about half as much temporary memory as
-# the stored result. More passes would be slower, because each decodes the small input sets again.
+# To save memory, a large SUNIONSTORE or the like is computed in several passes, each over one range
+# of members. This is the most passes. With 16, one pass needs about half as much temporary memory
+# as the stored result. More passes would be slower, because each decodes the small input sets
+# again.
 _PARTITIONS_MAX: Final = 16
 _FIRST: Final = itemgetter(0)
 
@@ -154,9 +155,9 @@ class ExternalSort:
             self.packed_bytes += len(page)
 
     def add_values(self, values: Iterable[bytes]) -> None:
-        """Add a non-empty batch of values that need no sorting. ``take`` keeps their order.
+        """Add a non-empty batch of values, which ``take`` will yield in the order of adding.
 
-        They all get an empty sort key, and the sort is stable.
+        Each value gets the same empty name, so the stable sort by name does not move it.
         """
         self.add(zip(repeat(b""), values))
 

@@ -228,9 +228,11 @@ class BlockCollection:
     def _write_all(self, written: Mapping[int, tuple[bytes, int]]) -> None:
         """Replace many blocks. ``written`` maps ascending block indexes to (block, element count).
 
-        The changes must either all add elements, or all remove elements. Adding can split a block,
-        which would shift the indexes of blocks that a removal has to delete or merge. A block that
-        has lost elements is never split here, even if it is oversized.
+        One call must not both add and remove elements. Adding can split blocks, and removing can
+        delete or merge blocks. A split would shift the indexes of the blocks to delete or merge.
+
+        For the same reason, this method never splits a block that has lost elements, however long
+        that block is.
         """
         directory = self._directory
         if directory is None:
@@ -317,9 +319,9 @@ class BlockCollection:
         first = self._new_boundary(at + 1, elements[half - 1], elements[half])
         if not _is_worth_splitting(first, sizes[-1]):
             return
-        # The blocks' boundaries must ascend. A map's first block can hold names below its own
-        # boundary, so a split may give the next block a smaller boundary. Reset the first boundary
-        # to b"" to restore the order.
+        # The blocks' boundaries must ascend. But a map's first block also takes all names below its
+        # own boundary. When that block is split, the new second block may therefore get the lower
+        # boundary. In that case, lower the first block's boundary to b"".
         if first <= directory.boundaries[at]:
             directory.boundaries[at] = b""
         block = encode_block(directory.boundaries[at], elements[:half])
@@ -376,8 +378,9 @@ def encode_blocks(
 ) -> tuple[list[bytes], list[int]]:
     """Encode each group of elements as a block. Return the blocks and their element counts.
 
-    Each block stores its sort key from ``boundaries``. If that key is so long that it would waste
-    memory, the group is appended to the previous block instead.
+    Each block begins with its sort key from ``boundaries``. If a group's sort key is so long that
+    it would waste memory, the group gets no block of its own, and is appended to the previous
+    block.
     """
     blocks: list[bytes] = []
     counts: list[int] = []

@@ -57,8 +57,8 @@ class RowSlice(NamedTuple):
     rows: Sequence[KeyRow | SessionRow]
     deleted: Sequence[bytes | int]
     clear: bool = False  # delete all rows of the table first
-    # The table's number in the state file. Despite the field's name, that equals the database
-    # number only for databases 0 to 15.
+    # Which table of the state file the rows go to. Despite the field's name, this need not be a
+    # database's number: see ``kvstore/data/engine/databases.py``.
     database: int = 0
 
 
@@ -72,9 +72,9 @@ COPIED_CHANGES_MAX: Final = 5000
 # The most bytes of values in one batch of rows to save. A batch keeps its values in memory until it
 # is on disk, even if clients overwrite them meanwhile, so it must be small.
 SLICE_BYTES_MAX: Final = 1 << 20
-# A running save may still need the blocks of a value that is deleted. Up to this many blocks, we
-# check whether it does. A larger value would take too long to check, so it is always kept for the
-# save.
+# When a large value is deleted, a running save may still need its blocks. If the value has at most
+# this many blocks, it is kept only if the save needs one of them. A larger value would take too
+# long to check, so it is kept in any case.
 _CHECKED_ROWS_MAX: Final = 256
 # Defragmentation skips the set of unsaved keys if it is larger than this. Reallocating the set
 # would take too long, and a save will soon empty it anyway.
@@ -178,7 +178,7 @@ class DirtyTracker(Generic[_K]):
         # deleted value. Block keys are never reused, so this can't delete newer data.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
-        # At least this much of the table's memory is data that is already saved.
+        # A lower bound on the memory of the rows that are already saved.
         self.clean_bytes = 0
         # Roughly the total length of the changed keys' names. It counts toward the disk space for
         # the next save, which writes each name into an index or a deletion marker.
@@ -216,7 +216,8 @@ class DirtyTracker(Generic[_K]):
     def unsaved_bytes(self, memory_bytes: int) -> int:
         """Estimate the bytes of data that are not saved yet. Any thread may call this.
 
-        ``memory_bytes`` is the current memory of the whole table, saved or not.
+        ``memory_bytes`` is the current memory of all rows, saved or not. The estimate starts from
+        that amount, and subtracts ``clean_bytes``.
         """
         flushed_bytes, names_bytes, count = self._flushed
         rows_bytes = self._dirty_bytes(memory_bytes) + flushed_bytes
@@ -281,8 +282,8 @@ class DirtyTracker(Generic[_K]):
     def record_trimmed(self, ids: Sequence[int]) -> None:
         """Record which stream entries a trim with the option DELREF or ACKED has removed.
 
-        Redis 7.0 replicas lack those options, so they get explicit XDEL and XACK commands for these
-        ids.
+        Redis 7.0 replicas lack those options. They get XTRIM, XDEL and XACK commands instead, which
+        are built from these ids.
         """
         if self.modified is not None:
             self.modified.trimmed_ids = ids
@@ -368,10 +369,11 @@ class DirtyTracker(Generic[_K]):
         return tuple(old)
 
     def swap_flushes(self, other: DirtyTracker[_K]) -> None:
-        """After SWAPDB, swap this database's running save with that of ``other``.
+        """After SWAPDB, exchange ``_flush`` with the tracker of the other database.
 
-        A save must follow its keys to their new database. Otherwise it would not be told to copy a
-        key's old value before a write changes it.
+        A running save has one ``TableFlush`` per database, which must hear of each write to the
+        keys that it is saving. SWAPDB has moved those keys to the other database, so the
+        ``TableFlush`` must move too.
         """
         self._flush, other._flush = other._flush, self._flush
 
@@ -449,8 +451,8 @@ class TableFlush(Generic[_K]):
         # Copy-on-write: the old content of each row that changed before this save could read it.
         self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
-        # True once this save has read all of its data, even if it is still writing to disk. From
-        # then on, writes need not preserve old content.
+        # True once this save has read all of its rows, even if it is still writing to disk. From
+        # then on, a row need not be copied before a command changes it.
         self._is_taken = False
         # The memory of overwritten or deleted data that is kept only because this save needs it.
         self.copied_bytes = 0
@@ -528,8 +530,9 @@ class _WholeTableFlush(TableFlush[bytes]):
         # The database is split into many dicts (*shards*). This is the number of the next shard to
         # save.
         self._listed_count = 0
-        # The keys that changed before the save reached their shard, by shard number. Without this
-        # list, the save would miss a key that was deleted after the save began.
+        # The keys that changed before the save reached their shard, by shard number. The save must
+        # write each key as it was when the save began, even if the key has been deleted since. A
+        # deleted key is no longer in its shard, so the save finds it here.
         self._unlisted: defaultdict[int, list[bytes]] = defaultdict(list)
 
     def preserve(self, key: bytes) -> None:

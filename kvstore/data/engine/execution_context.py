@@ -51,7 +51,8 @@ class ExecutionContext:
         #   again.
         # - "hide": treat the key as missing. This is for a read that may be stale.
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
-        # ``now_ms`` is cluster time, a clock that never jumps. Adding this offset gives Unix time.
+        # ``now_ms`` is cluster time, which does not jump when a system clock is set. Adding this
+        # offset gives Unix time.
         self.clock_offset_ms = 0
         self.swap_count = 0  # how often this node has swapped databases
         self.level = 1  # the cluster level: the feature version that all members support
@@ -95,9 +96,9 @@ class ExecutionContext:
     def check_expired(self, expires_at: ExpiryTime) -> bool:
         """Return whether an expiry has passed.
 
-        A normal read raises ExpiredKeysError if the expiry has passed by our clock, but not by the
-        timestamp of the last log entry. A new primary with a slower clock could still revive such a
-        key.
+        An expiry may have passed by this node's clock, but not by the timestamp of the last log
+        entry. A new primary with a slower clock could then revive the key. So a normal read raises
+        ExpiredKeysError in that case, which makes the server log the current time and read again.
         """
         if expires_at > self.now_ms or not self.has_passed(expires_at):
             return False

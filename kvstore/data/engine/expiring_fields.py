@@ -79,8 +79,8 @@ class ExpiringFields:
         self.values = BlockMap(blocks, values)
         self._expiries = BlockMap(blocks, expiries)
         self._order = BlockMap(blocks, order)
-        # ``_next`` in its stored form. It is None from a change of any field's expiry until the
-        # hash is encoded again.
+        # The hash's earliest field expiries, encoded for storing. Changing any field's expiry sets
+        # this to None, so that ``to_parts`` computes it again.
         self._next_part: bytes | None = next_
         # The earliest field expiries when the hash was opened: one among the TTLs, and one among
         # the Unix times. If neither has passed, no field has expired.
@@ -117,9 +117,9 @@ class ExpiringFields:
     def _count_expired(self) -> int:
         """Return the number of expired fields.
 
-        In a read, raises ExpiredKeysError if a field's expiry has passed, but is later than the
-        last log entry's timestamp. A new primary with a slower clock could still bring that field
-        back.
+        A normal read raises ExpiredKeysError if a field has expired by this node's clock, but not
+        by the timestamp of the last log entry. A new primary with a slower clock could still bring
+        that field back.
         """
         context = self._context
         count = sum(map(len, self._expired_ranks(context.now_ms)))

@@ -137,16 +137,17 @@ class RevisionTimes:
         return [*zip(*self._points, strict=False)]
 
     def merge(self, points: Iterable[tuple[int, int]]) -> None:
-        """Add another node's records of when the store reached each revision.
+        """Add another node's samples of when the store reached each revision.
 
-        Each record is a (revision, time) pair. To save memory, this also drops the pairs without
-        which ``time_of`` is still accurate enough.
+        Each sample is a (revision, time) pair. To save memory, a sample is dropped if ``time_of``
+        stays accurate enough without it.
         """
         every = sorted({*self.points(), *points}, reverse=True)
         kept = every[:1]
         for (revision, time_ms), (_, before_ms) in pairwise([*every[1:], (0, 0)]):
-            # If this pair is dropped, a write made as early as ``before_ms`` appears to be from
-            # ``next_ms``. Keep the pair if that error is too large for the write's age.
+            # Without the sample (``revision``, ``time_ms``), a write made as early as ``before_ms``
+            # would be dated ``next_ms``. Keep the sample if that error is too large for the write's
+            # age.
             next_ms = kept[-1][1]
             error_ms, age_ms = next_ms - before_ms, every[0][1] - next_ms
             if time_ms < next_ms and error_ms * _ERROR_SHARE > age_ms:
@@ -175,14 +176,15 @@ class KeyAccessTracker:
         # Under LFU: how many accesses were added to ``_archive`` since its counts were last halved.
         self._unaged_count = 0
         self.revision_times = revision_times or RevisionTimes()
-        # When the recorded history of key accesses begins. Until tracking starts, this is JUST_NOW,
-        # a placeholder that is later than any real time.
+        # The tracker knows of all key accesses since this time. Until tracking starts, this is
+        # JUST_NOW, a placeholder that is later than any real time.
         self.since_ms = JUST_NOW
         self._began_ms = JUST_NOW  # when ``_recent`` began to collect accesses
         # Under LFU: how many more accesses fit into ``_recent`` before it is full.
         self._left = FINGERPRINTS_MIN
         self._recent, self._older = AccessGeneration(), AccessGeneration()
-        # History that is too old to keep, and is being archived and freed a little at a time.
+        # The former ``_older``. Its entries are freed a little at a time. If ``has_archive`` is
+        # set, they are added to the archive first.
         self._dropped: AccessGeneration | None = None
         self._new_key_set: Callable[[], _Keys] = Counter if is_lfu else set
         # Two buffers for new key accesses. ``record`` adds to ``_pending`` without a lock, and
@@ -198,7 +200,7 @@ class KeyAccessTracker:
         self._moving = Lock()
 
     def invalidate(self) -> None:
-        """Treat every key as if it had just been used, so that idle times start again from 0."""
+        """Restart the known history, so that OBJECT IDLETIME starts again from 0 for every key."""
         self.since_ms = self._began_ms = JUST_NOW
 
     def defragment(self) -> Iterator[Originals]:
@@ -276,7 +278,10 @@ class KeyAccessTracker:
         return used
 
     def _should_merge_pending(self, now_ms: int) -> bool:
-        """Return whether the accesses in ``_pending`` are old or numerous enough to process."""
+        """Return whether it is time to process the accesses in ``_pending``.
+
+        The more keys there are, the longer they wait, unless they take too much memory.
+        """
         count = size_bytes = 0
         for keys in [*self._pending.values()]:
             try:
@@ -307,7 +312,10 @@ class KeyAccessTracker:
             archive.halve_counts()
 
     def _retire_step(self, dropped: AccessGeneration, keys_count: int) -> None:
-        """Remove some old access records from ``dropped``, and archive them if ``has_archive``."""
+        """Remove one batch of old accesses from the discarded generation ``dropped``.
+
+        If ``has_archive`` is set, the batch is added to the lossy ``AccessArchive``.
+        """
         part = dropped.take(RETIRED_PER_FLUSH_MAX)
         if not dropped:
             self._dropped = None
@@ -440,9 +448,9 @@ class KeyAccessTracker:
                 "An LFU maxmemory policy is not selected, access frequency not tracked. "
                 + _OTHER_POLICY
             )
-        # Convert the access count to Redis' logarithmic LFU counter. After n increments, Redis
-        # increments that counter with a probability of 1 / (10n + 1). So n increments take 5n² - 4n
-        # accesses on average.
+        # Convert the access count to Redis' logarithmic LFU counter. When that counter is n above
+        # its initial value, an access raises it with a probability of 1 / (10n + 1). So raising it
+        # by n in total takes 5n² - 4n accesses on average.
         #
         # ``steps`` is the solution n of 5n² - 4n = ``uses``. The first access created the key, and
         # does not count.

@@ -39,8 +39,8 @@ BLOCK_OVERHEAD_BYTES: Final = 220  # the memory of a block in addition to its co
 READ_ELEMENT_BYTES: Final = 150
 BUILD_ELEMENT_BYTES: Final = 180
 BUILD_COPIES: Final = 3
-# A command that stays within both limits is not checked against --max-memory when its log entry is
-# applied, just as SET is not. The first limit is for the data that it stores, and the second for
-# its temporary memory.
+# A small command is not checked against --max-memory when its log entry is applied, just as SET is
+# not. A command is small if it stores at most SMALL_KEPT_BYTES_MAX, and needs at most
+# SMALL_TEMPORARY_BYTES_MAX of temporary memory.
 SMALL_KEPT_BYTES_MAX: Final = 1024
 SMALL_TEMPORARY_BYTES_MAX: Final = 1 << 20

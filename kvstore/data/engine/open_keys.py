@@ -9,11 +9,11 @@ Rule 1: no result may depend on which keys are open, because that differs betwee
 ``bytes`` object that was decoded, and the collection must have no changes that were not written
 back. A command that overwrites a key, or fails halfway, therefore need not invalidate the cache.
 
-Rule 2: the cache is cleared whenever a collection is first split into blocks, or its blocks are
-deleted. The next ``update`` then takes its slow path, the only one that maintains the index of
-large values (``KeyTable.keys_with_blocks``). So a command must not call ``open`` between changing a
-collection and calling ``update``: the key would be cached again, and the index would miss the
-change.
+Rule 2: a command must not call ``open`` between changing a collection and calling ``update``.
+Otherwise the index of large values (``KeyTable.keys_with_blocks``) could miss the change, because
+``update`` maintains that index only for keys that are not open. To make ``update`` do so, the cache
+is cleared whenever a collection is first split into blocks, or its blocks are deleted. A call of
+``open`` would put the key back into the cache.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ class OpenKey:
         self.expiry: ExpiryTime | None = None
         if record and record[0] & EXPIRES:
             self.expiry = unpack_expiring_header(record)[1]
-        # The key's checksum includes the term ``version * _weight`` (see
-        # ``version_hash_multiplier``). This is 0 until the first write computes it.
+        # The factor by which the key's version is multiplied in the key's checksum (see
+        # ``version_hash_multiplier``). The factor is 0 until the first write computes it.
         self._weight = 0
 
     def _decode_hash_terms(self, key: bytes) -> None:
@@ -102,8 +102,8 @@ class OpenKey:
     def rewrite(self, key: bytes, version: int | None, parts: Sequence[bytes] | None = None) -> int:
         """Update this cache entry after a write. Return the change in the database's checksum.
 
-        ``version`` is the key's new version, and ``parts`` its new encoded value. None means
-        unchanged.
+        ``version`` is the key's new version, and ``parts`` its new encoded value. Pass None for
+        either argument to leave that property of the key unchanged.
         """
         if not self._weight:
             self._decode_hash_terms(key)

@@ -11,8 +11,8 @@ Rule 2: timestamps are in microseconds, and each source has its own last decimal
 never collide, and need no coordination. Each node has one of the digits 3 to 9. Scripts on a
 secondary get their timestamps from the node.
 
-Scripts on the primary use the digit 0, 1 or 2: the Raft term modulo 3. That digit changes from one
-term to the next, so a new primary with a slower clock can't repeat its predecessor's timestamps.
+Scripts on the primary use the digit 0, 1 or 2: the Raft term modulo 3. So the timestamps of
+consecutive terms can't collide, even if the new primary's clock is slightly behind.
 
 Rule 3: with more than seven members, several nodes share a last digit. The digits before it then
 tell them apart: one node's timestamps may end in 03, 23, 43, and another's in 13, 33, 53.
@@ -38,10 +38,10 @@ CLOCK_STEP_BACK_US: Final = 1_000_000
 
 
 def timestamp_digit_for_term(term: int) -> int:
-    """Return the last digit of all timestamps that TIME gives to scripts in this Raft term.
+    """Return the last digit of TIME's timestamps in the primary's scripts during this Raft term.
 
-    Consecutive terms get different digits. So a new primary can't repeat a timestamp, even if its
-    clock is slightly behind the old primary's.
+    Consecutive terms get different digits. So their timestamps can't collide, even if the new
+    primary's clock is slightly behind the old primary's.
     """
     return term % _SCRIPT_DIGITS
 

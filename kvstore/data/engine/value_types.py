@@ -33,7 +33,7 @@ class ValueType:
         self.prefix, self.code = letter.encode(), ord(letter)
         self.name = name  # the name that TYPE returns
         self.parts = parts
-        self.empty = (b"",) * parts  # what ``pack`` takes as ``parts`` for an empty value
+        self.empty = (b"",) * parts  # the parts of an empty value
 
 
 LONG_STRING: Final = ValueType("b", "string")

@@ -454,7 +454,7 @@ def _hash_from_template(names: Sequence[bytes], values: Sequence[bytes]) -> Hash
 def _read_inline_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
     names = _read_inline_template(reader)
     if is_packed:
-        # Skip the first element. It is the id of the list of field names, which we have just read.
+        # Skip the first element, which is the template's id. We already have the template's names.
         _, *values = reader.read_packed(read_listpack)
         return _hash_from_template(names, values)
     return _hash_from_template(names, reader.read_strings(len(names)))

@@ -23,9 +23,9 @@ Rows refer to groups and consumers by number rather than by name, which saves me
 a million pending entries. No counters are stored, because the map can quickly count the rows in a
 range. ``kvstore/data/stream/group_commands.py`` has the commands.
 
-Commands take and return Unix time, as in Redis. But times are stored in *cluster time*, a clock
-that nobody can set, so that idle times stay correct. Rows that were written below cluster level 7
-(``kvstore/version.py``) hold Unix time instead: see _CLUSTER_TIME_BASE.
+Commands take and return Unix time, as in Redis. But times are stored in *cluster time*, which does
+not jump when a system clock is set, so that idle times stay correct. Rows that were last written
+below cluster level 7 (``kvstore/version.py``) hold Unix time instead: see _CLUSTER_TIME_BASE.
 """
 
 from __future__ import annotations
@@ -86,8 +86,9 @@ class ConsumerGroup:
     # The entries-read of XINFO GROUPS: how many entries, including deleted ones, were ever added
     # with ids up to ``last_id``. None if unknown.
     read_count: int | None
-    # Counts deliveries, to order the entries that were delivered in the same millisecond. Only
-    # XREADGROUP CLAIM and XNACK need that order, so this is None until the group first uses either.
+    # The number of the latest delivery. These numbers order the entries that were delivered in the
+    # same millisecond. A group starts numbering its deliveries at its first XREADGROUP CLAIM or
+    # XNACK, and has None here until then.
     sequence: int | None = None
 
     def save(self) -> None:
@@ -445,8 +446,9 @@ class EntriesReadEstimator:
         if self._stream.context.level >= REDIS_8_8_LEVEL:
             may_skip = self._is_behind_all(group) or self._has_gap_ahead(group)
         else:
-            # Older members count entries-read as Redis 7.0 does, so all nodes must do so for now.
-            # Redis 7.0 does not notice that a group has skipped trimmed entries.
+            # Until all members are upgraded, update ``read_count`` as Redis 7.0 does. Redis 7.0
+            # simply adds 1, even if entries that the group never read were trimmed or deleted just
+            # before this one.
             may_skip = number <= self._gap_id
         if group.read_count is not None and not may_skip:
             group.read_count += 1
