@@ -7,9 +7,9 @@ process, the number of the last message that the node has delivered
 1. The stopping node broadcasts a *marker* message. When another node first hears of the stop, it
    starts to keep a backlog of messages, and broadcasts a marker too. This is how a Chandy-Lamport
    snapshot works.
-2. The stopping node waits for a marker from every node. From then on, any message that it has not
-   delivered is in every node's backlog. It then sends each subscriber a *ticket* as its last
-   message. The ticket holds the stopping node's position and the client's subscriptions.
+2. The stopping node waits for a marker from every running node. From then on, any message that it
+   has not delivered is in those nodes' backlogs. It then sends each subscriber a *ticket* as its
+   last message. The ticket holds the stopping node's position and the client's subscriptions.
 3. The client shows the ticket to another node, which waits until it has reached the position. It
    then subscribes the client, and sends it the backlog's messages after the position.
 
@@ -99,8 +99,9 @@ class _Stop:
     """What we keep while another node, or this one, stops: a backlog for that node's subscribers."""
 
     backlog: MessageBacklog
-    # The members that have told us that they are buffering messages for this stop. Each maps to a
-    # log index: the member has the keyspace events of all later entries.
+    # The members that have told us that they buffer messages for the stopping node's subscribers.
+    # Each member maps to a log index. That member buffers the keyspace events of all entries after
+    # the index.
     markers: dict[MemberId, int] = field(default_factory=dict)
 
 
@@ -144,9 +145,10 @@ class SubscriberHandover:
         """Send a message that was published here to the other nodes."""
         kind, channel, payload = message
         args = [kind.value, channel, payload]
-        # Add this process's id and a sequence number, which members below STOPPING_LEVEL would not
-        # understand. Stops are announced only from that level on, so knowing of a stop also proves
-        # that the cluster has reached it.
+        # Add this process's id and a sequence number to the message, but only if the cluster has
+        # reached STOPPING_LEVEL. Older members would not understand them. A node announces that it
+        # is stopping only at that level. So an entry in ``_stops`` proves the level too, even
+        # before this node has applied the log entry that raises it.
         if self._stops or self._machine.store.cluster_level.level >= STOPPING_LEVEL:
             self._published_count += 1
             args += self._source, b"%d" % self._published_count
@@ -154,9 +156,10 @@ class SubscriberHandover:
         self._node.peers.broadcast(encode_payload(0, args), defer=defer)
 
     def record_locked(self, source: bytes, number: int, message: Message) -> None:
-        """Add a Pub/Sub message to the backlogs that are kept while nodes stop.
+        """Buffer a Pub/Sub message for the subscribers of any node that is stopping.
 
-        Call this whenever a message is sent to the local subscribers.
+        Those subscribers may move here and need the message replayed. Call this as the message is
+        delivered on this node.
         """
         for stop in self._stops.values():
             stop.backlog.add(source, number, message)
@@ -177,12 +180,12 @@ class SubscriberHandover:
     def on_marker(
         self, stop_id: bytes, member_id: bytes, source: bytes, number: bytes, log_index: bytes
     ) -> None:
-        """Note that the member ``member_id`` has started to buffer Pub/Sub messages.
+        """Handle a MARKER_MESSAGE: the member ``member_id`` now buffers Pub/Sub messages.
 
         - ``stop_id``: the boot id of the stopping node, whose subscribers may need the messages.
-        - ``source``: the sender's boot id.
-        - ``number``: how many messages the sender had published when it started to buffer.
-        - ``log_index``: the sender has the keyspace events of all later entries.
+        - ``source``: the boot id of the member.
+        - ``number``: the sequence number of the last message that the member had published itself.
+        - ``log_index``: the member buffers the keyspace events of all entries after this index.
         """
         with self._lock:
             stop = self._stop_locked(stop_id)
@@ -235,8 +238,9 @@ class SubscriberHandover:
 
         def ticket_reply(subscriptions: Sequence[Subscription]) -> bytes:
             index = self._machine.notified_index
-            # Try again later, because the client may have only some of an entry's keyspace events
-            # so far. A ticket holds a log index, so it can only resume between two entries.
+            # This node is still publishing keyspace events, so try again later. The client may have
+            # only some of a log entry's events so far. The resume token (``Ticket``) can't express
+            # that, because it records the client's progress as a log index.
             if index < self._started_index:
                 return b""
             position = self._stop_locked(self._source).backlog.position(index)

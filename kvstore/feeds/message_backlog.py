@@ -89,10 +89,11 @@ class MessageBacklog:
             self._size_bytes -= _size_bytes(dropped)
 
     def position(self, log_index: int) -> Position:
-        """Map each publishing process to the number of its last message that was delivered here.
+        """Return how far this node has got in each publisher's sequence of messages.
 
-        The extra key LOG stands for keyspace events. It maps to ``log_index``, the last entry whose
-        events were published.
+        The result maps a publisher's id to the number of its last message delivered here. Keyspace
+        events have the id LOG. Their number is ``log_index``, the last entry whose events the
+        caller has published.
         """
         return {name: source.last for name, source in self._sources.items()} | {LOG: log_index}
 

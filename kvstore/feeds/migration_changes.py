@@ -100,9 +100,9 @@ class ChangedKeys(ApplyObserver):
             return
         if sum(map(len, touched.emptied.values())) > EMPTIED_NAMES_MAX:
             self._reset()
-        # Database 0, the only one that is migrated, was flushed or swapped. Mark the old keys of
-        # every affected database as changed, because SWAPDB moves the other database's keys into
-        # database 0.
+        # Database 0, the only one that is migrated, was flushed or swapped. ``touched.emptied``
+        # lists the keys that each affected database had before the command. Record all of them as
+        # changed, because after SWAPDB the other database's keys are in database 0.
         else:
             self._record(chain.from_iterable(touched.emptied.values()), revision)
 

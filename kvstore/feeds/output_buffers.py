@@ -181,9 +181,9 @@ class ReplySender:
     def can_buffer_requests(self, own_bytes: int) -> bool:
         """Whether to read more requests from a client that is not reading its replies.
 
-        ``own_bytes`` is how much is buffered for that client already. It must be less than the free
-        part of a memory limit that all clients share. So one client can take at most half of that
-        limit.
+        All clients share one memory limit. ``own_bytes`` is how much is buffered for this client
+        already. Reading stops once this client holds as much as is still free. So one client can
+        take at most half of the limit, and leaves room for the others.
         """
         return own_bytes < self._bytes_max - self._bytes - self.requests_bytes
 
@@ -375,7 +375,8 @@ class OutputBuffer:
         self._awaited_count = 0
         self._over_soft_limit_since_s: float | None = None
         self._is_closed = self._was_reset = False
-        # The sending thread calls this once everything queued has been sent. It must not block.
+        # The thread "output-drain" calls this once it has sent everything queued. It must not
+        # block.
         self.on_empty: Callable[[], None] = lambda: None
 
     def push(self, message: bytes) -> None:
@@ -425,8 +426,8 @@ class OutputBuffer:
         A failure to send a later push message does not raise, because the client may have read the
         replies.
 
-        ``while_waiting`` is called periodically during a slow send, and must not block. A client
-        that reads nothing for ``stall_s`` is disconnected.
+        ``while_waiting`` is called periodically during a slow send, and must not block. The client
+        is disconnected if no whole chunk can be sent to it for ``stall_s``.
         """
         with self._lock:
             self._add_locked(replies)

@@ -292,12 +292,12 @@ class PubSub:
     def detach(
         self, subscriber: Subscriber, last_push: Callable[[Sequence[Subscription]], bytes]
     ) -> bool:
-        """Send a subscriber a final message, and stop delivering Pub/Sub messages to it.
+        """Send a subscriber one last push, and deliver no Pub/Sub messages to it afterwards.
 
-        ``last_push`` builds that message from the client's subscriptions, with the lock held. If it
-        returns b"", nothing changes and the result is False.
+        The client still counts as subscribed, so its commands get the same replies as before.
 
-        The subscriptions are not removed, so the client stays in subscribed mode.
+        ``last_push`` builds the push from the client's subscriptions, with the lock held.
+        ``last_push`` may return b"" to cancel. Then nothing changes, and this method returns False.
         """
         with self._lock:
             own = self._names.get(subscriber, {})

@@ -404,10 +404,11 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
 
 
 def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:
-    """Whether ``problem`` is one that a single node, ``observer``, can't judge reliably.
+    """Whether the tool can judge ``problem`` better than ``observer``, the node that reported it.
 
-    Such a problem is shown only if this module has found it too, by asking all nodes. The
-    observer's report then supplies just the time at which the problem began.
+    The tool, such as ``kv-cluster status``, has asked all nodes. If this returns True, the node's
+    report is dropped unless the tool has found the same problem. The report then only adds the time
+    at which the problem began.
     """
     is_membership = problem.code in (Code.NODE_DOWN, Code.LEARNER_AWAY, Code.OLD_VERSION)
     is_from_non_member = observer.problem is not None and problem.nodes != (observer.node_id,)
@@ -438,9 +439,10 @@ def _unready_nodes(
         for (first, second), why in status.cut_links.items()
         if node_ids is None or first in node_ids or second in node_ids
     ]
-    # Some voter can't acknowledge writes, and no problem found so far explains why. Usually the
-    # primary just has not contacted it yet, so report CATCHING_UP. Don't if a disk is full, because
-    # CATCHING_UP suggests that waiting will help.
+    # The cluster tolerates fewer failures than it should, and no problem found so far explains why.
+    # Usually the primary has not reached every voter yet, which is reported as CATCHING_UP. A full
+    # disk has the same effect. Waiting does not cure a full disk, so that case is not reported as
+    # CATCHING_UP.
     is_full = any(p.code in _DISK_SPACE for n in rows for p in observed_problems(n))
     is_short = status.failures_tolerated < (status.voters - 1) // 2
     if is_short and not found and node_ids is None and not is_full:
@@ -526,9 +528,9 @@ def summarize(
             follows = bool(node.voter) and hears and node.disk != "stuck"
             node = replace(node, lag=max(0, behind), follows=follows)
         elif member and member.witness and node.locked and member.link == "up":
-            # A witness knows only the user ``default``, so it has refused our login and told us
-            # nothing. The primary reports a working link to the witness, so treat the witness as
-            # healthy.
+            # The witness has refused our login. That can happen in a healthy cluster, because a
+            # witness knows only the user ``default``, and we may log in as another user. The
+            # primary reports a working link to the witness, so treat the witness as healthy.
             node = replace(node, problem=None, follows=member.voter)
         following += node.follows
         rows.append(node)
@@ -571,8 +573,9 @@ def _hears(observer: NodeReport, node: NodeReport, nodes: Sequence[NodeReport]) 
     if not (observer.cluster_id and observer.serving) or node.node_id not in observer.links_up:
         return False
     # An open link between two secondaries does not prove that ``node`` is alive. Idle secondaries
-    # send each other nothing, so the link stays up even if ``node`` is frozen. Ignore the link if a
-    # primary has answered us, or if ``node`` hung when we connected to it.
+    # send each other nothing, so the link stays up even if ``node`` is frozen. A primary sends
+    # heartbeats and would notice. So if a primary has answered us, rely on the primary instead of
+    # this link. Also ignore the link if ``node`` hung when we connected to it.
     are_secondaries = node.node_id != observer.primary and observer.role != "PRIMARY"
     if are_secondaries and (node.overloaded or any(each.role == "PRIMARY" for each in nodes)):
         return False

@@ -188,7 +188,8 @@ class Code(StrEnum):
 
 
 # Replaces the usual advice for NODE_DOWN when neither ``kv-cluster`` nor any other node can reach
-# the node. If only ``kv-cluster`` could not, the fault might lie with its own machine.
+# the node. The usual advice is more cautious, because a single observer can't tell a dead node from
+# a cut link.
 NOBODY_HEARS_CURE: Final = (
     "No other node reports contact with it. Read its log (`journalctl -u kv-store`, its "
     "container's log, or data/NAME.log): if the node has stopped, start it, or rebuild it if its "

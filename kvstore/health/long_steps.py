@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-# A node's lengthy task, such as loading its data, counts as stalled after this long without
-# progress. The limit is high because some work reports no progress. For example, sqlite's integrity
-# check takes minutes with ten million keys.
+# A node's lengthy task, such as loading its data, counts as stalled if it gets no further for this
+# long. The task then hangs, or keeps starting over. The limit is high because some work reports no
+# progress. For example, sqlite's integrity check takes minutes with ten million keys.
 STALLED_S: Final = 300.0
 
 

@@ -195,8 +195,8 @@ def explain_ignored_preference(
 def _readiness(status: NodeStatus) -> tuple[Code, str]:
     """Return the problem code and a text that say why this node is not ready.
 
-    The text is "" if the node is ready. It is also "" if the node does not serve or its disk is
-    stuck, because Raft's alarms report those problems already.
+    The text is "" if the node is ready. Two reasons are left to Raft's alarms, and also give "":
+    the node does not serve, or its disk is stuck.
     """
     reason = unready_reason(status) if status.is_serving and not status.is_disk_stuck else ""
     return Code.NODE_SLOW if reason == _LATE_PRIMARY else Code.CATCHING_UP, reason
@@ -208,9 +208,10 @@ def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem.of(Code.CANT_CATCH_UP, f"{name} can't keep up with the log", name)
     for each in status.members:
         name = each.member.node_id
-        # ``is_unheard`` means that the member has not answered this primary yet. A new primary
-        # contacts all members at once, so a live member answers within moments. The timeout is
-        # therefore shorter in that case.
+        # ``is_unheard`` means that the member has not answered this primary yet. The primary then
+        # knows nothing of the member's log, and takes it to be behind. A new primary contacts all
+        # members at once, so a live member answers within moments. An unheard member therefore
+        # counts as silent after only FIRST_ANSWER_S.
         is_unheard = each.is_behind and not each.match_index
         is_silent = (each.silent_s or 0) > (FIRST_ANSWER_S if is_unheard else heartbeat_s + LATE_S)
         is_missed = _is_gone(each) or (each.link and is_silent and each.snapshot is None)

@@ -49,7 +49,7 @@ class Problem:
 
     @property
     def key(self) -> tuple[str, tuple[str, ...]]:
-        """What identifies this problem even if its text changes: its error code and its nodes."""
+        """What identifies this problem even if its text changes: its ``code`` and its nodes."""
         return self.code, tuple(sorted(self.nodes))
 
     @property

@@ -85,10 +85,11 @@ class NodeReport:
     # this node.
     loading_members: Mapping[str, float] = field(default_factory=dict)
     links_up: tuple[str, ...] = ()  # the names of the members that this node is connected to
-    # The name of a node that is in contact with this one. Set only if this one did not answer us.
+    # If the node in this report did not answer the tool: the name of another node that can still
+    # reach it.
     heard_by: str | None = None
-    # A node waits with restoring a backup until all members of the old cluster have stopped. This
-    # is the address of a member that still runs, or None.
+    # Set while this node waits to restore a backup: the address of a node that still belongs to the
+    # old cluster, and must be stopped first.
     restore_waits_for: str | None = None
     # The node has data that ``keys`` does not count yet: log entries that it has not applied, or a
     # Redis dump that it is still loading.

@@ -108,8 +108,8 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
                 raise HttpError(HTTPStatus.UNAUTHORIZED, str(error)) from None
         user = client.user
         # Guard against DNS rebinding, in which a foreign web page reaches this port under its own
-        # host name. The Host header must therefore be an IP address or localhost, with two
-        # exceptions:
+        # host name. The Host header must therefore be an IP address, localhost or the node's
+        # --advertise-host, with two exceptions:
         # - The client knows one of the user's passwords. Logging in as a ``nopass`` user does not
         #   count.
         # - The client has a certificate. It then uses TLS, and has verified our host name.

@@ -102,9 +102,9 @@ class HttpServer(LimitedTCPServer):
     def close_request(self, request: object) -> None:
         """Release the connection's slot and its client registration."""
         slot = self._slots.get(request)
-        # Close the connection before removing it from ``_client_slots``. The connection limit,
-        # ``slots_max``, includes the size of that set. In the other order, the server could briefly
-        # be over its limit.
+        # Close the connection before removing it from ``_client_slots``. That removal lowers the
+        # connection limit, ``slots_max``, by one. In the other order, the server could briefly seem
+        # to be over its limit.
         super().close_request(request)
         if slot is not None and slot in self._client_slots:
             assert self.service is not None

@@ -28,7 +28,7 @@ class Origin(StrEnum):
     """Whether this node has written a Redis data file, loaded it, or neither."""
 
     SAVED = "saved"  # the node wrote the file, and may overwrite it
-    ORIGINAL = "seen"  # the file was already there at the node's first start
+    ORIGINAL = "seen"  # The file was there when the node loaded Redis' data at its first start.
     IGNORED = "ignored"  # the node has not loaded the file, and warns of that at each start
     NEW = "new"  # the node has not seen the file before
 
@@ -97,9 +97,10 @@ class KnownFiles:
         return [each for each in self.files if each.is_sent_copy and each.digest in digests]
 
     def without_sent_copies(self, but: Iterable[KnownFile]) -> list[KnownFile]:
-        """Return all recorded files, except dumps downloaded with ``redis-cli --rdb``.
+        """Return the recorded files, without the dumps that clients have downloaded.
 
-        A downloaded dump is included after all if it matches a file in ``but``.
+        ``but`` lists files that are on disk now. If one of them has the content of a downloaded
+        dump, that dump stays in the result.
         """
         return [*(e for e in self.files if not e.is_sent_copy), *self.sent_copies_among(but)]
 

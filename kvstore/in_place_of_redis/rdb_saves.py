@@ -95,9 +95,9 @@ class RdbSaver:
         """The number of changes since the last save."""
         store = self._machine.store
         if self._revision is None and self._has_caught_up():
-            # The node has just caught up with the log, so start counting unsaved changes now.
-            # Clients may have written already. To estimate how much, count the keys that are not
-            # yet flushed to the state file.
+            # The node has just caught up with the log, so start counting the changes that
+            # ``dump.rdb`` lacks. Clients may have written since the node started. As an estimate,
+            # count one change for each key that the node has not yet written to its own state file.
             self._revision = store.revision - min(store.dirty_count, len(store))
         return 0 if self._revision is None else store.revision - self._revision
 
@@ -128,9 +128,10 @@ class RdbSaver:
 
     def save_at_shutdown(self) -> None:
         """Write a final dump if ``save`` points are set, as Redis does. Only log a failure."""
-        # Forget the dump that a client last downloaded. If someone copies it to ``dump.rdb`` while
-        # the node is stopped, they want to restore it. The next start must not take it for the
-        # node's own file and silently ignore it.
+        # Remove the dump that a client last downloaded from ``redis-files.json``. While it is
+        # listed there, a start takes it for a dump that this node has saved, and passes over it.
+        # But someone who copies it to ``dump.rdb`` while the node is stopped wants to restore it,
+        # so the next start must treat it as a new file.
         self.record_sent_copy(None)
         if not self.points:
             return
@@ -228,8 +229,9 @@ class RdbSaver:
                 # Keep the old dump's permissions, because a backup job may read it as another user.
                 with suppress(OSError):
                     shutil.copymode(path, draft)
-                # Keep the existing ``dump.rdb`` if it was downloaded from this node with
-                # ``redis-cli --rdb``. Someone may have put it here to restore it.
+                # The existing ``dump.rdb`` is identical to a dump that a client has downloaded from
+                # this node (``redis-cli --rdb``). An operator may have copied that download here
+                # for a restore, so keep the file under another name.
                 if record.sent_copies_among([old]):
                     self._keep_as(path.with_name(f"{path.name}.fetched"))
                 elif old.origin is not Origin.SAVED and not is_aborted_copy(path):

@@ -107,9 +107,8 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
             _claim_store(settings, is_new=False, is_dry_run=is_dry_run)
         return False
     may_load = settings.redis.is_single_node and settings.restore_from is None
-    # Redis data files that the node won't load are normally an error. They are not if the node has
-    # its own --data-dir, because its redis.conf may belong to a running Redis that still uses the
-    # files.
+    # A node with a separate --data-dir may start although it won't load Redis' data files. Its
+    # redis.conf may belong to a running Redis that still uses those files.
     is_elsewhere = has_dir and files.dir != files.data_dir
     if settings.redis.is_given and found.paths and not (may_load or is_elsewhere):
         raise ConfigError(
@@ -398,9 +397,9 @@ def _load_error(settings: Settings, found: FoundFiles, error: Exception) -> Redi
 
 
 def finish_load(settings: Settings) -> None:
-    """Record that Redis' data was loaded completely, by deleting the file ``unfinished-load``.
+    """Delete the marker file ``unfinished-load``, so that later starts keep the node's state.
 
-    A start that finds that file discards the loaded data. Raises OSError.
+    A node without a cluster discards its state if it finds that file at a start. Raises OSError.
     """
     if (unfinished := settings.data_dir / _UNFINISHED).exists():
         unfinished.unlink()

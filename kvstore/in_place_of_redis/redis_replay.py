@@ -262,8 +262,9 @@ class Replay:
             raise BadRequestError("it is no command on keys")
         if name.startswith(b"X"):
             # Stream commands need the real time, because consumer groups record delivery times. But
-            # no key may expire during the load. So first look up the keys' expiries at time 0, when
-            # none has expired. Then use the real time, capped at 1 ms before the earliest expiry.
+            # no key may expire during the load. So if a key of this command has expired by now, run
+            # the command at 1 ms before that expiry. The expiries are looked up at time 0, when all
+            # keys are still alive.
             self._set_time(0, unix_ms=0)
             expiries_ms = map(self._keys.expiry_ms, keys_of(lookup(argv), argv))
             now_ms = min([self._now_ms, *(ms - 1 for ms in expiries_ms if ms)])
@@ -278,9 +279,11 @@ class Replay:
     def _add_or_trim_entries(self, name: bytes, argv: Argv) -> None:
         """Replay XADD or XTRIM from the AOF, without the options LIMIT and IDMP.
 
-        Redis logs an approximate trim as an exact one, so a LIMIT that it leaves in must not apply
-        again. Redis even logs an XADD that IDMP rejected as a duplicate. Such an XADD still has
-        ``*`` as its entry id, and is skipped.
+        Redis logs an approximate trim as the exact trim that resulted, but leaves the LIMIT option
+        in. That LIMIT mattered only when Redis first ran the command.
+
+        Redis even logs an XADD that IDMP rejected as a duplicate. Such an XADD still has ``*`` as
+        its entry id, and is skipped.
         """
         at, options, has_producer = 2, list[bytes](), False
         while at < len(argv) and (option := argv[at].upper()) in _XADD_OPTION_ARGS:

@@ -130,7 +130,8 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
     )
     for line in lines:
         # Tell the operator if the import has changed the user that they are logged in as. That user
-        # is missing from ``before`` if only the nodes' ACL file defined it.
+        # may have been defined only in the nodes' ACL file, and so be missing from ``before``. Then
+        # there is nothing to compare, and no notice.
         is_own = line.user.name == own_name and own_name in before
         if is_own and (note := _login_note(before[own_name], line.user)):
             report(note)
@@ -182,8 +183,9 @@ def _read_for_import(path: Path, level: int) -> list[AclLine]:
 def _rules(line: AclLine) -> list[bytes]:
     """Return the ACL SETUSER rules that define this line's user, with passwords as hashes.
 
-    The user ``default`` also gets its password in plain text. A hash alone might be dropped: a node
-    ignores the hash of its own configured password, taking it for a copy from ACL LIST.
+    The user ``default`` also gets its password in plain text, because a node may have the same
+    password in its own settings. If such a node got only the hash, it would assume that the hash
+    was copied from ACL LIST, and would not store it.
     """
     is_given = line.password and line.user.name == DEFAULT_USER
     return encode_arg(f"{line.user.text} >{line.password}" if is_given else line.user.text).split()

@@ -21,7 +21,7 @@ from kvstore.health.long_steps import STALLED_S, StepProgress, progress_text
 from kvstore.text.units import format_duration
 
 TIMEOUT_S_DEFAULT: Final = 60.0
-# Estimate a task's remaining time only after it has run for this long. An earlier estimate is
+# Watch a task for this long before estimating its remaining time. An earlier estimate is
 # unreliable.
 ESTIMATE_AFTER_S: Final = 2.0
 _APPLYING: Final = "applying"
@@ -100,8 +100,8 @@ class Deadline:
             if progress := long_step(status, node):
                 # Progress may fall back to 0 % without the node being stuck. A new primary restarts
                 # a snapshot transfer, and a node may load a snapshot after loading its own data. So
-                # track each ``attempt`` separately: None for the node's own data, and otherwise the
-                # primary's name.
+                # progress is tracked separately for each primary, whose name goes into ``attempt``.
+                # While the node loads its own data, ``attempt`` is None.
                 attempt = None if node.loading is not None else status.primary
                 self.extend_on_step(node.node_id, progress, attempt)
             elif node.unready_reason and backlog > 0:
@@ -114,8 +114,9 @@ class Deadline:
         """
         self._in_step_s = self._clock()
         if self._extend_on_high((name, progress.step, attempt), progress.share or 0.0):
-            # Unapplied log entries pile up while the node loads or copies data. Forget the lowest
-            # count seen so far, so that applying the new pile counts as progress.
+            # Applying the log counts as progress only when the node has fewer unapplied entries
+            # than ever before. But entries pile up while the node loads or copies data. So forget
+            # the previous best, which ``_highs`` holds as a negative count.
             self._highs.pop((name, _APPLYING), None)
         estimate = self._estimates.setdefault((name, progress.step), TimeLeft(self._clock))
         sentence = f"{name} {progress_text(progress)}"

@@ -143,9 +143,10 @@ def import_data(
 ) -> None:
     """Import from the URL of a running Redis, or from a ``dump.rdb``, JSON lines or an ACL file.
 
-    ``force`` skips two safety checks. Without it, the first import from a URL is refused if the
-    cluster already has some of the keys. And a dump is refused if the append-only file beside it is
-    newer. Raises ManagerError on failure, and also if some data was skipped.
+    ``force`` skips some safety checks. Without it, the first import from a URL is refused if the
+    cluster already has some of the keys, or has too few databases. And a dump is refused if the
+    append-only file beside it is newer. Raises ManagerError on failure, and also if some data was
+    skipped.
     """
     path = Path(source)
     if "://" not in source and path.is_dir():

@@ -40,8 +40,8 @@ from raft.util.json_input import parse_json
 
 _SERVER_PROGRAMS: Final = ("kv_store_server", "kv-store-server")
 _STARTING: Final = re.compile(rb"starting version=(?P<version>\S+) python=\S+( pid=(?P<pid>\d+))?")
-# Later versions note in the lock file that ``last-flags`` is up to date. This version writes
-# ``last-flags`` without that note, and earlier versions don't write it at all.
+# Version 0.12.0 writes ``last-flags``, but does not confirm in the lock file that ``last-flags`` is
+# up to date. Later versions do both, and earlier versions do neither.
 _WRITES_UNCONFIRMED: Final = b"0.12.0"
 
 
@@ -69,9 +69,9 @@ def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
         return LastStart(recorded) if recorded is not None and is_same else running
     version, logged_pid = _read_last_logged_start(log)
     pid = _read_lock_pid(directory)
-    # A node writes its pid to the lock file and, after version 0.12.0, to its output. The manager
-    # redirects that output to ``log``. So if the two pids differ, the last start was not the
-    # manager's.
+    # Every start writes its pid to the lock file. Only a start by the manager writes to ``log``. So
+    # if the last pid in the log differs from the lock file's, the node has probably been started by
+    # hand since. Versions up to 0.12.0 log no pid.
     has_other_pid = logged_pid not in (None, pid)
     is_by_hand = has_other_pid or _was_started_by_hand(directory, log, recorded)
     if is_by_hand and not _has_managers_pid(directory, pid_file):
@@ -135,10 +135,10 @@ def _was_started_by_hand(directory: Path, log: Path, recorded: list[str] | None)
     with suppress(OSError):
         paths = directory / IDENTITY_NAME, log, directory / "lock"
         joined_ns, logged_ns, started_ns = (path.stat().st_mtime_ns for path in paths)
-        # A lock file newer than the log suggests a start by hand, but copying the files can cause
-        # that too. So also require the identity file to be older than the log. That rules out a
-        # copy: the identity and lock files share a directory, so the log is copied before both or
-        # after both.
+        # A start by hand leaves the lock file newer than the log. But copying the data directory
+        # can do that too, because a copy gets new file times. The identity file tells the two cases
+        # apart. It is in the same directory as the lock file, so both are copied together. After a
+        # copy, the log's time is therefore not between theirs.
         if joined_ns < logged_ns < started_ns:
             return True
     # The recorded flags include --port only if the node was started by hand.

@@ -74,9 +74,9 @@ MANAGED_FLAGS: Final = (
     # These can't be given for all nodes at once, because each node has its own ports.
     *("--advertise-port", "--advertise-peer-port"),
 )
-# Don't report these flags as changed just because the saved value differs from the user's. The
-# manager derives a separate HTTP port and socket for each node. A backup command is not saved,
-# because it may hold a secret.
+# For these flags, a node's saved value may differ from the user's although the setting has not
+# changed. The manager derives a separate HTTP port and socket for each node. A backup command is
+# not saved, because it may hold a secret.
 _DERIVED_FLAGS: Final = frozenset(("--http-port", "--unix-socket", "--backup-command"))
 # The environment variables for --http-port and --unix-socket. Nodes can't share a port or a socket,
 # so the manager turns the user's value into a different one for each node.
@@ -156,8 +156,8 @@ class LocalNode:
         try:
             return self.identity().get("cluster_id", "")
         except (OSError, ValueError, KeyError, TypeError):
-            # Return None, because "" would make a damaged directory look empty. The node itself
-            # reports the damage when it starts.
+            # The identity file is damaged or unreadable. Don't return "", because callers would
+            # take the directory for empty. The node itself reports the damage when it starts.
             return None
 
     def holds_data(self) -> bool:
@@ -491,9 +491,9 @@ class LocalNodes:
         """
         shared = {*map(flag_name, self._shared_args)}
         if "--config" in shared:
-            # If the shared config file sets an HTTP port or a socket, the manager derives a flag
-            # for each node from it. Mark those flags as shared too, so that the node does not save
-            # them.
+            # The shared config file may set an HTTP port or a socket. ``server_arguments`` then
+            # derives a flag with a separate value for each node. The node must not save those flags
+            # as its own, because they are derived anew at each start. So list them as shared.
             shared |= {"--http-port", "--unix-socket"} - flags_set_by_variables(os.environ)
         shared -= {*map(flag_name, node.own_flags)}
         return node_environment() | {SHARED_VARIABLE: " ".join(sorted(shared))}
@@ -536,7 +536,8 @@ class LocalNodes:
     def describe_shared_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
         """Return a line of output that lists the flags which all nodes get.
 
-        If there are no such flags, the line is omitted, unless the user's command includes ``--``.
+        If there are no such flags, there is normally no line. But if the user has set the flags
+        with ``--``, the line says "none" to confirm the result.
         """
         own_names = [{*map(flag_name, node.own_flags)} for node in nodes]
         flags = [f for f in self._shared_args if not all(flag_name(f) in own for own in own_names)]
@@ -545,9 +546,9 @@ class LocalNodes:
         return [f"Flags of all nodes: {format_flags(flags) or 'none'}"]
 
     def describe_own_flags(self, nodes: Sequence[LocalNode]) -> list[str]:
-        """Return lines of output that list each node's kept and dropped flags.
+        """Return lines of output that compare each node's next start with its last one.
 
-        Both are relative to the node's last start.
+        They list the node's own flags that it will get again, and the flags that it will lose.
         """
         names_by_text: dict[str, list[str]] = {}
         for node in nodes:
@@ -646,8 +647,8 @@ class LocalNodes:
     def add_missing_nodes(self) -> None:
         """Record new nodes until there are as many as the caller asked for."""
         count = self._count or 0
-        # It is an error if --nodes is less than the number of nodes in cluster.json. A restore is
-        # the exception: it simply keeps all nodes of the old cluster.
+        # Raise an error if --nodes is less than the number of nodes in cluster.json. Skip that
+        # check during a restore, which simply keeps all nodes of the old cluster.
         self._check_record(0 < count < len(self.nodes) and not self.old_data_directory)
         lacks_witness = self._wants_witness and not any(node.witness for node in self.nodes)
         if lacks_witness and len(self.nodes) >= count:
@@ -685,8 +686,9 @@ class LocalNodes:
         given = {"node-id": node_id, "port": port, "peer-port": peer_port}
         flags = [f"--{name}={value}" for name, value in given.items()]
         settings = self._parse_shared_settings(flags)
-        # Set the global login, which may still hold another cluster's password. Take it from the
-        # nodes' flags if we know them, and otherwise from the environment.
+        # The login is global, and this process may have managed another cluster before. So set the
+        # login now, from the nodes' flags. If those flags are not known, the nodes may have been
+        # started by hand with any password. Then use the login from the environment.
         is_ours = self.record is not None or bool(self._server_args)
         use_login(login_for(settings) if is_ours else Login.from_environment())
         directory = settings.data_dir
@@ -830,7 +832,8 @@ class LocalNodes:
     def _find_dropped_flags(self, last: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
         """Return the flags that a node had at its last start, but will not have at its next one.
 
-        ``last`` has the flags that the node saved. ``own`` has the saved flags that it keeps.
+        ``last`` has the flags that the node saved at its last start. ``own`` is the part of
+        ``last`` that the next start will repeat.
         """
         had = {flag_name(flag): flag for flag in (*self._recorded_args, *select_own_flags(last))}
         environ = node_environment()
@@ -916,8 +919,8 @@ class LocalNodes:
         # Don't use ``node.directory``, which points outside ``data_dir`` for an in-memory node.
         # Such a node may still have data in ``data_dir`` from an earlier run on disk.
         for directory in (self.data_dir / node.node_id for node in self.nodes):
-            # Create the directory if it is missing, so that every node has one in ``aside``. A
-            # rollback deletes a node's restored data only if it finds an old directory to put back.
+            # If a node has no directory, create an empty one and move that. ``roll_back_restore``
+            # deletes a node's restored data only if it finds an old directory to put back.
             directory.mkdir(exist_ok=True)
             directory.rename(aside / directory.name)
         sync_directory(aside)

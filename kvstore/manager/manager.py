@@ -261,8 +261,9 @@ class ClusterManager(ClusterOperator):
         if not missing:
             self._confirm_running(deadline, report, progress)
             return
-        # The first start creates cluster.json, which describes all nodes. In that case we must also
-        # know the settings of the nodes that are already running.
+        # If there is no cluster.json yet, any running nodes were started by hand. This start
+        # creates that file, and its flags will apply to those nodes too. So their settings must be
+        # known as well.
         self._local.check_settings_known(missing if self.is_founded else [*missing, *running])
         report(self._describe_start(len(missing)))
         _report_each(self._local.describe_own_flags(missing), report)
@@ -374,7 +375,8 @@ class ClusterManager(ClusterOperator):
     def _check_no_other_data(self) -> None:
         """Raise ManagerError rather than create an empty cluster next to an existing one's data.
 
-        The manager would overlook that data if the stopped nodes have names that it does not use.
+        The data directory may hold a stopped cluster whose nodes are not called node1, node2 and so
+        on. A first start would otherwise overlook that cluster.
         """
         is_first_start = self._local.record is None and not any(
             node.in_memory or node.holds_data() for node in self.nodes
@@ -614,7 +616,7 @@ class ClusterManager(ClusterOperator):
             self._spawn(node)
 
     def _await_caught_up(self, node: LocalNode, progress: Report) -> None:
-        """Wait until the node has caught up with the log.
+        """Wait until the node is ready and has caught up with the log.
 
         More writes arrive during a long wait, so repeat it until one wait is short.
         """
@@ -994,11 +996,12 @@ class ClusterManager(ClusterOperator):
         """Return the id of the cluster that an interrupted restore has bootstrapped, if any."""
         first_node, aside = self.nodes[0], self._local.old_data_directory
         if aside is None or (aside.exists() and not (aside / first_node.node_id).exists()):
-            # The first node's old data was never moved away, so no new cluster can exist yet.
+            # The restore was interrupted before it moved the first node's directory aside. So any
+            # cluster id in that directory is the old cluster's.
             return None
         # Read the cluster id from the first node's directory. Asking the node would be unreliable,
-        # because a hung node would seem to have no cluster. An in-memory node's directory counts
-        # only while its process runs.
+        # because a hung node would seem to have no cluster. An in-memory node loses its data when
+        # it exits, so ignore its directory unless the node is running.
         is_there = not first_node.in_memory or self._processes.find(first_node)
         return replace(first_node, in_memory=False).cluster_id() if is_there else None
 

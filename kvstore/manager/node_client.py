@@ -58,7 +58,11 @@ class OverloadedError(OSError):
 
 @contextmanager
 def _awaiting_reply() -> Iterator[None]:
-    """Turn a timeout into OverloadedError: the node has accepted the connection, so it exists."""
+    """Turn a timeout into OverloadedError, in code that waits for a node's reply.
+
+    The connection is already open at this point. So the node's process is running, but is slow or
+    hung.
+    """
     try:
         yield
     except TimeoutError:

@@ -117,9 +117,9 @@ class PodCluster(ClusterOperator):
     def _transfer_leadership(
         self, old: str, to: str | None, report: Report, progress: Report
     ) -> None:
-        """Do nothing. The Helm hooks connect to the peer port, which does not accept FAILOVER.
+        """Do nothing. The Helm hooks normally use the peer port, which does not accept FAILOVER.
 
-        Removing the primary works without a transfer, because a removed primary steps down by
+        Removing the primary works without this call, because a removed primary hands over by
         itself.
         """
 

@@ -68,9 +68,9 @@ class PointInTimeRestore:
     ) -> None:
         """Find the backup and the log from which the state at time ``at`` can be rebuilt.
 
-        Both are searched for in ``directories``. The logs of a minority of the nodes can't prove
-        which writes are committed. In that case the running cluster is asked, at ``endpoints`` or
-        at the addresses in the log.
+        Both are searched for in ``directories``. These may hold the logs of only a minority of the
+        nodes, which can't prove which writes are committed. Then the running cluster is asked, at
+        ``endpoints`` or else at the addresses in the log.
 
         Raises ManagerError if the files don't cover that time, and ConfigError if ``at`` is
         invalid.
@@ -94,8 +94,9 @@ class PointInTimeRestore:
         self._replayed, self._base = _find_history(
             directories, endpoints, self.unix_ms, now_ms, report
         )
-        # The error text for a replay that reaches a write which is not known to be committed. This
-        # default applies unless the query to the cluster below fails.
+        # The replay fails if it reaches a write that is not known to be committed. This text is
+        # then added to the error message. If the query to the cluster below fails, the reason for
+        # that replaces the text.
         self._unconfirmed = "Try again in a minute"
 
         def reread() -> ClusterHistory:

@@ -121,8 +121,8 @@ class NodeProcesses:
         else:
             process = self._find_started_by_hand(node)
         if process is not None:
-            # The running node is not our child process. So any entry in ``_children`` is for a
-            # process that has exited.
+            # The running node is not our child process. So if ``_children`` has an entry for this
+            # node, that process has exited.
             self._children.pop(node.node_id, None)
         return process
 

@@ -52,7 +52,7 @@ class KeyAccessGossip:
 
     @property
     def is_resending(self) -> bool:
-        """Whether we are resending all LRU/LFU data to the other nodes, after a message loss."""
+        """Whether all LRU/LFU data is being resent to nodes that may have missed messages."""
         return self._to_resend is not None
 
     def cron(self) -> None:

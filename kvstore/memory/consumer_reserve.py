@@ -8,13 +8,13 @@ could come from a producer. Some queue libraries write before they pop, for exam
 worker. That write is refused, as in Redis, which stops the worker early. If it were accepted, the
 worker would pop jobs that it then can't put back.
 
-Rule 2: that connection may make WRITES_PER_JOB writes of any kind, including pushes. The limit
-exists to stop RQ's worker. RQ runs each job in a child process with its own connection, whose
-writes are refused. If the worker could go on, it would pop job after job, and each would fail.
+Rule 2: that connection may make WRITES_PER_JOB writes of any kind, including pushes. More writes
+would let RQ's worker go on to pop job after job. Each of those jobs would fail, because RQ runs a
+job in a child process, whose own connection may not use the reserve.
 
-Rule 3: Celery deletes a finished job with a transaction. A full node refuses that transaction from
-a connection that has popped no job. Celery would otherwise delete jobs that it has failed to
-requeue (see ``is_acknowledgment``).
+Rule 3: a connection that has popped no job may not acknowledge one on a full node. Celery
+acknowledges a job by deleting it, even if the node has just refused to requeue the job. Accepting
+that deletion would lose the job (see ``is_acknowledgment``).
 
 Each node decides this from its own state, like every check of whether to accept a request. Any
 thread may call this module. See docs/adr/0051.
@@ -53,12 +53,12 @@ _ENCODED_WITHOUT_ELEMENT: Final = (b"-", b"_", b"$-1", b"*-1", b"*0")
 def is_acknowledgment(commands: Iterable[Argv]) -> bool:
     """Return whether a transaction is the one with which Celery deletes a finished job.
 
-    A node that is out of memory or disk space normally accepts deletions, but refuses this one.
-    Celery sends it even after failing to requeue the job for a retry. Accepting it would lose that
-    job, and each further job that Celery pops. A full Redis 7.0 refuses it too, like every
-    transaction.
+    A node that is out of memory or disk space normally accepts a transaction that only deletes. But
+    it refuses this one from a connection that has popped no job, which is how Celery sends it.
 
-    A connection that has popped a job is exempt, but Celery pops on a different connection.
+    Celery sends this transaction even if the node has just refused to requeue the job for a retry.
+    Deleting the job would then lose it. Celery would also pop the next job, and fail to record that
+    one. A full Redis 7.0 prevents both losses by refusing every transaction.
     """
     match [argv for argv in commands if "write" in registry.lookup(argv).flags]:
         case [[b"ZREM", bytes(index), *_], [b"HDEL", bytes(jobs), *_]]:
@@ -70,7 +70,8 @@ class ReserveClaim:
     """Tracks whether a connection has just popped a job from a queue.
 
     The worker then has the only copy of the job, and may need to push it back. So its next
-    WRITES_PER_JOB writes are accepted even if the node is out of memory or disk space.
+    WRITES_PER_JOB writes are accepted even if the node is out of memory or disk space, as long as
+    they fit into the ``ConsumerReserve``.
     """
 
     __slots__ = ("has_taken_job", "writes_left")
@@ -80,10 +81,11 @@ class ReserveClaim:
         self.writes_left = 0
 
     def record(self, commands: Sequence[Argv], results: Sequence[Result]) -> None:
-        """Update ``writes_left`` after a request was executed, whether or not the node is full.
+        """Count how many more writes this connection may make if the node is or becomes full.
 
-        A pop that returned an element sets it to WRITES_PER_JOB. A request that adds data lowers it
-        by one.
+        Call this after each request, even while the node has room. A pop that returned an element
+        allows WRITES_PER_JOB writes, so that the worker can put the job back. Each request that
+        adds data uses up one of them.
         """
         if not (self.writes_left or _may_take(commands)):
             return  # the common case
@@ -130,8 +132,8 @@ class ConsumerReserve:
         # is added to that size. Adding it to the limit would not work, because the last accepted
         # write may have overshot the limit by more than the whole reserve.
         self._bytes_at_disk_alarm: int | None = None  # the data size when the disk became full
-        # The smallest number of bytes by which the data has exceeded the limit since memory ran
-        # out.
+        # How far the data is over the memory limit, in bytes. This is the lowest value seen since
+        # memory ran out.
         self._least_excess_bytes = sys.maxsize
 
     def left_bytes(self, claim: ReserveClaim) -> int:
@@ -167,22 +169,22 @@ class ConsumerReserve:
         )
 
     def cron(self) -> None:
-        """Update the data sizes from which the reserve is counted.
+        """Note the data's size when the disk becomes full, and drop such notes once there is room.
 
-        Record the size when the disk becomes full. Forget a size once its disk or memory has room
-        again.
+        Queue workers may write a little more on a full node, and that allowance is measured from
+        the noted size. Disk and memory each have their own note.
         """
         self._disk_end_bytes()
         if self._memory.excess_bytes <= 0:
             self._least_excess_bytes = sys.maxsize
 
     def _memory_end_bytes(self) -> int:
-        """Return by how many bytes the data may exceed the memory limit, reserve included."""
+        """Return by how many bytes queue workers may take the data over the memory limit."""
         self._least_excess_bytes = max(0, min(self._least_excess_bytes, self._memory.excess_bytes))
         return self._least_excess_bytes + self._memory.reserve_bytes
 
     def _disk_end_bytes(self) -> int:
-        """Return the most that the data may grow to while the disk is full, reserve included.
+        """Return the size up to which queue workers may grow the data while the disk is full.
 
         Returns 0 if the disk is not full.
         """

@@ -45,8 +45,9 @@ log = logging.getLogger(__name__)
 # - It must have risen by _GROWTH_SHARE from its lowest value since the last defragmentation.
 _NEAR_SHARE: Final = 1 / 8
 _GROWTH_SHARE: Final = 1 / 16
-# Defragmentation copies objects, and may keep the originals for a while so that their memory is not
-# reused. The originals are freed once the process has grown by this fraction.
+# The second pass of a defragmentation delays freeing the objects that it has copied. That forces
+# the copies into new pools, which Python takes from its fullest arenas. The originals are freed
+# once the process has grown by this fraction of its size.
 _KEPT_SHARE: Final = 1 / 64
 # The most time that one cron call spends on returning unused memory to the OS, or taking it back.
 _BALANCE_S_MAX: Final = 0.1
@@ -65,8 +66,9 @@ class Defragmenter:
         self._machine, self._activity, self._measure = machine, activity, measure
         self._running = threading.Lock()
         self._limit_bytes = 0
-        # The lowest value of ``projected_bytes`` (see ``cron``) since the last defragmentation
-        # began. Another defragmentation starts only when the projection is well above this.
+        # ``cron`` estimates how large the process would be if the data grew to its limit. This is
+        # the lowest such estimate since the last defragmentation began. Another defragmentation
+        # starts only when the estimate is well above this value.
         self._lowest_bytes = 0
         self._began_bytes = 0  # the size of the process when the last defragmentation began
         self._pools = FreePools()

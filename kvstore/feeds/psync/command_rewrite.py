@@ -96,9 +96,9 @@ class CommandRewriter:
         if isinstance(reply, KVError):
             return self._recreate_keys(database, touched)
         if (touched.expired or not reply) and self._are_all_deleted(touched):
-            # Every key that the command touched is gone, perhaps only because it had expired. A
-            # replica never expires keys itself, so the same command might leave them there. Send
-            # DELs instead.
+            # Every key that the command touched is gone. The command may have done nothing but find
+            # the keys expired. A replica never expires keys itself, so running the command on the
+            # replica might not delete them. Send DELs instead.
             return self._recreate_keys(database, touched)
         if name in _VERBATIM_COMMANDS:
             found = [argv]
@@ -394,8 +394,9 @@ def _rewrite_xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     options = parse_xreadgroup(argv)
     assert options.group is not None
     found: list[Argv] = []
-    # A null reply leaves nothing to replicate. Such an XREADGROUP counts as a write only if its
-    # CLAIM option has built an internal index, which replicas don't need.
+    # A null reply leaves nothing to replicate. The XREADGROUP may still have counted as a write,
+    # because its CLAIM option updates the group's index of idle entries. Replicas don't need that
+    # index.
     for key, entries in () if reply is NULL_ARRAY else reply:
         # A pending entry that was deleted from the stream is returned without fields. XREADGROUP
         # does not change such an entry's pending state, so skip it.

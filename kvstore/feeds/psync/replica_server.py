@@ -130,9 +130,9 @@ class ReplicaServer:
         propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
         defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
-        """``defer_if_closed(call)`` postpones a write while running scripts block all writes.
+        """``defer_if_closed(call)`` queues ``call`` if writes are blocked, and then returns True.
 
-        It returns True if it has queued ``call`` for later (see ``WriteGate``).
+        Writes are blocked while scripts run, to avoid a conflict (see ``WriteGate``).
         """
         self._clock = node.clock
         self._node = node

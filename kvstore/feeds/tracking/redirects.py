@@ -111,8 +111,9 @@ class Redirects:
         self._now_s = 0.0
         # Held while the other nodes are asked which of them has a REDIRECT's target client.
         self._setup_lock = threading.Lock()
-        # The id of the REDIRECT that ``connect`` is setting up, which is not in ``_outgoing`` yet.
-        # It keeps ``_on_heartbeat`` from ending that REDIRECT as unknown.
+        # The id of the redirection that ``connect`` is setting up. The other node's heartbeat may
+        # list this id before it is in ``_outgoing``. ``_on_heartbeat`` ends redirections with
+        # unknown ids, but spares this one.
         self._pending_name = b""
         self._lock = lock  # guards ``_outgoing`` and ``_incoming``
         self._outgoing: dict[int, _Redirection] = {}  # by target id
@@ -252,14 +253,14 @@ class Redirects:
     # ---- Thread raft-loop ----
 
     def _on_invalidation(self, name: bytes, count: bytes, text: bytes) -> None:
-        # Decode before incrementing ``count``. If decoding raises, the message then counts as lost,
-        # and a lost message ends the REDIRECT.
+        # Decode first, so that a message that can't be decoded is not counted. Our count then falls
+        # behind the sender's, as for a lost message, and that mismatch ends the redirection.
         invalidations = decode_argvs(text)[1] if text else [None]
         with self._lock:
             redirection = self._find(name)
             if redirection is None:
-                # The REDIRECT is unknown here or has ended, so ignore the message. The sender finds
-                # out when we answer its next heartbeat.
+                # This node has no record of the redirection, so ignore the message. We tell the
+                # sender when we answer the sender's next heartbeat.
                 return
             redirection.count += 1
             is_next = redirection.count == int(count)

@@ -248,8 +248,8 @@ class Tracker(ApplyObserver):
     # ---- The apply thread: see ``ApplyObserver`` ----
 
     def observes_writes(self) -> bool:
-        # No check is needed, because the tracker is registered as an observer only while some
-        # client has tracking on.
+        # Always True, because the tracker is registered as an observer only while some client has
+        # tracking on.
         return True
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:

@@ -111,8 +111,8 @@ def _dump_size_bytes(data: mmap) -> int:
 def is_written_by_this_store(path: Path) -> bool:
     """Whether a node of this store wrote the dump at ``path``, rather than a Redis.
 
-    Redis, Valkey and similar servers begin a dump with a field that has their version. This store
-    does not.
+    Redis, Valkey and similar servers begin a dump with a field that holds the server's version. The
+    dumps of this store lack that field.
     """
     with suppress(OSError), path.open("rb") as file:
         header, first = file.read(rdb.HEADER_BYTES), file.read(2 + len(rdb.FIELD_EXPIRY))

@@ -89,7 +89,7 @@ class ImportRecord:
             self._db.execute("INSERT INTO source VALUES (?)", (self._process,))
 
     def is_same_source(self, process: str) -> bool:
-        """Return whether the source Redis has the same masters as at the last complete import.
+        """Return whether each current master of the source was there at the last complete import.
 
         The argument is the current ``run_id`` of each master, joined by spaces. A new id means that
         a master was restarted or replaced, and may have lost keys.
@@ -121,8 +121,8 @@ class ImportRecord:
 
     def record_pending(self, database: int, digests: Mapping[bytes, bytes]) -> None:
         """Record that values with these digests are about to be written to the cluster."""
-        # Append the digests to a table of their own. Updating each key's row would be slow, because
-        # the keys come in random order.
+        # Append the pending writes to the separate table ``coming``, which is cheap. Updating each
+        # key's row in the table ``key`` would be slow, because the keys come in random order.
         with self._db:
             self._db.executemany(
                 "INSERT INTO coming VALUES (?, ?, ?)",

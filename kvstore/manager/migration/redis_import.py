@@ -110,9 +110,9 @@ def import_keys(
                 _import_functions(redis, client, report)
             evicted = redis.evicted_count()
             for number in sorted(redis.databases().keys() | record.databases()):
-                # Redis may use a higher database number than this cluster has. Such keys are
-                # reported as skipped and never written, so it does not matter which database the
-                # client selects.
+                # Redis may use a database number that this cluster lacks. The keys of such a
+                # database are only reported as skipped, and never written. Our connection to this
+                # cluster still needs a valid database, so it uses database 0.
                 there = number if number < databases else 0
                 its_client = to_close.enter_context(client.in_database(there))
                 why = "" if number < databases else f"there are {databases} databases here"
@@ -178,9 +178,9 @@ def _check_first_import(
 ) -> None:
     """Raise ManagerError if a sample of Redis' keys shows that some are in this cluster already.
 
-    Probably an earlier import ran in another directory, and left its list of imported keys there.
-    Without that list, this import would bring back keys that clients have since deleted in this
-    cluster.
+    Probably an earlier import ran in another directory, and left its record of imported keys there.
+    Without that record, a key that clients have since deleted in this cluster looks like one that
+    was never imported. This import would bring it back.
     """
     for number in redis.databases():
         if number >= databases:
@@ -214,8 +214,9 @@ def _import_functions(redis: ImportSource, client: KVStoreClient, report: Report
 def _check_imported_keys_remain(client: KVStoreClient, record: ImportRecord, path: Path) -> None:
     """Raise ManagerError if keys were imported before, but their databases are now empty here.
 
-    An import never copies a key again that a client has deleted here. So it would silently skip all
-    those keys.
+    If an imported key is missing in this cluster, the import assumes that a client has deleted it
+    on purpose, and does not copy it again. Without this check, the import would silently skip all
+    the earlier keys.
     """
     if not record.has_imported_keys():
         return
@@ -318,10 +319,13 @@ class LocalKey(NamedTuple):
         return value_digest(self.content)
 
     def matches_record(self, row: ImportedKey) -> bool:
-        """Return whether no client has changed this key here since its last import, ``row``.
+        """Return whether no client has changed this key in this cluster since its last import.
 
-        A missing key counts as unchanged in two cases: the import stopped before writing it, or it
-        has expired. The second case lets us import a key again whose TTL was extended in Redis.
+        ``row`` is the record of that import. A missing key counts as unchanged in two cases:
+
+        - The import stopped before writing the key.
+        - The imported expiry has passed. Redis may have extended the TTL meanwhile, so the key may
+          have to be imported again.
         """
         if not self.version:
             return not row.version or 0 < row.expires_at_ms <= time.time() * 1000
@@ -335,8 +339,8 @@ def _is_partial_import(local: RdbValue, found: RdbValue) -> bool:
     """Return whether ``local`` could be an interrupted import of the Redis value ``found``.
 
     A large collection is written in several requests. An interruption leaves a prefix of a list or
-    stream, or a subset of any other type. Overwriting such a value is always safe, because
-    ``found`` has all its elements.
+    stream, or a subset of any other type. Even if another client wrote ``local``, overwriting it
+    with ``found`` loses no element.
     """
     if isinstance(local, bytes) or type(local) is not type(found):
         return False
@@ -476,9 +480,10 @@ class _DatabaseImporter:
         return replies
 
     def _write(self, changed: Mapping[bytes, SourceKey], local: Mapping[bytes, LocalKey]) -> None:
-        """Write the ``changed`` keys to the cluster, except those that a client has just changed.
+        """Write ``changed``, the keys that are new or modified in Redis, to this cluster.
 
-        ``local`` has each key's state in the cluster, as it was read before this call.
+        ``local`` has what was read earlier from this cluster. A key is written only if it still
+        matches ``local``, so that a client's concurrent write is not overwritten.
         """
         self._record.record_pending(self._number, {key: its.digest for key, its in changed.items()})
         requests: dict[bytes, list[Request]] = {}
@@ -506,9 +511,9 @@ class _DatabaseImporter:
             ):
                 raise reply
             else:
-                # Queue this key to be read from the cluster below. If the SET succeeded, we need
-                # the key's version, which the reply "OK" lacks. If it was refused, the key may have
-                # the right value anyway.
+                # The reply does not say enough, so read the key back after this loop. A successful
+                # SET replies "OK", without the version that we must record. A refusal does not say
+                # whether the key already has the value that we wanted to write.
                 unclear[key] = reply == "OK"
         for key, its in self._read_local([*unclear]).items():
             is_equal = its.digest == changed[key].digest
@@ -534,9 +539,10 @@ class _DatabaseImporter:
         is_emptied = None
         for rows in self._record.unseen_keys(self._number):
             if is_emptied is None:
-                # Redis seems to have been flushed if it has none of the imported keys, and there
-                # were many. Decide this once, from the first batch of ``rows``, because the last
-                # batch may be small.
+                # Redis seems to have been flushed if the scan found none of the imported keys, and
+                # at least EMPTIED_KEYS are missing. The missing keys come in batches. Only the
+                # first batch is compared with EMPTIED_KEYS, because the last batch may be small
+                # even after a flush.
                 is_emptied = not self._has_seen_imported_key and len(rows) >= EMPTIED_KEYS
             replies = self._redis.pipeline([(b"EXISTS", key) for key in rows])
             there = [key for key, reply in zip(list(rows), replies, strict=True) if reply]

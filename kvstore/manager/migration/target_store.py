@@ -122,8 +122,8 @@ class TargetStore(ShardRouter):
 
     def write(self, keys: Mapping[bytes, KeyCopy]) -> None:
         """Write these keys. Raises ManagerError if the target refuses one."""
-        # MARKER_KEY lets an interrupted migration resume. Add it to every batch of keys, because a
-        # shard that has restarted may have lost it.
+        # Write MARKER_KEY along with every batch, because the shard that holds it may have
+        # restarted and lost it. An interrupted migration can't resume without that key.
         requests = {key: stored.requests(key) for key, stored in {**self._marker, **keys}.items()}
         while requests:
             replies = self._execute([(key, first) for key, (first, *_) in requests.items()])
