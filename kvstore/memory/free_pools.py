@@ -55,7 +55,7 @@ class FreePools:
         self._lock = threading.Lock()
 
     def take_batch(self) -> bool:
-        """Return about 1 MiB of the unused memory in Python's allocator to the OS.
+        """Return some of the unused memory in Python's allocator to the OS, about BATCH_BYTES.
 
         This allocates some unused pools, so that Python can't put objects there, and lets the OS
         discard their pages. Returns False if no unused pool was found.
@@ -76,10 +76,10 @@ class FreePools:
             # first. Keep allocating until it hands out whole pools.
             while not pools and not has_mapped_arena():
                 pools = _find_whole_pools(allocate_batch())
-            # Check that the pools found above are not from the one empty arena that Python keeps as
-            # a spare. Python would just replace that arena, so we would save nothing. The spare is
-            # used last, so allocate about 2 MiB more. If that maps new memory, don't keep the
-            # pools.
+            # Python keeps one empty arena in reserve, and uses it only when all others are full.
+            # Taking pools from that arena would save nothing, because Python would map a new one.
+            # So test whether Python has other unused pools left, by allocating two more batches. If
+            # that maps new memory, free the pools found above.
             allocate_batch()
             allocate_batch()
             if has_mapped_arena():
@@ -105,10 +105,12 @@ class FreePools:
             return True
 
     def renew(self) -> Iterator[None]:
-        """Let Python unmap the arenas that are kept alive only by the pools that we hold.
+        """Let Python unmap the arenas in which only this object's pools are still allocated.
 
-        This frees all our pools, and then uses ``take_batch`` to take back those that are still
-        mapped. It yields after each ``take_batch``, so that the caller can pause.
+        ``take_batch`` keeps pools allocated, so that their discarded pages stay unused. But Python
+        can't unmap an arena that has an allocated pool. So this method frees all those pools, and
+        calls ``take_batch`` again for the ones that stay mapped. It yields after each batch, so
+        that the caller can pause.
         """
         with self._lock:
             pools, self._batches = sorted(chain.from_iterable(self._batches)), []
@@ -136,7 +138,7 @@ def _watch_for_new_arena() -> Callable[[], bool]:
         return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
 
     faults_max = count_faults() + BATCH_BYTES // 2 // mmap.PAGESIZE
-    # New memory may cause only one page fault, if the kernel maps it as a huge page of 2 MiB. So
+    # Counting page faults is not enough, because a huge page adds 2 MiB with a single fault. So
     # watch the resident size too.
     limit_bytes = resident_bytes() + _HUGE_PAGE_BYTES
     return lambda: count_faults() > faults_max or resident_bytes() >= limit_bytes

@@ -60,12 +60,13 @@ class MemoryLimit:
         # The value of the node's counter ``forwarded_bytes`` at the last ``due_evictions``. The
         # difference tells how many bytes of writes the secondaries have forwarded since.
         self._forwarded_bytes = 0
-        # The data's smallest size since --max-memory last changed. After the limit is lowered,
-        # writes evict only enough to stay at this size. The cron evicts the rest.
+        # The lowest value that the data's size has had since --max-memory last changed. After the
+        # limit is lowered, the data may be far above it. Writes then only have to keep the data
+        # from growing beyond this value, and the cron evicts the rest.
         self._left_bytes = 0
-        # For each client, the size of the element that it has popped but not yet acknowledged. The
-        # node keeps a copy, to requeue the element if the client dies. Only clients that use ``ONCE
-        # BATCH`` acknowledge pops.
+        # For each client, the size of the large element that it has popped, while the node keeps a
+        # copy in case it has to requeue the element. Only clients that use ``ONCE BATCH`` appear
+        # here.
         self.popped_bytes: dict[object, int] = {}
         # The size of the data without a TTL, which a volatile-* policy can't evict.
         self._lasting_bytes = 0
@@ -121,8 +122,8 @@ class MemoryLimit:
         """Return the size of the data above which writes must evict keys.
 
         This is normally --max-memory minus the node's own overhead. After --max-memory is lowered,
-        the data may be far larger, and a write should not wait until all of that is evicted. Until
-        the data fits, the result is therefore the data's smallest size since the change.
+        the data may be far larger, and a write should not wait until all of that is evicted. So
+        until the data fits, the result is the size to which the data has shrunk so far.
         """
         data_bytes = data_bytes_max(self._bytes_max)
         if self._left_bytes > data_bytes:
@@ -131,10 +132,10 @@ class MemoryLimit:
 
     @property
     def overflow_bytes(self) -> int:
-        """How many bytes writes must evict.
+        """The part of ``excess_bytes`` that writes have added, and must make room for.
 
-        This is normally ``excess_bytes``. It is less just after the limit was lowered, because the
-        cron evicts the data that was already there.
+        Normally that is all of the excess. But an excess that comes from lowering the limit does
+        not count. The cron evicts that part in the background.
         """
         if self.excess_bytes <= 0:
             return 0
@@ -162,9 +163,10 @@ class MemoryLimit:
             and self._has_caught_up()
             and self._node.cluster_clock.now_ms() < guard.wanted_ms + RETRY_WAIT_MS
         ):
-            # A running command may exceed the limit by ``command_margin_bytes``, so the retry needs
-            # less free room than it asked for. Subtract only half of that margin, because other
-            # writes may use some too.
+            # A command was refused for lack of ``wanted_bytes``, and its client may retry it.
+            # Commands may exceed the limit by ``command_margin_bytes``, so not all those bytes have
+            # to be evicted. Count on only half of that margin, because other writes may use some
+            # too.
             spare_bytes = memory_budget.command_margin_bytes(self._bytes_max) // 2
             return self.excess_bytes + max(0, guard.wanted_bytes - spare_bytes)
         return self.excess_bytes
@@ -201,9 +203,9 @@ class MemoryLimit:
         """Return whether evicting all evictable keys would get the data below the limit.
 
         Under a volatile-* policy, only keys with a TTL are evictable. If there are very many, their
-        size is only an estimate, and a low estimate would wrongly refuse writes. To lower that
-        risk, such keys need to cover only ``overflow_bytes``, which omits any excess caused by
-        lowering the limit.
+        total size is estimated from a sample. An estimate that is too low could make a cache refuse
+        writes after its limit was lowered. So an estimated size is compared only with what writes
+        have added (``overflow_bytes``), not with the whole excess.
 
         This may take the store lock.
         """
@@ -213,8 +215,8 @@ class MemoryLimit:
         count = sum(keys.expiring_count for keys in store.databases)
         wanted_bytes = self.excess_bytes if count <= _MEASURED_KEYS_MAX else self.overflow_bytes
         if count * store.keys.overheads.key_bytes >= wanted_bytes:
-            # Evicting these keys would free enough even if their values were empty. This is usual
-            # in a cache.
+            # The fixed overhead of the keys with a TTL already adds up to ``wanted_bytes``, so
+            # their values need not be measured. That is the common case in a cache.
             return True
         if not self._machine.try_lock(EVICT_WAIT_S):
             # The store lock is busy, so we can't measure the keys. Assume that eviction will free
@@ -296,9 +298,10 @@ class MemoryLimit:
     def due_evictions(self) -> list[Write]:
         """Return the EVICT commands that the primary's cron should propose.
 
-        Secondaries don't evict, so this makes room for the writes that they have forwarded since
-        the last call. It also evicts a limited number of further keys if the data is still over the
-        limit. The caller holds the store lock.
+        A secondary forwards writes to the primary without evicting keys for them. The returned
+        commands make room for the writes that were forwarded since the last call. They also evict a
+        limited number of further keys if the data is still over the limit. The caller holds the
+        store lock.
         """
         before, self._forwarded_bytes = (
             self._forwarded_bytes,

@@ -45,8 +45,9 @@ QUANTUM_S: Final = 0.015
 # time slice grows to this multiple of the commit latency. With 4, a pipeline works four times as
 # long as it waits.
 LATENCIES_PER_QUANTUM: Final = 4
-# The time slice for a pipeline while no other client is active, in processor time. A client that
-# arrives during a slice waits at most this long. Only very slow commands use that much time.
+# The time slice for a pipeline while no other client is active, in estimated processor time. It
+# limits the wait of a client that arrives meanwhile. Only a pipeline of very slow commands uses
+# that much time.
 LONE_QUANTUM_S: Final = 1.0
 # If no other client was served for this long, a client's pipeline is cut into larger slices
 # (LONE_QUANTUM_S).
@@ -232,9 +233,9 @@ class FairQueue:
         # enter the queue at that time, so if it stood still, a stream of them could starve older
         # clients.
         #
-        # The step is only half of the fair one, which is the cost divided by the number of active
-        # clients. The virtual time then lags behind the busy clients, so new connections still
-        # start near the front.
+        # Dividing the cost by the number of active clients would keep the virtual time level with
+        # the busy clients. Advance it only half as fast, so that new connections still enter near
+        # the front of the queue.
         self._virtual_s += charge_s / (2 * (1 + len(self._waiting) + len(self._in_flight)))
         turn.start, turn.granted_s = None, self._clock.now_s()
         self._in_flight[turn] = None

@@ -34,8 +34,8 @@ from kvstore.protocol.replies import ChunkedBytes
 from raft.transport.event_loop import EventLoop
 
 LEASE_S: Final = 1.0
-# A request's memory stays reserved for LEASE_S, plus the time to receive and commit the request.
-# That time is estimated from the request's size at this speed.
+# A request's reservation of memory expires after LEASE_S, plus the time to receive and commit the
+# request. That time is estimated from the reserved size at this speed.
 SLOW_BYTES_PER_S: Final = 4 << 20
 LEASE_S_MAX: Final = 20.0
 # A value above this size makes a command slow, because it is written to the Raft log one chunk at a
@@ -47,8 +47,9 @@ LONG_VALUE_BYTES: Final = 1 << 20
 class _Reservation:
     """The memory that one connection has reserved for its requests or its reply."""
 
-    # When the memory was first requested, plus all the time since spent waiting for memory.
-    # ``expires_s`` is computed from this.
+    # The time from which ``expires_s`` is computed. At first it is the time of the first request
+    # for memory. Each wait for memory moves it forward, so that waiting does not bring the expiry
+    # closer.
     began_s: float
     size_bytes: int = 0
     # When the reservation expires. This is infinite while the connection waits for more memory.
@@ -109,8 +110,9 @@ class RequestBudget:
         A connection is idle while it waits for a request, for a key (BLPOP), or for the end of
         CLIENT PAUSE.
 
-        Pass ``keeps=True`` if it still holds requests, such as those queued by MULTI. The memory
-        then stays reserved briefly, for at most LEASE_S.
+        Pass ``keeps=True`` if the connection still holds requests, such as those queued by MULTI.
+        Its reservations then last for at most LEASE_S more. They must expire even so, or an idle
+        client could block the others indefinitely.
         """
         for lane in self._lanes:
             if owner in lane:
@@ -192,10 +194,10 @@ class Lane:
                 self._grant_locked()
 
     def await_client(self, owner: Hashable) -> None:
-        """Make the memory reserved for ``owner`` expire within LEASE_S from now.
+        """Shorten ``owner``'s reservation, so that it expires within LEASE_S from now.
 
-        Call this when the connection starts to wait for its client. If it reserves more memory
-        later, it gets the normal, longer expiry again.
+        Call this when the connection starts to wait for its client. A large reservation normally
+        lasts longer. If the connection reserves more memory later, the normal expiry applies again.
         """
         with self._lock:
             if (held := self._holders.get(owner)) is not None:

@@ -59,9 +59,9 @@ class SaturationMonitor:
         is_loop_busy = loop_busy_s - self._loop_busy_s >= BUSY_LOOP_SHARE * length_s
         self._last_s, self._loop_busy_s = now_s, loop_busy_s
         if is_loop_busy or self._queue.waiting_count:
-            # Count at most a tenth of the measuring period, WINDOW_S, as busy per tick. A long gap
-            # between two ticks means a frozen process or one slow command, not that requests were
-            # queuing.
+            # One tick counts as at most a tenth of WINDOW_S of busy time. A longer gap between two
+            # ticks comes from a frozen process or one slow command, and is no sign of a lasting
+            # overload.
             self._ticks.append(_Tick(now_s, min(length_s, WINDOW_S / 10), self._sample(now_s)))
         while self._ticks and self._ticks[0].at_s <= now_s - WINDOW_S:
             self._ticks.popleft()

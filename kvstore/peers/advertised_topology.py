@@ -1,11 +1,11 @@
 """Where clients should connect: the data behind the replies to SENTINEL and CLUSTER commands.
 
-Normally clients are sent to the node that is advertised as the master. After a migration to a Redis
-Cluster, they are sent to that cluster's shards instead.
+Normally these replies name one member as the master. After a migration to a Redis Cluster, they
+name that cluster's shards instead.
 
-A node with data reads the master and the shards from its store. A witness has no data, but must
-give the same replies. So the leader sends both to the witness, in a message outside the Raft log.
-Such a message can be lost, so the leader repeats it.
+This *routing* is replicated, so a node with data finds it in its store. A witness is a member
+without data, but must give the same replies. So the leader sends the routing to the witness, in a
+message outside the Raft log. Such a message can be lost, so the leader repeats it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ REPEAT_S: Final = 0.5
 
 
 class _LeaderRouting(NamedTuple):
-    """Where the witness should tell clients to connect, according to the leader's last message."""
+    """The master and shards to report to clients, as last received from a leader.
+
+    Only a witness needs this, because it has no store to read them from.
+    """
 
     applied_index: int
     master: MemberId

@@ -33,11 +33,12 @@ SECRET_CHARS_MIN: Final = 16  # the minimum length of a hand-written secret
 # A node without --cluster-secret-file keeps these two files in its data directory.
 PATH_FILE: Final = "cluster-secret-path"  # holds the path of the secret file
 COPY_FILE: Final = "cluster-secret"  # a copy, in case the secret file is lost
-# The id that a tool must authenticate as, to repair an ACL user. No other id may change users.
+# The caller id that a tool uses when it repairs an ACL user. No other id may change users.
 #
-# A separate id limits relay attacks. An impostor at a member's address could capture a caller's
-# proof of the cluster secret, and forward it to a real member. But a proof is valid for one id
-# only, so a proof captured from an ordinary request can't change users.
+# A separate id limits relay attacks. Each caller proves that it knows the cluster secret, to
+# whoever answers at a member's address. An impostor at that address could forward the proof to a
+# real member, and so act as the caller. But the proof includes the caller id. So the proof from an
+# ordinary request does not let the impostor change users.
 REPAIR_CALLER_ID: Final = "f" * 16
 
 
@@ -183,7 +184,7 @@ def _known_secret_path(given: Path | None, data_dir: Path) -> Path | None:
 
 
 def _recorded_secret_path(data_dir: Path) -> Path | None:
-    """Return the path of the secret file that the node used at its last start.
+    """Return the path of the secret file that the node has recorded in ``data_dir``.
 
     If that file can't be read, return the node's copy in ``data_dir``, or None if there is none.
     """

@@ -1,7 +1,8 @@
 """``StoppingNodes``: tracks which nodes are about to stop, so that no clients are sent to them.
 
-A node announces its stop in a message to its peers. Losing that message does little harm. Another
-stopping node may then keep trying to hand its clients over, and so stop later.
+A stopping node moves its clients to other nodes, unless too few would be left for a majority. So
+each node announces its stop in a message to its peers. Losing that message does little harm:
+another stopping node may try in vain to move its clients, and so stop later.
 """
 
 from __future__ import annotations

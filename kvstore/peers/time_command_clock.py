@@ -29,9 +29,9 @@ class UniqueClock:
         with self._lock:
             now_us = self._node.cluster_clock.unix_us()
             time_us = self._times.next(now_us, remainder, modulus)
-            # To keep times unique, each node may use only every ``modulus``-th microsecond. If TIME
-            # is called more often than that, the results run ahead of the real time. Sleep to let
-            # the real time catch up.
+            # To keep times unique, each node uses only one microsecond out of every ``modulus``. If
+            # TIME calls use those up faster than time passes, the results run ahead of the real
+            # time. Sleep to let the real time catch up.
             if time_us > now_us + AHEAD_US_MAX:
                 time.sleep(modulus / 1e6)
             return time_us

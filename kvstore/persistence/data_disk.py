@@ -171,9 +171,10 @@ class DataDisk:
                 self._granted_bytes -= copy_bytes
 
     def forget_cut(self, needed_index: int) -> None:
-        """Forget that log segments were deleted for lack of space, if no restore needs them.
+        """Clear ``archive_cut``, the record of log segments deleted for lack of space.
 
-        ``needed_index`` is the first log entry that a restore may still need. Raises OSError.
+        The record stays while a restore may still need one of those segments. ``needed_index`` is
+        the first log entry that a restore may still need. Raises OSError.
         """
         with self._lock:
             if self.archive_cut is not None and self.archive_cut.end_index <= needed_index:

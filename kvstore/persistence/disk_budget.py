@@ -40,9 +40,9 @@ SAVE_FREE_SHARE_MAX: Final = 1 / 8
 # Apart from backups, the disk needs room for three times the data: the state file, a copy of that
 # file, and the changes that a save is writing.
 STATE_COPIES: Final = 3
-# The log archive may take at most half of the disk space that is available to it, after this margin
-# is set aside. Beyond that, its oldest segments are deleted. So even a fast-growing archive causes
-# no low-disk warning, and leaves space for other programs.
+# The log archive must leave this much disk space free, plus as much as its own size. Otherwise its
+# oldest segments are deleted. So even a fast-growing archive causes no low-disk warning, and leaves
+# space for other programs.
 ARCHIVE_SPARE_BYTES: Final = 2 * DISK_WARNING_BYTES
 # A compaction needs free space for the state twice: for the new file, and for the temporary files
 # in which sqlite sorts that file's index.
@@ -103,8 +103,9 @@ class Disk(NamedTuple):
     def _log_growth_bytes(self, factor: int, total_share: float) -> int:
         """Return how many more bytes the Raft log may grow.
 
-        The log's maximum size is taken to be ``factor * log_bytes_max``. On a small disk it is
-        ``total_share * total_bytes`` instead, because Raft then shortens the log earlier.
+        The log is assumed to grow to ``factor`` times its configured size limit. On a small disk
+        Raft shortens the log earlier, so the log is assumed to take at most the fraction
+        ``total_share`` of the disk.
         """
         size_bytes = min(factor * self.log_bytes_max, int(total_share * self.total_bytes))
         return max(0, size_bytes - self.log_bytes)

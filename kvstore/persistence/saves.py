@@ -34,13 +34,13 @@ THROTTLED_BYTES_PER_S: Final = 2 << 20
 # The longest that ``throttle`` pauses for a running save. It can pause twice: once if disk space is
 # short, and once if memory is short.
 THROTTLE_S_MAX: Final = 0.5
-# A save may sleep to leave time for clients, but only while it is well ahead of them. It must have
-# written at least this many times as many keys as clients have changed since the save began. Each
-# block of a large value counts as a key.
+# A save may sleep to leave time for clients, but only while it writes keys much faster than clients
+# change them. For each key that clients have changed since the save began, the save must have
+# written this many. Each block of a large value counts as a key.
 LEAD_FACTOR: Final = 2
 # A failed save is retried as soon as deletions have shrunk the data to this fraction of its former
-# size. The node applies no log entries during the retry, because new writes could make the save too
-# large again.
+# size. Log entries wait for that retry. Only a save frees the disk space of deleted keys, and new
+# writes could make the save too large again.
 RETRY_SHARE: Final = 7 / 8
 
 
@@ -72,7 +72,8 @@ class Saves:
     def pace(self, slices: Iterable[RowSlice]) -> Iterator[RowSlice]:
         """Yield the pieces of data that a save writes, and sleep in between to favor clients.
 
-        There is no sleep unless the save is well ahead of the clients' writes (see LEAD_FACTOR).
+        The save sleeps only while it writes keys much faster than clients change them (see
+        LEAD_FACTOR).
         """
         saved_count = 0
 
@@ -97,9 +98,9 @@ class Saves:
     def on_ended(self, bytes_at_failure: int | None = None) -> None:
         """Record that the save has ended, or that a snapshot has replaced the store.
 
-        After a failed save, pass the size of the data that it tried to save: the store's memory use
-        when the save began. The save is retried early once the data has shrunk well below that
-        size.
+        If the save has failed, ``bytes_at_failure`` is the store's memory use when the save began.
+        A smaller save may fit on a full disk, so the save is retried early once the data has shrunk
+        well below that size.
         """
         self._flush, self._bytes_at_failure = None, bytes_at_failure
         self._notify()

@@ -168,8 +168,8 @@ class StateCopy(NamedTuple):
     """
 
     source: Path
-    # Where to write the copy. The node soon unlinks this path, so the child process must keep the
-    # file open.
+    # Where to write the copy. The node unlinks this path when it resumes saving, so the child
+    # process must keep the file open.
     target: Path
     cache_bytes: int
 

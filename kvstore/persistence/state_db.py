@@ -51,8 +51,8 @@ from raft.util.libc import write_back
 # compaction, provided that it is larger than _COMPACT_BYTES_MIN.
 _COMPACT_FACTOR: Final = 1.5
 _COMPACT_BYTES_MIN: Final = 4 << 20
-# Replaces _COMPACT_FACTOR while another node is compacting. The higher threshold postpones this
-# node's compaction, so that nodes seldom compact at the same time.
+# While another node is compacting, this node's state file may grow to this many times its compacted
+# size, instead of _COMPACT_FACTOR times. So nodes seldom compact at the same time.
 _OVERDUE_FACTOR: Final = 2.0
 # The size of sqlite's page cache for work that rarely reads a page twice, such as appending rows. A
 # larger cache would not help there, and would cost page faults.
@@ -221,8 +221,8 @@ class StateDb:
 
         - ``header`` is the state's metadata.
         - ``slices`` yields the changed keys and other records, in batches.
-        - ``chunks`` are pieces of very long commands, whose remaining pieces are in later log
-          entries.
+        - ``chunks`` are all pieces received so far of unfinished commands that are too long for one
+          log entry. They replace the saved chunks.
         - ``pause`` is called often during a compaction, and may sleep.
         - ``on_saved`` is called once the state is durable, before any compaction.
 
@@ -237,9 +237,9 @@ class StateDb:
             in_place = not has_changes or self._is_short_of_space()
             self._limit_write_cache(_SMALL_CACHE_BYTES if has_changes else self.cache_bytes)
             # Keep sqlite's temporary data in memory, because a temporary file would hold its disk
-            # space until the connection closes. The exception is a large file in the oldest format,
-            # which lacks the table ``change``. Upgrading that file rewrites all rows in one
-            # statement, which would take too much memory.
+            # space until the connection closes. Make an exception if ``state.db`` is large and
+            # still in format 1, which lacks the table ``change``. Upgrading that format rewrites
+            # all rows in one statement, which would take too much memory.
             fits_in_memory = has_changes or self.used_bytes <= _SMALL_CACHE_BYTES
             connection.execute(f"PRAGMA temp_store = {'MEMORY' if fits_in_memory else 'DEFAULT'}")
             snapshots.failpoint("save-begun")

@@ -91,9 +91,9 @@ class _EntryInProgress:
         slow_log = local.slow_log
         clock, times = slow_log.clock, slow_log.command_times
         now_s, slow_s = clock.now_s(), slow_log.slower_than_s
-        # The loop has two things to check: whether a command was slow, and whether ``until_s`` has
-        # passed. Neither can be true before ``next_check_s``, so most commands need only one
-        # comparison.
+        # After each command, the loop must check whether the command was slow, and whether
+        # ``until_s`` has passed. ``next_check_s`` is the earliest time at which either can happen.
+        # Until then, the loop skips both checks.
         next_check_s = min(until_s, now_s + slow_s)
         for result in self._steps:
             self.results.append(result)
@@ -307,8 +307,9 @@ class StoreMachine(StateMachine):
         return with_timestamp(command, now_ms)
 
     def may_refuse_others(self, command: bytes) -> bool:
-        # The regex can also match by chance, inside a value. A false match costs only latency: the
-        # replies to later writes then wait until those writes are applied.
+        # _REFUSING_COMMAND can also match by chance, inside a value. That costs only latency. Until
+        # this entry is applied, Raft does not acknowledge later writes early, but waits until they
+        # are applied too.
         return _REFUSING_COMMAND.search(command) is not None
 
     def may_refuse(self, command: bytes) -> bool:
@@ -509,8 +510,9 @@ class _IncomingSnapshot:
         if self._damage:
             raise SnapshotRefusedError(self._damage)
         # Replace the state file last, after the store lock is released: taking the file's lock
-        # under the store lock could deadlock. A crash before this line is safe, because the old
-        # state and log are still unchanged on disk.
+        # under the store lock could deadlock. Until the file is replaced, the node applies no
+        # entries and saves nothing. So a crash before this line leaves the old state and log
+        # unchanged on disk.
         self._file.install()
 
     def _prepare_reload(self, stack: ExitStack) -> Reload | None:

@@ -60,8 +60,9 @@ _SORT_BYTES: Final = 2 << 20
 # A value of this size or more counts as large: two of them do not fit into one of sqlite's pages.
 _LARGE_VALUE_BYTES: Final = 2000
 # The estimated costs of updating rows in place, as the number of bytes that could be written in the
-# same time. The first is the cost of updating or deleting one small row. The second is the cost for
-# each row of the table ``change``, which an update must scan for its keys.
+# same time. Updating or deleting one small row costs _SMALL_ROW_COST_BYTES. An update must also
+# search the whole table ``change`` for older versions of its keys. That costs _SEARCH_COST_BYTES
+# for each row in that table.
 _SMALL_ROW_COST_BYTES: Final = 1000
 _SEARCH_COST_BYTES: Final = 16
 # How many prepared statements sqlite3 caches. Each keeps a copy of its last values, up to 1 MiB, so
@@ -142,10 +143,11 @@ CREATE TABLE stream(
 # A row of the table ``change`` with this version marks its key as deleted. No real key has version
 # 0.
 _TOMBSTONE: Final = 0
-# After FLUSHDB, deleting all of a database's rows in one transaction might not fit on a nearly full
-# disk. A save then writes a single row instead, a *range tombstone*, which marks them all as
-# deleted. That row is in the table ``key``. It has this value in the column ``database``, and the
-# flushed database's number in the column ``key``.
+# After a command such as FLUSHDB, deleting all of a database's rows in one transaction might not
+# fit on the disk. So if disk space is short, a save writes a single row instead, a *range
+# tombstone*. It marks all of that database's rows in the table ``key`` as deleted. The tombstone is
+# in the table ``key`` too. It has this value in the column ``database``, and the flushed database's
+# number in the column ``key``.
 _RANGE_TOMBSTONES: Final = -1
 _CLEARED: Final = f"SELECT key FROM main.key WHERE database = {_RANGE_TOMBSTONES}"
 _KEY_COLUMN: Final = {Table.KEY: "key", Table.SESSION: "id"}
@@ -558,8 +560,9 @@ def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[No
         raise StateDbError(path, f"sqlite finds {outcome[0]!r}", advice)
 
 
-# A sqlite3 ``text_factory`` that raises ValueError for invalid UTF-8, where the default raises a
-# sqlite3 error. Callers report a ValueError as a damaged row.
+# The sqlite3 ``text_factory`` for reading values. Short strings are stored as BLOB. All other
+# values are stored as TEXT, and must be read as ``str``. This factory raises ValueError for invalid
+# UTF-8, where the default raises a sqlite3 error. Callers report a ValueError as a damaged row.
 VALUES_AS_TEXT: Final = partial(str, encoding="utf-8")
 
 
@@ -621,9 +624,9 @@ def _with_progress(
 
     def slices(rows: Iterator[KeyRow]) -> Iterator[Iterable[KeyRow]]:
         nonlocal loaded
-        # Count the rows without collecting them in a list, because their values may be large.
-        # ``compress`` filters nothing out here. It only advances ``counter`` once for each row, at
-        # the speed of C.
+        # Yield the rows in slices, and report the progress after each. Collecting a slice in a list
+        # to count it could take much memory. So ``compress`` serves as a counter: it passes every
+        # row on, and takes one number from ``counter`` for each, without running Python code.
         for first in rows:
             counter = itertools.count(1)
             yield compress(chain((first,), islice(rows, _PROGRESS_ROWS - 1)), counter)
@@ -791,9 +794,10 @@ class RowWriter:
         self._connection = connection
         self._defers_clears = defers_clears
         self._cleared = {*cleared_databases(connection)}
-        # A budget for updating rows in place, which is slower than appending them. Each large value
-        # that is saved adds its size to the budget. Each update in place subtracts its estimated
-        # cost. So these updates take no longer than writing the large values does.
+        # A budget for the extra work of updating rows in place instead of appending them. The extra
+        # work may take as long as the save needs anyway to write its large values, so it at most
+        # doubles that time. Each large value therefore adds its size to the budget, and each update
+        # in place subtracts its estimated cost.
         self._credit_bytes = 0
 
     def write(self, row_slice: RowSlice) -> None:
@@ -807,9 +811,9 @@ class RowWriter:
         _, rows, deleted, clear, database = row_slice
         if clear:
             self._clear(database)
-        # After a FLUSHDB, all of this database's rows in the main table count as deleted until the
-        # next compaction. New rows there would count as deleted too, so put them in the table
-        # ``change``.
+        # This database has a range tombstone, which marks all its rows in the main table as deleted
+        # until the next compaction. New rows there would count as deleted too, so put them in the
+        # table ``change``.
         if database in self._cleared:
             _append_changes(connection, database, rows, deleted)
             return
@@ -818,8 +822,10 @@ class RowWriter:
         search_bytes = _SEARCH_COST_BYTES * change_count(connection)
         small_bytes = _SMALL_ROW_COST_BYTES * (len(rows) - len(large) + len(deleted))
         if (rows or deleted) and self._credit_bytes >= search_bytes + small_bytes:
-            # We can afford to update all these rows in place, even the small ones. That is slower
-            # than appending them, but saves a compaction later.
+            # Small rows are normally appended to the table ``change``, which is faster. But
+            # ``_credit_bytes`` is enough to update them in place too, along with the large rows.
+            # That keeps ``change`` from growing, and while it is empty the file needs no
+            # compaction.
             self._credit_bytes -= search_bytes + small_bytes
             _update_in_place(connection, database, rows, deleted)
             return
@@ -959,25 +965,25 @@ def _merge_changes(connection: sqlite3.Connection, schema: str, first: int, last
 def merge_oldest_changes(connection: sqlite3.Connection, first: int, last: int) -> None:
     """Move the rows with rowids ``first`` to ``last`` from table ``change`` into table ``key``.
 
-    Call ``delete_cleared_rows`` and ``delete_range_tombstones`` first. Until then, a database that
-    was emptied by FLUSHDB is marked as deleted in ``key``, and rows moved there would count as
-    deleted too.
+    If there are range tombstones, call ``delete_cleared_rows`` and ``delete_range_tombstones``
+    first. Such a tombstone marks all of a database's rows in ``key`` as deleted, and would hide the
+    moved rows too.
     """
     _merge_changes(connection, "main", first, last)
     connection.execute("DELETE FROM change WHERE rowid BETWEEN ? AND ?", (first, last))
 
 
 def cleared_databases(connection: sqlite3.Connection) -> list[int]:
-    """Return the databases that FLUSHDB has emptied, but whose keys may still be in the file.
+    """Return the flushed databases whose old keys may still be in the table ``key``.
 
-    Those keys are only marked as deleted, by one tombstone row for each database.
+    Those keys are only marked as deleted, by one range tombstone for each database.
     """
     rows = connection.execute(_CLEARED) if has_change_table(connection) else ()
     return [database for (database,) in rows]
 
 
 def delete_cleared_rows(connection: sqlite3.Connection, first: int, last: int) -> None:
-    """Delete the keys that FLUSHDB has only marked as deleted, in rowids ``first`` to ``last``."""
+    """Delete the rows that range tombstones mark as deleted, in rowids ``first`` to ``last``."""
     connection.execute(
         f"DELETE FROM key NOT INDEXED WHERE rowid BETWEEN ? AND ? AND database IN ({_CLEARED})",
         (first, last),
@@ -985,7 +991,7 @@ def delete_cleared_rows(connection: sqlite3.Connection, first: int, last: int) -
 
 
 def delete_range_tombstones(connection: sqlite3.Connection) -> None:
-    """Delete the markers that FLUSHDB has left. Call this only after ``delete_cleared_rows``."""
+    """Delete the rows that mark databases as flushed. Call ``delete_cleared_rows`` first."""
     connection.execute(f"DELETE FROM key WHERE database = {_RANGE_TOMBSTONES}")
 
 

@@ -28,9 +28,9 @@ class BatchTag(NamedTuple):
 #
 # Set if the client uses RESP3. The reply that is cached for a retry is then in RESP3 too.
 IS_RESP3: Final = 1
-# Set if the client has pipelined a write after this command. This command's reply is then cached,
-# even if the command is a read-only script. If a retry ran the command again, it could see the
-# effect of that later write.
+# Set if a write follows this command in the same batch. This command's reply is then cached, even
+# if the command is a read-only script. If a retry ran the command again, it could see the effect of
+# that later write.
 PRECEDES_WRITE: Final = 2
 # Set for a blocking command, such as BLPOP. Such a command is run repeatedly until it finds an
 # element. A run that finds nothing is not recorded as executed, so it does not stop the next run as
@@ -45,8 +45,8 @@ class TaggedArgv(list[bytes]):
     """
 
     __slots__ = ("tag",)
-    # The command's unique id, or None if a retry may safely run the command again. An example of
-    # None is the EXEC of a read-only transaction with no write pipelined after it.
+    # The command's unique id. It is None for the EXEC of a read-only transaction, if no write
+    # follows in the same batch. A retry can safely run such a transaction again.
     tag: BatchTag | None
 
 

@@ -76,10 +76,11 @@ def text_or_json_bytes(value: object) -> bytes:
     if isinstance(value, str) and (data := _encode_unless_json(value)) is not None:
         return data
     if isinstance(value, FloatWithSourceText) and not _DECIMAL.fullmatch(str(value)):
-        # ``json_or_text`` would read the spelling 1e3 back as a string, so store 1000.0.
+        # ``json_or_text`` treats a value in exponent notation, such as 1e3, as text. So drop the
+        # spelling, and store 1000.0.
         value = float(value)
-    # Make this call before encoding, because it also raises for a value that is nested too deeply.
-    # Encoding such a value can crash the process.
+    # This call raises ValueError if the value is nested too deeply. It must come before the
+    # encoding, because encoding such a value can crash the process.
     holds_spelling = _has_float_with_source_text(value)
     try:
         text = _dump_keeping_float_text(value) if holds_spelling else _COMPACT_JSON.encode(value)
@@ -125,8 +126,8 @@ def read_json(text: str) -> object:
     """Parse ``text`` as strict JSON, or raise ValueError.
 
     NaN is refused. So is a text that is just a number in an unusual spelling, such as ``1e3``. An
-    object may have duplicate keys: the result lacks the duplicates, but callers output the original
-    text.
+    object may have the same key twice, although the result keeps only one of the values. Nothing is
+    lost by that, because callers show ``text`` itself.
     """
     return _parse_strict(text, _JSON)
 

@@ -17,5 +17,6 @@ SESSION_BATCH_ATTEMPTS_MAX: Final = 999
 # A client adds no more requests to a batch once the batch has reached this size.
 SESSION_BATCH_FULL_BYTES: Final = 1024 * 1024
 # The most bytes that a node buffers for one incomplete batch. It is more than
-# SESSION_BATCH_FULL_BYTES, because a node adds some overhead for each request when it counts.
+# SESSION_BATCH_FULL_BYTES, because the size that a node computes includes some overhead for each
+# request.
 SESSION_BATCH_BYTES_MAX: Final = 2 * SESSION_BATCH_FULL_BYTES

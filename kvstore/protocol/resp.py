@@ -140,9 +140,9 @@ class RequestScanner:
         """
         self.bytes_needed = 0
         at = 0
-        # The fast path splits the rest of the buffer at CRLF, and parses until it meets an unusual
-        # request. Try it at most once for each buffer. Splitting again after every unusual request
-        # would take quadratic time.
+        # ``_scan_short_requests`` is fast. It needs the rest of the buffer split at CRLF, and
+        # parses until it meets an unusual request. Try it at most once for each buffer. Splitting
+        # again after every unusual request would take quadratic time.
         may_split = len(buffer) <= min(_SPLIT_BYTES_MAX, self._request_bytes_max)
         while at < len(buffer):
             start = at
@@ -706,8 +706,8 @@ class ReplyParser(Parser):
         items, missing = replies, len(parts)
         if self._open:
             inner = self._open[-1]
-            # If an array or map is being parsed, stop before its last element. Only the general
-            # parser can finish the array or map.
+            # An array or map is incomplete, so the next values are its elements. Leave its last
+            # element to the caller, because this method lacks the code that closes an array or map.
             items, missing = inner.items, inner.missing - 1
         full = len(items) + missing
         taken, last = 0, len(parts) - 1  # the last part has no CRLF

@@ -28,7 +28,7 @@ _MISSING_FROM_REDIS_7: Final = _categories_by_name(
         "read fast": "LOLWUT",
     }
 )
-# Commands and subcommands that this server lacks, and that are newer than Redis 7. The list was
+# Commands and subcommands that this server lacks, and that are newer than Redis 7.0. The list was
 # taken from the output of COMMAND in Redis 8.8 and Valkey 9.1.
 _ADDED_LATER: Final = _categories_by_name(
     {

@@ -69,8 +69,8 @@ from kvstore.system.keepalive import (
 # The proxy normally stops reading from a client that has this much unparsed input.
 INPUT_BYTES_MAX: Final = 128 * 1024
 # The most input that the proxy buffers for all clients together, while their requests cannot be
-# passed on. One client can take at most half: the proxy stops reading from a client that has
-# buffered as much as is still free.
+# passed on. A client's buffer may not be larger than the unused part of this budget, so one client
+# can take at most half.
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024
 # When the proxy closes a client, it waits this long for the client to read its last replies. If the
 # client still has unsent requests, the proxy waits just as long to reach a node.
@@ -105,9 +105,9 @@ class ProxyClient(asyncio.Protocol):
         self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when the state changed from OPEN to ENDING
         self._is_at_eof = self._is_lost = False
-        # Used by ``_check_is_reading`` to find out whether a client still reads after its EOF. The
-        # pair is (bytes written as of the last check, number of checks that found new bytes
-        # written).
+        # A client that has sent EOF may have closed only its sending side, and still read replies.
+        # ``_check_is_reading`` detects that with this pair: the bytes written to the client up to
+        # the last check, and the number of checks at which that total had grown.
         self._written_at_eof = 0, 0
         # When the proxy last checked that the client's host answers TCP keepalive probes. None
         # until the client sends a blocking command.
@@ -271,9 +271,11 @@ class ProxyClient(asyncio.Protocol):
     def _regulate_reading(self) -> None:
         """Pause or resume reading from the application, depending on how much input is buffered.
 
-        Reading normally pauses at INPUT_BYTES_MAX, but goes on longer in two cases. An application
-        may send a whole pipeline before it reads any reply, and then both sides would wait forever.
-        And while the node is silent, the proxy must read on to notice if the client disconnects.
+        Reading normally pauses at INPUT_BYTES_MAX. The limit is higher in two cases:
+
+        - The application is not reading its replies. It may want to send its whole pipeline first,
+          so a pause would deadlock.
+        - The node is silent. The proxy must then read on, to notice if the client disconnects.
         """
         limit_bytes = INPUT_BYTES_MAX
         upstream = self.upstream
@@ -386,10 +388,7 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _only_listens(self) -> bool:
-        """Whether the client is a subscriber or similar listener, with no important reply due.
-
-        The important replies are those to a write or to a blocking pop.
-        """
+        """Whether the client gets pushed messages, and awaits no write's reply or popped element."""
         is_owed = self.upstream.session.is_in_write or self._deliveries
         return self.upstream.relay.is_listening and not is_owed
 
@@ -631,16 +630,17 @@ class ProxyClient(asyncio.Protocol):
         """
         (last_bytes, count), written_bytes = self._written_at_eof, self._deliveries.written_bytes
         self._written_at_eof = written_bytes, count + (written_bytes > last_bytes)
-        # Require three checks that each found new output written. Two are not enough: both writes
-        # may have happened before a closed client's TCP reset could arrive.
+        # The client counts as still reading once three checks have each seen new output. Two are
+        # not enough: both writes may have happened before a closed client's TCP reset could arrive.
         if self._written_at_eof[1] > 2:
             self._writer.on_reading()
 
     def _is_blocked(self) -> bool:
         """Whether the request in flight is a blocking command that may never be answered.
 
-        A closing connection waits only briefly for such a request. For WAIT and WAITAOF the result
-        is False unless the client has sent EOF, because they normally end by themselves.
+        A closing connection waits only briefly for such a request. WAIT and WAITAOF depend only on
+        the nodes, and normally end soon. So they count as blocking only after the client has sent
+        EOF.
         """
         session = self.upstream.session
         if not session.in_flight or session.state.transaction:

@@ -143,9 +143,9 @@ def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFile
         raise ValueError("--tls-key needs --tls-cert")
     has_tls = files.authority or args.tls_cert or "rediss://" in text.lower()
     nodes = dict.fromkeys(shared_node(each.address) for each in endpoints)
-    # Return the TLS files even with TLS off, if they include a client certificate. The proxy then
-    # turns TLS on if a node demands it. This keeps configurations for 0.9.0 and earlier working,
-    # which set only KV_TLS_CERT to get TLS.
+    # If there is a client certificate, return the TLS files even with TLS off. The proxy then turns
+    # TLS on if a node demands it. Configurations for 0.9.0 and earlier need that, because they set
+    # only KV_TLS_CERT to get TLS.
     files = replace(files, is_on=bool(has_tls))
     return DiscoveringCluster([*nodes]), files if has_tls or certificate else None
 

@@ -143,7 +143,7 @@ class NodeSocket(asyncio.Protocol):
         self._frames, self._handler = None, handler
 
     def take_back(self) -> None:
-        """Undo ``set_handler``, so that replies are queued for ``read`` again."""
+        """Remove the handler, so that replies are queued for ``read`` again."""
         self._frames, self._handler = deque(), None
 
     def set_reading(self, is_reading: bool) -> None:

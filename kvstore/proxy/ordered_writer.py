@@ -35,20 +35,21 @@ class OrderedWriter:
         self._shared, self._upstream = shared, upstream
         # Closes the application's connection. None once that connection is closed.
         self._end: Callable[[], None] | None = end
-        # When ``WriteBarrier`` began to hold back this client's requests, or None if it does not
-        # hold them.
+        # The time since which this client's requests have been held back by ``WriteBarrier``. None
+        # if the requests are not held back.
         self.held_s: float | None = None
-        # The session's ``sent_count`` when this client's held requests were last released. If the
-        # count is unchanged, those requests are not sent yet, and must not be held a second time.
+        # Keeps requests that have finished waiting from being held back again. ``pass_barrier``
+        # stores the session's ``sent_count`` here. While that count is unchanged, the requests that
+        # it has let through are not sent yet.
         self._passed_at = -1
         self._has_left = False
 
     @property
     def is_at_barrier(self) -> bool:
-        """Whether this client has requests that are held back, or released but not yet sent.
+        """Whether requests are waiting at the ``WriteBarrier``, or have passed it but are unsent.
 
         The caller must not queue another request while this is True. The new request would be sent
-        along with the released ones, and skip its own wait for disconnected clients' writes.
+        along with the earlier ones, without waiting for the clients that have disconnected since.
         """
         session = self._upstream.session
         is_passing = self._passed_at == session.sent_count and bool(session.queued)
@@ -88,9 +89,9 @@ class OrderedWriter:
             )
 
     def on_reading(self) -> None:
-        """Record that this client, which seemed to have disconnected, still reads its replies.
+        """Undo ``on_left``, because this client has only half-closed and still reads its replies.
 
-        It has only half-closed the connection. So other clients can stop waiting for its writes.
+        ``on_left`` has made the other clients wait for this client's writes. They can go on now.
         """
         self._shared.barrier.remove_leaver(self)
 
@@ -118,10 +119,11 @@ class OrderedWriter:
     # ---- For the barrier ----
 
     def pass_barrier(self, *, is_fenced: bool) -> None:
-        """Send this client's requests, which have waited for disconnected clients' writes.
+        """Send the requests that ``WriteBarrier`` has held back, now that their wait is over.
 
-        Any of those writes that are still unanswered are cancelled first, with the command ONCE
-        FENCE. ``is_fenced`` means that another client has already cancelled them.
+        The unanswered writes of closed connections must not execute after these requests. So the
+        command ONCE FENCE, which cancels such writes, is sent first. ``is_fenced`` means that this
+        is not needed, for example because another client has sent it.
         """
         session = self._upstream.session
         self.held_s, self._passed_at, session.is_fenced = None, session.sent_count, is_fenced

@@ -34,8 +34,9 @@ async def ask(shared: Shared, logins: list[bytes], request: bytes) -> bytes:
 async def fence(shared: Shared, logins: list[bytes]) -> None:
     """Cancel the unanswered writes of closed connections, so that they can't execute later.
 
-    The proxy's connections send the cancelling command (ONCE FENCE) automatically, in front of any
-    request. This function sends a no-op request to trigger that.
+    The command ONCE FENCE cancels them. While there are such writes, a ``Session`` sends that
+    command by itself before any request that may use keys. A request named ONCE counts as one, so
+    it is enough to send a no-op.
     """
     await ask(shared, logins, _NO_OPERATION)
 

@@ -116,8 +116,8 @@ class Group:
         # The current holder of each shared connection. It is a client, or a placeholder
         # (``_Spare``) for a connection that no client has.
         self.holders: dict[Borrower, None] = {}
-        # The clients and placeholders that hold an idle connection, which another client may take.
-        # The one that has been idle longest comes first.
+        # The ``holders`` whose connection is idle, so that another client may take it. The one that
+        # has been idle longest comes first.
         self.offers = OrderedDict[Borrower, None]()
         self.waiters = OrderedDict[Borrower, None]()
         self.dialers: dict[Borrower, None] = {}
@@ -126,14 +126,14 @@ class Group:
         # connection is returned, as when many workers each begin a BLPOP and so each need their
         # own.
         self.dials_max = DIALS_MIN
-        # Whether a client has returned a connection since the pool last opened one. If so, the pool
-        # does not raise ``dials_max``, because waiting clients will get returned connections.
+        # Whether a client has made its connection available since the pool last opened one. If so,
+        # ``dials_max`` need not grow, because waiting clients can reuse the existing connections.
         self.has_got_one_back = False
         # The client that connects first, to test whether the nodes accept this login, database and
         # options. The other clients with the same settings wait for the result.
         self.pioneer: Borrower | None = None
-        # The earliest time at which the pool may open another connection for these clients. It is
-        # infinite until a node has accepted their login, database and options.
+        # The earliest time at which the pool may open another connection for this group. It is
+        # infinite until a node has accepted the group's login, database and options.
         self.dial_after_s = math.inf
         # Whether the node said, on the last new connection, that it admits clients without a
         # password.
@@ -154,10 +154,10 @@ class Group:
         return not (self.members or self.holders or self.waiters or self.dialers or self.pioneer)
 
     def expects_offer(self, time_s: float) -> bool:
-        """Whether one of these shared connections is likely to become free soon.
+        """Whether one of this group's connections is likely to become free soon.
 
-        A connection with an ordinary request in flight counts. One with a blocking command or a
-        transaction counts only if it was active within the last IDLE_S.
+        That is so if a connection has an ordinary request in flight. It is also so if one is in a
+        blocking command or a transaction, and was active within the last IDLE_S.
         """
         return any(
             each.hold_reason is KeepReason.REQUEST or each.silent_s(time_s) < IDLE_S
@@ -170,12 +170,13 @@ class _Account:
 
     def __init__(self) -> None:
         self.groups: dict[Group, None] = {}
-        # An extra connection with this login, which is never lent. CLIENT KILL USER closes it,
-        # which tells the proxy to close the user's idle clients. It must be open before any of
-        # those clients returns its connection to the pool.
+        # The extra connection that lets the proxy notice CLIENT KILL USER (see ``Anchor``). It is
+        # opened before the first client of this account gives up its own connection. Otherwise a
+        # kill could miss that client.
         self.anchor: Anchor | None = None
-        # True if the nodes have refused the login of the extra connection, ``anchor``. Pooling then
-        # goes on without that connection.
+        # True if the nodes have refused to let ``anchor`` log in. The pool then lends connections
+        # without an anchor, and so can't notice CLIENT KILL USER for clients that hold no
+        # connection.
         self.is_refused = False
         self.pinged_s = -math.inf
 
@@ -189,9 +190,9 @@ class Pool:
         self.make_spare, self._make_anchor = make_spare, make_anchor
         self._groups: dict[Profile, Group] = {}
         self._accounts: dict[Login, _Account] = {}
-        # The groups (clients with equal settings) that ``cron`` has to check. The value is True if
-        # the group has been used since the last keepalive ping for its login, so that another ping
-        # is due.
+        # The groups that ``cron`` has to check. The value is True if a group has been used since
+        # its ``Anchor`` was last pinged. The node can't see that activity on the anchor, so
+        # ``cron`` must ping the anchor again to keep it from timing out.
         self.active: dict[Group, bool] = {}
         # The number of clients that have left the pool and keep a connection of their own, by
         # reason.
@@ -252,16 +253,17 @@ class Pool:
             group.pioneer.dial()
 
     def on_accepted(self, group: Group) -> None:
-        """Record that a node has accepted these clients' login.
+        """Record that a node has accepted this group's login and settings.
 
-        The pool may now open more connections with that login.
+        The pool may now open more connections for this group.
         """
         group.dial_after_s, self._accounts[group.login].is_refused = -math.inf, False
 
     def on_pioneer_done(self, group: Group) -> None:
-        """Serve the clients that waited while one client tested their common login and settings.
+        """Serve the waiting clients, now that the group's first client has tried to connect.
 
-        If the test failed, each waiting client connects by itself, and so gets its own error.
+        That client (``pioneer``) has shown whether the nodes accept the group's login and settings.
+        If they don't, each waiting client connects by itself, and so gets its own error.
         """
         group.pioneer = None
         self.activate(group)
@@ -304,8 +306,8 @@ class Pool:
     def on_anchor_settled(self, login: Login) -> None:
         """Let the clients with this login share connections again.
 
-        Sharing was on hold while the proxy opened the connection that detects CLIENT KILL USER (the
-        ``Anchor``). That attempt has now succeeded or failed.
+        Sharing is on hold while the proxy opens the connection that detects CLIENT KILL USER (the
+        ``Anchor``). That connection is now open, or has ended.
         """
         for group in [*self._accounts[login].groups]:
             self.serve(group)
@@ -316,10 +318,9 @@ class Pool:
         self.on_anchor_settled(login)
 
     def restart_anchor(self, login: Login) -> None:
-        """Try again to open the connection that detects CLIENT KILL USER for ``login``.
+        """Replace the ``Anchor`` connection of ``login``, after it has failed to reach any node.
 
-        Call this after an attempt has reached no node. Nothing is opened unless some client still
-        uses the login.
+        No new anchor is opened unless some client still uses the login.
         """
         account = self._accounts[login]
         account.anchor = None
@@ -333,9 +334,9 @@ class Pool:
         """Retry failed connection attempts, close idle connections, and delete empty ``Group``s."""
         for group, was_used in [*self.active.items()]:
             if group.pioneer is not None and group.waiters:
-                # Clients are waiting while one client (``pioneer``) tests their common login. That
-                # test may hang on a dead network route. So at each tick, let one waiting client
-                # open its own connection.
+                # One client (``pioneer``) is connecting, and the others wait to see whether the
+                # node accepts their common login. That attempt may hang on a dead network route. So
+                # at each tick, let one waiting client open its own connection.
                 group.waiters.popitem(last=False)[0].dial()
             self.serve(group)
             self._close_idle(group, time_s)

@@ -52,17 +52,17 @@ class _Spare(PooledUpstream):
         return self._group
 
     def _set_membership(self, group: Group | None) -> None:
-        """Do nothing: ``Group.members`` lists only real clients, and a spare is not one."""
+        """Do nothing, because this object is no client, and ``Group.members`` has only clients."""
 
     def dial(self) -> None:
         self.session.state = self._group.state.copy_settings()
         Upstream.connect(self)
 
     def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
-        """Handle the first call, which means that the connection is open: offer it to clients.
+        """Offer a newly opened connection to the pool, or close it after unexpected output.
 
-        Any later call, or any frame, is unrequested output from the node, and closes the
-        connection.
+        This method is called without frames once the connection is ready. Any other call means that
+        the node has sent something that no request asked for.
         """
         if self not in self._group.dialers or frames:
             self.drop_connection()

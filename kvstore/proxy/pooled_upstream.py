@@ -8,10 +8,11 @@ Rule 1: a connection is lent only while no reply is due on it, and it has no WAT
 client disconnects before that point, its connection is closed. So a reply never reaches another
 client.
 
-Rule 2: AUTH, HELLO and SELECT need no new connection. For SELECT 3, for example, the client borrows
-a connection that is already in database 3. The request is still sent, so that the node can check
-it, which matters for a password. If the request fails, the client returns the connection before it
-sends anything else.
+Rule 2: a request such as AUTH, HELLO or SELECT needs no new connection, unless it is pipelined with
+others. For SELECT 3, for example, the client borrows a connection that is already in database 3.
+The request is still sent, so that the node can check it, which matters for a password. If the
+request fails, the client must not get those settings. So it returns the connection before it sends
+anything else.
 
 Rule 3: the node may have begun to require a password since a pooled connection was opened. So the
 proxy asks the node before it lets a new client without a login use that connection.
@@ -79,9 +80,9 @@ class PooledUpstream(Upstream):
         self._may_wait_for_replicas = False
         # The time at which the current connection to the node was opened.
         self._opened_s = math.inf
-        # An unanswered AUTH or SELECT that was sent on a connection that already has the requested
-        # login or database. If the request fails, the client must return that connection to the
-        # pool.
+        # An unanswered request such as AUTH or SELECT, for which the client has borrowed a
+        # connection that already has the requested settings. If the request fails, the client must
+        # not get those settings, so it has to return the connection to the pool.
         self._predicted: Request | None = None
         # True if the connection's state at the node is uncertain, so that it must not be lent
         # again.
@@ -123,14 +124,16 @@ class PooledUpstream(Upstream):
         """Take this client out of the pool for good. It keeps its current connection, if any."""
         self._keep_reason, self.relay.hides_client_id = reason, False
         self._pool.kept_counts[reason] += 1
-        # From now on this client's requests are not inspected, so a WAIT would go unnoticed. Assume
-        # that one may come.
+        # ``send`` calls ``_classify`` only for clients in the pool, so nothing will notice a WAIT
+        # from now on. Assume that one will come. A WAIT needs preparation: the node must first be
+        # told of the client's writes on other connections.
         self._may_wait_for_replicas = True
         self._stop_waiting()
         self._set_membership(None)
-        # The connection becomes the client's own, unless an AUTH or SELECT is unanswered. If that
-        # request fails, the client has no right to this connection and must give it back.
-        # ``_settle_prediction`` decides once the reply has arrived.
+        # Remove the connection from the pool, so that the client keeps it. But not yet if it was
+        # borrowed for an unanswered request such as AUTH. The connection is already logged in, so
+        # the client must give it back if that request fails. ``_settle_prediction`` decides once
+        # the reply has arrived.
         if self._predicted is None:
             self._stop_holding()
 
@@ -140,10 +143,10 @@ class PooledUpstream(Upstream):
         Upstream._send_batch(self)
 
     def _prepare_batch(self) -> None:
-        """Make sure that the connection has the right settings and scripts for the queued requests.
+        """Begin any preparation that the queued requests need, such as loading scripts.
 
-        Afterwards the client may have no connection, or one that is busy loading scripts, for
-        example. So the caller must check again whether it can send.
+        If the requests need other settings, this returns the connection to the pool. It may also
+        start setup commands on the connection. So the caller must check again whether it can send.
         """
         queued = self.session.queued
         if self._predicted is not None:
@@ -200,9 +203,9 @@ class PooledUpstream(Upstream):
         needs_scripts = not (self._is_checked or self._predicted or self._has_scripts())
         needs_writes = self._may_wait_for_replicas and not (self._knows_writes or self._predicted)
         self._is_checked = self._predicted is None
-        # WAIT must also cover the client's writes on other connections, so the proxy first tells
-        # the node about them with the command ONCE FROM. Inside MULTI, that command would only be
-        # queued. So reconnect instead: the handshake includes the same information.
+        # WAIT must also cover the client's writes on other connections. The proxy normally reports
+        # those writes to the node with the command ONCE FROM. But inside MULTI, the node would only
+        # queue that command. In that case reconnect, because the handshake reports the writes too.
         if needs_writes and session.state.transaction:
             self._disconnect()
         elif needs_admission or needs_scripts or needs_writes:
@@ -390,8 +393,9 @@ class PooledUpstream(Upstream):
             return
         if self._keep_reason or self._outage or not self._is_connection_clean():
             super().connect()
-        # Don't borrow a connection while the client's requests must wait for a disconnected
-        # client's write. Nothing could be sent on it yet.
+        # ``WriteBarrier`` may hold the requests back, so that they don't overtake the write of a
+        # client that has disconnected. Don't borrow a connection meanwhile, because nothing could
+        # be sent on it.
         elif not (session.queued and self._caller.must_wait()):
             group = self._find_predicted_group() if self._may_have_new_profile else None
             group = group or self._find_own_group()

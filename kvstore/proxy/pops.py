@@ -9,10 +9,9 @@ that, because some libraries close every connection with a reset.
 Rule 2: the proxy confirms each element with ONCE ACK before passing it on. Until then, the node
 puts it back by itself after a failure. From then on, the proxy has to send ONCE NACK for that.
 
-Rule 3: the proxy never keeps an element to put it back later, because an exit would lose it. If the
-node does not answer ONCE ACK, the proxy can't send ONCE NACK either. It then gives the element to
-the application, at the risk of a second delivery. A stopping proxy puts back the elements that have
-not reached their clients.
+Rule 3: the proxy does not rely on a later ONCE NACK, because it may exit first. So if no node
+answers ONCE ACK, the proxy gives the element to the application, at the risk of a second delivery.
+And a stopping proxy puts back the elements that have not reached their clients.
 
 Rule 4: ONCE NACK works only while the session that popped the element exists. That session would
 expire before an unresponsive client is declared gone (``kvstore/system/keepalive.py``). So the
@@ -57,7 +56,9 @@ class _Delivery:
     pop: Pop
     end_bytes: int  # where the pop's reply ends, as an offset in all output to the client
     sent_s: float
-    renewed_s: float  # when the pop's session was last renewed, to keep a requeue possible
+    # When the proxy last renewed the session in which the pop ran. The element can be requeued only
+    # until that session expires.
+    renewed_s: float
 
 
 class Deliveries:

@@ -215,8 +215,9 @@ class Relay:
         subscriptions, session = self.subscriptions, self._session
         session.state.is_tracking = self.is_redirect_target = False
         if subscriptions is None or not subscriptions.is_listening:
-            # The client had no active subscription, so another node will give the same replies. A
-            # retry is impossible only if the application already has part of a long reply.
+            # No subscription was active, so no reply depends on one, and even a pending SUBSCRIBE
+            # can be sent again. A retry is impossible only if the application already has part of a
+            # long reply.
             return not self.long_frame_head
         self.subscriptions = None
         # Refuse to retry requests whose replies depend on the lost subscriptions. In RESP2, PING

@@ -41,8 +41,8 @@ class ReplyScanner:
         # forward them early. ``feed`` later returns that reply without the removed bytes.
         self.begun = bytearray()
         self._header = b""  # a header line such as "$12" whose end has not arrived yet
-        # How many more values the current reply needs, not counting the one being read. Nested
-        # values count too.
+        # How many more values the current frame needs, nested ones included. A value stops counting
+        # once its first line is complete. For a bulk string, that line is the header.
         self._missing = 0
         self._bulk_left_bytes = 0
         self._is_in_line = False  # inside a one-line value, such as a long simple string
@@ -51,7 +51,7 @@ class ReplyScanner:
     def has_rest(self) -> bool:
         """Whether the input so far ends in the middle of a reply or push.
 
-        Emptying the buffer ``begun`` does not affect the result.
+        This stays True even if the caller has removed the received part from ``begun``.
         """
         return bool(self._missing or self._bulk_left_bytes)
 
@@ -98,8 +98,8 @@ class ReplyScanner:
                 count, size_bytes, is_regular = _short_strings(
                     data[at : at + _SPLIT_BYTES], missing
                 )
-                # ``_short_strings`` has met another kind of value. Do not try it again for the next
-                # _SPLIT_BYTES, and scan those one value at a time.
+                # ``_short_strings`` has stopped at a value that is not a short string. Scan the
+                # next _SPLIT_BYTES of input one value at a time, before trying that function again.
                 if not is_regular:
                     next_split = at + _SPLIT_BYTES
                 at, missing = at + size_bytes, missing - count

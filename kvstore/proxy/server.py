@@ -45,9 +45,9 @@ _FILES_MAX: Final = 65_536
 _LAST_REPLIES_S: Final = 0.5
 _DRAIN_POLL_S: Final = 0.02
 
-# The three terms are times since the proxy began to stop. By the first, clients have finished their
-# pipelines. At the second, the proxy requeues undelivered popped elements. At the third, it sends
-# errors for unanswered requests.
+# The phases of a stop must come in this order. First, clients finish their pipelines. Then,
+# RETURN_S before the exit, the proxy requeues undelivered popped elements. Last, _LAST_REPLIES_S
+# before the exit, it sends errors for unanswered requests.
 assert NEW_CLIENT_S + PIPELINE_END_S < DRAIN_S - RETURN_S < DRAIN_S - _LAST_REPLIES_S
 
 
@@ -145,8 +145,9 @@ class Proxy:
         until_s = self.shared.exit_s - _LAST_REPLIES_S
         log.info("stopping clients=%d", len(self.clients))
         # If systemd owns the socket, a new client waits from the moment we stop accepting until the
-        # next proxy starts. To keep that gap short, close the slow clients while still accepting.
-        # Skip this if no node is serving, because new clients would then be slow too.
+        # next proxy starts. Some clients would delay our exit, because they read slowly or wait for
+        # a node. So finish with those clients first, while still accepting new ones. Skip this if
+        # no node is serving, because new clients would then delay the exit too.
         if self._has_successor and self.shared.is_ready:
             await self._stop_slow_clients(until_s - 2 * NEW_CLIENT_S)
         await self._stop_accepting()
@@ -169,8 +170,9 @@ class Proxy:
     def hand_out_elements(self) -> None:
         """Before an immediate exit, send out any replies to blocking pops that we still hold.
 
-        The proxy holds such a reply while it confirms the pop to the node (ONCE ACK). A node never
-        requeues a confirmed element, so exiting without sending the reply could lose the element.
+        The proxy holds such a reply while it confirms the pop to the node (ONCE ACK). A node does
+        not requeue a confirmed element by itself, so exiting without sending the reply could lose
+        the element.
         """
         for client in [*self.clients]:
             if client.upstream.session.is_acknowledging:

@@ -102,7 +102,8 @@ class Shared:
     def borrowed_login(self) -> list[bytes]:
         """Return some client's login requests, for use on the proxy's own connections.
 
-        The proxy has no credentials of its own. The list is empty if no client has sent a login.
+        The proxy has no credentials of its own. The list is empty if no client that is connected to
+        a node has a login.
         """
         logins = (each.state.logins for each in self.ready_sessions)
         return next(filter(None, logins), [])

@@ -73,9 +73,9 @@ class SpecialRequests:
         name, relay = request[0], self._upstream.relay
         relay.drops_replies = bool(self._replies_to_drop)
         self._replies_to_drop = max(self._replies_to_drop - 1, 0)
-        # Route the next request through this method too, if ``drops_replies`` may have to change
-        # for it. That can happen after CLIENT REPLY, and after the request that CLIENT REPLY SKIP
-        # has silenced.
+        # This method is what turns ``drops_replies`` on and off. So it must see the next request
+        # too, in two cases. This request is special, and so may be a CLIENT REPLY. Or this request
+        # is the one that CLIENT REPLY SKIP has silenced, so replies must resume after it.
         self.is_exclusive = is_special(request) or (
             relay.drops_replies and not self._replies_to_drop
         )

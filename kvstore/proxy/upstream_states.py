@@ -13,7 +13,7 @@ class UpstreamState(IntEnum):
     DISCONNECTED = auto()  # no socket or task; a request or the watchdog makes it connect
     CONNECTING = auto()  # an asyncio task is connecting, or running setup commands
     READY = auto()  # connected; the node's replies go to the application
-    BROKEN = auto()  # the connection was lost; the proxy is asking the node why
+    BROKEN = auto()  # The connection has failed. Nothing is sent until the proxy knows why.
     CLOSED = auto()  # the application's connection has ended
 
 

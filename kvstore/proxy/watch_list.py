@@ -77,7 +77,7 @@ class WatchList:
             resting.upstreams.pop(upstream, None)
 
     def update(self) -> None:
-        """Stop checking idle connections. If their node has failed, queue them to reconnect."""
+        """Stop checking idle connections, and queue those that must reconnect."""
         for node, resting in [*self._resting.items()]:
             if node.epoch is not resting.epoch:
                 self.to_move.update(self._resting.pop(node).upstreams)

@@ -113,10 +113,10 @@ class WriteBarrier:
                 self.hold(writer)
 
     def end_first_leaver_if_silent(self) -> None:
-        """Stop waiting for the write of the client that disconnected first, if its node hangs.
+        """Give up on the first of ``_leavers``, if its write has had no reply for too long.
 
         The proxy then closes that client's connection to the node, and cancels the write. Call this
-        only while the write is holding up another client.
+        only while another client is waiting at the barrier.
         """
         if self._leavers:
             next(iter(self._leavers)).end_if_silent()
@@ -125,10 +125,11 @@ class WriteBarrier:
         return leaver is next(iter(self._leavers)) or len(self._leavers) > ORDERED_LEAVERS_MAX
 
     def _pass_leavers_soon(self) -> None:
-        """In the next loop iteration, let the next disconnected client send its queued writes.
+        """In the next loop iteration, send the queued writes of the next client in ``_leavers``.
 
-        The delay lets the previous client finish closing. Until it has, its unanswered write is not
-        marked for cancellation, and could take effect after the next client's writes.
+        The proxy still executes the writes that a client sent before it disconnected. The delay
+        lets the previous client finish closing. Closing records that client's unanswered write, so
+        that ONCE FENCE cancels it before the next client's writes are executed.
         """
         if not self._is_pass_due:
             self._is_pass_due = True
@@ -143,11 +144,11 @@ class WriteBarrier:
     # ---- Fences ----
 
     def fence_soon(self, fence: Callable[[], Awaitable[None]]) -> None:
-        """Schedule the callback ``fence``, which cancels closed connections' unanswered writes.
+        """Call ``fence`` shortly, to cancel the writes that closed connections left unanswered.
 
-        Any request through this proxy cancels those writes too, and the callback is then skipped.
-        The callback is for an application that has switched to another proxy. Its old writes must
-        not take effect after its new ones.
+        The next request that uses keys would cancel those writes too, and the call is skipped if
+        one has done so. But the proxy can't just wait for such a request. The application's next
+        write may go through another proxy, and its old writes must not take effect after that one.
         """
         if self._fence is None:
             self._start(self._fence_for_others())
@@ -174,10 +175,11 @@ class WriteBarrier:
             self._is_running = False
 
     async def _run_round(self, writers: deque[Writer]) -> None:
-        """Let ``writers`` send once each disconnected client's write is answered or cancelled.
+        """Wait for the clients that have disconnected so far, and then let ``writers`` send.
 
-        A writer may be the same application after a reconnect, so its old write must come first.
-        Clients that disconnect during the wait are not waited for.
+        The writes of the disconnected clients must be answered or cancelled first, because one of
+        ``writers`` may be the same application on a new connection. Clients that disconnect during
+        the wait are not waited for.
         """
         leavers = {*self._leavers}
         while leavers := leavers & self._leavers.keys():
@@ -187,9 +189,10 @@ class WriteBarrier:
                 await self._await_change()
         due = {*self._cluster.abandoned}
         while writers:
-            # ``due`` has the closed connections' writes that must still be cancelled. The first
-            # client to be released cancels them all. Choose the newest client for that, because it
-            # is the least likely to time out.
+            # ``due`` has the writes of closed connections that must still be cancelled. The first
+            # client that may send does that for all, with ONCE FENCE, which takes extra time.
+            # Choose the client that has waited least, because its library is the least likely to
+            # time out meanwhile.
             writer = writers.pop() if due else writers.popleft()
             if writer in self._waiting:
                 del self._waiting[writer]

@@ -251,7 +251,7 @@ class BlockingConnectionPool(_CleanPool, redis.BlockingConnectionPool):
 
 
 class _Pipeline(redis.client.Pipeline):
-    """A pipeline that undoes its blocking pops if ``execute`` raises, so no element is lost."""
+    """A pipeline that puts elements from BLPOP and the like back if ``execute`` raises."""
 
     def execute(self, raise_on_error: bool = True) -> list[Any]:
         pops = CallPops()

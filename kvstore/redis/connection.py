@@ -79,7 +79,8 @@ _ABANDONED_S_MIN: Final = 0.02
 # The handshake's timeout is multiplied by this in a failover, when many clients connect at once.
 _BUSY_FACTOR: Final = 4
 # The timeout of the first connection attempt, as a multiple of the node's adaptive timeout. The
-# failure detector allows any silent node a multiple of 2, and the TLS handshake gets 1 more.
+# failure detector waits twice that timeout for a silent node. A connection attempt gets three times
+# that timeout, to leave time for the TLS handshake.
 _HANDSHAKE_FACTOR: Final = 3
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
@@ -286,9 +287,10 @@ class RedisPyConnection(FailoverConnection):
         return not self._unsent
 
     async def _send_rest(self) -> None:
-        # If the node has failed, reconnect before sending. Keep the old connection if replies are
-        # still due, or if CLIENT TRACKING is on, whose state a reconnect would lose. A subscriber
-        # never reconnects here, but only when it reads, perhaps in another thread.
+        # If the node has failed, reconnect before sending. Skip that if replies are still due, or
+        # if CLIENT TRACKING is on, whose state a reconnect would lose. The next read handles the
+        # failure in those cases. The same goes for a subscriber, for which ``_is_outdated`` is
+        # always False. Its next read may happen in another thread.
         if self._is_outdated() and not (self._session.in_flight or self._session.state.is_tracking):
             self._is_ready = False
         await self._run(None, Deadline.after(self._reply_timeout_s))
@@ -412,11 +414,12 @@ class RedisPyConnection(FailoverConnection):
     def _must_hand_out(self, error: BaseException) -> bool:
         """Whether to return a popped element to the caller instead of raising ``error``.
 
-        The client confirms each blocking pop to the cluster, which then never puts the element
-        back. If no node answers the confirmation, it may still have arrived, and raising would lose
-        the element.
+        The client confirms each blocking pop with ONCE ACK, and here the failover has given up
+        without an answer. The cluster may still have applied the ACK. It would then not put the
+        element back, so raising would lose the element.
 
-        Returns False if other requests are queued behind the pop.
+        This applies only if the pop is the caller's last request. Any request behind the pop needs
+        a node, and so must get the error.
         """
         session = self._session
         gives_up = isinstance(error, GaveUpError | UnresumableError)
@@ -452,8 +455,8 @@ class RedisPyConnection(FailoverConnection):
         """Whether the connection is still usable after ``error`` has interrupted a read.
 
         A subscriber's connection is usable, because it does not match replies to requests. Any
-        connection is usable after an asyncio cancellation, which happens only at an ``await``,
-        where the state is consistent.
+        established connection is usable after an asyncio cancellation, which happens only at an
+        ``await``, where the state is consistent.
         """
         if isinstance(error, exceptions.RedisError):
             return False
@@ -477,9 +480,10 @@ class RedisPyConnection(FailoverConnection):
                 if (result := await read()) is not PENDING:
                     return result
             except (exceptions.AuthenticationError, exceptions.BusyLoadingError):
-                # Do not fail over, although redis-py counts these two as connection errors. Here
-                # they are ordinary replies to the caller's request. Even LOADING is: nodes use
-                # other error codes with this client, so only a Lua script can have returned it.
+                # redis-py counts authentication errors and LOADING as connection errors. Here they
+                # are ordinary replies to the caller's request, so do not fail over. After ONCE
+                # HELLO, a node never answers LOADING itself, so that error can only come from a Lua
+                # script.
                 raise
             except Exception as error:
                 raise_interruption(error)
