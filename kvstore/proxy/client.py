@@ -388,7 +388,7 @@ class ProxyClient(asyncio.Protocol):
 
     @property
     def _only_listens(self) -> bool:
-        """Whether the client gets pushed messages, and awaits no write's reply or popped element."""
+        """Whether the client gets pushed messages, and no write or blocking pop is unfinished."""
         is_owed = self.upstream.session.is_in_write or self._deliveries
         return self.upstream.relay.is_listening and not is_owed
 
