@@ -35,7 +35,7 @@ _TRANSPORT_METHODS: Final = {"_connect", "_wrap_socket_with_ssl", "_connection_a
 class RefreshedCluster(DiscoveringCluster):
     """A cluster's discovered nodes, and the thread that keeps that list up to date.
 
-    Connections share one such object if they use the same credentials.
+    Connections share one such object if they have the same configured nodes, login and TLS options.
     """
 
     def __init__(self, given: list[KnownNode], make_connection: Callable[..., Any]) -> None:

@@ -32,8 +32,9 @@ def find_interruption(error: BaseException) -> BaseException | None:
     each: BaseException | None = error
     while each is not None and (traceback := each.__traceback__) is not None:
         if each is not error and not _module_of(traceback).startswith(_CLIENT_MODULES):
-            # The application itself caught ``each``, and made this call from its ``except`` block.
-            # So ``each`` and its causes are older than the call, and did not interrupt it.
+            # This exception in the chain was caught by the application, which then made the current
+            # call from its ``except`` block. So the rest of the chain is older than the call, and
+            # did not interrupt it.
             break
         if _is_from_application(each, traceback):
             return each
@@ -68,9 +69,11 @@ def raise_if_swallowed(error: BaseException | None) -> None:
 
 def _is_from_application(error: BaseException, traceback: TracebackType) -> bool:
     if isinstance(error, RedisError) or not isinstance(error, Exception):
-        # A RedisError comes from redis-py. A CancelledError gets here only as the ``__context__``
-        # of another exception, which is how asyncio raises its own timeouts. Neither comes from the
-        # application.
+        # Two kinds of exceptions do not come from the application:
+        #
+        # - A RedisError, which redis-py raises.
+        # - A CancelledError that is only the ``__context__`` of another exception. asyncio
+        #   implements a timeout by cancelling the task, and then raising TimeoutError.
         return False
     while (inner := traceback.tb_next) is not None:
         if _is_signal_handler(inner, traceback.tb_frame):

@@ -73,8 +73,8 @@ def with_hostname_check(options: dict[str, Any]) -> dict[str, Any]:
 def comparable(value: object) -> object:
     """Return a hashable form of an option's value, for use in a cache key.
 
-    An arbitrary object is represented by its ``id``. So the cache must also keep the object alive,
-    or the id could be reused.
+    An object other than a simple value, such as a string, is represented by its ``id``. So the
+    cache must also keep the object alive, or the id could be reused.
     """
     # ``login_options`` may have wrapped a credential provider. Compare the provider itself.
     value = getattr(value, "provider", value)

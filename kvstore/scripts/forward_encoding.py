@@ -49,8 +49,8 @@ PUBLISHED_MESSAGE: Final = b"PUBLISHED"
 # Appended to a request's replies if its scripts have published Pub/Sub messages. It can't be
 # mistaken for a reply, because no RESP reply begins with a letter.
 HAS_PUBLISHED: Final = b"published"
-# The primary's answer that means: "This request has changed nothing, and I will not run it now."
-# The client's node may safely send it again, as a new request.
+# The primary's answer that means: "This request has had no effect, and never will." The client's
+# node may safely send it again, as a new request.
 ASK_AGAIN: Final = [b""]
 # The longest request that is sent to the primary as a direct message. A longer one goes through the
 # log, which sends it in chunks so that it does not delay heartbeats.
@@ -224,13 +224,14 @@ def result_commands(
 ) -> list[Write]:
     """Return the commands to log for a script request that a secondary has forwarded.
 
-    They carry the request's writes and replies. The list is empty if the request had no effect and
-    its replies are short. The primary then sends the replies straight to the secondary.
+    The commands carry the request's writes and replies. The list is empty if the request had no
+    effect and its replies fit into a direct message. Such a request needs no log entry, and the
+    primary answers it with an OUTCOME message.
 
-    ``has_other_effects`` forces a log entry even without writes. It is set if the scripts have
-    published Pub/Sub messages, or if the replies must be stored for a retry. ``awaits_messages``
-    tells the secondary to deliver those Pub/Sub messages before it answers the client
-    (``kvstore/scripts/forward_publish.py``).
+    - ``has_other_effects`` forces a log entry even without writes. It is set if the scripts have
+      published Pub/Sub messages, or if the replies must be stored for a retry.
+    - ``awaits_messages`` tells the secondary to wait for those Pub/Sub messages before it answers
+      the client (``kvstore/scripts/forward_publish.py``).
     """
     encoded = encode_outcome(replies) + [HAS_PUBLISHED] * awaits_messages
     calls = encode_monitored_calls(monitored) if request.wants_argv and monitored else b""
@@ -238,9 +239,10 @@ def result_commands(
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []
         return [*called, (NO_ENVELOPE, encode_script_result(request.name, encoded, writes))]
     size_bytes = sum(map(len, encoded))
-    # Decide whether the replies can go to the secondary in a direct message, without a log entry.
-    # Normally they can't if there are calls for MONITOR, which travel only through the log. But a
-    # read-only script must work on a full disk too, so MONITOR misses its calls then.
+    # Decide whether the replies can go to the secondary in a direct message, without a log entry. A
+    # script's calls for MONITOR travel only in the log, so they normally force an entry. A full
+    # disk can't take that entry, but a read-only script must still work. So on a full disk the
+    # replies go in a message, and MONITOR misses the calls.
     if is_disk_full:
         fits_in_message = size_bytes <= FULL_DISK_OUTCOME_BYTES_MAX
     else:

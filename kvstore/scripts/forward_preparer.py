@@ -63,7 +63,8 @@ class RequestPreparer:
             if restore_codes is not None and not restore_codes(request, codes):
                 return ASK_AGAIN
         except Exception as error:  # noqa: BLE001
-            # Catch everything. An unanswered request stays in the replicated state. If it crashed
-            # this primary, the next primary would decode it and crash too.
+            # Catch everything. A request that came through the log stays in the replicated state
+            # until it is answered. So a request that crashed this primary would crash each new
+            # primary in turn.
             return encode_outcome(error if isinstance(error, KVError) else internal_error(error))
         return request

@@ -70,10 +70,10 @@ class PublishBarrier:
         self.release(int(index))
 
     def release(self, through_index: int = 0) -> None:
-        """Send the script replies that need not wait for their Pub/Sub messages any longer.
+        """Send the held script replies whose Pub/Sub messages have arrived, or are overdue.
 
-        A reply is sent if its wait has timed out, or if its log entry's index is at most
-        ``through_index``. The highest ``through_index`` is remembered for later calls.
+        The messages of all log entries up to ``through_index`` count as arrived, also in later
+        calls. Messages are overdue once their reply has been held for PUBLISHED_WAIT_S.
         """
         with self._lock:
             self._published_index = published = max(self._published_index, through_index)

@@ -8,9 +8,9 @@ Rule 2: a sender numbers its requests (*serials*). The primary remembers which n
 started, so a resent request does not run twice. The sender also reports its *floor*, the lowest
 number that it still waits for. The primary forgets all lower numbers.
 Rule 3: the primary does not cache replies. If a request had an effect, its replies are in its log
-entry, and can't get lost. Otherwise the replies are sent as a message. If that message is lost, the
-sender resends the request, and is told to submit it as a new one (ASK_AGAIN). That is safe, because
-the first run had no effect.
+entry, and can't get lost. Otherwise the replies are normally sent as a message. If that message is
+lost, the sender resends the request, and is told to submit it as a new one (ASK_AGAIN). That is
+safe, because the first run had no effect.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ class _Sender:
 
     def raise_floor(self, floor: int) -> None:
         """Forget the requests numbered below ``floor``, which the sender no longer waits for."""
-        # Find the numbers to forget by scanning whichever is shorter: ``started``, or the numbers
-        # from ``self.floor`` up to ``floor``. That range can be huge, because ``self.floor``
-        # restarts at 0 in each term and the sender's numbers do not.
+        # Find the request numbers to forget. Scan either the set of started requests or the range
+        # from the old floor to the new one, whichever is shorter. That range can be huge, because
+        # ``self.floor`` restarts at 0 in each term and the sender's request numbers do not.
         passed = range(self.floor, floor)
         settled = (
             passed if len(passed) < len(self.started) else [s for s in self.started if s < floor]
@@ -179,9 +179,9 @@ class ScriptReceiver:
             replies = ASK_AGAIN
         elif isinstance(outcome, NoLeaderError | NotLeaderError):
             # This node can't act as the leader now. Do not answer, or the secondary would retry
-            # here at once and fail again. Without an answer, it resends after a delay. If a new
-            # term begins first, the secondary sees that the old term has no entry for the request,
-            # and so knows that it was not executed.
+            # here at once and fail again. Without an answer, the secondary resends the request
+            # after a delay. If the secondary applies an entry of a later term meanwhile, it knows
+            # that the request was not executed.
             self._record_no_effect(sender, serial)
             return
         elif isinstance(outcome, RaftError) and not isinstance(outcome, OutdatedError):

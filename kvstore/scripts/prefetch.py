@@ -72,8 +72,9 @@ class AccessPattern:
     """
 
     def __init__(self, index: int, step: int, window: int) -> None:
-        # The position of the id at the script's last cache miss, within the reply that lists the
-        # ids. For numbered keys (``job:7``, ``job:8``, ...), it is the number itself.
+        # Where the script was in the series when it last needed an uncached key. For ids from a
+        # reply, this is the position of that key's id in the reply. For numbered keys (``job:7``,
+        # ``job:8``, ...), it is the number itself.
         self.index = index
         # The stride through the ids: 1 if the script uses each id, 2 if it skips every other, and
         # -1 if it goes backwards.
@@ -100,8 +101,9 @@ class AccessPattern:
             self.step = distance or self.step
         elif 0 < distance / (self.step * (self.prefetched + 1)) < 2:
             self.window = self.next_window
-            # The script may be skipping ids, as in ``job:2``, ``job:4``. Estimate the stride as the
-            # distance since the last miss, divided by the number of keys used.
+            # The script may be skipping ids, as in ``job:2``, ``job:4``. Estimate the stride:
+            # divide how far the script has advanced since the last miss by how many keys it has
+            # accessed on the way.
             self.step = round(distance / (self.used + 1)) or self.step
         # The prediction was wrong: the script has jumped far ahead, or changed direction. Stop
         # prefetching.
@@ -133,8 +135,9 @@ class _ReplyElements:
 
     def __init__(self, reply: Iterable[object], size: int) -> None:
         self.size = size
-        # The value of the cache miss counter when a missed key's id was last found in this reply,
-        # or 0 if never. The reply with the lowest value is forgotten first.
+        # When this reply was last useful, meaning that it contained the id of an uncached key. The
+        # clock is the prefetcher's count of cache misses, and 0 means never. The reply that was
+        # useful least recently is forgotten first.
         self.found_at = 0
         self.patterns: dict[KeyTemplate, AccessPattern] = {}
         self._rest = _flatten_strings(reply)
@@ -230,9 +233,9 @@ class Prefetcher:
 
     def _add_reply(self, elements: _ReplyElements) -> None:
         read = self._replies
-        # Keep at most _REPLIES_MAX replies. Normally, drop the one that has gone longest without
-        # supplying an id for a key. But prefer to drop the newest, if it has never supplied an id
-        # and is at most as long as the reply being added.
+        # Keep at most _REPLIES_MAX replies. A reply is useful when it contains the id of an
+        # uncached key. Drop the newest reply if it has never been useful, and is at most as long as
+        # the reply being added. Otherwise drop the reply that was useful least recently.
         if len(read) == _REPLIES_MAX:
             last = read[-1]
             if last.found_at or last.size > elements.size:
@@ -322,7 +325,7 @@ class Prefetcher:
 def _remember_pattern(
     patterns: dict[KeyTemplate, AccessPattern], template: KeyTemplate, pattern: AccessPattern
 ) -> None:
-    """Store the prediction for a key template. If ``patterns`` is full, evict the oldest."""
+    """Store a key template's prediction, evicting the least recently used one if needed."""
     patterns.pop(template, None)
     patterns[template] = pattern
     if len(patterns) > _PATTERNS_MAX:

@@ -43,8 +43,8 @@ class ScriptCache:
         # records for each script what this count was when the script was last used.
         self.added_count = 0
         self._used_at: dict[bytes, int] = {}
-        # The ``_used_at`` value of the last evicted script. If a connection began at a higher
-        # ``added_count``, none of the scripts that it has used was evicted.
+        # When the most recently evicted script was last used, on the clock ``added_count``. If a
+        # connection began later than that, none of the scripts that it has used was evicted.
         self.evicted_used_at = -1
         self._last_flush: bytes | None = None  # identifies the last SCRIPT FLUSH applied here
         self._flushes_count = 0

@@ -19,8 +19,9 @@ from raft.core.errors import RaftError
 # How long running scripts may block other clients' writes. After that, a write can conflict with
 # the scripts, which then run again with a longer timeout.
 GATE_TIMEOUT_S: Final = 0.05
-# A batch of scripts starts no further script or command after this long. So it usually ends at
-# about the time when other clients' writes are unblocked.
+# A batch of scripts starts no further script or command after this long. The value equals the time
+# for which other clients' writes are blocked, so that most batches end before such a write can
+# conflict with them.
 SCRIPT_BATCH_S: Final = GATE_TIMEOUT_S
 
 # The outcome of a script request is one of three things: a reply for each executed command, None if
@@ -122,13 +123,16 @@ class ScriptRequest:
         return scripts_first(self.commands[begin : begin + self.steps[step]])
 
     def keep_commands(self, replies: Sequence[Reply] | None, *, has_written: bool) -> list[Write]:
-        """Return KEEP commands, which put this request's replies into the Raft log.
+        """Return the internal commands (KEEP) that put this request's replies into the Raft log.
 
         If the client retries, it gets the logged replies and nothing runs again.
 
-        The list is empty if the client has not asked for exactly-once retries. It is also empty for
-        a read-only request, which can run again. The exception is a read with a write later in its
-        pipeline, because a second run would see that write.
+        The list is empty unless the client has asked for exactly-once retries. The replies are then
+        logged in two cases:
+
+        - The request has written.
+        - The request only read, but the client has pipelined a write after it. A second run could
+          see that write.
         """
         if self.first_tag is None or not replies:
             return []

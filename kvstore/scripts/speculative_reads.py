@@ -83,16 +83,17 @@ class SpeculativeRun:
     def for_remaining(self, requests: Sequence[ScriptRequest]) -> SpeculativeRun:
         """Return a new run for ``requests``, which this run had no time or room for."""
         speculation = SpeculativeRun(requests, self.barrier, self.on_end)
-        # Count the new run as a retry, so that it goes to the front of the queue. Merged runs all
-        # use the read barrier of the last one in the queue. This run's barrier is old, so at the
-        # back it could cause stale reads.
+        # Count the new run as a retry, so that the scheduler puts it at the front of its queue. The
+        # scheduler merges queued runs, and uses the read barrier of the last one for all. The
+        # barrier here is old, so at the back of the queue it would give newer requests stale reads.
         speculation.tries_count = 1
         return speculation
 
     def merge(self, earlier: SpeculativeRun) -> None:
-        """Take over the requests of ``earlier``, a run that was queued before this one.
+        """Take over the requests of ``earlier``, which was ahead of ``self`` in the queue.
 
-        This run's read barrier is the newer of the two, so it is valid for all the requests.
+        ``self`` has the newer read barrier of the two, so that barrier is valid for all the
+        requests.
         """
         self.requests = [*earlier.requests, *self.requests]
         self.tries_count = max(self.tries_count, earlier.tries_count)
@@ -135,8 +136,8 @@ class SpeculativeRunner:
         self._is_starting = False  # the worker is starting
         # Until this time, the secondary runs no scripts itself, and forwards them all.
         self._disabled_until_s = 0.0
-        # Maps the scripts of a request that had to be forwarded to a deadline. Until the deadline,
-        # requests with the same scripts go straight to the primary.
+        # Each key is the set of scripts in a request that needed the primary, and each value is a
+        # deadline. Until the deadline, requests with the same scripts go straight to the primary.
         self._forward_until_s: dict[_ScriptNames, float] = {}
 
     # ---- Any thread ----
@@ -255,9 +256,9 @@ class SpeculativeRunner:
             request for number, request in enumerate(requests) if self._needs_primary(batch, number)
         ]:
             self._forward(for_primary)
-            # The other requests only read, but run them again to keep the command statistics
-            # correct. This run's statistics must be dropped, because they include the forwarded
-            # requests, which the primary counts too.
+            # The requests that were not forwarded have only read. Run them again anyway, to keep
+            # the command statistics correct. This batch's statistics must be dropped, because they
+            # include the forwarded requests, which the primary counts too.
             speculation.requests = [request for request in requests if request not in for_primary]
             if speculation.requests:
                 self._run(speculation)
@@ -267,9 +268,9 @@ class SpeculativeRunner:
     def _needs_primary(self, batch: ScriptBatch, number: int) -> bool:
         """Whether the request wrote, published, or called a script that this node lacks."""
         writes, messages = batch.writes[number], batch.messages[number]
-        # If the scripts write or publish, send their next calls straight to the primary. A read
-        # that only deletes an expired key is exempt, because the next call will probably find no
-        # such key.
+        # If the scripts write or publish, forward later requests for them without trying them here.
+        # ``writes`` also has reads that deleted an expired key. Those do not count, because the
+        # script's next run will probably find no expired key.
         if messages or any("read" not in registry.lookup(argv).flags for _, argv in writes):
             self._skip_speculation(batch.requests[number])
         replies = batch.replies[number] or ()

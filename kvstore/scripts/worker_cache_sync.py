@@ -277,13 +277,14 @@ class SentRows:
             return (b"USES", b"0", str(error).encode())
 
     def _existence_rows(self, number: int, keys: Argv, prefetch_keys: Argv) -> Iterator[Argv]:
-        """Tell the script worker which of these keys exist, mostly without sending their values.
+        """Answer the script worker's EXISTS query, which asks which of these keys exist.
 
-        The first item, ALIVE, lists the keys that exist and have not expired. All other keys go
-        through ``_fetched_rows``.
+        First yield an ALIVE row, which names existing, unexpired keys without their values. Then
+        yield a normal fetch (``_fetched_rows``) of the keys that ALIVE does not name.
 
-        Short values of ``prefetch_keys`` are sent anyway. The worker can keep a value in its cache,
-        but must forget the ALIVE list after each batch of scripts.
+        A key in ``prefetch_keys`` with a short value is left out of ALIVE, so that its value is
+        sent. That costs little, and the worker can cache a value for later batches, whereas ALIVE
+        is valid for only one batch.
         """
         keyspace, tracker = self.store.databases[number], self._tracker_for(number)
         alive = dict.fromkeys(filter(keyspace.is_alive, keys))
@@ -292,8 +293,8 @@ class SentRows:
                 alive[key] = None
         for key in alive:
             # Track changes to this key, although its value is not sent. If a script deletes the
-            # key, the server confirms the deletion before the next batch. That saves the worker a
-            # query.
+            # key, the next batch then tells the worker that the key is gone. Otherwise the worker
+            # would have to ask about the key again.
             self._record_sent(tracker, key, 0)
         yield (b"ALIVE", *alive)
         rest = ([*filterfalse(alive.__contains__, each)] for each in (keys, prefetch_keys))

@@ -68,8 +68,8 @@ _PREFETCH_BLOCKS_MAX: Final = 64
 _PREFETCH_WINDOW: Final = 10
 # One round trip to the server takes about as long as transferring this many key names.
 _QUERY_COST: Final = 100
-# A query cost that exceeds any number of keys. Passing it in a NAMES query forces the server to
-# send all key names.
+# The server sends all key names if the cost in a NAMES query is at least the number of keys. This
+# cost is so high that the server always sends them.
 _ALL_NAMES: Final = 2**62
 # A script that deletes many keys gets extra time as long as it reports progress to the server. It
 # reports after this many keys (about 5 ms). Scanned keys count too, once the script has deleted a
@@ -170,10 +170,10 @@ class _WorkerDatabases(Databases["WorkerKeyspace"]):
         return (self[number] for number in sorted({*self.numbers, *self._made}))
 
     def discard_changes(self, resent: defaultdict[bytes, set[bytes]]) -> None:
-        """Drop the keys that scripts have modified from every database's cache.
+        """In each database's cache, drop the keys that scripts have modified.
 
-        ``resent`` maps a database number to keys that stay, because the server has just sent them
-        again.
+        ``resent`` has the keys to leave alone, by database number. The server has just sent their
+        current version.
         """
         self._made = {
             number: keys
@@ -219,16 +219,16 @@ class WorkerBlocks(Blocks):
         # scan. The higher the count, the more blocks the next such miss prefetches.
         self._fetch_counts: Counter[int] = Counter()
         self._created_ids: set[int] = set()  # collections that scripts have created
-        # Blocks (slices of collections) that scripts have modified, and that must be fetched again.
-        # Dropping them is not enough: the scripts have also changed the collection's index, and
-        # only loading the server's blocks repairs it.
+        # Blocks (slices of collections) that must be fetched again, to undo what scripts have
+        # changed in this copy. Dropping the blocks is not enough, because the scripts have also
+        # changed the collection's index of blocks. Loading the server's blocks restores that index.
         self._to_refetch: list[bytes] = []
         # For each large value, by id: its true size minus the ``memory_bytes`` of its cached part.
         # Filled when a script asks for a value's size.
         self._size_offsets: dict[int, int] = {}
-        # Maps each block of a collection to the member name at which the block starts. A deleted
-        # block is found in the collection's index by that name, which the server does not send with
-        # the deletion.
+        # Maps each block of a collection to the member name at which the block starts. The
+        # collection's index of blocks is sorted by these names. The server reports a deleted block
+        # without the name, so this map is needed to find the block in the index.
         self._boundaries: dict[bytes, bytes] = {}
 
     # ---- Between batches ----
@@ -250,9 +250,9 @@ class WorkerBlocks(Blocks):
             if len(key) != _BLOCK_KEY_BYTES:
                 if rows := self._rows.get(number):
                     rows.blocks.pop(key, None)
-                    # Forget the string's id once its last cached block is gone. If a script created
-                    # the string and was never committed, the store may use that id for another
-                    # value.
+                    # Forget the string's id once its last cached block is gone. A script may have
+                    # created the string in a write that was never committed. The store may then use
+                    # that id for another value.
                     if not rows.blocks:
                         del self._rows[number]
             elif number in made:
@@ -387,8 +387,9 @@ class WorkerBlocks(Blocks):
 
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         if directory.id in self._size_offsets:
-            # A script has asked for this collection's size, so the size must stay accurate. Fetch
-            # the blocks that are about to be removed, to learn how much to subtract.
+            # A script has asked for this collection's size, so that size must stay accurate. The
+            # loop below subtracts the size of each removed block (a slice of the collection), but
+            # only if the block is cached. So fetch those blocks first.
             self._fetch_missing(directory.keys[start:stop])
         for key in directory.keys[start:stop]:
             self.dirty.touch(key)
@@ -500,21 +501,24 @@ class WorkerKeyspace(Keyspace):
         # Keys that are cached by name only, and may have expired. Each must be fetched to find out
         # whether it still exists.
         self._expiry_candidates: set[bytes] = set()
-        # Keys that exist on the server, but whose values were not fetched. An entry is valid until
-        # the batch of scripts ends, or its key is added to ``_known``.
+        # Keys that exist on the server, but whose values were not fetched. Each key maps to the
+        # ``AccessPattern`` that predicted it, or to None if it was not prefetched.
         #
-        # The value is the ``AccessPattern`` that caused the key to be prefetched, or None.
+        # An entry is valid until the batch of scripts ends, or until the key is added to
+        # ``_known``.
         self._alive: dict[bytes, AccessPattern | None] = {}
-        # Whether a script in this batch has deleted a key that existed before its request. If so,
-        # SCAN calls earn scripts extra time too (see ``_count_progress``).
+        # Whether a script in this batch has deleted a key that existed before the script's request
+        # began. Only then does SCAN count as progress. The server lets a script that makes progress
+        # run longer (see ``_count_progress``).
         self._has_deleted = False
-        # The highest SCAN cursor that ``scan_page`` has counted as progress in this batch of
-        # scripts. Scanning the same keys again earns a script no extra time.
+        # The highest SCAN cursor that has counted as progress in this batch of scripts. The server
+        # lets a script that makes progress run longer (see ``_count_progress``). Scanning the same
+        # keys again is not progress.
         self._scanned_to = 0
         self._keys_until_report = DELETIONS_PER_REPORT
-        # The time that the current scripts have spent asking the server about DBSIZE, SCAN and
-        # RANDOMKEY. The unit is the time to fetch one key name. Once this reaches the number of
-        # keys, the server sends all names.
+        # What this batch's queries for DBSIZE, SCAN and RANDOMKEY have cost so far. The cost is the
+        # number of key names that could have been fetched in the same time. Once that number
+        # reaches the number of keys, the server sends all names instead.
         self._names_cost = 0
         # Prefetched keys that no script has used yet. Each maps to the ``AccessPattern`` that
         # predicted it, and to its data. A key moves into the cache proper only on first use, which
@@ -684,8 +688,9 @@ class WorkerKeyspace(Keyspace):
         """
         if self._has_names:
             return None
-        # This query may use up most of the script's short time allowance. Reporting a deletion
-        # extends that allowance, so report the very next one.
+        # The server holds other clients' writes back only briefly for a script, unless the worker
+        # reports that the script is deleting keys. The NAMES query below may use up that time. So
+        # report the very next deletion to the server.
         self._keys_until_report = 0
         self._names_cost += _QUERY_COST + len(self.dirty.touched_keys) if question else _ALL_NAMES
         numbers = self.context.now_ms, self._server_database, self._names_cost
@@ -723,8 +728,9 @@ class WorkerKeyspace(Keyspace):
 
     def scan_page(self, position: int, keys_min: int) -> tuple[list[bytes], int]:
         page, end = self._fetch_page(position, keys_min)
-        # Scanning earns a script extra time once it has deleted a key. Count each part of the
-        # keyspace only once, or an endless SCAN loop would never be interrupted.
+        # A script that scans and deletes keys is making progress, so the server lets it run longer.
+        # Count each part of the keyspace only once, or an endless SCAN loop would never be
+        # interrupted.
         if self._has_deleted and position >= self._scanned_to:
             self._scanned_to = end or POSITIONS
             self._count_progress(len(page))

@@ -113,7 +113,7 @@ def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
     is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
     # Versions up to 0.9.0 copied a node's configured passwords into the replicated default user,
     # where they outlive the configuration. OLD_DEFAULT_USER lists the passwords that may be such
-    # copies. Remove the ones that this command sets on purpose.
+    # copies. A password that this command sets is intended, so take it off that list.
     if given := suspects(service.store) & _hashes_of(rules, b">"):
         forget = partial(without_hashes, hashes=given)
         service.proposer.update_system_key(OLD_DEFAULT_USER, USERS_LEVEL, forget)

@@ -90,13 +90,14 @@ def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
 def _guarantee(
     get: Callable[[Service], str], weakest: str, flag: str, parse: ValueParser = YES_OR_NO
 ) -> Parameter:
-    """Return a CONFIG parameter, such as ``appendonly``, that reports the node's durability.
+    """Return a parameter such as ``appendonly``, which reports a guarantee but can't change it.
 
-    CONFIG SET never changes the parameter. It replies OK, unless it asks for more durability than
-    the node provides.
+    CONFIG SET replies OK and does nothing, unless the new value asks for more than the node
+    provides. ``weakest`` is the value that asks for no guarantee, and is always accepted. ``flag``
+    is the startup option that turns the guarantee off, and is named in the error.
 
-    For ``appendonly``, ``weakest`` is "no" and ``flag`` is "--in-memory". A node that was started
-    with that flag refuses ``appendonly yes``, and names the flag in its error.
+    For example, a node that was started with --in-memory accepts ``appendonly no``, but refuses
+    ``appendonly yes``.
     """
 
     def accept(service: Service, text: bytes) -> ApplyChange:
@@ -188,8 +189,8 @@ _FROM_ROWS: Final = {name: _parameter_of(row) for name, row in BY_REDIS_NAME.ite
 _TLS: Final = _FROM_ROWS["tls-cert-file"].immutable_reason
 _OWN: Final[dict[str, Parameter]] = {
     **_FROM_ROWS,
-    # The following Redis parameters are not settings here, but have values that describe this
-    # store's behavior. Client libraries read some of them on every connect.
+    # The following parameters report what this store does. Client libraries read some of them on
+    # every connect.
     "appendonly": _guarantee(lambda s: _yes_or_no(not s.settings.in_memory), "no", "--in-memory"),
     "appendfsync": _guarantee(
         lambda s: s.settings.fsync, "no", "--fsync no", enum_parser("everysec", "always", "no")

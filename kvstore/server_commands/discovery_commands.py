@@ -237,9 +237,10 @@ class SwitchMasterNotifier:
         if (master := known_primary(status)) is None:
             return
         self._seen = seen
-        # Leadership may have moved from A to B and back since the last call, leaving some clients
-        # at B. Publish +switch-master to bring them back to A. That is unnecessary if secondaries
-        # serve all requests.
+        # Leadership may have gone to another node and come back since the last call. The master
+        # then looks unchanged, but some clients may have moved to that other node. Publish
+        # +switch-master to bring them back. That is unnecessary if secondaries serve clients,
+        # because the clients can then stay where they are.
         is_back = seen[0] > changes + 1 and not service.full_nodes_serve_as_secondaries
         new = Address(master.host, master.port)
         # Also publish +switch-master when this node first learns of a master, because clients that

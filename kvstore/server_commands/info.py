@@ -400,8 +400,8 @@ def _is_loading(service: Service, status: NodeStatus) -> bool:
     if service.machine.is_loading:
         return True
     if settings.witness or (settings.replica_reads == "stale" and not node.halt_reason):
-        # A witness has no data to load. A node with --replica-reads stale answers reads even before
-        # it has caught up.
+        # Two kinds of nodes never reply LOADING here. A witness has no data to load. With
+        # ``--replica-reads stale``, a node serves reads even before it has caught up.
         return False
     return not (status.is_serving and service.has_caught_up)
 

@@ -74,7 +74,8 @@ class _KeySnapshot(NamedTuple):
 
     strings: dict[bytes, bytes]  # the strings without a TTL; most keys are of this kind
     others: dict[bytes, int]  # the PEXPIRETIME of each key that is not in ``strings``
-    frozen: Keyspace  # a read-only copy of the keys in ``others``, with their values
+    # A read-only copy of the keys that the field ``others`` names, with their values.
+    frozen: Keyspace
     remaining: list[bytes]  # keys that exceeded the size limit, and must be requested again
 
     def encode(self) -> list[Reply]:
@@ -212,8 +213,9 @@ def _finish(client: Client, argv: Argv) -> Reply:
     def finish(old: bytes) -> bytes | None:
         if old == done:
             return None  # this is a retry, and the migration is already finished
-        # ``argv[2]`` identifies the write pause that the caller began. If that pause has ended,
-        # clients may have written keys that the caller has not copied.
+        # ``argv[2]`` identifies the pause that the migration tool began with HANDOVER STOP. If that
+        # pause has ended, clients may have written keys that the tool has not copied to the new
+        # store. A later pause does not help, so the token must match exactly.
         if old != argv[2]:
             raise MismatchError("there were more writes in the meantime, so all keys stay here", 0)
         return done

@@ -86,7 +86,7 @@ from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.status import Availability
 
 # The most request batches that one ONCE FENCE command may cancel. A proxy cancels at most one batch
-# per connection, so it stays well below this limit.
+# per connection, and normally has fewer connections than this.
 FENCES_MAX: Final = 50_000
 _CLOSED: Final = SimpleString("CLOSED")
 _AFTER_ALL_ATTEMPTS: Final = b"%d" % (SESSION_BATCH_ATTEMPTS_MAX + 1)
@@ -207,8 +207,8 @@ def _fence(client: Client, argv: Argv) -> Reply:
         raise BadRequestError("a session or a batch is out of range")
     fences = [(NO_ENVELOPE, [b"FENCE", *pair, _AFTER_ALL_ATTEMPTS]) for pair in pairs]
     for reply, _ in write_results(client.service.proposer.propose(fences), len(fences)):
-        # EXPIRED and RESUME mean that the batch's commands can no longer execute. That is what the
-        # caller wants, so these errors count as success.
+        # The errors EXPIRED and RESUME mean that the cluster already refuses the batch's commands.
+        # That is the purpose of ONCE FENCE, so these errors count as success.
         if isinstance(reply, KVError) and reply.resp_code not in ("EXPIRED", "RESUME"):
             raise reply
     return OK

@@ -125,9 +125,9 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
             f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
             "needs a majority of them. Bring back the missing nodes, then try again"
         ) from None
-    # The replicated values are unchanged, but this node may still be using others. While some
-    # member was too old to replicate settings, CONFIG SET changed only the local node. So apply the
-    # values here anyway.
+    # Apply the values here even if the replicated values are unchanged, because this node's own
+    # values may differ. While some member was too old to replicate settings, CONFIG SET changed
+    # only the local node.
     if not is_new:
         apply_changes(service, new)
     return is_new

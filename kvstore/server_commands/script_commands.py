@@ -141,9 +141,10 @@ def _update_loaded_scripts(
 
 
 def _local_eval_scripts_exist(service: Service, args: Argv) -> Sequence[bytes]:
-    """Return 1 for each SHA-1 in ``args`` that is in this node's EVAL cache, and 0 for the others.
+    """Return 1 or 0 for each SHA-1 in ``args``: whether the primary has it from an EVAL.
 
-    A secondary always returns 0, because SCRIPT EXISTS trusts only the primary's cache.
+    SCRIPT EXISTS sends this query to all nodes. Only the primary's cache counts, because only the
+    primary sees every EVAL. So a secondary always returns 0.
     """
     cache = service.scripts.cache
     return [b"%d" % (service.node.is_leader and cache.get_local(sha) is not None) for sha in args]

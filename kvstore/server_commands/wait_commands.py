@@ -143,22 +143,23 @@ def _is_committed_on_secondary(client: Client, status: NodeStatus) -> bool:
 
 
 def _copies_of_committed(service: Service, index: int, replicas: Set[MemberId]) -> tuple[bool, int]:
-    """Return (whether this node has synced entry ``index``, how many ``replicas`` surely have).
+    """Return (whether this node has written entry ``index``, how many ``replicas`` synced it).
 
-    The entry must be committed. A secondary does not know the other nodes' progress, so it derives
-    the count from the fact that a majority has the entry.
+    The entry must be committed. The count is only a lower bound. A secondary does not know the
+    other nodes' progress, so it derives the count from the fact that a majority has the entry.
     """
     is_local = service.node.internal.is_stable(index)
     membership = service.node.internal.membership_if_settled()
     # During a membership change, it is unknown which voters made up the majority for entry
-    # ``index``. So the only safe lower bound is 0.
+    # ``index``. So no replica is sure to have the entry.
     if membership is None:
         return is_local, 0
-    # A majority of the voters has the entry, but this node does not know which ones. Assume the
-    # worst case for WAITAOF:
+    # A majority of the voters has the entry, but this node does not know which ones. To get a lower
+    # bound, make two pessimistic assumptions:
     #
-    # - The primary has just removed a voter, so the majority may be smaller.
-    # - The majority includes every voter that is not one of the fsyncing ``replicas``.
+    # - Assume that the primary has just removed a voter, which may make the majority smaller.
+    # - Only connected replicas that fsync count for WAITAOF. Assume that all other voters are part
+    #   of the majority.
     quorum = (len(membership.voters) + 1) // 2
     uncounted = set(membership.voters) - _fsyncing_nodes(service, replicas)
     return is_local, max(0, quorum - len(uncounted))

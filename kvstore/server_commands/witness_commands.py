@@ -48,9 +48,9 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
         return None
     service = client.service
     follows_redirects = _follows_redirects(client) or spec.name == "ONCE"
-    # Only the Raft leader serves clients of the plain-text protocol (not RESP), so redirect those
-    # to the leader. Redirect a Redis client to the node that SENTINEL and INFO name as the master,
-    # which need not be the leader.
+    # Choose where to redirect the client. A client of the plain-text protocol (not RESP) goes to
+    # the Raft leader, the only node that serves it. A Redis client goes to the node that SENTINEL
+    # and INFO name as the master. That node may be a Raft follower.
     status = (
         service.node.status() if client.wire_protocol == "lines" else advertised_status(service)
     )

@@ -71,8 +71,8 @@ class ClientPause:
         """Return False if there is no pause. Otherwise wait for up to ``wait_s``, and return True.
 
         Call this in a loop. ``writes`` selects whether to check for a pause of writes, or of reads.
-
-        The wait is skipped if ``gives_up()`` is True. To end a wait that has begun, call ``wake``.
+        The wait is skipped if ``gives_up()`` is True. Code that makes ``gives_up()`` True must then
+        call ``wake``, to end a wait that has begun.
         """
         with self._changed:
             self.is_active = self._left_ms(writes=True) > 0

@@ -4,9 +4,12 @@ To save messages, the primary normally tells a secondary of commits late
 (``raft/core/replication_policy.py``). That would delay blocked clients, keyspace notifications,
 invalidations, FOLLOW and Redis replicas.
 
-Nothing else needs this module. If a secondary's own read or write waits for a commit, the primary
-knows that and reports the commit at once. PUBLISH and MONITOR do not go through the log. For
-forwarded scripts, ``ScriptForwarder.forward`` asks the primary itself.
+These cases do not need this module:
+
+- If a secondary's own read or write waits for a commit, the primary knows that and reports the
+  commit at once.
+- PUBLISH and MONITOR do not go through the log.
+- For forwarded scripts, ``ScriptForwarder.forward`` makes its own request for prompt reports.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ class CommitWaiters:
         self._replicas = replicas
 
     def renew(self) -> None:
-        """Ask the primary to report commits at once, if a client here waits in BLPOP or the like.
+        """Ask the primary to report commits at once, if any client here waits for changes.
 
         The request expires, so call this periodically. Also call it, from any thread, when a client
         begins to wait.

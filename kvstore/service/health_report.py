@@ -27,8 +27,8 @@ from kvstore.service.service import Service
 from kvstore.state.memory_budget import data_bytes_max
 from raft.status import NodeStatus
 
-# Keep reporting "memory full" for this long after the node was last over its limit. Otherwise the
-# report would usually miss a node that hovers around the limit.
+# Keep reporting a node as full, of memory or of clients, for this long after it last was. Otherwise
+# the report would usually miss a node that hovers around its limit.
 FULL_FOR_S: Final = 2.0
 
 
@@ -148,10 +148,11 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
 
 
 def _backup_age(service: Service) -> BackupAge | None:
-    """Return the age of the newest backup, or None if another node makes the backups.
+    """Return the age of the newest backup, or None unless this node makes the backups.
 
-    Only the node that makes the backups is sure to see their directory. The health check says which
-    node that is, so an overdue backup is reported even if the backup thread hangs.
+    Only the node that makes the backups is sure to see their directory. The periodic health check
+    decides whether this node is that one. The backup thread is not asked, because an overdue backup
+    must be reported even if that thread hangs.
     """
     state, since_s = service.backup_state, service.health.backup_duty_since_s
     if state is None or since_s is None:

@@ -90,10 +90,10 @@ class CommittedTerms:
         self._last_index.setdefault(term, 0)
 
     def refresh(self) -> None:
-        """Update the last committed index of each tracked term.
+        """Update the last committed index of each term that was passed to ``add``.
 
-        Call this between any two log compactions, because the log forgets the terms of compacted
-        entries.
+        Call this more often than the log is compacted, because the log forgets the terms of
+        compacted entries.
         """
         if self._last_index:
             self._refresh()
@@ -248,13 +248,13 @@ class Proposer:
         return wait_for(begin)
 
     def _admitted_index(self, acl_revision: int) -> int:
-        """Return the applied index, after checking that the ACL is still at ``acl_revision``.
+        """Return a log index at which the ACL was still at version ``acl_revision``.
 
-        Raises OutdatedError if the ACL has changed.
+        Raises OutdatedError if this node already knows of a later change to the ACL.
 
-        This is for clusters whose members are too old to put ``acl_revision`` into log entries. A
-        write is proposed with this index instead. The primary rejects the write if an entry after
-        the index has changed the ACL.
+        Normally a write's log entry carries ``acl_revision``. While some member is too old for that
+        (below ACL_REVISION_LEVEL), the write is proposed with this index. The primary rejects the
+        write if the ACL has changed after the index.
         """
         store = self._machine.store
         # Read the index first. In the other order, an ACL change could be applied between the two
@@ -382,8 +382,9 @@ class Proposer:
         """
         self.catch_up(forward_to_leader)
         if recheck := RECHECK_ADMISSION.get():
-            # A command that makes several changes calls this method several times. Check only the
-            # first time, or an ACL command could revoke its own permission and stop halfway.
+            # A command that makes several changes calls this method several times. Check its
+            # permissions only in the first call, or an ACL command could revoke its own permission
+            # and stop halfway.
             RECHECK_ADMISSION.set(None)
             recheck()
 
@@ -420,11 +421,11 @@ class Proposer:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether this node is certain to have all committed writes, so that it need not catch up.
+        """Whether this node need not catch up, because it has applied all committed writes.
 
-        The node must be the primary, and have applied every committed entry. A majority must also
-        have confirmed its leadership within the last CATCH_UP_TIMEOUT_S. That is too short for
-        another node to win an election, except by a leadership transfer.
+        The node must be the primary, and have applied every entry that it has committed. A majority
+        must also have confirmed its leadership within the last CATCH_UP_TIMEOUT_S. No other node
+        can be elected so soon, unless this node itself hands the leadership over.
         """
         node, (term, confirmed_s) = self._node, self._confirmed
         is_recent = term == node.term and node.clock.now_s() < confirmed_s + CATCH_UP_TIMEOUT_S
@@ -434,12 +435,13 @@ class Proposer:
     def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
         """Yield batches of the housekeeping log entries that are due, such as expiry and eviction.
 
-        Take the next batch only after the previous one is applied. The iteration ends once the keys
-        that had expired at its start are deleted. It ends earlier if clients are active, unless
-        memory is over its limit.
+        Take the next batch only after the previous one is applied. Keys that expire during the
+        iteration do not prolong it, which keeps the number of entries low. The iteration also ends
+        early if clients are active, unless memory is over its limit.
 
-        ``due_master`` returns the node that Redis clients should now see as the master, or None for
-        no change. Such a change is one of the entries.
+        ``due_master`` returns the member that Redis clients should now see as the master, or None
+        for no change. If it returns a member, the batch includes an entry that records the new
+        master.
         """
         began_ms = self._node.cluster_clock.now_ms()
         has_more = True

@@ -14,8 +14,9 @@ from kvstore.protocol.arguments import printable
 from kvstore.settings.noop_redis_settings import SETTABLE
 from raft.util.clock import Clock
 
-# An INFO waits for other clients' CONFIG SETs that arrived before it, but for at most this long. A
-# CONFIG SET may hang if the primary has just died.
+# An INFO waits for other clients' CONFIG SETs that arrived before it, so that it shows their
+# effect, as in Redis. This limits the wait, because a CONFIG SET may hang if the primary has just
+# died.
 CONFIG_SET_WAIT_S_MAX: Final = 5.0
 
 

@@ -133,8 +133,9 @@ def _merge_commands(summaries: Sequence[Summary]) -> list[Command]:
             row = rows.setdefault(name, Command(name=name, calls=0, time_ms=0.0))
             row["calls"] += calls
             row["time_ms"] = round(row["time_ms"] + 1000 * took_s, 3)
-    # Leave out commands such as SCAN if only this project's own tools have sent them. Those tools
-    # add to a command's time, but not to its call count.
+    # This project's own tools send commands such as SCAN. Their time is recorded, but their calls
+    # are not counted. So a count of 0 means that no application has sent the command, and its row
+    # is left out.
     called = (row for row in rows.values() if row["calls"] or row["name"] not in _TOOL_READS)
     return sorted(called, key=itemgetter("time_ms", "calls", "name"), reverse=True)
 
