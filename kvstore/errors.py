@@ -21,8 +21,8 @@ from raft.core import errors as raft_errors
 from raft.util.aliases import alias_members
 
 NO_DATA_AT_WITNESS: Final = "this node is a witness, which has no data"
-# The text of a witness' WrongPasswordError. A witness stores no ACL users, so it refuses even valid
-# logins. This text tells the client to try the same login at another node.
+# The text of a witness' WrongPasswordError. A witness stores no ACL users, so it may refuse even a
+# valid login. This text tells the client to try the same login at another node.
 UNKNOWN_AT_WITNESS: Final = (
     "this node is a witness, which knows no users: only the default user with its --password-file"
 )
@@ -206,8 +206,9 @@ class AccessError(KVError):
 
     code = "AUTH"
     resp_code = "NOAUTH"
-    # This node's peer port, or 0. The error message names it for the benefit of another node that
-    # has connected to the client port by mistake. The peer port needs no password.
+    # This node's peer port, or 0. The plain-text form of the error names that port, for another
+    # node that has connected to the client port by mistake. That node can repeat its request at the
+    # peer port without a password.
     peer_port: int = 0
 
 
@@ -264,8 +265,9 @@ class AnswerForgottenError(OutcomeUnknownError):
 class ChangesGoneError(KVError):
     """The changes since the requested revision are not available.
 
-    Either they are too old to be kept, or this cluster has not reached that revision. To continue,
-    watch the keys with ``since=0``. The feed then begins with the current value of every key.
+    Either they are no longer kept, or the revision comes from other data, such as another
+    cluster's. To continue, watch the keys with ``since=0``. The feed then begins with the current
+    value of every key.
     """
 
     code = "GONE"

@@ -328,8 +328,9 @@ class TaskBackend(BaseTaskBackend):
             with node.pipeline() as transaction:
                 transaction.hsetnx(task, "outcome", outcome)
                 transaction.expire(task, self.outcome_s)
-                # A running task is in ``later``, but moves back to ``ready`` if its lease expires.
-                # So remove it from both.
+                # A running task is in the queue's sorted set ``later``, with the delayed tasks. If
+                # its lease has expired, the task may be back in the set ``ready``. So remove the
+                # task from both sets.
                 transaction.zrem(claimed.ready, claimed.task_id)
                 transaction.zrem(claimed.later, claimed.task_id)
                 transaction.execute()

@@ -100,11 +100,13 @@ def _check_witness(client: Client, spec: CommandSpec, argv: Argv) -> KVError | N
 
 
 def _check_script_evicted(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
-    """Return ResumeError if this node may have evicted a script that the connection has sent.
+    """Return ResumeError if EVALSHA's script is missing, and may have been evicted.
 
-    The error makes a failover client reconnect and send its scripts again. Other clients get the
-    usual NOSCRIPT later. So does a failover client, if no evicted script was in use since it
-    connected.
+    This applies only to a client that reconnects and retries by itself (ONCE HELLO). The error
+    makes that client reconnect and send its scripts again.
+
+    There is no error here unless the cache has evicted a script that was in use since the client
+    connected. Without this error, a missing script gets the usual NOSCRIPT later.
     """
     if (mode := client.session_mode) is None:
         return None
@@ -176,7 +178,8 @@ _AVAILABILITY_CONDITIONS: Final = (
     Condition(
         lambda spec: "write" in spec.flags,
         _check_migrated,
-        # A migration may complete at any moment, so writes skip this check only if none has begun.
+        # A migration to another store may complete at any moment. So once a migration has begun,
+        # every write must go through ``_check_migrated``.
         lambda service: service.machine.store.migration is None,
     ),
     Condition(

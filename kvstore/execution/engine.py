@@ -1,4 +1,4 @@
-"""Executes the requests that read or write keys: ``Attempt`` runs them, and ``finish`` cleans up.
+"""Executes the requests for the store: ``Attempt`` runs them, and ``finish`` cleans up.
 
 An ``Attempt`` is one try at executing some requests. It hands them to the Raft log, a read barrier,
 the script worker or the queues of blocked clients, and turns the outcome into results. It never
@@ -43,7 +43,7 @@ _acl_revision_of: Final = operator.attrgetter("acl_revision")
 
 
 class Attempt(ABC):
-    """One try at executing a group of requests, such as all writes or all reads.
+    """One try at executing a group of requests of the same kind, such as writes or reads.
 
     Writes share one Raft proposal, and reads share one read barrier. The subclass ``BatchAttempt``
     runs on the event loop, and ``ThreadAttempt`` runs on a client's thread.
@@ -270,9 +270,9 @@ class BatchAttempt(Attempt):
         self._propose(must_check_role=False)
 
     def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        # The writes may belong to many ACL users, so the log entry names no user. Any ACL change
-        # before the entry is applied then makes the store refuse all of them. Each client's thread
-        # retries its own write.
+        # The store refuses a log entry if the ACL user that it names has changed meanwhile. These
+        # writes may belong to many users, so the entry names none. A change to any user then makes
+        # the store refuse the whole entry, and each client's thread retries its own request.
         return min(map(_acl_revision_of, self._requests)), b""
 
     def _on_applied(self, pending: PendingRequest) -> None:

@@ -1,8 +1,9 @@
 """Executes a client's commands.
 
 Any command can run on the client's own thread, and quick ones can also run on the event loop.
-Commands that read or write keys are grouped into requests (``pipeline.py``), which
-``retrying_runner.py`` runs. Any other command, such as PING, has a handler function in
+
+Reads, writes and scripts are grouped into requests (``pipeline.py``), which ``retrying_runner.py``
+runs. Any other command, such as PING, has a handler function in
 ``kvstore/server_commands/handler_table.py``.
 """
 
@@ -186,8 +187,9 @@ class Executor:
             return start + 1, [encode(client, [], reply)]
         if isinstance(spec, KVError):
             if type(first) is ResumeRequest:
-                # The commands that follow are a retry, and the refused ONCE RESUME was to keep them
-                # from taking effect twice. So close the connection instead of running them.
+                # ONCE RESUME announces a retry, and stops earlier attempts at the same commands
+                # from executing. This one was refused, so the retried commands could take effect
+                # twice. Close the connection instead of running them.
                 client.close_after_reply()
             return start + 1, self._reject([first], self._transactions.on_rejected(first, spec))
         assert not isinstance(first, KVError)
@@ -243,11 +245,11 @@ class Executor:
         before it).
         """
         client, header = self._client, resume.header
-        # The first attempt at these commands may have made writes. A later WAIT must cover those
-        # writes too.
+        # The client has sent these commands before, on a connection that it has lost. They may have
+        # made writes there, and a later WAIT must cover those writes too.
         client.writes.has_inherited = True
-        # A retry that has only reads is simply executed again. So start with "no command is done
-        # yet".
+        # If the retried commands include no write, they can all safely execute again. So the
+        # default is a ``Replay`` in which no command counts as processed.
         found = [Replay(0, {})]
         if resume.has_writes and (
             error := self.runner.run_with_retry(

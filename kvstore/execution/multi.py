@@ -66,7 +66,7 @@ class TransactionHandler:
     def execute(self, name: str, argv: Argv, caller: TransactionExecutor) -> Reply:
         """Execute one of TRANSACTION_COMMANDS.
 
-        EXEC uses ``caller`` to run the queued commands that don't touch keys, such as PING.
+        EXEC uses ``caller`` to run the queued commands that don't touch the store, such as PING.
         """
         client = self._client
         match name:
@@ -120,7 +120,7 @@ class TransactionHandler:
     def on_rejected(self, item: ParsedRequest, error: KVError) -> KVError:
         """Abort any open transaction after a command was rejected, and return the error to send.
 
-        Commands that MULTI would queue don't come here: ``enqueue`` handles their errors.
+        This is for a command that was rejected without reaching ``enqueue``, such as EXEC itself.
         """
         if self._client.queue is not None:
             self._client.queue.abort()
@@ -208,7 +208,7 @@ class TransactionHandler:
     def _build_request(
         self, queue: CommandQueue, exec_argv: Argv, caller: TransactionExecutor
     ) -> QueuedTransaction:
-        """Build one request from the queued commands that read or write keys.
+        """Build one request from the queued reads, writes and scripts.
 
         Raises KVError if EXEC must fail.
         """
@@ -299,8 +299,8 @@ class TransactionHandler:
     ) -> Reply:
         """Return EXEC's reply: the replies to all queued commands, in order.
 
-        The commands that use keys have already run, and ``replies`` yields their replies. The other
-        commands, such as PING, run here.
+        The reads, writes and scripts have already run, and ``replies`` yields their replies. The
+        other commands, such as PING, run here.
         """
         client, cache = self._client, self._client.cache
         client.transition("run_queue")
@@ -313,9 +313,9 @@ class TransactionHandler:
         if client.cache not in (cache, None):
             self._service.feeds.tracking.invalidate_cache(client.cache)
         if client.session_mode is not None:
-            # If a command such as PUBLISH got a temporary error, return only that error, so that
-            # this failover client resends the transaction. That is safe, because the cluster does
-            # not execute resent writes again.
+            # This client retries by itself. If a command such as PUBLISH got a temporary error,
+            # return only that error, so that the client resends the transaction. The writes are not
+            # repeated then, but the commands that don't touch the store all execute again.
             return next(filter(is_resumable, exec_replies), exec_replies)
         return exec_replies
 
@@ -337,7 +337,7 @@ class TransactionHandler:
     ) -> Reply:
         """Return the reply to one queued command.
 
-        Commands that use keys have already run, so their replies come from ``replies``. Any other
+        A read, write or script has already run, so its reply comes from ``replies``. Any other
         command runs now.
         """
         if isinstance(queued, KVError):

@@ -64,7 +64,7 @@ def next_request(
 
     ``spec`` is the spec of ``items[start]``, which must have passed ``admit``. Returns the group as
     a ``Request``, and the index after its last command. The request is None if the first command
-    does not use keys, as with PING.
+    does not touch the store, and needs a handler instead, as PING does.
     """
     first = items[start]
     assert not isinstance(first, KVError)
@@ -124,9 +124,9 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
     # Treat DBSIZE as slow, to keep it out of requests that contain scripts. Those run in the script
     # worker, which would have to fetch all key names to count them.
     is_slow = "fast" not in flags or name == "DBSIZE"
-    # A request that contains a script runs entirely in the script worker. The worker can't execute
-    # the SESSION commands. It would also send a PUBLISH (flag "primary") out of order with the
-    # scripts' own messages.
+    # The reads and writes that are grouped with a script run in the script worker, which can't
+    # execute the SESSION commands. A PUBLISH (flag "primary") would run on the server, after the
+    # worker is done. Its message would then follow those that later scripts publish.
     excludes_scripts = spec.group == "session" or "primary" in flags
     excludes_scripts |= is_slow and "logged" in flags
     return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
@@ -147,8 +147,9 @@ class _RequestBuilder:
         self._next_spec: CommandSpec | KVError = first
         self._count = 0  # The number of items consumed so far.
         # A node that is out of memory or disk space still allows a few writes from a client that
-        # has popped a job. Those writes must be counted one at a time, so put only one into the
-        # request.
+        # has popped a job, so that the client can finish the job. Each write must be counted
+        # against that allowance before the next is checked. So in that case the request that is
+        # built here gets only one command or transaction.
         uses_reserve = client.reserve_claim.writes_left and client.service.write_rejection()
         self._commands_left = 1 if uses_reserve else REQUEST_COMMANDS_MAX
         self._size_bytes = 0
@@ -166,8 +167,9 @@ class _RequestBuilder:
         # "read" if all commands so far are reads, "write" if all are writes, and so on. None for a
         # mixture, and for scripts.
         self._uniform_kind: RequestKind | None = None
-        # How many of ``_commands`` are sure to be in the request: all up to the last write or
-        # script. The reads after that may be left for the next request.
+        # The length of ``_commands`` up to and including its last write or script. That many
+        # commands are certain to go into the request that is being built. The reads after them may
+        # be left for the next request.
         self._included_count = 0
         self._has_long = False  # The commands so far include a read that may be slow.
         self._has_script = self._excludes_scripts = False
@@ -184,8 +186,8 @@ class _RequestBuilder:
                 self._next_spec = self._check(self._client, self._items[self._count])
         is_end = is_last and self._count == len(self._items)
         if not (self._segments or self._included_count):
-            # There is no write or script, only reads. Take them up to the first command without
-            # keys (kind "call"), such as PING.
+            # There is no write or script, so the request consists of the leading reads. It ends
+            # before the first command that does not touch the store (kind "call"), such as PING.
             self._included_count = (*self._kinds, "call").index("call")
         elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
             # The pipeline ends with reads. Run them together with the writes, which saves a
@@ -237,8 +239,9 @@ class _RequestBuilder:
         if spec.name == "MULTI":
             return self._consume_transaction()
         if self._count and is_swap(spec, item):
-            # SWAPDB must be checked for disk space, and only a request's first command is sure to
-            # be checked. So leave SWAPDB for the next request.
+            # SWAPDB needs its own check for disk space, which is part of ``admit``. But ``_check``
+            # may skip that part, so only the first command is certain to have passed it. End the
+            # request here, and let SWAPDB begin the next.
             return False
         traits = _grouping_traits_of(spec)
         if (
@@ -261,7 +264,7 @@ class _RequestBuilder:
         return True
 
     def _consume_transaction(self) -> bool:
-        """Add a whole MULTI ... EXEC to the request, if all its commands work on keys.
+        """Add a whole MULTI ... EXEC to the request, if it has only reads, writes and scripts.
 
         Otherwise return False, and ``multi.py`` queues the commands one by one.
         """
@@ -370,8 +373,9 @@ def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
 
 def _may_inline_transactions(client: Client) -> bool:
     """Whether a pipelined MULTI ... EXEC can become a request directly, without being queued first."""
-    # It can't if the client watches keys, or already has a MULTI open. Nor can it if the client
-    # must be redirected to the primary, because the redirect is sent when a command is queued.
+    # The commands must be queued if the client watches keys, or already has a MULTI open. They must
+    # also be queued if the client has to be redirected to the primary, because the redirect is sent
+    # when a command is queued.
     is_free = not client.watched.versions and client.queue is None
     is_here = client.service.node.is_leader or client.is_served_by_any_node
     return client.wire_protocol == "resp" and is_free and is_here

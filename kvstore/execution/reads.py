@@ -50,8 +50,9 @@ def execute_reads(
     now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
     if requests[0].has_expired_key:
         # The previous attempt found a key that expired after the last log entry. Reporting that key
-        # as gone would be unsafe, because a new primary with a slower clock could bring it back.
-        # With 0, this retry takes its time from the log instead.
+        # as gone would be unsafe, because a new primary with a slower clock could bring it back. So
+        # this retry ignores the node's clock: 0 makes the store judge expiry by the last timestamp
+        # in the log.
         now_ms = 0
     may_wait = not (is_on_loop or machine.is_loading)
     if not (machine.lock.acquire() if may_wait else machine.try_lock(STEP_S_MAX)):
@@ -162,8 +163,8 @@ def _bulk_lookup(
     """Look up ``names``, the keys of all these GET requests, and store the values in their
     ``strings``.
 
-    Returns the requests that can't be answered this way, because one of their keys has expired or
-    holds something other than a short string.
+    Returns the requests that can't be answered this way, because one of their keys has expired, is
+    not a string, or is so long that it is split into blocks.
     """
     slow_log = store.local.slow_log
     began_s = slow_log.clock.now_s()

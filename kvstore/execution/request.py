@@ -71,8 +71,8 @@ class Request:
         *("ack_before_apply", "has_expired_key", "is_local", "cost_s"),
     )
     watched: Watched = MappingProxyType({})  # The WATCHed keys, with their expected versions.
-    # For a ``MixedPipeline``: how many of its commands are reads, and how many use no keys, such as
-    # PING.
+    # For a ``MixedPipeline``: how many of its commands are reads, and how many don't touch the
+    # store, such as PING.
     reads_count = calls_count = 0
     frame: Sequence[Argv] = ()  # The MULTI and EXEC around the commands, if any.
     members: Sequence[Request] = ()  # The requests that a ``TransactionPipeline`` combines.
@@ -133,8 +133,8 @@ class Request:
         return (
             self.kind == "write"
             and type(self) is Request
-            # A failover client's write (``tags``) may turn out to be an outdated retry. That is not
-            # known until the write is applied.
+            # A write has a tag if its client retries by itself. The store may refuse such a write
+            # as an outdated retry when it applies the write, so an early OK could be wrong.
             and not self.tags
             # In the plain-text protocol, the reply includes the write's revision number. That
             # number is unknown until the write is applied.
@@ -289,7 +289,8 @@ class MixedPipeline(Request):
                 yield [(reply, 0) for reply in found]
             elif isinstance(found, KVError) and not found.definite:
                 yield [(found, 0)] * len(group)
-            # Commands without keys, such as PING, have yet to run. Reads that failed are run again.
+            # The other groups get no result here, and are left for the client's thread to run. Such
+            # a group has reads that failed, or commands that don't touch the store, such as PING.
             else:
                 yield [NOT_DONE] * len(group)
 
@@ -395,7 +396,8 @@ class TransactionPipeline(Request):
             step -= len(member.steps)
 
     def fail_scripts(self, error: KVError) -> None:
-        # Fail only the members that contain scripts. The other members can still be executed later.
+        # Of the combined requests, fail only those that contain scripts. The others have not run,
+        # and still can.
         for member in self.members:
             if member.kind == "script":
                 member.fail_scripts(error)
@@ -611,9 +613,10 @@ class Watch(Request):
         return [encode_exec((envelope, [b"VERSION", key]) for key in self.argvs[0][1:])]
 
     def set_results(self, results: Sequence[Result]) -> None:
-        """Start watching the keys. ``results`` holds their current versions, or an error.
+        """Take the result of reading the keys' versions, and start watching the keys.
 
-        If it holds versions, the caller must have held the store lock since they were read.
+        Nothing is watched if the read has failed. After a successful read, the caller must still
+        hold the store lock.
         """
         ((versions, _),) = self.results = results
         if isinstance(versions, list):

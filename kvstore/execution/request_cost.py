@@ -21,7 +21,8 @@ from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 
-# The processor time, in seconds, to parse, check, log, count and answer any command.
+# The fixed processor time of an ordinary command, in seconds: to parse, check, log, count and
+# answer it.
 COMMAND_S: Final = 45e-6
 # The fixed processor time of a command that skips checks such as the ACL (see ``Shortcut``).
 SIMPLE_COMMAND_S: Final = 12e-6
@@ -32,13 +33,15 @@ BYTE_S: Final = 2e-9
 # The time that is assumed for a script without a measurement. A secondary does not run scripts that
 # write, so it never learns their time.
 UNMEASURED_SCRIPT_S: Final = 500e-6
-# A script's time is multiplied by this factor when a request's cost is estimated, so that more
-# scripts fit into one request. Scripts run in a separate process, and don't delay reads. And a
-# message to that process takes as long as several commits, so it should carry many scripts.
+# Only this fraction of a script's time counts toward a request's cost, for two reasons:
+#
+# - Scripts run in a separate process, so they don't delay reads.
+# - A message to that process takes as long as several commits. A lower cost lets more scripts share
+#   one message.
 SCRIPT_WEIGHT: Final = 0.4
 # A request that is estimated to take at most SHORT_S runs at once, without waiting for other
-# clients. A single write or script gets the higher limit SHORT_WRITE_S, because its estimate may be
-# too high. That estimate is a mean, which includes other clients' expensive calls.
+# clients. For a single write or script, the limit is SHORT_WRITE_S. Its estimate is a mean over all
+# clients, which other clients' expensive calls may have inflated, so that limit is higher.
 SHORT_S: Final = 0.0003
 SHORT_WRITE_S: Final = 0.002
 # An input of at most this size is cheap to parse whatever it holds, so it needs no estimate.

@@ -163,8 +163,8 @@ def _record_fast_path(
         else:
             writes_count += request.size
             if not key_access.is_lfu:
-                # LRU need not record writes, because ``RevisionTimes`` can tell when any key was
-                # last written.
+                # For LRU eviction, a write need not be recorded as a key access. The time of a
+                # key's last write can be estimated from the key's version (``RevisionTimes``).
                 continue
         if request.client.touches_keys:
             used[request.database] += request.argvs.keys  # type: ignore[attr-defined]

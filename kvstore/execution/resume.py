@@ -5,8 +5,9 @@ execute anything more. The client's session in the store then says how many comm
 have processed (``done_count``). For those commands the stored replies are sent again, and the rest
 of the batch executes as usual.
 
-Rule 1: a processed command that uses keys is never executed now, even if it was refused or timed
-out the first time. Later commands may have run since, so executing it would reorder the batch.
+Rule 1: a processed read, write or script is not executed now, even if it was refused or timed out
+the first time. Later commands may have run since, so executing it would reorder the batch. Rule 4
+is the only exception.
 
 Rule 2: commands that only concern the connection, such as SELECT and MULTI, execute again.
 
@@ -145,16 +146,17 @@ class Replay:
     def _store_reply(self, client: Client, position: int, item: ParsedRequest) -> Reply:
         """Return the store's reply to a resent command that was already processed, outside MULTI.
 
-        Returns None if the caller should execute the command again, because it uses no keys. SELECT
-        is an example.
+        Returns None if the command does not touch the store, so that the caller should execute it
+        again. SELECT is an example.
         """
         if isinstance(item, KVError):
             return None
         spec = admission.check_request(client, item)
         is_ack = not isinstance(spec, KVError) and registry.full_command_name(item) == "ONCE|ACK"
         if is_ack and (self._replies is None or position in self._replies):
-            # ONCE ACK confirms the receipt of a popped element. Its saved reply may be outdated,
-            # because the cluster may have put the element back since. So ask the store again.
+            # With ONCE ACK, a client confirms a popped element, and the reply says whether the
+            # client may use the element. The cluster may have put the element back since that reply
+            # was saved. So ask the store instead of repeating the saved reply.
             with client.service.machine.lock:
                 batches = client.service.store.sessions.batches
                 return int(batches.is_pop_settled(int(item[2]), int(item[3])))

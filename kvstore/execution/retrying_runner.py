@@ -89,10 +89,11 @@ class RequestRunner:
         self._is_mid_pipeline = False
 
     def reset_pipeline_timeout(self) -> None:
-        """Start a new pipeline: forget that an earlier command gave up waiting for a primary.
+        """Start a new pipeline: reset the time limit for finding a primary, and ``_refusal``.
 
-        Such a failure is passed on to the rest of its pipeline. A closing connection keeps the
-        failure, so that no later command can overtake the failed one before the client retries.
+        ``_refusal`` is the error of a command that gave up, which the rest of its pipeline gets
+        too. On a closing connection, that error is not reset. All remaining commands then fail, so
+        that none executes ahead of the refused one.
         """
         if self._is_mid_pipeline:
             self._is_mid_pipeline = False
@@ -147,8 +148,9 @@ class RequestRunner:
                 error = None
             else:
                 break
-        # If ``has_expired_key`` is set, the error came from logging the expiry of a key that the
-        # first command read. So only that command fails, and the later ones can still run.
+        # ``has_expired_key`` means that the first command read a key that seemed expired, and had
+        # to be retried to confirm the expiry through the log. If that retry has failed, only the
+        # first command gets the error. The later commands can still run.
         if error is not None and request.has_expired_key:
             request.set_results([(error, 0)])
         elif error is not None:
@@ -320,7 +322,8 @@ class RequestRunner:
         """Wait for a primary, up to PRIMARY_WAIT_S per pipeline. Return whether to retry."""
         self._client.require_thread()
         if isinstance(error, AskAgainError):
-            # AskAgainError means that a primary has just appeared, so retry at once.
+            # AskAgainError means that nothing was executed, and that a retry needs no wait. Usually
+            # Raft has held the request until a primary appeared.
             return True
         if self._node.stall_reason:
             # There is a primary, but this node can't keep up with it. The client should use another
@@ -356,8 +359,8 @@ class RequestRunner:
         if self._machine.store.cluster_level.level >= needed:
             return None
         self._client.require_thread()
-        # The cluster's feature level seems too low. But a log entry raises that level, and a node
-        # that has just started may not have applied the entry yet.
+        # The level may be below ``needed`` only because this node lags. An upgrade raises the level
+        # through a log entry, which a node that has just started may not have applied yet.
         if error := self.run_with_retry(self._service.proposer.catch_up):
             return error
         level = self._machine.store.cluster_level.level

@@ -42,11 +42,11 @@ class Route(Enum):
     # All commands are ``SET key value``, or all are ``GET key``. They are executed in bulk, without
     # the checks of ``admit`` (permissions, free memory and so on).
     FAST_PATH = auto()
-    # Other writes and quick reads, at a time when no check (permissions, free memory and so on)
-    # could fail. They skip the checks too.
+    # Any writes, or any quick reads, at a time when none of the checks of ``admit`` could fail.
+    # Those checks are skipped.
     SIMPLE = auto()
-    # Commands on keys that are checked one by one (``admit``), but are quick enough for the event
-    # loop.
+    # Any other request for the store that is quick enough for the event loop. Each of its commands
+    # is first checked for permissions, free memory and so on (``admit``).
     ADMITTED = auto()
     # The event loop answers at once: a command such as PING, a command queued by MULTI, or an error.
     LOCAL = auto()
@@ -217,7 +217,7 @@ def _take_admitted(connection: Connection) -> Request | None:
 
 
 def _may_begin_store_request(client: Client, items: Sequence[ParsedRequest]) -> bool:
-    """Whether ``items[0]`` may be a command that uses keys, or begin or end a transaction.
+    """Whether ``items[0]`` may be a read, write or script, or begin or end a transaction.
 
     This cheap test filters out commands such as PING early. They would otherwise go through
     ``admit`` twice: once for routing, and once when they execute.

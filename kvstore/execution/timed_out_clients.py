@@ -3,10 +3,14 @@
 After a stall, the listen queue is full of such clients. Serving them all would take so long that
 the next clients time out too, and the node would never recover.
 
-A client library's handshake (HELLO, AUTH and the like) is dropped, because it changes nothing but
-its own connection. A read is refused if it has had to wait behind other clients' requests. Any
-other command executes, as in Redis. ``kvstore/system/listen_queues.py`` limits how many connections
-can pile up in the listen queue.
+So the commands of a client that has already left are treated as follows:
+
+- A client library's handshake (HELLO, AUTH and the like) is dropped, because it changes nothing but
+  its own connection.
+- A read is refused if it has had to wait behind other clients' requests.
+- Any other command executes, as in Redis.
+
+``kvstore/system/listen_queues.py`` limits how many connections can pile up in the listen queue.
 """
 
 from __future__ import annotations

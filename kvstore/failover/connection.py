@@ -127,8 +127,8 @@ class FailoverConnection(Link):
     async def _try_node(self, outage: Outage, deadline: Deadline) -> bool:
         await self._io_disconnect()
         if outage.pause_s:
-            # Check the failover timeout before each retry. Otherwise a node that always accepts the
-            # connection, but then fails, would be retried forever.
+            # Check the failover timeout here too, after each round of attempts. Otherwise a node
+            # that always accepts the connection, but then fails, would be retried forever.
             if self._cluster.has_sessions:
                 self._check_gives_up(outage)
             await self._io_sleep(self._begin_wait(deadline.limit(outage.pause_s)))
@@ -343,9 +343,9 @@ class FailoverConnection(Link):
             pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
         ]
         replies = await self._ask(b"".join(loads), deadline, len(loads))
-        # The client may have forgotten some scripts to save memory, and can't tell whether the node
-        # has those. So guess. If nothing had to be loaded, this is probably the same node as
-        # before, and has all scripts.
+        # The client may have dropped some scripts to save memory, and can't ask the node about
+        # those. If the node had all the scripts that the client still has, it is probably the same
+        # node as before. Assume then that the node has the dropped scripts too.
         scripts.is_incomplete |= scripts.has_forgotten and bool(loads)
         scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
 

@@ -17,8 +17,9 @@ from kvstore.failover.clock import now_s
 # A node is probed only after it has been silent for at least this long. The probe then gets the
 # same time to be answered.
 SILENCE_S_MIN: Final = 0.15
-# The longest silence before a node is suspected, however slow it has been recently. Many clients
-# resend a write after a one-second timeout, so the failover must happen before that.
+# A node that has recently been slow may stay silent for longer before it is suspected. But its past
+# delays can't extend that time beyond this limit. Many clients resend a write after a one-second
+# timeout, so the failover must happen before that.
 PATIENCE_S_MAX: Final = 0.6
 # A probe that takes longer than this indicates a hang, not a normal delay. So it is ignored when
 # the probe timeout is adapted to the node's delays.
@@ -26,8 +27,9 @@ HANG_S: Final = 1.0
 NOISE_HALF_LIFE_S: Final = 120.0
 # A probe may take this many round trips, because it may have to connect first, with TLS.
 _ROUND_TRIPS: Final = 4
-# The timeout is this multiple of the longest recent wait for a probe's answer. The margin is needed
-# because a probe misses the start of a stall: it is sent only after SILENCE_S_MIN.
+# The timeout is this multiple of the longest recent wait for a probe's answer. That wait is shorter
+# than the node's real stall, because the probe is sent only once the stall has lasted for
+# SILENCE_S_MIN. The factor makes up for the difference.
 _NOISE_FACTOR: Final = 3
 
 

@@ -2,7 +2,7 @@
 
 When a connection hears nothing from its node, it asks the detector to *probe* the node, that is, to
 send it a health check. One probe serves all connections that have asked. The detector runs only
-while a connection is waiting for a probe.
+while a requested probe is unfinished.
 
 The code uses three terms:
 
@@ -61,7 +61,7 @@ PROBES_PER_TIMEOUT: Final = 5
 IDLE_S_MAX: Final = 10.0
 # A node that has failed to answer is avoided for this long, unless it is heard from sooner.
 SILENT_S_MAX: Final = 10.0
-# A probe is abandoned after this many times its timeout. The same factor limits how far the timeout
+# A probe is abandoned after ``_TIMEOUTS_MAX * timeout``. The same factor limits how far the timeout
 # can grow for a node that keeps answering late.
 _TIMEOUTS_MAX: Final = 4
 _PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
@@ -134,7 +134,8 @@ class Detector:
         self.served_s = -math.inf  # when the node last reported SERVING
         self.unavailable_s = math.inf  # since when the node has only reported UNAVAILABLE
         self.delays = Delays()
-        # The latest request for a probe that ``ask_early`` has made.
+        # ``ask_early`` requests a probe before the full silence timeout has passed. This is the
+        # latest such request.
         self._early_question: Silence | None = None
         self._silent_s = -math.inf  # when the node last failed to answer in time
         # How many probes have timed out since the node last answered one in time. The higher this
@@ -343,9 +344,10 @@ class Detector:
             self.has_stopped = True
             self._fail(prober, NotServingError(f"{self._node} is stopping"), drops=False)
         elif state == b"UNAVAILABLE":
-            # Force a failover only if a request needs a prompt reply. Subscribers can stay until
-            # the node closes them. A client blocked in BLPOP can stay until we find a node that
-            # works.
+            # Mark the node as failed, but make its connections leave only if some request needs a
+            # prompt reply (``needs_majority``). Other connections may stay on this node for now.
+            # The node closes its subscribers itself, and a client blocked in BLPOP leaves once
+            # another node is known to serve.
             failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
             self._fail(prober, failure, drops=needs_majority)
         elif self.has_stopped:
@@ -354,9 +356,9 @@ class Detector:
     def _on_unreachable(self, prober: Prober, failure: LinkError, questions: list[Silence]) -> None:
         """Declare the node failed, because a probe could not reach it.
 
-        Existing connections fail over too, with one exception: none of them is waiting, and the
-        probe's error was not a timeout. Such an error may come from DNS or from this host, so the
-        connections may still work.
+        Existing connections fail over if the probe has timed out, or if any of them is waiting for
+        the node. Otherwise they stay. The probe's error may come from DNS or from this host, so
+        those connections may still work.
         """
         if is_silent := isinstance(failure, SilenceError):
             self._silent_s, self._silent_verdicts = now_s(), self._timeout_factor
@@ -456,9 +458,11 @@ class Detector:
                 else:
                     wait_s = min(rest_s, timeout_s) if can_go_on else max(rest_s, timeout_s)
             else:
-                # Adapt the timeouts to this delay, unless it is a hang for which the node was
-                # declared failed. The delay of a connect counts only if the node is silent on its
-                # other connections too.
+                # Let the timeouts adapt to this step's duration, except in two cases:
+                #
+                # - The node was declared failed. The step has then waited for the end of a hang,
+                #   which is no normal delay.
+                # - The step was a connect, and the node is not silent on its other connections.
                 if not self._silent_verdicts and (can_go_on or self.is_silent):
                     self.delays.record_probe(now_s() - started_s)
                 # Only a reply shows that the node is alive. A successful connect does not, because
@@ -483,9 +487,9 @@ class Detector:
         can fail over early.
         """
         until_s, short_s = now_s() + wait_s, self.delays.probe_after_s
-        # A read can be interrupted often to check on the node, but an interrupted connect must
-        # start over. So interrupt a connect only once, after the node has been silent for
-        # ``suspect_after_s``.
+        # The loop below calls ``step`` with short timeouts, and checks on the node after each. A
+        # read can continue after a timeout, but a connect must start over. So a connect gets only
+        # one short attempt, which lasts until the node would be suspected.
         if not can_go_on and short_s < math.inf:
             short_s = self.delays.suspect_after_s - short_s
         is_due = prober.is_adaptive and (can_go_on or self._early_question in self._questions)

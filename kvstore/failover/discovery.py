@@ -76,9 +76,10 @@ class DiscoveringCluster(KnownCluster):
             previous, self._leads_to[source] = self._leads_to.get(source, named[0]), named[0]
             if previous is not named[0] and previous in named:
                 self.on_misrouted(source)
-        # Decide the order in which a failover tries the nodes. ``named[0]`` is ``source`` itself,
-        # under the address that it advertises. If ``source`` is configured, put that second address
-        # last, because failing over to the same node is useless. Otherwise keep the existing order.
+        # Decide the order in which a failover tries the nodes. ``named[0]`` is the address that the
+        # answering node advertises. If we reached that node at a configured address, put
+        # ``named[0]`` last, because failing over to the same node is useless. If we reached the
+        # node at a discovered address, keep the existing order.
         if source in self.given:
             named = named[1:] + named[:1]
         else:
@@ -170,7 +171,7 @@ class Refresher:
         return False
 
     async def _check_learned(self, *, retries: bool) -> None:
-        """Test whether newly discovered addresses are reachable, before a failover needs them."""
+        """Test the discovered addresses that have never answered, before a failover needs them."""
         cluster = self._cluster
         for node in cluster.learned:
             state = cluster.is_reachable.get(node)

@@ -12,8 +12,8 @@ Rule 2: connections that have a request go before idle ones.
 
 Rule 3: the queue is normally FIFO. But if the wait grows longer than the callers' timeout, every
 caller would time out just before its turn, and queue again. So once a caller times out, the queue
-is LIFO until it is empty. A caller that has outlasted those that timed out must have a longer
-timeout, and still goes first.
+is LIFO until it is empty. The exception is a caller that has already waited longer than those that
+timed out. Its own timeout is evidently longer, so it still goes first.
 
 Rule 4: a thread must never block while waiting for a handshake that the same thread runs, because
 that would deadlock. So each event loop has its own queue (``KnownCluster.handshakes``). And a
@@ -39,8 +39,9 @@ HANDSHAKES_MAX: Final = 32
 # After this long, a handshake stops counting against the limit of concurrent handshakes. Otherwise
 # a handshake that an exception has interrupted could take up a slot forever.
 TURN_S_MAX: Final = 5.0
-# A caller that has waited this many times longer than those that timed out evidently has a longer
-# timeout. It stays first in the handshake queue, even when the queue switches to LIFO.
+# Callers may have different timeouts. Suppose that some gave up after waiting for a time T. A
+# caller that is still waiting after ``_PATIENT_FACTOR * T`` evidently has a longer timeout. So that
+# caller is served first, even while the handshake queue is LIFO.
 _PATIENT_FACTOR: Final = 1.2
 
 

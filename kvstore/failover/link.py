@@ -79,9 +79,9 @@ class Link:
         self._node = cluster.node_in_use
         # The address that the node advertises. It differs from ``_node`` behind a load balancer.
         self._own_address = self._node
-        # Copies of the node's two failure markers, taken when we connected. The failure detector
-        # changes the node's markers when it fails. A difference from these copies therefore tells
-        # us to fail over.
+        # The node's ``epoch`` and ``verdict_epoch``, as they were when we connected. The failure
+        # detector replaces those objects to tell the node's connections to fail over. We notice
+        # that by comparing them with these copies.
         self._epoch: object = None
         self._verdict_epoch: object = None
         self._is_ready = False  # connected, with login, database and so on restored
@@ -153,6 +153,7 @@ class Link:
         """Call ``read``, and retry after each timeout unless the node or the connection has failed.
 
         If the caller has already tried a read that failed, it passes that error as ``first_error``.
+        The error is then handled as if the first ``read`` here had raised it.
         """
         while True:
             try:
@@ -269,10 +270,10 @@ class Link:
         waited_s = now_s() - silence.started_s + TIMER_ERROR_S
         if not (self._is_ready or silence.token) and waited_s >= self._step_timeout_s():
             raise SilenceError(f"{self._node}: no answer")
-        # Normally a probe asks the node whether our request is just slow, or the connection is
-        # dead. If we have no such report by the failover timeout, assume that the connection is
-        # dead. A wrong guess is harmless, because the cluster does not execute a resent write
-        # twice.
+        # Normally the node answers a probe with a report on this connection, which shows whether
+        # our request is just slow or the connection is dead. If no report has come by the failover
+        # timeout, assume that the connection is dead. A wrong guess is harmless, because the
+        # cluster does not execute a resent write twice.
         is_overdue = waited_s >= self._options.failover_s * silence.backoff
         if silence.is_dead if silence.has_report else is_overdue and silence.needs_majority:
             raise DeadConnectionError("the connection is dead, although its node works")

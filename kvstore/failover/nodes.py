@@ -39,9 +39,9 @@ class KnownNode:
     port: int
     # When the node last refused a connection, or the failure detector found it failed.
     failed_s: float = float("-inf")
-    # The failure detector replaces this object whenever it suspects or finds that the node has
-    # failed. A connection saves the object when it connects, and considers a failover once the two
-    # differ.
+    # The failure detector replaces this object when it wants connections to leave the node, after a
+    # suspected or certain failure. A connection saves the object when it connects, and considers a
+    # failover once the two differ.
     epoch: object = field(default_factory=object)
     # A marker like ``epoch``, but replaced only when the failure is certain. Then even connections
     # whose requests are unsafe to resend fail over.
@@ -166,8 +166,8 @@ class KnownCluster:
                 " this process)"
             )
         # A process may reach one cluster through several URLs, each with its own ``KnownCluster``.
-        # Share ``abandoned`` among them, so that an unanswered write is cancelled whichever URL is
-        # used next.
+        # They must share ``abandoned``, the unanswered writes of closed connections. Those writes
+        # are then cancelled whichever URL is used next.
         if self.id is None:
             self.abandoned = _abandoned.setdefault(cluster_id, {})
         self.id = cluster_id

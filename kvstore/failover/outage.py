@@ -31,8 +31,8 @@ class Deadline:
 
     at_s: float
     # True if the caller is only polling, as in ``get_message(timeout=0.1)``. The connection then
-    # stays open when the time is up. Reconnecting also ignores a poll's deadline, because a
-    # failover could never finish within such a short time.
+    # stays open when the time is up. A connection attempt that has begun may also run past such a
+    # deadline, or a caller with short polls would never complete a failover.
     is_poll: bool = False
 
     @classmethod
@@ -48,7 +48,11 @@ class Deadline:
         return max(0.0, min(duration_s, self.at_s - now_s()))
 
     def for_step(self) -> Deadline:
-        """Return the deadline for reconnecting. A poll's deadline is too short, and is lifted."""
+        """Return the deadline for one connection attempt.
+
+        There is no limit if the caller is only polling (``is_poll``), because its timeout may be
+        too short to connect.
+        """
         return Deadline(math.inf) if self.is_poll else self
 
     def check(self) -> None:

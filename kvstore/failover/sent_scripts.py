@@ -77,7 +77,7 @@ class SentScripts:
                 self._scripts.move_to_end(sha)
         elif name != b"SCRIPT":
             self._add(*parse_request(data, 0, 2)[0][1:])
-        # A SCRIPT LOAD inside MULTI is not replicated, so the next node may lack the script.
+        # Remember a SCRIPT LOAD too. It normally reaches every node, but not if it is inside MULTI.
         elif first_argument(data) == b"load":
             self._add(*parse_request(data, 0, 3)[0][2:])
 

@@ -91,17 +91,18 @@ PENDING: Final = object()
 class Pop:
     """An element that a blocking pop has taken, and the means to undo the pop.
 
-    Sending ``nack`` puts the element back. That requires the pop's session to be alive, and to have
-    made no write since. So while this object exists, the connection writes in another session, and
-    ``renewal`` can be sent to keep the pop's session alive.
+    Sending the request ``nack`` puts the element back. That works only in the session that made the
+    pop, and only until that session writes again or expires. So while this object exists, the
+    connection uses another session for its writes. Sending the request ``renewal`` keeps the pop's
+    session from expiring.
     """
 
     __slots__ = ("__weakref__", "logins", "nack", "renewal")
 
     def __init__(self, logins: list[bytes], nack: bytes) -> None:
         self.logins, self.nack = logins, nack
-        # The command that keeps the pop undoable, by renewing its session. It is empty until the
-        # node has answered our receipt for the element (ONCE ACK).
+        # The request that keeps this pop's session from expiring, so that ``nack`` still works. It
+        # is empty until the node has answered ONCE ACK, with which we confirm the element.
         self.renewal = b""
 
 
@@ -125,14 +126,15 @@ class Session:
         self._clock_offset_ns = 0  # add this to ``now_ns()`` to get the nodes' clock
         # How many batches were sent that contain a possible write.
         self.batch_count = 0
-        # How many batches of the caller's requests were sent, including read-only ones.
+        # How many batches of requests were sent, including read-only ones. ONCE FENCE does not
+        # count.
         self.sent_count = 0
         self.token = b""  # the node's id for this connection; empty with nodes before 0.8.0
         # The id of the last connection on which we sent a write. WAIT covers only its own
         # connection's writes, so a new connection passes this id to the node to inherit them.
         self.writer_token = b""
-        # False while the node still demands a login. Until the login, requests are sent without
-        # retry protection, because the node would refuse its header (ONCE BATCH).
+        # False while the node still demands a login. Requests are then sent without the ONCE BATCH
+        # header that makes them safe to retry, because the node would refuse that header.
         self.is_logged_in = True
         # The Lua scripts that the application has sent. They outlive ``close``, because a pool
         # reconnects silently, and the application expects its scripts to stay cached.
@@ -276,7 +278,7 @@ class Session:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether no reply is expected soon: nothing is in flight, or a command like BLPOP is."""
+        """Whether no reply is due soon: there is no request, or the next is one like BLPOP."""
         return not self.in_flight or self.in_flight[0][0] in BLOCKING
 
     @property
@@ -464,9 +466,10 @@ class Session:
             raise UnresumableError(f"an element was popped, but not acknowledged: {is_ours}")
         (request, reply, pop), self._popped = self._popped, None
         if is_ours:
-            # The element can be put back only while the session exists, so prepare a keepalive
-            # command. A write won't do, because it would make the pop final. ONCE FENCE on a
-            # finished batch renews the session, and does nothing else.
+            # The element can be put back only while the session exists, so prepare a request that
+            # keeps the session from expiring. A write won't do, because a pop can be undone only
+            # until its session writes again. So use ONCE FENCE, which cancels a batch. The batch
+            # that it names has already finished, so its only effect is to renew the session.
             pop.renewal = pack(b"ONCE", b"FENCE", b"%d" % self._id, b"%d" % self._number)
             return reply
         # Our acknowledgment came too late, and the cluster has already put the element back. So pop
@@ -479,8 +482,9 @@ class Session:
     def transaction_batches(self) -> Iterator[tuple[bytes, int]]:
         """Yield (bytes to send, number of replies to expect), to reopen a MULTI on a new node.
 
-        Each batch needs a header with a session id. A throwaway id will do, because nothing is
-        written before EXEC.
+        The queued commands are sent in groups, each after an ONCE BATCH header. That header must
+        name a session, but a throwaway id will do. The cluster never creates that session, because
+        nothing is written without EXEC.
         """
         requests = deque(self.state.transaction)
         while requests:
@@ -491,9 +495,9 @@ class Session:
     def resume(self) -> bytes:
         """Return the bytes that retry the unanswered requests on a new node.
 
-        The bytes begin with ONCE RESUME, which keeps the cluster from executing a write twice. If
-        the batch has no writes, this method just puts its requests back into ``queued``, and
-        returns b"".
+        The bytes begin with ONCE RESUME, which keeps the cluster from executing a write twice. A
+        batch that was sent without an ONCE BATCH header can't have written. This method just puts
+        its requests back into ``queued``, and returns b"".
         """
         if not (self.in_flight and self._has_header):
             self.requeue()

@@ -22,9 +22,10 @@ from typing import Final
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import LinkError
 
-# One probe can't prove a connection dead, because the reply may be on its way. A second probe must
-# agree, at least ``_GRACE_FACTOR * timeout_s`` later. That probe is sent after ``0.5 * timeout_s``,
-# so the factor must be below 0.5.
+# One probe can't prove a connection dead, because the reply may be on its way. So the connection
+# must still look dead after a grace period, which is this fraction of ``timeout_s``. The next probe
+# comes after half of ``timeout_s``. The fraction is a little less than half, so that this probe can
+# decide.
 _GRACE_FACTOR: Final = 0.4
 
 
@@ -33,12 +34,12 @@ class Silence:
     """One connection's wait for a silent node, and what probes have found out about it."""
 
     started_s: float
-    timeout_s: float  # how often to have the failure detector probe the node
+    # The silence timeout. It is also the usual interval between the probes for this connection.
+    timeout_s: float
     token: bytes = b""  # the node's id for the connection, if it has given one
     awaits_reply: bool = False  # False for a subscriber that only waits for messages
-    # True if the request is stuck unless the node can reach a majority. The connection then fails
-    # over from a node that is alive but cannot serve. False for a request that may wait, such as
-    # BLPOP.
+    # True if the request needs a prompt reply, unlike BLPOP. Such a request must leave even a node
+    # that is alive but cannot serve, such as one that is cut off from the majority.
     needs_majority: bool = False
     is_urgent: bool = False  # probe at once, regardless of the rate limit for probes
     # Multiplies the grace period that a suspect connection gets before it is declared dead.

@@ -276,9 +276,10 @@ class ChangeFeed(ApplyObserver):
     def on_write_end(self) -> None:
         if not (self._touched or self._emptied):
             return
-        # ``_emptied`` lists the databases that this write has flushed or swapped. Their old keys
-        # are recorded already. Record their new keys too, which come from SWAPDB or from a later
-        # command of the same transaction.
+        # ``_emptied`` lists the databases that this write has flushed or swapped. Watchers must
+        # hear of every key in them. ``on_command`` has already added the old keys to ``_touched``.
+        # Add the new keys too, which come from SWAPDB or from a later command of the same
+        # transaction.
         for number in [*self._emptied]:
             self._record_database_flush(number, self._machine.store.databases[number])
         touched, emptied, has_overflowed = self._touched, self._emptied, self._has_overflowed

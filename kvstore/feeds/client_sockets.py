@@ -78,24 +78,24 @@ def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
 def has_arrived(sock: socket.socket, later_bytes: int) -> bool:
     """Whether the client's host has acknowledged a reply. On a Unix socket: whether it was read.
 
-    ``later_bytes`` is how much was written after the reply. The reply counts as acknowledged if the
-    socket has no more unacknowledged bytes than that later output may take up. It also does if the
-    kernel can't report that number.
+    ``later_bytes`` is how much was written to the socket after the reply. In doubt, the answer is
+    True. There is doubt if the kernel does not count unacknowledged bytes, or if the bytes that it
+    counts might all belong to the later output.
     """
     if bytes_in_transit(sock, later_bytes):
         return False
     # The reply has left the send queue. But a Unix socket also empties its queue when the client
-    # closes without reading. So if such a client has closed, its last reply does not count as
-    # arrived.
+    # closes without reading. So the last reply on a Unix socket does not count as arrived if the
+    # client has closed.
     return sock.family != socket.AF_UNIX or bool(later_bytes) or not is_closed_by_peer(sock)
 
 
 def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
-    """Like ``has_arrived``, but under TLS a doubtful case gives False instead of True.
+    """Like ``has_arrived``, but under TLS the answer is False if in doubt.
 
-    ``later_bytes`` is how much plain text was written after the reply. The doubt arises because the
-    kernel counts encrypted bytes, and the TLS overhead is unknown. This function assumes no
-    overhead.
+    ``later_bytes`` is how much plain text was written after the reply. The kernel counts encrypted
+    bytes, so it is unknown how many of the unacknowledged bytes belong to that later output. This
+    function assumes that at most ``later_bytes`` do, and that any others belong to the reply.
     """
     if not isinstance(sock, TlsSocket):
         return has_arrived(sock, later_bytes)
@@ -108,9 +108,11 @@ def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
 def await_arrival(sock: socket.socket, later_bytes: int) -> bool:
     """Wait until the client's host has acknowledged a reply, or the connection has ended.
 
-    The wait also ends after FINAL_ACK_WAIT_S without progress. Returns True if the client's host
-    has reset the connection. A reset after an orderly close (FIN) gives False, because the FIN
-    packet has already told us exactly what the client received.
+    The wait also ends after FINAL_ACK_WAIT_S without progress.
+
+    Returns True if the client's host has reset the connection. The caller needs to know, because a
+    reset can overtake the ACK for a reply that was received. A reset after an orderly close (FIN)
+    gives False, because the FIN has already acknowledged all that the client received.
     """
     least_bytes, deadline = math.inf, RealDeadline(FINAL_ACK_WAIT_S)
     try:
@@ -135,13 +137,14 @@ def is_reply_lost(sock: socket.socket, later_bytes: int, *, was_reset: bool) -> 
     # reply is unread, provided that it was the last output.
     if sock.family == socket.AF_UNIX:
         return was_reset and not later_bytes
-    # A reply without a TCP ACK is lost. After a reset, this holds only if the client's host had
-    # already stopped answering. The other case is handled below.
+    # A missing TCP ACK proves that the reply is lost, in two cases: there was no reset, or the
+    # client's host had stopped answering before the reset. In both cases the ACK can't have been
+    # merely delayed.
     if not was_reset or unanswered_count(sock):
         return not has_arrived(sock, later_bytes)
     # A missing ACK proves nothing here. A client may read the reply and then close with a reset,
-    # before its host has sent the delayed ACK. So the reply is lost only if part of it never left
-    # this host.
+    # before its host has sent the delayed ACK. So the reply is certainly lost only if part of it
+    # never left this host.
     return IS_LINUX and _ioctl(sock, _SIOCOUTQNSD) > _later_bytes_in_kernel(sock, later_bytes)
 
 
@@ -151,9 +154,10 @@ def _later_bytes_in_kernel(sock: socket.socket, later_bytes: int) -> float:
     # write may count as any size.
     if sock.family == socket.AF_UNIX:
         return math.inf if later_bytes else 0
-    # TLS adds an unknown overhead, and we normally assume the largest. But an overestimate can make
-    # an earlier reply look delivered, and a job popped for a dead worker would then be lost. So
-    # assume no overhead if the client's host has stopped answering.
+    # TLS enlarges the output by an unknown amount, and we normally assume the most. But the higher
+    # this result, the more unacknowledged bytes are attributed to the later output, and the sooner
+    # the reply before it counts as arrived. If that reply has a popped job for a dead worker, the
+    # job would be lost. So assume no overhead if the client's host has stopped answering.
     is_in_doubt = later_bytes and isinstance(sock, TlsSocket) and not is_silent(sock)
     expansion = _TLS_EXPANSION_MAX if is_in_doubt else 1
     return later_bytes * expansion + 1  # a FIN counts as a byte
@@ -181,9 +185,9 @@ def _ioctl(sock: socket.socket, request: int) -> int:
 def _zero_unless_closed(error: OSError) -> int:
     """Handle a failed query for a socket's queued bytes: raise for a closed socket, else return 0.
 
-    Some kernels do not support the query. With 0, every reply counts as delivered. Otherwise the
-    reply to a blocking pop would count as lost, and its element would be requeued and delivered
-    twice.
+    Some kernels do not support the query, and 0 makes every reply count as delivered there. If
+    those replies counted as lost instead, the element of every blocking pop would be requeued and
+    delivered twice.
     """
     if error.errno == errno.EBADF:
         raise error

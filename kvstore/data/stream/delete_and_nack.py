@@ -140,8 +140,9 @@ def _deletion_reply_codes(
 ) -> Reply:
     """Return the reply of XDELEX or XACKDEL, which has a code for each requested id.
 
-    An id in ``kept`` gets _REFERENCED, because a group still needs that entry. An id in ``first``
-    gets the code stored there, but only once. Repeats and all other ids get _MISSING.
+    An id in ``kept`` gets _REFERENCED, because a group still needs that entry. ``first`` maps an id
+    to the code for its first occurrence in the request. Its repeats, and all other ids, get
+    _MISSING.
     """
     return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in entry_ids]
 

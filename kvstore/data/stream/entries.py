@@ -98,8 +98,9 @@ class StreamEntries(BlockMap):
         layouts = _decode_layouts(self.layouts)
         for at in reversed(indexes) if latest_first else indexes:
             block = self._block(at)
-            # An oversized block holds one large entry, which may have very many fields. Count them
-            # as work, so that a long read is moved out from under the store lock.
+            # An oversized block holds one large entry, which may have very many fields. Count those
+            # fields toward the limit on how much one read may do under the store lock. A read that
+            # exceeds the limit is aborted, and runs again on a snapshot.
             if len(block) > BLOCK_BYTES_MAX:
                 self._blocks.charge_read(block.count(VALUE_MARK) // 2)
             elements = block.split(ELEMENT_MARK)

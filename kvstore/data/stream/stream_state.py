@@ -22,7 +22,7 @@ from kvstore.data.stream.ids import ID_MAX
 
 _ID_BYTES: Final = 16
 # The size of ``removed_count`` in the header. 64 bits are too few: XSETID and RESTORE can set that
-# count near 2**64, and later deletions still increase it.
+# count near the limit of a 64-bit integer, and later deletions still increase it.
 _COUNT_BYTES: Final = 16
 # The header: a marker byte, the last id, the highest deleted id, and the count of removed entries.
 # The marker (ELEMENT_MARK) keeps the header from being mistaken for a pointer to blocks.

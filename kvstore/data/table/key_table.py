@@ -186,12 +186,12 @@ class KeyTable:
         """Like SCAN, but find only keys with large values. Return (keys, next cursor).
 
         A value is large if it is split into blocks, or is a string of at least ``string_bytes_min``
-        bytes. In effect, that minimum is never below EMBEDDED_BYTES_MAX + 1. A page may be empty
-        even if more keys follow.
+        bytes. Only separately stored strings are examined, so a string of up to EMBEDDED_BYTES_MAX
+        bytes is never found. A page may be empty even if more keys follow.
         """
         found: list[bytes] = []
-        # ``span`` is how many items of ``shard_at`` refer to the same dict of keys. It is 1 in a
-        # large table. A small table has only one dict, so there it is SHARDS.
+        # ``span`` is how many shard numbers one dict of keys covers. A large table has a dict for
+        # each number, so ``span`` is 1. In a small table, one dict covers them all.
         span, probes = SHARDS // len(self.shards), 0
         # Each iteration examines one whole dict of keys. Stop when the page is half full: if the
         # next dict's matches did not all fit, the next call would have to examine that dict again.

@@ -21,9 +21,10 @@ def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
     The hash detects bugs and bad memory, not attacks. It includes the key's length, because
     otherwise the key ``ab`` with the value ``c`` would hash like ``a`` with ``bc``.
     """
-    # A ``str`` is a collection or a very long string, and may be just a pointer to the data. A
-    # write then often changes only the version. The version is kept outside ``crc32``, so that such
-    # a write need not hash the value again.
+    # Collections and very long strings are stored as ``str``. Such a value may be just a pointer to
+    # its blocks, and a write to those blocks often leaves the pointer unchanged. The version is
+    # added outside ``crc32``, so that such a write can update the hash without computing the CRC
+    # again.
     if type(value) is str:
         weight = version_hash_multiplier(key)
         return crc32(value.encode("latin-1"), weight) + version * weight + expires_at

@@ -12,8 +12,9 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-# The first byte of a key's record gives the kind of value: STRING (a short string), TEXT or SHARED.
-# The flag EXPIRES is added if the key has an expiry.
+# The first byte of a key's record gives the kind of value: STRING for a short string, SHARED for a
+# long one, or TEXT for a collection or a very long string. The flag EXPIRES is added if the key has
+# an expiry.
 STRING: Final = 0
 EXPIRES: Final = 1
 # A collection or a very long string. Both are encoded as Python text (``str``): see
@@ -42,8 +43,12 @@ def live_string_bounds(now_ms: int, unix_ms: int) -> tuple[bytes, bytes]:
     ``low <= record < high`` holds exactly if the record is a short string with an expiry that has
     not passed. That works because a record begins with its kind and its big-endian expiry.
 
-    ``low`` rules out past expiries in cluster time, which are stored as positive numbers. ``high``
-    rules out past expiries in Unix time. Those are stored negated, so their bytes sort last.
+    An expiry is measured by one of two clocks:
+
+    - An expiry on the cluster's own clock is stored as a positive number. Once it has passed, the
+      record is below ``low``.
+    - An expiry in Unix time is stored negated, so its bytes sort after all positive numbers. Once
+      it has passed, the record is at or above ``high``.
     """
     kind = STRING | EXPIRES
     return pack_header(kind, now_ms + 1), pack_header(kind, -max(unix_ms, 1))

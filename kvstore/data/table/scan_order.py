@@ -6,8 +6,11 @@ continue on any node, at any time, and never misses a key that exists throughout
 for a client.
 
 Each shard of the key table covers a range of positions. So only the shards in which a page begins
-and ends have to be sorted. Where a page ends differs between nodes, so it must not affect how a log
-entry is applied.
+and ends have to be sorted.
+
+Although the order is the same, nodes may end a page at different positions. A SCAN can be part of a
+log entry, as in a transaction that writes. If that SCAN changed anything, as by deleting the
+expired keys of its page, the nodes would diverge.
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ from zlib import crc32
 POSITION_BITS: Final = 32
 POSITIONS: Final = 2**POSITION_BITS
 PAGE_BYTES_MAX: Final = 1 << 20
-# SCAN returns keys in the order of their names' CRCs, in whole *buckets*. A bucket is a range of
-# CRCs that holds at most this many keys on average.
+# SCAN takes the keys of a shard in whole *buckets*. A bucket is a range of the names' CRCs that
+# holds at most this many keys on average.
 _BUCKET_KEYS: Final = 16
 # How many sorted shards are cached. This many scans can run at once without sorting a shard twice.
 _SORTED_SHARDS_MAX: Final = 16
@@ -42,8 +45,8 @@ class _SortedShard:
 class ScanOrder:
     """Divides a table's keys into pages for SCAN.
 
-    SCAN returns the keys of each shard in the order of their CRCs. That order is cached for the
-    shards that were scanned most recently.
+    A page that takes only part of a shard needs the shard's keys sorted by their CRCs. That order
+    is cached for the shards that needed it most recently.
     """
 
     def __init__(self, shards: Sequence[Collection[bytes]]) -> None:

@@ -384,9 +384,11 @@ def _search_points(
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
     within, has_distances = AreaFilter(center, area), b"WITHDIST" in search.fields
-    # Estimated distances are faster than exact ones. But they may differ between nodes, which have
-    # different C math libraries, so a search that stores its result can't use them. They are also
-    # useless if the reply shows the exact distance of every match.
+    # Estimated distances are faster than exact ones, so use estimates except in two cases:
+    #
+    # - The search stores its result. Estimates come from the C math library, and so may differ
+    #   between nodes.
+    # - The reply shows the exact distance of every match, so estimates would save nothing.
     shows_all = has_distances and (search.limit is None or search.is_any)
     estimates = within.can_estimate and search.target is None and not shows_all
     select = within.estimate if estimates else within.select

@@ -305,8 +305,9 @@ def _index_range(low: float, high: float, limit: float) -> tuple[int, int]:
     The result is widened by one interval on each side, as a margin for rounding.
     """
     first, last = _interval_index(low, limit, _STEPS), _interval_index(high, limit, _STEPS)
-    # An arbitrary score may decode to a point beyond the map's upper edge. Such a point counts as
-    # lying on the edge, so a range that reaches the edge must include everything beyond it.
+    # ZADD can add any score, so a score may encode a longitude or latitude above ``limit``. Such a
+    # coordinate is decoded as ``limit``. So a range that reaches ``limit`` must include all higher
+    # indexes too.
     return first - 1, last + 1 if last + 2 < 1 << _STEPS else _ALL_INDEXES[1]
 
 

@@ -1,8 +1,8 @@
 """Serves clients in blocking commands such as BLPOP, BLMOVE and XREAD.
 
-The package's docstring explains the design. Serving a blocked client is a write, so the node
-*proposes a pop*: it submits the client's command to Raft. As in Redis, a *ready key* is a key with
-blocked clients that has changed since it was last checked.
+The package's docstring explains the design. Except for XREAD, serving a blocked client is a write,
+so the node *proposes a pop*: it submits the client's command to Raft. As in Redis, a *ready key* is
+a key with blocked clients that has changed since it was last checked.
 
 Rule 1: a client blocks only after this node has checked its keys under the store lock and found
 nothing. From then on the store reports every change to those keys
@@ -189,9 +189,9 @@ class BlockedClients(ApplyObserver):
         # One callback for each client whose result is known, but has yet to be sent. These clients
         # still count as unfinished in ``self.count``.
         self._answers: deque[Callable[[], None]] = deque()
-        # Clients that blocked while this node believed that it was the primary. If it was deposed,
-        # it may have missed a push. A read barrier rules that out later, at the time
-        # ``_confirm_at_s``.
+        # The clients that this node has blocked without confirming that it is still the primary. A
+        # deposed primary may have missed an element that was pushed for them. So at the time
+        # ``_confirm_at_s``, a read barrier confirms the leadership.
         self._unconfirmed: dict[BlockedClient, None] = {}
         self._confirm_at_s = math.inf
         # A heap of (deadline, counter, client). The counter breaks ties, because clients are not
@@ -406,9 +406,9 @@ class BlockedClients(ApplyObserver):
     def _cancel(self, client: BlockedClient, result: Result | None) -> None:
         client.transition("cancel")
         client.last_result = result
-        # A client that is not in the wait queues yet may have an element waiting for it. So don't
-        # end its command before its keys have been checked, unless it has disconnected (``result``
-        # is None).
+        # If the client is not in the wait queues yet, its keys may already hold an element, and a
+        # timeout reply would be wrong. So don't answer the client here, but leave that to the check
+        # of its keys. A disconnected client (``result`` is None) needs no such check.
         is_known = client.wait_entries or result is None
         if is_known and client.state in AT_REST:
             self._finish_cancelled(client)
@@ -459,9 +459,9 @@ class BlockedClients(ApplyObserver):
                     **clients_to_serve(self._queues, databases, ready_keys)
                 }
                 for client in clients:
-                    # A client that has just timed out or been unblocked can be in ``clients`` and
-                    # in the wait queues at once. If the queues have already found an element for
-                    # it, don't look for a second one.
+                    # After a timeout or CLIENT UNBLOCK, a client may get one last check of its keys
+                    # while it is still in the wait queues. Skip that check if the queues have just
+                    # given the client an element.
                     if client not in found:
                         found[client] = self._check_or_enqueue(client, databases[client.database])
                 newly_blocked = (
@@ -489,8 +489,8 @@ class BlockedClients(ApplyObserver):
         if not would_block(keys, client.argv):
             return client.argv
         # A lagging node could block the client although an element exists. So a secondary must
-        # first complete a read barrier (the state CAUGHT_UP). A primary lags only if it has been
-        # deposed, so it blocks the client now, and confirms its leadership later.
+        # first complete a read barrier (the state CAUGHT_UP). A primary has every write as long as
+        # it still leads. So a primary blocks the client at once, and confirms its leadership later.
         if client.state is CAUGHT_UP or (
             client.state is NEW and self._node.is_leader and self._node.has_caught_up
         ):
@@ -526,11 +526,16 @@ class BlockedClients(ApplyObserver):
         *,
         is_early: bool = False,
     ) -> None:
-        """For each client in ``found``, propose its pop, start a read barrier, or answer it.
+        """Take the next step for each client in ``found``.
 
-        ``found`` maps a client to the command that it can run now, to an error, or to None if its
-        keys have nothing yet. ``read`` has the results of the XREADs, which have already been
-        executed.
+        ``found`` maps each client to one of these:
+
+        - A command that can run now. A pop is proposed. An XREAD is answered with its result in
+          ``read``, because the caller has already executed it.
+        - An error, which becomes the reply.
+        - None, if the keys have nothing. The client keeps waiting, unless it was cancelled.
+
+        If this node may be lagging, an XREAD or a client with None needs a read barrier first.
         """
         # Read the counter of ACL changes before checking permissions. Each pop is proposed with
         # this value, so the store refuses the pop if the ACL changes after our check.
@@ -572,8 +577,9 @@ class BlockedClients(ApplyObserver):
         self._queues[client.database].release_reservation(client)
         if client.wait_entries:
             self._keep_waiting(client)
-        # This client found an element on arrival, and is held up only by CLIENT PAUSE. So check its
-        # keys again after the pause, even if its timeout has passed by then.
+        # This client never had to block: an element was there when its command arrived, and only
+        # CLIENT PAUSE keeps it from popping. Such a client must not time out. So check its keys
+        # again after the pause, even if its timeout has passed by then.
         else:
             self._schedule_recheck(client)
 
@@ -606,9 +612,10 @@ class BlockedClients(ApplyObserver):
         for client in clients:
             client.transition("start_barrier")
             self._unconfirmed.pop(client, None)
-        # On a secondary, the barrier has to ask the primary for a read index. A secondary does that
-        # if it forwards its clients' requests. It always does so for XREAD, which READONLY clients
-        # may send to any secondary.
+        # On a secondary, a read barrier works only by asking the primary for a read index. Allow
+        # that if this node forwards its clients' requests in general, or if all these clients are
+        # in XREAD. After READONLY, a client may block in XREAD even at a secondary that forwards
+        # nothing else.
         forward_to_leader = self._forward_to_leader() or all(
             client.is_reading for client in clients
         )
@@ -732,8 +739,8 @@ class BlockedClients(ApplyObserver):
                 self._finish(client, result, end.last_index)
                 continue
             self._disown_pop_delivery(client)
-            # The pop found nothing, but its commit proves that this node still leads. So this
-            # client needs no read barrier.
+            # The client got no element, but the commit of its pop proves that this node still
+            # leads. So this client needs no read barrier.
             if client in self._unconfirmed:
                 del self._unconfirmed[client]
                 self._schedule_recheck(client)
@@ -791,8 +798,9 @@ class BlockedClients(ApplyObserver):
         if client.is_gone:
             self._finish(client, None)
         elif client.state in (UNCONFIRMED, WAITING):
-            # Other clients may be ahead of this one in the wait queues. So mark its keys for a
-            # check, rather than the client. A key's check serves the waiting clients in FIFO order.
+            # Other clients may be ahead of this one in the wait queues. So don't recheck this
+            # client alone, but mark its keys as changed. The clients that wait on those keys are
+            # then served in FIFO order.
             self._mark_keys_ready(client)
         else:
             self._unchecked.append(client)

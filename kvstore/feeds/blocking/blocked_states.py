@@ -67,11 +67,11 @@ class BlockedState(IntEnum):
 CANCELLED: Final = frozenset(
     (CANCELLED_NEW, CANCELLED_CATCHING_UP, CANCELLED_CAUGHT_UP, CANCELLED_POPPING)
 )
-# The states in which no read barrier or pop is in flight for the client:
+# A client can be served only while no read barrier or pop is in flight for it. AT_REST has all
+# those states, and consists of two parts:
 #
 # - BEFORE_BARRIER: this node may still lack writes that preceded the client's command.
 # - AFTER_BARRIER: this node has applied all those writes.
-# - AT_REST: either of the two. A client can be served only in these states.
 BEFORE_BARRIER: Final = frozenset((NEW, UNCONFIRMED, CANCELLED_NEW))
 AFTER_BARRIER: Final = frozenset((CAUGHT_UP, WAITING, CANCELLED_CAUGHT_UP))
 AT_REST: Final = BEFORE_BARRIER | AFTER_BARRIER

@@ -1,8 +1,8 @@
 """Delays reads of keys from which an element is about to be popped for a blocked client.
 
-In Redis, a blocked BLPOP gets a pushed element before any other command runs. Here the pop needs a
-Raft commit of its own. A read between the push and the pop would see the element, so reads at this
-node wait until the pop is applied.
+In Redis, a blocked BLPOP gets a pushed element before any other command runs. Here the pop is a
+separate write in the Raft log. A read between the push and the pop would see the element, so reads
+at this node wait until the pop is applied.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class PopBatch:
             try:
                 spec = lookup(argv)
                 keys = keys_of(spec, argv)
-            # We can't tell which keys ``argv`` uses, as for a transaction. They may include a
-            # popped key.
+            # ``argv`` is not a single known command, but perhaps a whole transaction. Its keys are
+            # unknown, so assume a conflict.
             except KVError:
                 return True
             if "script" in spec.flags:
@@ -72,7 +72,7 @@ class InFlightPops:
     # ---- Any thread ----
 
     def call_after(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        """Call ``begin`` once no pop is in flight on the keys that are about to be read.
+        """Call ``begin`` after the pops that are in flight on the keys that are about to be read.
 
         ``reads`` lists the read commands, as (database, argv) pairs.
         """

@@ -17,26 +17,27 @@ acknowledged the bytes. The host's acknowledgment counts only ``ASSUME_READ_S`` 
 sent, because node and client may be killed together before the client reads it.
 
 Rule 3: when a connection ends, an element goes back only if it was certainly not read. A missing
-TCP ACK normally proves that. After a reset it does so only if the client's host had already stopped
+TCP ACK normally proves that. But a client may read the reply and reset the connection before its
+host sends the ACK. So after a reset, a missing ACK counts only if the host had already stopped
 answering (``kvstore/feeds/client_sockets.py``).
 
 Rule 4: while a node hangs or is cut off, the primary may requeue its deliveries. So after a long
 delay, the node catches up with the log before it sends an element. The node looks for such a delay
 twice: when the pop is applied, and just before the reply.
 
-Rule 5: if a client with a batch session (exactly-once retries) does not acknowledge an element, the
-element is requeued within a minute. For any other client, it is requeued only when the client is
-gone (``kvstore/system/keepalive.py``).
+Rule 5: a client with a batch session (exactly-once retries) must acknowledge an element, or the
+element is requeued within a minute. For a client without such a session, an element is requeued
+only when the client is gone (``kvstore/system/keepalive.py``).
 
 So an element may be delivered twice, if a node fails between the reply and ``DELIVERED``. As with
 Redis, it is lost if its client dies with the reply unread, or resets the connection while the reply
 is on its way.
 
-Neither happens to a client with a batch session, because it acknowledges explicitly. It commits
-``ONCE ACK`` through any node before it uses the element. If that races with a requeue, whichever is
-first in the log wins. If the client leaves before the reply to its ``ONCE ACK`` is sent, the
-element is requeued too (``UNACK``). If the application's call is interrupted after that reply, the
-client library sends ``ONCE NACK``.
+A client with a batch session is safe from these duplicates and losses, because it acknowledges
+explicitly. It commits ``ONCE ACK`` through any node before it uses the element. If that races with
+a requeue, whichever is first in the log wins. If the client leaves before the reply to its ``ONCE
+ACK`` is sent, the element is requeued too (``UNACK``). If the application's call is interrupted
+after that reply, the client library sends ``ONCE NACK``.
 """
 
 from __future__ import annotations
@@ -228,9 +229,9 @@ class PopAcks:
     def may_be_requeued(self, since_s: float) -> bool:
         """Whether the primary may have put a popped element back in the time since ``since_s``.
 
-        The primary does that once this node has been silent for ``owner_timeout_s``. This method
-        allows only half that time, because it is called for two consecutive periods: before the pop
-        is applied, and afterwards until the reply.
+        The primary does that once this node has been silent for ``owner_timeout_s``. Callers check
+        two periods separately: from the proposal until the pop is applied, and from then until the
+        reply. Both together must fit into that timeout, so each may take only half.
         """
         return self._clock.now_s() - since_s > self._owner_timeout_s / 2
 
@@ -240,9 +241,9 @@ class PopAcks:
         ``on_done(True)`` is called once the no-op is applied, or ``on_done(False)`` if the proposal
         fails.
         """
-        # The no-op is a DELIVERED command for a pop that does not exist. Proposing it shows the
-        # primary that this node is alive. Entries are applied in order, so afterwards we know of
-        # every element that the primary has put back before.
+        # This DELIVERED command changes nothing, because it names a pop that does not exist. But
+        # proposing it shows the primary that this node is alive. And if the primary has already put
+        # an element back, that entry comes earlier in the log, so this node applies it first.
         write = NO_ENVELOPE, [b"DELIVERED", delivery_name(self._owner, next(self._numbers))]
 
         def on_outcome(error: RaftError | None) -> None:
@@ -402,7 +403,7 @@ class PopAcks:
 
     @property
     def needs_cron(self) -> bool:
-        """Whether any popped element is undelivered, or was at the last ``cron`` call."""
+        """Whether there is an unconfirmed pop now, or the last ``cron`` call saw one."""
         return bool(self._machine.store.deliveries or self._seen_s)
 
     def cron(self) -> None:
@@ -421,8 +422,9 @@ class PopAcks:
         waiting = [name for name in names if name not in self._requeuing]
         overdue = [name for name in waiting if now_s - seen_s[name] > self._owner_timeout_s]
         lost = [name for name in names if self._is_orphaned(name)]
-        # Log each abandoned element only once. Without a primary it can't be put back, so every
-        # call finds it again.
+        # ``lost`` lists the pops whose elements must go back into their keys. Write a message only
+        # if the list has a new pop. Without a primary nothing can be put back, so every call would
+        # report the same pops again.
         if not self._orphans.issuperset(lost):
             text = "requeuing elements that clients may not have received: count=%d"
             log.info(text, len(lost))
@@ -453,9 +455,9 @@ class PopAcks:
         return self._node.is_leader and self._node.peers.is_process_running(*owner) is False
 
     def _is_primary_without_majority(self) -> bool:
-        # A member counts as reachable if it has answered within 0.75 of ``_owner_timeout_s``.
-        # Heartbeats can be half that timeout apart, and the extra quarter allows for the round
-        # trip.
+        # A member counts as reachable if it has answered within ``within_s``. A shorter time would
+        # miss healthy members: heartbeats may be ``_owner_timeout_s / 2`` apart, and the answer
+        # needs a round trip on top.
         node, within_s = self._node, 0.75 * self._owner_timeout_s
         return node.is_leader and not node.membership.has_quorum(
             self._members_heard_within(within_s)

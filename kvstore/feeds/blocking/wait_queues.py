@@ -96,7 +96,7 @@ class WaitQueues(Generic[W]):
     def reserve_ready(
         self, keys: Keyspace, key: bytes, incoming: int = 0
     ) -> Iterator[tuple[W, Argv | KVError]]:
-        """Reserve one element of ``key`` for each blocked client, longest-waiting first.
+        """Reserve the elements of ``key`` for blocked clients, one each, longest-waiting first.
 
         Yields (client, command that pops its element), or (client, error). ``incoming`` is the
         number of elements that commands such as BLMOVE are about to add. These count as available.
@@ -115,8 +115,9 @@ class WaitQueues(Generic[W]):
                         continue
                     self._reserve(client, key)
                     yield client, request
-                # Count down the elements ``left`` in ``key``, with two exceptions: the client pops
-                # from a different key, or its BLMOVE pushes the element back onto ``key``.
+                # This client takes one element, so one less is left for the clients behind it. That
+                # is not so if the client pops from a different key, or if its BLMOVE pushes the
+                # element back onto ``key``.
                 left -= self._reservations[client] == key != destination_of(request)
 
     def reserve_pushed(self, argv: Argv) -> Iterator[tuple[W, Argv]]:
@@ -134,9 +135,11 @@ class WaitQueues(Generic[W]):
                 continue
             for client in islice(filter(self._can_take, waiting), count):
                 if destination_of(waiting[client]) in self.by_key:
-                    # This client moves its element to another key, as BLMOVE does, and clients are
-                    # blocked on that key too. The whole chain of pops must be proposed together.
-                    # ``clients_to_serve`` does that once the push is applied, so stop here.
+                    # This client moves its element to another key, as BLMOVE does, and other
+                    # clients are blocked on that key. Their pops must be proposed together with
+                    # this one, so that no other command sees the moved element.
+                    # ``clients_to_serve`` finds such chains after ``argv`` is applied, so stop
+                    # here.
                     return
                 self._reserve(client, key)
                 yield client, waiting[client]

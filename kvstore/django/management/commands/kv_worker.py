@@ -46,7 +46,7 @@ class Command(BaseCommand):
 
         def stop(number: int, frame: FrameType | None) -> None:
             stopping.set()
-            # Stop retrying forever, so that an outage cannot keep the worker from exiting.
+            # Put a time limit on retries again, so that the worker can exit during an outage.
             tasks.patience_s = TaskBackend.patience_s
             signal.signal(number, signal.SIG_DFL)
 
