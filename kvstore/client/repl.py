@@ -515,8 +515,11 @@ def _as_map(reply: Reply) -> Reply:
 
 
 def _mark_reply_as_key_names(reply: Reply) -> Reply:
-    """Make ``format_reply`` keep the quotes in a key name that looks like a JSON string."""
-    if isinstance(reply, bytes) and isinstance(json_or_text(reply), str):
+    """Make ``format_reply`` show key names as text, even if they look like JSON strings or objects.
+
+    Otherwise such a name would lose its quotes, or be spread over several lines.
+    """
+    if isinstance(reply, bytes) and isinstance(json_or_text(reply), str | dict):
         return text_or_json_bytes(reply.decode("utf-8", "surrogateescape"))
     return [*map(_mark_reply_as_key_names, reply)] if isinstance(reply, list) else reply
 

@@ -624,6 +624,11 @@ def test_cli_prints_a_map_reply_as_name_value_pairs() -> None:
     assert groups.splitlines()[-2:] == ['10) "name": "g"', '    "lag": 0']
 
 
+def test_key_name_that_looks_like_a_json_object_stays_on_one_line() -> None:
+    assert repl.format_key(b'{"a":1}') == r'"{\"a\":1}"'
+    assert repl.format_reply_to([b"KEYS", b"*"], [b'{"a":1}']) == r'1) "{\"a\":1}"'
+
+
 def test_interactive_cli_displays_strings_numbers_and_lists_differently() -> None:
     """Text has quotes, numbers have none, and items of a list have numbers."""
     assert format_reply(b"5") == "5"
