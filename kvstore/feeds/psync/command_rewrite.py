@@ -197,8 +197,8 @@ def _rewrite_zrangestore(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]
 def _rewrite_zremrangebylex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Return the commands that replicate a ZREMRANGEBYLEX to Redis replicas.
 
-    If all scores are equal, that is the command itself. Otherwise its result is unspecified and
-    could differ on a replica, so the whole set is sent. That is expensive, but rare.
+    If all remaining scores are equal, that is the command itself. Otherwise its result is
+    unspecified and could differ on a replica, so the whole set is sent. That is expensive, but rare.
     """
     if keys.is_alive(argv[1]):
         members = open_sorted_set(keys, argv[1])
