@@ -360,8 +360,7 @@ def largest_data_table(figures: Figures) -> str:
         f"{start['rate']:,} requests a second."
     )
     summary = textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
-    note = textwrap.fill(figures["note"], PAGE_COLUMNS)
-    return f"{summary}\n\n{markdown_table(heads, rows)}\n\n{note}".rstrip()
+    return f"{summary}\n\n{markdown_table(heads, rows)}"
 
 
 def _operation_remarks(row: Figures | None) -> str:
@@ -596,14 +595,15 @@ def connections_summary(figures: Figures) -> str:
 def size_summary(connections: Figures, large_data: Figures) -> str:
     """Say for the README what holds with the most connections, and with the largest data."""
     runs = {run["title"]: run for run in connections["runs"]}
-    pooled, unpooled = (
+    pooled, with_tls, unpooled = (
         _format_duration(max(runs[title][fault]["wait_s"] for fault in ("kill", "hang")))
-        for title in ("`kv-proxy --pool`", "`kv-proxy`")
+        for title in ("`kv-proxy --pool`", "the same with TLS and a password", "`kv-proxy`")
     )
     ours = {row["operation"]: row for row in large_data["rows"] if row["system"] == "kv"}
     return (
         f"- With [{connections['connections']:,} connections](docs/BENCHMARKS.md#many-connections), the "
-        f"longest wait in a failover was {pooled} behind `kv-proxy --pool`, and {unpooled} without the pool.\n"
+        f"longest wait in a failover was {pooled} behind `kv-proxy --pool` ({with_tls} with TLS), "
+        f"and {unpooled} without the pool.\n"
         f"- The largest data measured is [{ours['start']['keys']:,} keys]"
         f"(docs/MACHINES.md#how-much-data-can-it-hold), in {ours['start']['memory_mib'] / 1024:.1f} GiB "
         f"of memory on each node. A new node copied them in {ours['full-sync']['took_s'] / 60:.0f} minutes."

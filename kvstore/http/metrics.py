@@ -39,7 +39,7 @@ _BUCKETS: Final = range(6, 26)
 # one that ends in ``_duration_seconds`` is a histogram, and all others are gauges.
 METRICS: Final = {
     "kv_up": "Whether /readyz succeeds.",
-    "kv_problem": "1 for each current problem.",
+    "kv_problem": "1 for each current problem and affected member.",
     "kv_has_trouble": "Whether STATUS reports an alarm.",
     "kv_failures_tolerated": "How many more voters may fail.",
     "kv_voters": "Members that vote.",
@@ -62,7 +62,7 @@ METRICS: Final = {
     "kv_keyspace_hits_total": "Keys that reads found.",
     "kv_keyspace_misses_total": "Keys that reads missed.",
     "kv_data_bytes": "Estimated memory used by the data.",
-    "kv_max_data_bytes": "Memory limit for the data, or 0.",
+    "kv_max_data_bytes": "Memory limit for the data; 0 means none.",
     "kv_resident_memory_bytes": "Resident memory of the process.",
     "kv_state_file_bytes": "Size of the state file.",
     "kv_log_bytes": "Size of the log on disk.",
@@ -78,11 +78,11 @@ METRICS: Final = {
     "kv_leader_changes_total": "New primaries that this node has seen.",
     "kv_member_lag_entries": "A member's lag. Only the primary reports it.",
     "kv_member_link_up": "Whether this node reaches a member.",
-    "kv_member_clock_ahead_seconds": "How far a member's clock is ahead.",
+    "kv_member_clock_ahead_seconds": "How far a member's clock is ahead of the members' common time.",
     "kv_member_round_trip_seconds": "Median round trip to a voter, unless the cluster is idle.",
     "kv_member_is_slow": "Whether a voter answers late without being busy.",
     "kv_backup_interval_seconds": "The value of --backup-every.",
-    "kv_backup_age_seconds": "Age of the last good backup, or +Inf.",
+    "kv_backup_age_seconds": "Age of the last good backup; +Inf without one.",
     "kv_backup_failed": "Whether the last backup or its command failed.",
 }
 LABELS: Final = {
