@@ -53,7 +53,7 @@ class TaggedArgv(list[bytes]):
 def tagged(argv: Iterable[bytes], tag: BatchTag | None) -> TaggedArgv:
     """Return a copy of the command, with ``tag`` attached.
 
-    This is not ``TaggedArgv.__init__``, because a plain function is twice as fast.
+    A plain function does this twice as fast as a constructor would.
     """
     command = TaggedArgv(argv)
     command.tag = tag
