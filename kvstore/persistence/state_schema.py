@@ -65,6 +65,9 @@ _LARGE_VALUE_BYTES: Final = 2000
 # for each row in that table.
 _SMALL_ROW_COST_BYTES: Final = 1000
 _SEARCH_COST_BYTES: Final = 16
+# FLUSHDB deletes the rows of a database one by one if it has fewer than this. So few rows fit into
+# sqlite's page cache.
+_LARGE_DATABASE_ROWS: Final = 10_000
 # How many prepared statements sqlite3 caches. Each keeps a copy of its last values, up to 1 MiB, so
 # the default of 128 could take 128 MiB.
 _CACHED_STATEMENTS: Final = 4
@@ -843,8 +846,51 @@ class RowWriter:
             connection.execute(
                 f"INSERT OR IGNORE INTO key VALUES ({_RANGE_TOMBSTONES}, ?, 0, 0, x'')", (database,)
             )
+        elif _holds_most_rows(connection, database):
+            _keep_other_databases(connection, database)
         else:
             connection.execute("DELETE FROM key WHERE database = ?", (database,))
+
+
+def _holds_most_rows(connection: sqlite3.Connection, database: int) -> bool:
+    """Whether ``database`` is large, and the other databases are small enough to be rewritten.
+
+    They must have fewer rows than ``database``, and take at most a quarter of the file. Rewriting
+    them then needs less disk space than a copy of the file.
+    """
+    ((count,),) = connection.execute("SELECT count(*) FROM key WHERE database = ?", (database,))
+    if count < _LARGE_DATABASE_ROWS:
+        return False
+    # A key's name is stored twice: in the table, and in its index.
+    size = "2 * length(key) + length(CAST(value AS BLOB)) + 32"
+    ((other_count, other_bytes),) = connection.execute(
+        f"SELECT count(*), total(size) FROM (SELECT {size} AS size FROM key WHERE database != ? LIMIT ?)",
+        (database, count),
+    )
+    ((file_bytes,),) = connection.execute(
+        "SELECT (page_count - freelist_count) * page_size "
+        "FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
+    )
+    return bool(other_count < count and 4 * other_bytes <= file_bytes)
+
+
+def _keep_other_databases(connection: sqlite3.Connection, database: int) -> None:
+    """Delete the rows of ``database``: empty the table ``key``, and put the other rows back.
+
+    sqlite empties a whole table by freeing its pages. To delete single rows, it would write a page
+    for each, because the table and its index are in different orders. With ten million keys that
+    takes minutes.
+    """
+    connection.execute("CREATE TABLE kept(database, key, version, deadline_ms, value)")
+    # Sorted rows fill the index from start to end. Without OR ROLLBACK, sqlite would keep a copy of
+    # each overwritten page in memory, in order to undo the statement.
+    connection.execute(
+        "INSERT OR ROLLBACK INTO kept SELECT * FROM key WHERE database != ? ORDER BY database, key",
+        (database,),
+    )
+    connection.execute("DELETE FROM key")
+    connection.execute("INSERT OR ROLLBACK INTO key SELECT * FROM kept")
+    connection.execute("DROP TABLE kept")
 
 
 def _write_without_change_table(connection: sqlite3.Connection, row_slice: RowSlice) -> None:
