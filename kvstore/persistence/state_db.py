@@ -405,7 +405,9 @@ class StateDb:
         connection = self._connection
         state_schema.upgrade_format(connection, state_schema.common_format_version(header))
         is_known = header.cluster_level.level >= RANGE_TOMBSTONES_LEVEL
-        writer = state_schema.RowWriter(connection, defers_clears=in_place and is_known)
+        writer = state_schema.RowWriter(
+            connection, defers_clears=in_place and is_known, may_grow=not in_place
+        )
         for row_slice in state_schema.coalesce_slices(slices):
             writer.write(row_slice)
             snapshots.failpoint("save-rows-written")

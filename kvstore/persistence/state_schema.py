@@ -788,13 +788,19 @@ class RowWriter:
     table.
     """
 
-    def __init__(self, connection: sqlite3.Connection, *, defers_clears: bool = False) -> None:
+    def __init__(
+        self, connection: sqlite3.Connection, *, defers_clears: bool = False, may_grow: bool = False
+    ) -> None:
         """Prepare to write the rows of one save.
 
         With ``defers_clears``, the rows of a flushed database are not deleted yet. One row, a range
         tombstone, marks them all as deleted, and a compaction removes them later.
+
+        ``may_grow`` says that the disk has room for two copies of the file. The fast way to delete
+        a large database needs that room.
         """
         self._connection = connection
+        self._may_grow = may_grow
         self._defers_clears = defers_clears
         self._cleared = {*cleared_databases(connection)}
         # A budget for the extra work of updating rows in place instead of appending them. The extra
@@ -846,7 +852,7 @@ class RowWriter:
             connection.execute(
                 f"INSERT OR IGNORE INTO key VALUES ({_RANGE_TOMBSTONES}, ?, 0, 0, x'')", (database,)
             )
-        elif _holds_most_rows(connection, database):
+        elif self._may_grow and _holds_most_rows(connection, database):
             _keep_other_databases(connection, database)
         else:
             connection.execute("DELETE FROM key WHERE database = ?", (database,))
@@ -855,8 +861,8 @@ class RowWriter:
 def _holds_most_rows(connection: sqlite3.Connection, database: int) -> bool:
     """Whether ``database`` is large, and the other databases are small enough to be rewritten.
 
-    They must have fewer rows than ``database``, and take at most a quarter of the file. Rewriting
-    them then needs less disk space than a copy of the file.
+    They must have fewer rows than ``database``, and at most a quarter of the file's bytes. Their
+    pages may be half empty, so rewriting them can take one and a half times the file's size.
     """
     ((count,),) = connection.execute("SELECT count(*) FROM key WHERE database = ?", (database,))
     if count < _LARGE_DATABASE_ROWS:

@@ -88,6 +88,27 @@ def test_flushdb_does_not_rewrite_large_values_of_other_databases(
     assert save(store, db) < 30_000_000
 
 
+def test_flushdb_at_an_old_cluster_level_does_not_grow_the_file_on_a_small_disk(
+    db: StateDb, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At that level there are no range tombstones, so the save has to delete the rows itself."""
+    store = KeyValueStore()
+    write_lines(store, "LEVEL 4 0.4.0", *(f"SET {number} {'x' * 128}" for number in range(KEYS)))
+    write_lines(store, *(f"IN 1 SET {number} {'x' * 128}" for number in range(KEYS // 10)))
+    save(store, db)
+    monkeypatch.setattr(db, "_is_short_of_space", lambda: True)
+    sizes_bytes = [db._path.stat().st_size]
+    monkeypatch.setattr(
+        db, "_compact_in_place", lambda _: sizes_bytes.append(db._path.stat().st_size)
+    )
+    write_lines(store, "FLUSHDB")
+
+    save(store, db)
+
+    before_bytes, after_bytes = sizes_bytes
+    assert after_bytes <= before_bytes
+
+
 def test_failed_save_after_flushdb_leaves_the_old_state(
     tmp_path: Path, db: StateDb, store: KeyValueStore
 ) -> None:
