@@ -778,9 +778,9 @@ class ClusterManager(ClusterOperator):
 
     def _describe_service(self) -> str:
         """Return a phrase that says how many failures are tolerated, or why there is an outage."""
-        status = self._await_election(self._status_locked)
+        status = self._await_reconnects(lambda: self._await_election(self._status_locked))
         if status.healthy:
-            return self._await_reconnects(self._status_locked).tolerance_text
+            return status.tolerance_text
         return f"the cluster does not serve: {status.outage_reason}"
 
     # ---- Members ----
