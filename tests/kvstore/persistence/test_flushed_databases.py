@@ -96,6 +96,7 @@ def test_flushdb_at_an_old_cluster_level_does_not_grow_the_file_on_a_small_disk(
     write_lines(store, "LEVEL 4 0.4.0", *(f"SET {number} {'x' * 128}" for number in range(KEYS)))
     write_lines(store, *(f"IN 1 SET {number} {'x' * 128}" for number in range(KEYS // 10)))
     save(store, db)
+    db._install_compacted()  # This leaves no free pages that the save could use.
     monkeypatch.setattr(db, "_is_short_of_space", lambda: True)
     sizes_bytes = [db._path.stat().st_size]
     monkeypatch.setattr(
