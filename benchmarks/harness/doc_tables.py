@@ -342,7 +342,8 @@ def largest_data_table(figures: Figures) -> str:
     def cells(operation: str, system: str) -> list[str]:
         row = found.get((operation, system), {})
         # The row of a flush times only the benchmark's own pause.
-        took = f"{row['took_s']:,.0f}" if row and operation != "flush" else ""
+        took_s = row.get("took_s") if operation != "flush" else None
+        took = "" if took_s is None else f"{took_s:,.{1 if took_s < 10 else 0}f}"
         return [took, f"{row['longest_ms']:,.0f}" if "longest_ms" in row else ""]
 
     rows = [
