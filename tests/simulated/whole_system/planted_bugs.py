@@ -30,8 +30,8 @@ PLANTED_BUGS = (
         "cluster-time-follows-the-wall-clock",
         "a node estimates cluster time anew for each report",
         "raft/apply/cluster_clock.py",
-        "        if not self.is_synchronized:\n            # Our cluster time",
-        "        if True:\n            # Our cluster time",
+        "            self._ahead_ms = self._estimate_cluster_offset_ms()\n        now_ms, wall = ",
+        "            pass\n        self._ahead_ms = self._estimate_cluster_offset_ms()\n        now_ms, wall = ",
     ),
     Mutant(
         "log-not-synced",
