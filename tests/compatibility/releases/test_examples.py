@@ -45,6 +45,7 @@ NOT_RUN: Final = {
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"-m pytest|pip install (-q )?\.\n": "tests/project/test_readme.py and tests/project/test_packaging.py install",
     r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
+    r"\.venv/bin/python kv_store_server\.py": "needs three terminals; tests/project/test_readme.py opens them",
     r"^docs/QUICKSTART.md text\n": "the output of a command",
     r"^\S+ javascript": "needs npm; tests/compatibility/libraries has ioredis",
     r"prometheus-redis-exporter": "another program; tests/kvstore/server_commands/test_info.py has its fields",
