@@ -65,10 +65,13 @@ def test_fast_tests_pass_on_simulated_macos(part: int) -> None:
     """``.ci/run exhaustive`` names the newest Python that there is, as other faults show only there."""
     python = os.environ.get("KV_TEST_PYTHON", sys.executable)
     folders = [ROOT / "tests" / package for package in PACKAGES]
+    # The subfolders of ``cluster`` inject faults with the help of Linux, such as its /proc.
+    linux_only = [path for path in (ROOT / "tests/cluster").iterdir() if path.is_dir()]
     modules = sorted(path for folder in folders for path in folder.rglob("test_*.py"))
     # Other proofs run beside this one, so a process for each core would only collect all tests once more.
     tests = [python, "-m", "pytest", "-n", "0", "-m", FAST, *folders]
     # A module that is named would be collected even if ``tests/conftest.py`` ignores it.
+    tests += (f"--ignore={path}" for path in linux_only)
     tests += (f"--ignore={path}" for number, path in enumerate(modules) if number % PARTS != part)
 
     run_program(tests, ROOT, {**os.environ, "PYTHONPATH": MAC})
