@@ -295,7 +295,12 @@ def _replace_seams(version: str = "") -> None:
         "kvstore.daemon.log_output": {"configure_logging": _do_nothing},
     }
     moved = importlib.import_module("kvstore.aliases").MOVED_MODULES
-    former = {new: old for old, new in moved.items()} if version else {}
+    # A release that lacks a module's present file has that module under its former name.
+    former = {
+        new: old
+        for old, new in moved.items()
+        if version and not (releases.trees[version] / f"{new.replace('.', '/')}.py").exists()
+    }
     for module, members in seams.items():
         _replace_members(name_in_release(former.get(module, module), version), members)
 
