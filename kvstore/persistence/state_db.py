@@ -548,11 +548,7 @@ class StateDb:
         self._update_used_bytes(self._connection)
 
     def _update_used_bytes(self, connection: sqlite3.Connection) -> None:
-        """Measure how much of the file the state takes. Deleted keys leave free pages in it."""
-        pages = "(SELECT * FROM pragma_page_count) - (SELECT * FROM pragma_freelist_count)"
-        (self.used_bytes,) = connection.execute(
-            f"SELECT ({pages}) * page_size FROM pragma_page_size"
-        ).fetchone()
+        self.used_bytes = state_schema.measure_used_bytes(connection)
 
     def _create(self) -> None:
         """Create ``state.db`` with the empty state."""

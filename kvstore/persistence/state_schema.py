@@ -873,11 +873,7 @@ def _holds_most_rows(connection: sqlite3.Connection, database: int) -> bool:
         f"SELECT count(*), total(size) FROM (SELECT {size} AS size FROM key WHERE database != ? LIMIT ?)",
         (database, count),
     )
-    ((file_bytes,),) = connection.execute(
-        "SELECT (page_count - freelist_count) * page_size "
-        "FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
-    )
-    return bool(other_count < count and 4 * other_bytes <= file_bytes)
+    return bool(other_count < count and 4 * other_bytes <= measure_used_bytes(connection))
 
 
 def _keep_other_databases(connection: sqlite3.Connection, database: int) -> None:
@@ -1053,6 +1049,13 @@ def change_count(connection: sqlite3.Connection) -> int:
         return 0
     (count,) = connection.execute("SELECT ifnull(max(rowid), 0) FROM change").fetchone()
     return int(count)
+
+
+def measure_used_bytes(connection: sqlite3.Connection) -> int:
+    """Return the size of the file without its free pages, which deleted keys leave in it."""
+    pages = "(SELECT * FROM pragma_page_count) - (SELECT * FROM pragma_freelist_count)"
+    ((size_bytes,),) = connection.execute(f"SELECT ({pages}) * page_size FROM pragma_page_size")
+    return int(size_bytes)
 
 
 def change_table_bytes(connection: sqlite3.Connection) -> int:
