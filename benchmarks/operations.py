@@ -6,7 +6,7 @@
 Three nodes get the data of ``harness/application_mix.py``, and are restarted. During each operation
 50 connections send requests to the primary at a fixed rate, half of them writes, and each secondary
 gets 20 reads a second. A wait counts from the moment when its request was due. With the defaults a
-run takes about a quarter of an hour, and with ten million keys several hours, including the load.
+run takes about a quarter of an hour, and with ten million keys about two hours, including the load.
 
 Nodes, clients and this program share the machine's cores and its disk, so they slow each other down
 as they would not on three machines. The steady load begins just after a start, so its growth of memory
