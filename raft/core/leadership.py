@@ -565,8 +565,9 @@ class Leadership:
         progress = self.progress.get(member_id)
         if progress is None:
             return
-        # The last heartbeat may have been lost with the old connection, so send it again.
-        progress.sent_round = 0
+        # The last heartbeat may have been lost with the old connection, so send it again. The value
+        # -1 makes a heartbeat due even in round 0, which lasts until the term's first heartbeat.
+        progress.sent_round = -1
         progress.due_round = self.round
         # Probe the follower's log again, unless it is being sent a snapshot. The driver resends the
         # lost parts of a snapshot itself.

@@ -644,6 +644,7 @@ def test_removed_server_behind_the_compacted_log_is_sent_a_snapshot() -> None:
     core.leadership.progress["c"].match_index = 0
     core.leadership.progress["c"].probe_from(1)
     core.leadership.on_connected("c")
+    assert core.leadership.next_append_for_follower("c").entries == ()  # the heartbeat
     assert isinstance(core.leadership.next_append_for_follower("c"), SnapshotDue)
     core.leadership.snapshot_started("c")
 

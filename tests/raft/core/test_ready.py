@@ -250,6 +250,20 @@ def test_leader_resends_in_flight_entries_after_a_reconnect() -> None:
     assert again.entries == lost[0].entries
 
 
+def test_new_leader_contacts_an_up_to_date_follower_right_after_a_reconnect() -> None:
+    """A follower that has restarted can't serve until it hears from the leader."""
+    core = lead()
+    assert core.leadership.round == 0
+    assert core.leadership.progress["b"].match_index == core.log.last_index
+    appends(core, "b")
+
+    core.leadership.on_connected("b")
+
+    (heartbeat,) = appends(core, "b")
+    assert heartbeat.entries == ()
+    assert appends(core, "b") == []
+
+
 def test_leader_reads_old_entries_from_disk_for_a_lagging_follower() -> None:
     """The core says which ones. If they are no longer needed when they come, it drops them.
 

@@ -73,6 +73,7 @@ def leader_that_lacks_what_c_needs() -> RaftCore:
     """The same leader, after c has refused an append because it has nothing at all."""
     core = compacted_leader()
     core.leadership.on_connected("c")
+    appends(core, "c")
     core.leadership.progress["c"].match_index = 0
     core.leadership.progress["c"].probe_from(6)
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, 0, 0))
@@ -366,6 +367,7 @@ def test_follower_gets_a_snapshot_if_the_entries_it_needs_were_compacted() -> No
     core.compacted_to(index + 2)
     core.leadership.on_connected("c")
 
+    assert core.leadership.next_append_for_follower("c").entries == ()  # the heartbeat
     assert core.leadership.next_append_for_follower("c") == SnapshotDue(index)
 
 
