@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.aliases import SERVER_KEYWORDS, SERVER_MEMBERS
+from kvstore.client_state.client import Client
 from kvstore.commands import text_protocol
 from kvstore.connections import reserved_connections
 from kvstore.connections.client_mover import ClientMover
@@ -230,13 +231,17 @@ class TCPServer(LimitedTCPServer):
             # A witness stores no keys and never serves as the primary, so none of its clients needs
             # the primary.
             return
-        if not self.service.serves_as_secondary:
-            self.close_clients()
-            return
         for connection in self._list_connections():
-            if not connection.client.is_served_by_any_node and connection.client.watcher is None:
+            if not self._may_stay_at_secondary(connection.client):
                 connection.stop_reading()
         self.service.pause.wake()
+
+    def _may_stay_at_secondary(self, client: Client) -> bool:
+        if self.service.serves_as_secondary:
+            return client.is_served_by_any_node or client.watcher is not None
+        # Health probes stay open. Otherwise their client would take this node for dead, leave
+        # before its last replies have arrived, and repeat a PUBLISH.
+        return client.is_probing
 
     # ---- Thread accept-clients, or the event loop in its place ----
 

@@ -421,9 +421,15 @@ class Executor:
             raise NoLeaderError
 
     def _check_can_publish(self) -> None:
-        """Raise a RaftError unless this client's messages would reach the subscribers on all nodes."""
+        """Raise a RaftError unless this client's messages would reach the subscribers on all nodes.
+
+        Raise NoPrimaryError if the client has left during the wait for a primary, because it may
+        have sent the message to another node.
+        """
         if not (self._client.is_served_by_any_node and self._node.has_leader):
             self._node.check_leading()
+        if not self._client.is_on_loop and self._client.disconnected_while_waiting:
+            raise NoPrimaryError
 
     # ---- Commands that turn the connection into a stream ----
 
