@@ -53,6 +53,8 @@ class Limit(Enum):
         "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     SICK_NODE = ("a node with a bad link, disk or processor serves until it is replaced",
         "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
+    SLOW_SUCCESSOR = ("writes wait during a manual failover to a node with a slow disk",
+        "docs/CLUSTERING.md#high-availability-how-does-failover-work")
     LEASE = ("a node that learns of a primary waits until any earlier one's lease has ended",
         "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     NO_MAJORITY = ("the cluster serves only while a majority of its voters runs",
