@@ -62,12 +62,13 @@ MALFORMED_MESSAGE_ERRORS: Final = (KVError, LookupError, StopIteration, ValueErr
 class WorkerDiedError(KVError):
     """The script worker died while running a batch. None of the batch's writes took effect.
 
-    ``number`` is the index of the script, command or transaction that was running.
+    ``number`` is the index of the script, command or transaction that was running. ``was_idle`` is
+    True if the worker died between two batches, so that no script is to blame.
     """
 
-    def __init__(self, message: str, number: int) -> None:
+    def __init__(self, message: str, number: int, *, was_idle: bool = False) -> None:
         super().__init__(message)
-        self.number = number
+        self.number, self.was_idle = number, was_idle
 
 
 class StateConflictError(Exception):
@@ -88,6 +89,7 @@ class ScriptWorker:
         os.set_blocking(progress, False)
         self._progress = open(progress, "rb", buffering=0)  # noqa: SIM115 - closed in ``close``
         self._last_started = _NO_STEP
+        self._has_finished_a_batch = False
         self._kill_reason = ""  # set once the server has killed the worker
         fds = (theirs.fileno(), progress_fd)
         args = (*map(str, fds), redis_version, VERSION)
@@ -141,6 +143,7 @@ class ScriptWorker:
                 if message and message[0][0] in (b"DONE", b"TORN", b"REFUSED"):
                     # The worker has sent its final message for these scripts.
                     on_results(message)
+                    self._has_finished_a_batch = True
                     return
                 # A PROGRESS message can earn the script more time. Handle it before ``on_wait``
                 # below decides whether to kill the script.
@@ -187,13 +190,15 @@ class ScriptWorker:
         self._poll_progress()
         self.close()
         reason = self._kill_reason or "the script took too much memory, or crashed Lua"
+        was_idle = False
         if (
             not self._kill_reason
             and isinstance(error, PipeError)
             and self._last_started == _NO_STEP
         ):
             reason = "the script worker exited before it ran a script: see this node's stderr"
-        return WorkerDiedError(f"{reason}. Nothing of it was done", self.step)
+            was_idle = self._has_finished_a_batch
+        return WorkerDiedError(f"{reason}. Nothing of it was done", self.step, was_idle=was_idle)
 
     def _poll_progress(self) -> int:
         """Return which script or command of the batch the worker started last. The first is 1."""

@@ -865,6 +865,18 @@ def test_eval_error_says_what_to_install_if_lua_5_1_is_missing(
         connect().eval("return 1", 0)
 
 
+def test_script_runs_in_a_new_worker_if_the_idle_one_was_killed(
+    connect: Connect, server: TCPServer
+) -> None:
+    client, count = connect(), "return redis.call('INCR', KEYS[1])"
+    assert client.eval(count, 1, "runs") == 1
+    process = server.service.scripts._worker._process
+    process.kill()
+    process.wait()
+
+    assert client.eval(count, 1, "runs") == 2
+
+
 def test_eval_reports_a_script_worker_that_failed_to_start(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
