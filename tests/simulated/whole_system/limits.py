@@ -14,6 +14,7 @@ SILENT_FAILOVER_S = 2.0
 CUT_LINK_FOUND_S = 3.0
 SICK_NODE_FOUND_S = 5.0
 DELAYS_KEPT_S = 120.0  # the wait for a silent primary follows the delays of "the last minutes"
+HANG_KEPT_S = 10.0  # a busy primary that has outlasted a hang gets more time for so long (ADR 63)
 FAILOVER_TIMEOUT_S = 30.0  # kv-proxy and kvstore.redis search so long for a node that serves
 REQUEUE_S = 13.0  # until a job returns that was on its way to the worker of a failed node
 JOB_RETURN_S = 60.0  # until a job returns that was on its way to a dead worker's session

@@ -69,6 +69,9 @@ class Incident:
     began_s: float
     ended_s: float = math.inf
     excuses: list[Excuse] = field(default_factory=list)  # none outlasts the incident
+    silent_since_s: dict[Node, float] = field(default_factory=dict)
+    # Whether a primary fell silent that had just outlasted another silence.
+    has_repeated_silence: bool = False
 
 
 class Trouble:

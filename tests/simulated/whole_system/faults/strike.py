@@ -16,6 +16,7 @@ from tests.simulated.whole_system.limits import (
     DELAYS_KEPT_S,
     EXIT_FAILOVER_S,
     FAILOVER_TIMEOUT_S,
+    HANG_KEPT_S,
     SICK_NODE_FOUND_S,
     SILENT_FAILOVER_S,
     Harm,
@@ -122,10 +123,19 @@ class Strike:
         """Excuse a node that the others no longer hear. Its plain clients may suffer ``harms`` too."""
         self._excuse_failure(node, harms)
         self._excuse_failover(self.reach_users_of(node), SILENT_FAILOVER_S)
+        self._record_silence(node)
         was_link_slow = history.now_s < self.site.trouble.slow_link_ended_s + DELAYS_KEPT_S
         if was_link_slow or self.site.setup.has("--early-failover=no"):
             timeout_s = self.site.setup.election_timeouts_s[1]
             self.excuse(Limit.LATE_FAILOVER, self.reach_users_of(node), wait_s=timeout_s)
+
+    def _record_silence(self, node: Node) -> None:
+        """Note that a node falls silent, and whether it has just done so in its term as primary."""
+        elected_s = self.site.elected_s.get(node.machine.name, math.inf)
+        for incident in self.site.trouble.between(history.now_s - HANG_KEPT_S):
+            if elected_s < incident.silent_since_s.get(node, -math.inf) < history.now_s:
+                self.incident.has_repeated_silence |= node is self.primary
+        self.incident.silent_since_s[node] = history.now_s
 
     def excuse_bad_disk(self, node: Node) -> None:
         self.excuse_silence(node)

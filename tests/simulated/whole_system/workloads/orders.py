@@ -134,13 +134,15 @@ class Orders(Workload):
     def _may_be_late(self, order: Order) -> bool:
         """Whether an order may have outlasted its timeout of a second, and so count twice (docs/PROXY.md).
 
-        The failover after an exit takes less than that. So does any, where the machines answer promptly (G7).
+        The failover after an exit takes less than that. So does any, where the machines answer promptly
+        and the primary has not just outlasted another hang (G7).
         """
         setup, excuses = self.site.setup, order.client.list_excuses(order.sent_s, order.ended_s)
         if setup.has_slow_processors or any(e.harms & (Harm.HOLD | Harm.ERROR) for e in excuses):
             return True  # ``Client`` has checked the wait
         delays = [each for each in excuses if each.wait_s]
-        is_prompt = setup.slowdown == 1 and not setup.stall_chance
+        was_late = any(each.incident and each.incident.has_repeated_silence for each in delays)
+        is_prompt = setup.slowdown == 1 and not setup.stall_chance and not was_late
         quick_s = SILENT_FAILOVER_S if is_prompt else EXIT_FAILOVER_S
         is_one_fault = len({each.incident for each in delays}) <= 1
         return not (
