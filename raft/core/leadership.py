@@ -565,9 +565,12 @@ class Leadership:
         progress = self.progress.get(member_id)
         if progress is None:
             return
-        # The last heartbeat may have been lost with the old connection, so send it again. The value
-        # -1 makes a heartbeat due even in round 0, which lasts until the term's first heartbeat.
-        progress.sent_round = -1
+        # A follower that has restarted can't serve until it hears from the leader. Round 0 has no
+        # heartbeat to send it, so begin the term's first round early.
+        if not self.round:
+            self.start_round()
+        # The last heartbeat may have been lost with the old connection, so send it again.
+        progress.sent_round = 0
         progress.due_round = self.round
         # Probe the follower's log again, unless it is being sent a snapshot. The driver resends the
         # lost parts of a snapshot itself.

@@ -264,6 +264,19 @@ def test_new_leader_contacts_an_up_to_date_follower_right_after_a_reconnect() ->
     assert appends(core, "b") == []
 
 
+def test_write_right_after_a_reconnect_does_not_wait_for_the_next_heartbeat() -> None:
+    core = lead()
+    follower = server("b", log=log_of(core.term))
+    core.leadership.on_connected("b")
+    (heartbeat,) = appends(core, "b")
+    core.step(answer(follower, heartbeat))
+
+    core.propose([b"x"])
+
+    (message,) = appends(core, "b")
+    assert len(message.entries) == 1
+
+
 def test_leader_reads_old_entries_from_disk_for_a_lagging_follower() -> None:
     """The core says which ones. If they are no longer needed when they come, it drops them.
 
