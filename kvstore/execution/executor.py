@@ -423,12 +423,13 @@ class Executor:
     def _check_can_publish(self) -> None:
         """Raise a RaftError unless this client's messages would reach the subscribers on all nodes.
 
-        Raise NoPrimaryError if the client has left during the wait for a primary, because it may
-        have sent the message to another node.
+        Raise NoPrimaryError if a failover client has left during the wait for a primary, because it
+        sends the message to another node. The message of a plain client is still published.
         """
-        if not (self._client.is_served_by_any_node and self._node.has_leader):
+        client = self._client
+        if not (client.is_served_by_any_node and self._node.has_leader):
             self._node.check_leading()
-        if not self._client.is_on_loop and self._client.disconnected_while_waiting:
+        if client.session_mode and not client.is_on_loop and client.disconnected_while_waiting:
             raise NoPrimaryError
 
     # ---- Commands that turn the connection into a stream ----

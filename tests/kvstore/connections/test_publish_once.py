@@ -13,26 +13,31 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_publish_that_waits_for_a_primary_is_dropped_if_its_client_disconnects() -> None:
+def test_publish_that_waits_for_a_primary_is_dropped_only_if_a_failover_client_leaves() -> None:
     cluster = Cluster.found()
     primary, (node, other) = cluster.primary(), cluster.secondaries()
     subscriber = other.connect()
     subscriber.call("SUBSCRIBE", "news")
-    node.kill()
+    node.stop()
 
     with primary.frozen():
         node.start()
         node.await_log("Ready to accept connections")
         patient = node.connect()
         with node.connect() as impatient:
+            impatient.call("ONCE", "HELLO")
             impatient.send("PUBLISH", "news", "given up")
             time.sleep(0.05)
             patient.send("PUBLISH", "news", "awaited")
+        with node.connect() as plain:
+            plain.send("PUBLISH", "news", "sent and closed")
+            time.sleep(0.01)
     primary.call("SET", "key", "so that the node hears from its primary")
 
     assert patient.read() == 0
+    assert {subscriber.read()[2], subscriber.read()[2]} == {b"awaited", b"sent and closed"}
     patient.call("PUBLISH", "news", "last")
-    assert [subscriber.read()[2], subscriber.read()[2]] == [b"awaited", b"last"]
+    assert subscriber.read()[2] == b"last"
 
 
 @simulated
