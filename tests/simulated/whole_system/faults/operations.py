@@ -43,10 +43,11 @@ def failovers(strike: Strike):
         target = strike.rng.choice(strike.site.cluster.data_nodes)
         strike.tell(f"a failover to {target}")
         strike.excuse_transfer()
-        if target.disk.sync_s > strike.site.setup.sync_s:
-            strike.excuse(Limit.SLOW_SUCCESSOR, wait_s=strike.site.setup.election_timeouts_s[0])
-        strike.site.hurry_clients()
-        strike.site.cluster.run_tool("failover", target.name, "--timeout=10")
+        setup = strike.site.setup
+        wait_s = setup.election_timeouts_s[0] if target.disk.sync_s > setup.sync_s else 0.0
+        with strike.excuse(Limit.SLOW_SUCCESSOR, wait_s=wait_s):
+            strike.site.hurry_clients()
+            strike.site.cluster.run_tool("failover", target.name, "--timeout=10")
     yield
 
 

@@ -134,8 +134,8 @@ class Orders(Workload):
     def _may_be_late(self, order: Order) -> bool:
         """Whether an order may have outlasted its timeout of a second, and so count twice (docs/PROXY.md).
 
-        The failover after an exit takes less than that. So does any, where the machines answer promptly
-        and the primary has not just outlasted another hang (G7).
+        The failover after an exit takes less than that. So does any, where the machines answer promptly (G7),
+        unless the primary has just outlasted another hang (ADR 63).
         """
         setup, excuses = self.site.setup, order.client.list_excuses(order.sent_s, order.ended_s)
         if setup.has_slow_processors or any(e.harms & (Harm.HOLD | Harm.ERROR) for e in excuses):
