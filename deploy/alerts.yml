@@ -62,7 +62,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} new primaries within an hour"
-          description: "Look for a slow disk or a busy node with kv-cluster top. If the machines stall, raise --min-silence-timeout."
+          description: "Rolling restarts count too. Otherwise look for a slow disk or a busy node with kv-cluster top. If the machines stall, raise --min-silence-timeout."
       - alert: ClientsWereRefused
         expr: increase(kv_rejected_connections_total[5m]) > 0
         for: 0m

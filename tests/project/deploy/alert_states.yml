@@ -120,7 +120,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "6 new primaries within an hour"
-              description: "Look for a slow disk or a busy node with kv-cluster top. If the machines stall, raise --min-silence-timeout."
+              description: "Rolling restarts count too. Otherwise look for a slow disk or a busy node with kv-cluster top. If the machines stall, raise --min-silence-timeout."
 
   - name: a disk that takes half a second, and is nearly full
     interval: 1m
