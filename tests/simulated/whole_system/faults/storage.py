@@ -17,7 +17,9 @@ from tests.simulated.whole_system.limits import (
 )
 
 FLOOD_PREFIX = "flood:"  # the keys that the operator may delete
-_FULL_ERRORS = "NOSPACE|NoSpace|OOM|OutOfMemory"
+# If a retry is refused after an attempt whose reply was lost, the error is UNKNOWN. It then has
+# only the refusal's text, and not its code.
+_FULL_ERRORS = "NOSPACE|NoSpace|until space is freed|OOM|OutOfMemory|used memory > 'maxmemory'"
 
 
 @fault(1.5, needs=lambda setup: not setup.has("--fsync"))
