@@ -60,7 +60,7 @@ def observe(*asked) -> dict[str, str]:
     status = ClusterOperator([Address("127.0.0.1", each.port) for each in asked]).health()
     shown = {"status": printed(render_status(status, 200))}
     for each in asked:
-        shown[f"STATUS at {each.name}"] = str(each._status())
+        shown[f"STATUS at {each.name}"] = str(each.status())
         shown[f"log of {each.name}"] = "\n".join(re.findall("problem began .*", each.log))
     return shown
 

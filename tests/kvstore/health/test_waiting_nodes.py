@@ -135,7 +135,7 @@ def for_the_load_of_redis_data(machines: Machines) -> tuple[str, str]:
         f"dir {machines.directory}\nappendonly yes\nbind 127.0.0.1\n"
     )
     machines.launch(0, str(conf))
-    return r"loading Redis' data \(reading, \d+%", "?"
+    return r"loading Redis' data( \(reading,|:) \d+%", "?"
 
 
 WAITS = (
