@@ -280,13 +280,15 @@ class History(SimCluster):
         if not followers:
             return
         ticks, transfers = 3 * self.config.election_ticks_max, self._transfers_for_other_reasons()
+        # A transfer that began before the cut has already been counted, and may yet succeed.
+        was_transferring = leader.core.leadership.transferee is not None
         self.network.isolate(self.rng.choice(followers), self.disks, ticks)
         self.run_until(self.now + ticks)
         self.heal()
         self.run_until(self.now + self.config.election_ticks_max)
         self._settle()
         held = leader.core.role is Role.LEADER and leader.core.term == term
-        held |= self._transfers_for_other_reasons() > transfers
+        held |= was_transferring or self._transfers_for_other_reasons() > transfers
         self.invariants.require(held, "a returning follower cost the leader its leadership")
 
     def _transfers_for_other_reasons(self) -> int:
