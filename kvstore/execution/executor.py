@@ -424,7 +424,7 @@ class Executor:
         """Raise a RaftError unless this client's messages would reach the subscribers on all nodes.
 
         Raise NoPrimaryError if a failover client has left during the wait for a primary, because it
-        sends the message to another node. The message of a plain client is still published.
+        sends the message to another node. A plain client may not, so this check skips it.
         """
         client = self._client
         if not (client.is_served_by_any_node and self._node.has_leader):
