@@ -586,10 +586,12 @@ class Server:
             self._node.transfer_leadership(None)
         if self._clients.move_clients():
             service.feeds.changes.send_final_progress()
-        self._clients.shutdown()
         self._clients.server_close()
         self._clients.close_clients()
         self._clients.await_clients()
+        # This stops the periodic tasks. The last requests still need them: for example, they send
+        # a script to the primary again if it has not answered.
+        self._clients.shutdown()
         service.pop_acks.drain()
         service.feeds.drain()
         if not (self._exit_status or self._settings.in_memory):
