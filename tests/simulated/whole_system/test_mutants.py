@@ -52,7 +52,7 @@ SEARCHES = {
     "floor-not-saved": ("--seed 17 --only copies,restore-under-clients", "recovery"),
     "pause-not-loaded": ("--seed 17 --only reports,forgotten-pause", "halt|order"),
     "parts-not-saved": ("--seed 44 --only reports,large-value-on-a-slow-link", "halt|equal data"),
-    "flush-forgets-sets": ("--seed 35 --only reports,crash-at-a-step", "exit|recovery"),
+    "flush-forgets-sets": ("--seed 37 --only reports,crash-at-a-step", "exit|recovery"),
     "flush-sees-later-writes": ("--seed 36 --only orders,backup-under-load", "recovery"),
 }
 
