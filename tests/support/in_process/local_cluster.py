@@ -318,7 +318,8 @@ class LocalCluster:
                 if time.monotonic() > election_s:
                     candidate = max(self.serving, key=lambda node: node.raft.disk.last_index)
                     for node in self.reachable:
-                        node.time_out(campaigns=False)
+                        if node is not candidate:
+                            node.time_out(campaigns=False)
                     candidate.time_out()
                     election_s = time.monotonic() + ELECTION_S
                 return None
