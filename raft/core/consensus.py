@@ -250,9 +250,16 @@ class RaftCore:
         self.immediate_messages += self.detector.on_ping(ping, now_ms)
         self._transfer_policy.on_ping(ping)
         self._give_up_suspected_leader()
-        if ping.term != self.term or self.role is Role.LEADER or not self.config.early_failover:
+        if ping.term < self.term or self.role is Role.LEADER or not self.config.early_failover:
             return
-        if not ping.is_leader:
+        if ping.term > self.term:
+            # A leader that we gave up and then followed again can still be deposed, by a candidate
+            # that had our pre-vote. Give it up again, or we would ignore all candidates until the
+            # election timeout. Any other newer term may be that of a leadership transfer, which an
+            # early campaign would disturb.
+            if self._given_up_term == self.term and not ping.is_leader:
+                self.on_leader_died(ping.sender)
+        elif not ping.is_leader:
             # The ping says that its sender is not the leader. If that sender is the leader we were
             # following, it has stepped down and can't lead this term again. React as if it had
             # died.

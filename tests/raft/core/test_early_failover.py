@@ -94,6 +94,29 @@ def test_followers_accept_the_leader_again_if_it_recovers_before_an_election() -
     assert cluster["b"].leader_id == cluster["c"].leader_id == "a"
 
 
+@pytest.mark.parametrize("voters", ["abc", "abcde"])
+@pytest.mark.parametrize("candidate", "bc")
+def test_leader_that_recovers_just_too_late_is_replaced_before_the_election_timeout(
+    voters: str, candidate: str
+) -> None:
+    """The others follow it again, and ignore the candidate. But the candidate's term deposes it."""
+    cluster = TimedCluster(voters)
+    cluster.has_writes, cluster.hung_disks = True, candidate
+    others = [cluster[name] for name in voters if name not in ("a", candidate)]
+    for core in others:
+        core.may_campaign = False
+    cluster.cut("a")
+    cluster.seconds_until(lambda: cluster[candidate].term == 2)
+    cluster.cuts = {("a", candidate), (candidate, "a")}
+    cluster.seconds_until(lambda: all(core.leader_id == "a" for core in others))
+
+    for core in others:
+        core.may_campaign = True
+    cluster.cuts, cluster.hung_disks = set(), ""
+
+    assert cluster.seconds_until(lambda: cluster.leader is not None) <= 1.5
+
+
 def test_leader_that_steps_down_is_replaced_before_the_election_timeout() -> None:
     cluster = TimedCluster()
 
