@@ -1260,7 +1260,7 @@ MUTANTS: Final = (
         "        if report.applied_index != index:\n"
         "            return []  # a reply to an older request\n",
         "",
-        seed=23,
+        seed=22,
     ),
     Mutant(
         "audit-without-a-majority",
