@@ -491,10 +491,16 @@ def test_evalsha_of_a_pooled_client_works_after_a_failover(site):
 @pytest.mark.parametrize("is_in_transaction", [False, True])
 @simulated
 def test_wait_command_covers_a_write_sent_on_another_pooled_connection(site, is_in_transaction):
-    app = site.connect("PING")
+    app, lender = site.connect("PING"), site.connect("PING")
+    lender.send("BLPOP never 0")
+    site.admin.await_blocked(1)
+    (blocked,) = (line for line in site.admin.ask("CLIENT LIST").splitlines() if b"flags=b" in line)
     with site.cluster.secondaries()[1].frozen():
         assert app.ask("SET k v") == b"OK"
         site.take_connections()
+        # The only connection on offer is now the lender's, which has seen no write since the freeze.
+        assert site.primary.call("CLIENT", "UNBLOCK", blocked.split()[0].removeprefix(b"id=")) == 1
+        lender.read()
 
         if is_in_transaction:
             assert app.ask("MULTI") == b"OK"
