@@ -1914,7 +1914,7 @@ MUTANTS: Final = (
         "        if self._core.role is not Role.LEADER or proposal.term != self._core.term:\n",
         "        if self._core.role is not Role.LEADER or proposal.term > self._core.term:\n",
         "tests/raft/requests/test_forwarding.py::test_leader_ignores_writes_that_were_forwarded_in_another_term",
-        seed=28,
+        seed=46,
     ),
     Mutant(
         "stream-not-renewed",
@@ -1940,7 +1940,7 @@ MUTANTS: Final = (
         "tests/simulated/consensus/request_tracker.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
-        seed=50,
+        seed=97,
     ),
     Mutant(
         "half-done-again",
