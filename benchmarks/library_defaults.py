@@ -9,7 +9,9 @@ If docs/PROXY.md advises other settings, it also runs with those. Meanwhile node
 and restart. The results are failed calls, lost and duplicate writes, and acknowledged writes that an
 earlier, abandoned one has overwritten.
 
-A library that is not installed (see ``harness/libraries.py``) is skipped.
+A library that is not installed (see ``harness/libraries.py``) is skipped, and ``--record`` then
+drops its row from the manual. The gems of Debian 12 are too old. Unpack Debian 13's ruby-sidekiq,
+ruby-redis and their dependencies, and add their ``rubygems-integration/all`` to ``GEM_PATH``.
 """
 
 from __future__ import annotations
