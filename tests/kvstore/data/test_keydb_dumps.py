@@ -32,6 +32,7 @@ def test_restore_accepts_a_keydb_dump(r, name, way):
     elif way == "session":
         r.execute_command("SESSION", "DO", r.execute_command("SESSION", "OPEN"), 1, 1, *command)
     elif way == "script":
+        pytest.importorskip("lupa")
         r.eval(CALL, 0, *command)
     else:
         r.execute_command(*command)
@@ -46,5 +47,6 @@ def test_restored_string_is_not_truncated_if_it_looks_like_keydb_metadata(r):
 
 
 def test_script_cannot_restore_a_keydb_dump_with_a_bad_checksum(r):
+    pytest.importorskip("lupa")
     with pytest.raises(redis.ResponseError, match="checksum"):
         r.eval(CALL, 0, "RESTORE", "k", 0, DUMP.replace(b"hello", b"jello"))

@@ -376,7 +376,8 @@ def test_error_for_an_unquoted_toml_value_mentions_the_missing_quotes(toml, sett
 
 
 def test_unclosed_brace_in_the_config_file_is_reported_with_its_line_number(toml):
-    assert "Unclosed inline table (at line 1" in refusal(toml('port = {a = "1"\n'))
+    # From Python 3.15 on, a brace may be closed in a later line, so the line's end is no error.
+    assert "Unclosed inline table (at line 1" in refusal(toml('port = {a = "1"]\n'))
 
 
 @pytest.mark.parametrize(
