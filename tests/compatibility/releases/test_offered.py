@@ -50,8 +50,10 @@ from tests.support.processes.cluster import (
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-# The data of 0.12.0 has all that is in those of 0.9.0 to 0.11.0.
-SAMPLED_COMMITS: Final = sampled(COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7", "57ca4047"})
+# The data of 0.13.0 has all that is in those of 0.9.0 to 0.12.0.
+SAMPLED_COMMITS: Final = sampled(
+    COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7", "57ca4047", "5a85b32a"}
+)
 
 
 class Offer(NamedTuple):

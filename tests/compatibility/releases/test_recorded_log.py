@@ -24,8 +24,8 @@ from tests.compatibility.releases.make_log import GUARDED, recorded
 
 HERE: Final = Path(__file__).parent
 LOGS: Final = sorted(HERE.glob("*.log.xz"))
-# The log of 0.12.0 has all kinds of entries that are in those of 0.9.0 to 0.11.0.
-REPEATED: Final = ("87558be4.log.xz", "83ae68c7.log.xz", "57ca4047.log.xz")
+# The log of 0.13.0 has all kinds of entries that are in those of 0.9.0 to 0.12.0.
+REPEATED: Final = ("87558be4.log.xz", "83ae68c7.log.xz", "57ca4047.log.xz", "5a85b32a.log.xz")
 SAMPLED_LOGS: Final = [
     pytest.param(log, marks=pytest.mark.exhaustive if log.name in REPEATED else ()) for log in LOGS
 ]

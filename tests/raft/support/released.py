@@ -40,6 +40,7 @@ RELEASED: Final = {
     "0.10.0": Release("83ae68c7", 11),
     "0.11.0": Release("57ca4047", 11),
     "0.12.0": Release("5a85b32a", 11),
+    "0.13.0": Release("db7e256b", 11),
 }
 LAST_RELEASE: Final = [*RELEASED][-1]
 # The newest release from which an upgrade raises the level, even if today's program adds none.
