@@ -10,12 +10,12 @@ Any thread may call it, as ``node.internal``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from typing import NamedTuple
 
 from raft.apply.write_latency import WritePhases
-from raft.core.membership import Membership
+from raft.core.membership import MemberId, Membership
 from raft.driver.driver import Driver
 from raft.requests.tracker import WritableLeader
 from raft.status import Availability, availability
@@ -111,6 +111,18 @@ class InternalApi:
     def availability(self) -> Availability:
         """Whether this node is serving, waiting for an election, or unavailable. Does not block."""
         return availability(self._driver)
+
+    # ---- Priorities: see ``raft/core/transfer_policy.py`` ----
+
+    def set_priorities(self, priorities: Mapping[MemberId, int]) -> None:
+        """Say which members, this one included, should rather lead than others. Takes no lock."""
+        self._driver.core.set_priorities(priorities)
+
+    @property
+    def is_yielding(self) -> bool:
+        """Whether this node does not lead, or may be about to hand over for its low priority."""
+        with self._driver.lock:
+            return self._driver.core.is_yielding
 
     # ---- Requests that the application sends to the leader itself ----
 

@@ -60,7 +60,7 @@ from raft.core.messages import (
 )
 from raft.core.ready import RaftConfig, Ready, Role
 from raft.core.replication_policy import Due, LinkState, ReplicationPolicy
-from raft.core.transfer_policy import TransferPolicy
+from raft.core.transfer_policy import Transfer, TransferPolicy
 
 
 class RaftCore:
@@ -140,7 +140,7 @@ class RaftCore:
         # because they promise nothing that a crash could break.
         self.immediate_messages: list[Message] = []
         self.detector = FailureDetector(self)
-        self._transfer_policy = TransferPolicy(self.detector)
+        self._transfer_policy = TransferPolicy(member_id, self.detector)
         # The last term in which this server stopped following the leader, because the leader did
         # not answer the pings of a majority.
         self._given_up_term = 0
@@ -302,15 +302,30 @@ class RaftCore:
 
     def _start_due_transfer(self) -> None:
         due = self._transfer_policy.due_transfer(self.leadership, self.may_take_over)
+        due = self._due_priority_transfer() or due
         if due is None or not self.committed_in_own_term:
             return
         member = self.membership.get(due.target)
         assert member is not None
         self._log_events.append(f"the leadership goes to node={member.node_id}: {due.reason}")
-        self.detector.transfer_pause_s = self._transfer_policy.on_transfer()
+        self.detector.transfer_pause_s = self._transfer_policy.on_transfer(due, self.term)
         self.immediate_messages += self.detector.pings()
         self._start_transfer([due.target], self.config.own_transfer_ticks)
         self.leadership.steps_down_after_transfer = due.is_leader_sick
+
+    def _due_priority_transfer(self) -> Transfer | None:
+        able = [*filter(self.may_take_over, self._list_outranking(self.member_id))]
+        return self._transfer_policy.due_priority_transfer(self.leadership, able)
+
+    def set_priorities(self, priorities: Mapping[MemberId, int]) -> None:
+        """Replace the members' priorities: see ``transfer_policy.py``. Any thread may call this."""
+        self._transfer_policy.priorities = dict(priorities)
+
+    @property
+    def is_yielding(self) -> bool:
+        """Whether this server does not lead, or may be about to hand over for its low priority."""
+        is_settled = self.is_serving_leader and self.committed_in_own_term
+        return not is_settled or bool(self.leadership.transferee or self._due_priority_transfer())
 
     def resign(self) -> None:
         """Stop leading soon.
@@ -853,8 +868,31 @@ class RaftCore:
         """Whether this leader may transfer its leadership to the given server now.
 
         The server must be another voter, and not a witness. It must be responsive and willing to
-        campaign, and must not have lost log entries. Every kind of transfer uses this check.
+        campaign, and must not have lost log entries. No voter with a higher priority must be able
+        to take over in its place. Every kind of transfer uses this check.
         """
+        return self._is_fit_to_lead(member_id) and not self._list_outranking(member_id)
+
+    def _list_outranking(self, member_id: MemberId) -> list[MemberId]:
+        """Return the other voters that have a higher priority, and could lead as well otherwise."""
+        leadership, is_outranked = self.leadership, self._transfer_policy.is_outranked
+        # A witness can't serve, so it must not wait for the best successor.
+        if self.is_witness or not is_outranked(member_id, *self.membership.voters):
+            return []
+        is_self, progress = member_id == self.member_id, leadership.progress
+        disk_space = self.disk_space if is_self else progress[member_id].disk_space
+        return [
+            each
+            for each in leadership.full_voters
+            if is_outranked(member_id, each)
+            and self._is_fit_to_lead(each)
+            and progress[each].match_index >= leadership.first_index
+            and leadership.is_keeping_up(each)
+            # A leader whose disk is fuller than another voter's would hand over again.
+            and progress[each].disk_space <= disk_space
+        ]
+
+    def _is_fit_to_lead(self, member_id: MemberId) -> bool:
         local = self.detector.local
         return (
             member_id in self.leadership.full_voters

@@ -1,13 +1,18 @@
 """Decides when a working leader transfers the leadership by itself, and to whom.
 
 The leader does so if a majority finds it slow, if it can't reach a voter that another voter
-reaches, or if it is not the preferred leader. ``raft/core/failure_detector.py`` has the evidence.
+reaches, if another voter has a higher priority, or if it is not the preferred leader.
+``raft/core/failure_detector.py`` has the evidence.
 
 Rule 1: the leadership must not flap. After a transfer, no server starts another for a minute, and
 the pause doubles with each transfer that follows soon. The leadership never goes to a voter that
 was recently *sick*, which means slow or with a bad disk.
 Rule 2: a transfer away from a slow or badly connected leader comes before one to the preferred
 leader.
+Rule 3: the application gives a low *priority* to a member that can't do all of a leader's work. A
+transfer to a higher priority comes first, and ignores rule 1, because some requests fail until it
+is done. Priorities don't affect elections, so such a member still leads if no other can. A member
+without a priority is compared with nobody.
 
 No I/O.
 """
@@ -15,7 +20,7 @@ No I/O.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raft.core.failure_detector import LINK_EVIDENCE_MS, FailureDetector
@@ -36,6 +41,9 @@ BUSY_MS: Final = 5000
 # The leadership moves to the preferred leader only after that node has kept up with the log for
 # this long.
 PREFERRED_MS: Final = 60_000
+# A leader that must hand over, for its priority or its full disk, waits this long between two
+# attempts, because each attempt holds up writes.
+TRANSFER_RETRY_S: Final = 10.0
 
 
 class Transfer(NamedTuple):
@@ -46,6 +54,7 @@ class Transfer(NamedTuple):
     # True if a majority finds the leader slow. Such a leader steps down even if ``target`` fails to
     # take over.
     is_leader_sick: bool
+    is_for_priority: bool = False
 
 
 class TransferPolicy:
@@ -55,7 +64,8 @@ class TransferPolicy:
     the next leader observes it.
     """
 
-    def __init__(self, detector: FailureDetector) -> None:
+    def __init__(self, member_id: MemberId, detector: FailureDetector) -> None:
+        self._member_id = member_id
         self._detector = detector
         self._pause_s = 0
         self._paused_until_ms = -math.inf
@@ -63,17 +73,25 @@ class TransferPolicy:
         # (term, time): since when the preferred leader has been able to take over, and in which
         # term.
         self._preferred_since: tuple[int, int] | None = None
+        self.priorities: Mapping[MemberId, int] = {}  # It is replaced, never changed in place.
+        # The term and the time of the last transfer to a higher priority.
+        self._priority_transfer = 0, -math.inf
+        self._priority_target = ""  # the target of that transfer
 
     def on_ping(self, ping: Ping) -> None:
         """If a peer announces an automatic leadership transfer, start no other for a while."""
         if ping.transfer_pause_s:
             self._pause_for(min(ping.transfer_pause_s, PAUSE_S_MAX))
 
-    def on_transfer(self) -> int:
+    def on_transfer(self, transfer: Transfer, term: int) -> int:
         """Record the start of an automatic leadership transfer. Return the cooldown in seconds.
 
         No other automatic transfer may start during the cooldown.
         """
+        if transfer.is_for_priority:
+            self._priority_transfer = term, self._detector.now_ms
+            self._priority_target = transfer.target
+            return 0
         has_helped = self._detector.now_ms >= self._paused_until_ms + HELPED_MS
         self._pause_for(PAUSE_S_MIN if has_helped else min(2 * self._pause_s, PAUSE_S_MAX))
         return self._pause_s
@@ -100,6 +118,26 @@ class TransferPolicy:
         ):
             return sick
         return None if preferred is None else Transfer(preferred, "it is preferred", False)
+
+    def is_outranked(self, member_id: MemberId, *others: MemberId) -> bool:
+        """Whether one of ``others`` has a higher priority than this member."""
+        priorities = self.priorities
+        own = priorities.get(member_id)
+        return own is not None and any(priorities.get(each, own) > own for each in others)
+
+    def due_priority_transfer(
+        self, leadership: Leadership, outranking: Sequence[MemberId]
+    ) -> Transfer | None:
+        """Return the transfer to one of the ``outranking`` voters, unless one has just failed."""
+        term, began_ms = self._priority_transfer
+        is_recent = self._detector.now_ms < began_ms + 1000 * TRANSFER_RETRY_S
+        if not outranking or (term == leadership.term and is_recent):
+            return None
+        progress = leadership.progress
+        # Ask them in turn, because one may refuse to campaign.
+        last = self._priority_target
+        target = max(outranking, key=lambda each: (each != last, progress[each].match_index))
+        return Transfer(target, "it has a higher priority", False, is_for_priority=True)
 
     def _was_sick(self, member_id: MemberId) -> bool:
         peer = self._detector.peers.get(member_id)
@@ -150,7 +188,9 @@ class TransferPolicy:
         misses_more = (
             report is not None and report.unreachable_bits & ~self._detector.unreachable_bits
         )
-        is_fit = preferred is not None and preferred in candidates and not misses_more
+        # A preferred node with a lower priority would hand the leadership back.
+        is_outranked = self.is_outranked(preferred or "", self._member_id)
+        is_fit = preferred in candidates and not (misses_more or is_outranked)
         if preferred is None or not (is_fit and leadership.is_keeping_up(preferred)):
             self._preferred_since = None
             return None

@@ -15,18 +15,14 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import Final
 
 from raft.core.errors import BusyError
 from raft.core.ready import Role
+from raft.core.transfer_policy import TRANSFER_RETRY_S
 from raft.driver.driver import Driver
 from raft.requests.tracker import APPLY_LAG_MAX
 
 log = logging.getLogger(__name__)
-
-# A leader that is short of disk space tries to transfer its leadership. It waits this long between
-# attempts, because each attempt holds up writes.
-TRANSFER_RETRY_S: Final = 10.0
 
 
 class LeaderEligibility:

@@ -12,7 +12,13 @@ import pytest
 from raft.core.consensus import RaftCore
 from raft.core.messages import DiskSpace
 from raft.core.ready import Role
-from raft.core.transfer_policy import HELPED_MS, PAUSE_S_MIN, PREFERRED_MS, SICK_MS
+from raft.core.transfer_policy import (
+    HELPED_MS,
+    PAUSE_S_MIN,
+    PREFERRED_MS,
+    SICK_MS,
+    TRANSFER_RETRY_S,
+)
 from tests.raft.support.timed_cluster import TimedCluster
 
 pytestmark = pytest.mark.slow
@@ -328,6 +334,84 @@ def test_slow_preferred_leader_loses_leadership_for_ten_minutes() -> None:
     assert cluster.leader == "a"
 
 
+# ---- Priorities ----------------------------------------------------------------------------------
+
+
+def with_priorities(cluster: TimedCluster, **priorities: int) -> TimedCluster:
+    for core in cluster.cores.values():
+        core.set_priorities(priorities)
+    return cluster
+
+
+@pytest.mark.parametrize("clients", ["", "b"])
+def test_leader_hands_over_to_a_higher_priority_at_once_and_for_good(clients) -> None:
+    cluster = with_priorities(TimedCluster(clients=clients), a=0, b=0, c=1)
+
+    assert cluster["a"].is_yielding
+    assert cluster.seconds_until_replaced() <= 0.2
+    wait(cluster, 3 * PAUSE_S_MIN)
+    assert (cluster.leader, cluster.term) == ("c", 2)
+    assert not cluster["c"].is_yielding
+
+
+@pytest.mark.parametrize(
+    "priorities", [{"a": 0}, {"b": 1}, {"a": 0, "b": 0, "c": 0}, {"a": 1, "b": 1}], ids=str
+)
+def test_equal_or_unknown_priorities_cause_no_transfer(priorities) -> None:
+    cluster = with_priorities(TimedCluster(), **priorities)
+
+    wait(cluster, 3 * PAUSE_S_MIN)
+
+    assert cluster.is_undisturbed
+
+
+@pytest.mark.parametrize("fault", ["dead", "full disk", "learner", "witness"])
+def test_leader_keeps_leading_if_the_higher_priority_cannot_lead(fault) -> None:
+    setups = {"learner": {"voters": "ab", "learners": "c"}, "witness": {"witness": "c"}}
+    cluster = TimedCluster(**setups.get(fault, {}))
+    cluster.has_writes = True
+    cluster.report("a", down_links=["c"] * (fault == "dead"))
+    cluster["c"].disk_space = DiskSpace.LOW if fault == "full disk" else DiskSpace.PLENTY
+    cluster.run(0.5)
+
+    with_priorities(cluster, a=0, b=0, c=1).run(3)
+
+    assert cluster.is_undisturbed
+    assert not cluster["a"].is_yielding
+
+
+def test_failed_transfer_to_a_higher_priority_is_retried_later_with_another_voter() -> None:
+    cluster = with_priorities(TimedCluster(), a=0, b=1, c=1)
+    cluster["b"].may_campaign = False
+
+    cluster.run(2)
+    assert (cluster.leader, cluster["a"].is_yielding) == ("a", False)
+
+    assert TRANSFER_RETRY_S <= 2 + cluster.seconds_until_replaced() <= TRANSFER_RETRY_S + 0.2
+    assert cluster.leader == "c"
+
+
+def test_pause_between_automatic_transfers_does_not_delay_one_to_a_higher_priority() -> None:
+    cluster = TimedCluster()
+    cluster.slow_ms["a"] = SLOW_MS
+    cluster.seconds_until_replaced()
+    cluster.slow_ms.clear()
+    cluster.run(1)
+    leader, other = cluster.leader, "bc".replace(cluster.leader, "")
+
+    with_priorities(cluster, **{leader: 0, other: 1}).run(0.2)
+
+    assert cluster.leader == other
+
+
+def test_preferred_leader_with_a_lower_priority_does_not_take_over() -> None:
+    cluster = with_priorities(TimedCluster(preferred_leader="c"), a=1, c=0)
+
+    wait(cluster, 3 * PREFERRED_S)
+
+    assert cluster.is_undisturbed
+
+
 # ---- Who may take over ---------------------------------------------------------------------------
 
 
@@ -355,6 +439,23 @@ def test_leadership_transfer_skips_a_failed_voter(handover, fault, failed, other
 
     assert cluster.seconds_until_replaced() <= (1.2 if "idle" in fault else 0.1)
     assert (cluster.leader, cluster.term) == (other, 2)
+
+
+@pytest.mark.parametrize("handover", HANDOVERS)
+@pytest.mark.parametrize(("low", "high"), ["bc", "cb"])
+@pytest.mark.parametrize("is_high_dead", [False, True])
+def test_leadership_goes_to_a_low_priority_only_if_no_other_voter_can_take_it(
+    handover, low, high, is_high_dead
+) -> None:
+    cluster = with_priorities(TimedCluster(clients="a"), **{low: 0, high: 1})
+    cluster.frozen = high * is_high_dead
+    cluster.report("a", down_links=[*cluster.frozen])
+    cluster.run(0.5)
+
+    HANDOVERS[handover](cluster["a"])
+
+    assert cluster.seconds_until_replaced() <= 0.1
+    assert (cluster.leader, cluster.term) == (low if is_high_dead else high, 2)
 
 
 @pytest.mark.parametrize(("dead", "transferee"), [("b", None), ("c", "b")])
