@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import logging
 import re
-import shutil
 import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from kvstore.settings.config import Settings
+from kvstore.settings.validation import explain_unusable_program
 from kvstore.system.child_process import run_supervised
 from kvstore.text import manual_links
 from raft.node import RaftNode
@@ -97,8 +97,9 @@ class BackupCommand:
         operator learns of a missing one early. The node starts anyway: if nodes refused to start
         for lack of an upload tool, the cluster could lose its majority.
         """
-        if not self._settings.learner and shutil.which(self._settings.backup_command[0]) is None:
-            problem = "names a program that is missing or not executable"
+        settings = self._settings
+        if not settings.learner and (why := explain_unusable_program(settings.backup_command[0])):
+            problem = f"names a program that {why}"
         elif failure := self._failure:
             problem = f"{failure}, and is retried. This node's log has its output"
         else:

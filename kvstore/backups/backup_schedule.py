@@ -45,6 +45,7 @@ from kvstore.persistence.disk_budget import Disk, Purpose, required_disk_bytes
 from kvstore.persistence.snapshots import read_header
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.settings.config import Settings
+from kvstore.settings.validation import explain_unwritable_backup_dir
 from kvstore.statistics.stats import Statistics
 from kvstore.text.units import format_bytes
 from raft.core.errors import StateError
@@ -177,16 +178,16 @@ class BackupSchedule:
             if self.is_due() and is_backup_node(self._host.node.status()):
                 path = self.make_backup()
                 log.info("backup path=%s bytes=%d", path, path.stat().st_size)
+            # A node that could not take over the backups says so before it has to.
+            text = explain_unwritable_backup_dir(self._settings)
         except (OSError, StateError) as error:
             self._failed_s = self._host.clock.now_s()
             text = f"no backup could be made in {self._settings.backup_to}: {error}"
             if isinstance(error, NoRoomError):
                 text += self._advise_on_room()
-            self._host.health.set_alarm(Code.BACKUP_FAILS, text)
-        else:
-            # Clear the alarm even if this node did nothing, because another node may have made the
-            # backup that failed here.
-            self._host.health.set_alarm(Code.BACKUP_FAILS, "")
+        # This clears the alarm even if this node did nothing, because another node may have made the
+        # backup that failed here.
+        self._host.health.set_alarm(Code.BACKUP_FAILS, text)
 
     def _advise_on_room(self) -> str:
         text = f". To keep all backups takes {self._settings.backup_keep + 1} times the size of one"

@@ -6,6 +6,7 @@ import os
 import shutil
 import socket
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -209,11 +210,35 @@ def check_backup_settings(settings: Settings) -> None:
     """Raise ConfigError if backups would fail. A node still starts then, but reports a problem."""
     if not settings.backup_every_s or settings.learner or settings.witness:
         return
-    if settings.backup_command and shutil.which(settings.backup_command[0]) is None:
-        raise ConfigError("--backup-command: its program is missing, or not executable")
+    if settings.backup_command and (why := explain_unusable_program(settings.backup_command[0])):
+        raise ConfigError(f"--backup-command: its program {why}")
+    if why := explain_unwritable_backup_dir(settings):
+        raise ConfigError(why)
+
+
+def explain_unwritable_backup_dir(settings: Settings) -> str:
+    """Return why this node could not write a backup if its turn came, or "" if it could."""
+    if settings.learner or settings.witness:
+        return ""
     there = _find_existing_ancestor(settings.backup_to)
-    if not (there.is_dir() and os.access(there, os.W_OK)):
-        raise ConfigError(f"--backup-to: {there} is no directory that this user can write to")
+    if there.is_dir() and os.access(there, os.W_OK):
+        return ""
+    return f"--backup-to: {there} is no directory that this user can write to"
+
+
+def explain_unusable_program(name: str) -> str:
+    """Return why a program can't be started, as in "is missing, ...", or "" if it seems fine."""
+    if (path := shutil.which(name)) is None:
+        return "is missing or not executable"
+    # A script, such as one that pip has installed, outlives the interpreter that it names.
+    words: list[bytes] = []
+    with suppress(OSError), open(path, "rb") as file:
+        words = file.readline(256).split() if file.read(2) == b"#!" else []
+    is_looked_up = len(words) == 2 and words[0].endswith(b"/env") and words[1][:1] != b"-"
+    for interpreter in map(os.fsdecode, words[: 1 + is_looked_up]):
+        if shutil.which(interpreter) is None:
+            return f"is a script for {interpreter}, which is missing"
+    return ""
 
 
 def check_data_dir_is_writable(path: Path) -> None:

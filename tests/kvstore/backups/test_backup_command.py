@@ -174,6 +174,28 @@ def test_primary_warns_if_the_program_of_the_post_backup_hook_is_missing(tmp_pat
     assert "missing or not executable" in node.poll()
 
 
+@pytest.mark.parametrize(
+    ("first_line", "missing"),
+    [
+        ("#!/opt/gone/bin/python3.11", "/opt/gone/bin/python3.11"),
+        ("#! /usr/bin/env no-such-python", "no-such-python"),
+        ("#!/usr/bin/env -S sh -e", ""),
+        ("#!/bin/sh -e", ""),
+    ],
+)
+def test_standby_node_warns_if_the_upload_program_has_lost_its_interpreter(
+    tmp_path: Path, first_line: str, missing: str
+) -> None:
+    (program := tmp_path / "upload").write_text(f"{first_line}\n")
+    program.chmod(0o755)
+    node = Node(tmp_path, str(program))
+    node.set_primary("b")
+
+    alarm = node.poll()
+
+    assert f"is a script for {missing}, which is missing" in alarm if missing else not alarm
+
+
 def test_backup_counts_as_successful_if_no_post_backup_hook_is_configured(tmp_path: Path) -> None:
     (tmp_path / NEW).touch()
     node = Node(tmp_path, "")
