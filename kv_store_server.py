@@ -108,6 +108,7 @@ from kvstore.system.host_checks import (
 from kvstore.system.sd_notify import notify
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
+from kvstore.watchdog.dependency_checks import DependencyChecks
 from kvstore.watchdog.user_files import UserFiles
 from kvstore.watchdog.watchdog import HealthChecks
 from raft.apply.witness import WitnessMachine
@@ -218,6 +219,7 @@ def _check_config(settings: Settings) -> int:
     try:
         with log_output.warnings_on_stderr():
             settings = start_checks.dry_run_settings(settings)
+            DependencyChecks(settings).check()
             _check_addresses(settings)
             start_checks.dry_run_data_dir(settings)
     except (*STARTUP_ERRORS, *SETTING_ERRORS) as error:
@@ -500,6 +502,7 @@ class Server:
     def run(self) -> int:
         """Serve until SIGTERM or SIGINT; returns the exit status."""
         self._clients.service = self._service
+        self._health_checks.check_dependencies()
         self._node.start()
         threading.Thread(target=self._run_health_checks, name="watchdog", daemon=True).start()
         if not self._await_users():

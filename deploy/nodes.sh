@@ -169,6 +169,17 @@ restart() {  # HOST
     run_on "$1" "systemctl restart kv-store" && wait_for "$1" ||
         fail "the cluster is not healthy after the restart of $1. Read 'journalctl -u kv-store' there." \
             "When you try again, name $1 first, so that no second node stops."
+    need_dependencies "$1"
+}
+
+need_dependencies() {  # HOST
+    # A node without Lua is ready, but with each further restart fewer nodes could run scripts.
+    local status
+    status=$(kv-cluster status --json --endpoints "$1:$PORT") || true
+    grep -Eq '"code": "(LUA_MISSING|SCRIPTS_REFUSED|DEPENDENCY_MISSING)"' <<<"$status" || return 0
+    kv-cluster status --endpoints "$1:$PORT" >&2 || true
+    fail "a node lacks Lua or a package, as the status above says, so no node after $1 was restarted." \
+        "Repair that node. When you try again, name it first."
 }
 
 # ---- Commands -------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from typing import Final
 
 from kvstore.aliases import STATUS_MEMBERS
 from kvstore.health.codes import NOBODY_HEARS_CURE, OLD_MEMBER_CURE, Code, Severity
+from kvstore.health.dependencies import dependency_problems
 from kvstore.health.long_steps import Step, StepProgress, progress_text
 from kvstore.health.node_checks import loading_text
 from kvstore.health.problems import (
@@ -401,6 +402,11 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
                 if each.key in keys or not _is_judged_by_tool(each, node)
             ),
         )
+    # A node that has just started may not have heard yet what the others have.
+    members = [node for node in status.nodes if not node.problem]
+    for node in members:
+        others = (each.dependencies for each in members)
+        yield node.node_id, dependency_problems(node.node_id, node.dependencies, others)
 
 
 def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:

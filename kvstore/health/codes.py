@@ -79,6 +79,9 @@ class Code(StrEnum):
     CLIENTS_FULL = ("CLIENTS_FULL", _CRITICAL, "new clients are refused by {nodes}",
         "Find the application with `kv-cluster top`, and close its connections with `CLIENT "
         "KILL`. Or raise the limit with `CONFIG SET maxclients NUMBER`.", links.CLIENTS_SECTION)
+    SCRIPTS_REFUSED = ("SCRIPTS_REFUSED", _CRITICAL, "scripts are refused, because {nodes} lacks Lua",
+        "Install the package lupa in that node's virtual environment, and restart the node. If no "
+        "application needs scripts, send `SCRIPT FLUSH` instead.", links.DEPENDENCIES_SECTION)
     STATE_DIFFERS = ("STATE_DIFFERS", _CRITICAL, "the nodes' data differs",
         "Rebuild the node that differs, and keep its old data directory for a bug report.",
         links.STATE_DIFFERS_SECTION)
@@ -101,6 +104,12 @@ class Code(StrEnum):
         "good disk.", links.REBUILD_SECTION)
     CANT_CATCH_UP = ("CANT_CATCH_UP", _WARNING, "{nodes} can't catch up",
         "If its disk is full, free space there. Otherwise raise `--max-log` on all nodes.")
+    LUA_MISSING = ("LUA_MISSING", _WARNING, "Lua is missing on {nodes}",
+        "Install the package lupa in that node's virtual environment, and restart the node. If its "
+        "Python was replaced, create the environment again first.", links.DEPENDENCIES_SECTION)
+    DEPENDENCY_MISSING = ("DEPENDENCY_MISSING", _WARNING, "a package or Python is missing on {nodes}",
+        "Install requirements.txt in that node's virtual environment, and restart the node. If its "
+        "Python was replaced, create the environment again first.", links.DEPENDENCIES_SECTION)
     LINK_CUT = ("LINK_CUT", _WARNING, "two nodes can't reach each other",
         "Check the firewall between their peer ports, and their certificates. Stop no other node "
         "meanwhile.", links.NETWORK_SECTION)

@@ -20,6 +20,7 @@ _RANKS: Final[Mapping[str, int]] = {code: rank for rank, code in enumerate(Code)
 _EXPLAINED_BY: Final[Mapping[str, Sequence[Code]]] = {
     Code.NOT_JOINED: (Code.NODE_EMPTY,),
     Code.NODE_DOWN: (Code.LINK_CUT,),
+    Code.LUA_MISSING: (Code.SCRIPTS_REFUSED,),
     Code.NOT_SERVING: (Code.LOST_ENTRIES, Code.CANT_CATCH_UP, Code.DISK_STUCK),
     Code.CATCHING_UP: (
         *(Code.NODE_DOWN, Code.LOST_ENTRIES, Code.CANT_CATCH_UP),

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from kvstore.aliases import NODE_REPORT_MEMBERS
 from kvstore.health.codes import Code
+from kvstore.health.dependencies import Dependencies, parse_dependencies
 from kvstore.health.long_steps import StepProgress, parse_progress
 from kvstore.health.problems import Problem, from_json
 from kvstore.settings.address import Address
@@ -96,6 +97,8 @@ class NodeReport:
     has_uncounted_data: bool = False
     # The node's progress in a lengthy task, such as loading a snapshot, as it reports it.
     progress: StepProgress | None = None
+    # What the node needs of its machine, and whether it has that. Versions before 0.14.0 don't say.
+    dependencies: Dependencies = field(default_factory=dict)
 
     @property
     def address(self) -> Address:
@@ -172,6 +175,7 @@ class NodeReport:
             has_uncounted_data=status.get("has_data") is True
             or (not primary and (integer_or_none("last_index") or 0) > number("applied_index")),
             progress=parse_progress(status.get("progress")),
+            dependencies=parse_dependencies(status.get("dependencies")),
             backup_every_seconds=backup.get("every_seconds"),
             backup_age_seconds=backup.get("age_seconds"),
             own_problems=from_json(status["own_problems"]) if "own_problems" in status else None,

@@ -204,6 +204,7 @@ class _Router(BaseHttpHandler):
 
             text, content_type = render_metrics(self.service)
         except ImportError as error:
+            self.service.dependencies.has_refused_metrics = True
             reason = f"metrics need another prometheus_client: {error}"
             if isinstance(error, ModuleNotFoundError):
                 reason = "metrics need the package prometheus_client: pip install prometheus_client"

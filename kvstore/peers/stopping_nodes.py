@@ -7,6 +7,7 @@ another stopping node may try in vain to move its clients, and so stop later.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from kvstore.state.entry_payload import encode_payload
@@ -20,8 +21,10 @@ STOPPING_MESSAGE: Final = b"STOPPING"  # the app message's type
 class StoppingNodes:
     """The node processes that have announced that they are stopping. Thread-safe."""
 
-    def __init__(self, node: RaftNode) -> None:
+    def __init__(self, node: RaftNode, on_stopping: Callable[[MemberId], None]) -> None:
+        """``on_stopping`` is called for each other member that announces its stop."""
         self._node = node
+        self._on_stopping = on_stopping
         self._boot_ids: dict[MemberId, str] = {}
 
     def announce(self) -> None:
@@ -32,6 +35,7 @@ class StoppingNodes:
 
     def on_message(self, member_id: bytes, boot_id: bytes) -> None:
         self._boot_ids[member_id.decode()] = boot_id.decode()
+        self._on_stopping(member_id.decode())
 
     def can_others_serve(self) -> bool:
         """Return whether a majority of the voters will keep running once this node has stopped."""

@@ -63,12 +63,15 @@ class WorkerDiedError(KVError):
     """The script worker died while running a batch. None of the batch's writes took effect.
 
     ``number`` is the index of the script, command or transaction that was running. ``was_idle`` is
-    True if the worker died between two batches, so that no script is to blame.
+    True if the worker died between two batches, so that no script is to blame. ``never_started``
+    is True if it exited before its first script.
     """
 
-    def __init__(self, message: str, number: int, *, was_idle: bool = False) -> None:
+    def __init__(
+        self, message: str, number: int, *, was_idle: bool = False, never_started: bool = False
+    ) -> None:
         super().__init__(message)
-        self.number, self.was_idle = number, was_idle
+        self.number, self.was_idle, self.never_started = number, was_idle, never_started
 
 
 class StateConflictError(Exception):
@@ -190,15 +193,20 @@ class ScriptWorker:
         self._poll_progress()
         self.close()
         reason = self._kill_reason or "the script took too much memory, or crashed Lua"
-        was_idle = False
+        was_idle = never_started = False
         if (
             not self._kill_reason
             and isinstance(error, PipeError)
             and self._last_started == _NO_STEP
         ):
             reason = "the script worker exited before it ran a script: see this node's stderr"
-            was_idle = self._has_finished_a_batch
-        return WorkerDiedError(f"{reason}. Nothing of it was done", self.step, was_idle=was_idle)
+            was_idle, never_started = self._has_finished_a_batch, not self._has_finished_a_batch
+        return WorkerDiedError(
+            f"{reason}. Nothing of it was done",
+            self.step,
+            was_idle=was_idle,
+            never_started=never_started,
+        )
 
     def _poll_progress(self) -> int:
         """Return which script or command of the batch the worker started last. The first is 1."""
@@ -278,7 +286,10 @@ def main() -> None:
     threading.Thread(
         target=_exit_on_hangup, args=(sock_fd,), name="script-watchdog", daemon=True
     ).start()
-    runner = ScriptRunner(ask, begin, sys.argv[3])
+    try:
+        runner = ScriptRunner(ask, begin, sys.argv[3])
+    except ImportError as error:
+        sys.exit(f"the script worker can't load Lua: {error}")
     _set_resource_limits()
     while True:
         try:

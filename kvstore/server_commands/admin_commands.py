@@ -209,6 +209,7 @@ def _status_fields(
         "headline": health.headline,
         "problems": to_json(health.problems),
         "own_problems": to_json(health.own),
+        "dependencies": dict(health.dependencies),
         "level": None if status.is_witness else store.cluster_level.level,
         "program_level": PROGRAM.level,
         "memory_bytes": store.memory_bytes,
@@ -516,12 +517,14 @@ def _checked_member_id(member_id: str) -> MemberId:
 
 @handles("FAILOVER")
 def failover(client: Client, argv: Argv) -> Reply:
-    return _run_on_primary(lambda: _fail_over(client.service.node, argv))
+    return _run_on_primary(lambda: _fail_over(client.service, argv))
 
 
-def _fail_over(node: RaftNode, argv: Argv) -> Reply:
+def _fail_over(service: Service, argv: Argv) -> Reply:
     """``FAILOVER [TO node-id]``: transfer leadership, and return the new primary as JSON."""
+    node = service.node
     if len(argv) == 1:
+        service.dependencies.check_failover(None)
         primary = node.transfer_leadership(None)
     elif len(argv) == 3 and argv[1].upper() == b"TO":
         target = _find_by_name(node.membership, _decode_ascii(argv[2]))
@@ -529,6 +532,7 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
             raise BadRequestError(f"there is no voter {_decode_ascii(argv[2])}")
         if target.witness:
             raise BadRequestError(f"{target.node_id} is the witness: it has no data to serve")
+        service.dependencies.check_failover(target)
         leads = target.member_id == node.identity.member_id and node.is_leader
         primary = target if leads else node.transfer_leadership(target.member_id)
     else:

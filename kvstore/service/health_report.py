@@ -7,10 +7,12 @@ The node checks itself again for each request. The other nodes' reports are at m
 from __future__ import annotations
 
 from collections.abc import Sequence
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore.backups.backup_state import is_backup_node
 from kvstore.health.codes import Code
+from kvstore.health.dependencies import Dependencies
 from kvstore.health.node_checks import (
     CLIENTS_WARNING,
     ActivePause,
@@ -38,6 +40,7 @@ class HealthReport(NamedTuple):
     status: NodeStatus
     own: Sequence[Problem]
     peers: dict[str, PeerReport]  # The keys are the nodes' names.
+    dependencies: Dependencies = MappingProxyType({})  # those of this node
 
     @property
     def _primary_report(self) -> PeerReport | None:
@@ -105,8 +108,10 @@ class HealthReport(NamedTuple):
 
 def health_report(service: Service, status: NodeStatus) -> HealthReport:
     """Check this node now, and return its report. Any thread may call this, without a lock."""
-    own = service.health.dated(node_problems(_facts(service, status)))
-    return HealthReport(status, own, service.health.peer_reports)
+    found = [*node_problems(_facts(service, status)), *service.dependencies.find_problems()]
+    return HealthReport(
+        status, service.health.dated(found), service.health.peer_reports, service.dependencies.own
+    )
 
 
 def check_health(service: Service, status: NodeStatus) -> None:

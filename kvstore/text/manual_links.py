@@ -62,6 +62,7 @@ CLIENTS_SECTION: Final = "A connection leak: too many clients"
 PAUSE_SECTION: Final = "Requests hang or time out"
 BACKUPS_SECTION: Final = "Backups fail or are overdue"
 CERTIFICATE_SECTION: Final = "A certificate expires"
+DEPENDENCIES_SECTION: Final = "A node lacks Lua or a package"
 MESSAGES_SECTION: Final = "Messages, and what to do"
 SLOW_DISK_SECTION: Final = "A slow disk"
 SLOW_NETWORK_SECTION: Final = "A slow network"
@@ -70,6 +71,7 @@ LARGE_REPLY_SECTION: Final = "A large reply"
 OVERLOAD_SECTION: Final = "An overloaded node"
 
 MESSAGES: Final = troubleshooting(MESSAGES_SECTION)
+DEPENDENCIES: Final = troubleshooting(DEPENDENCIES_SECTION)
 LOST_QUORUM: Final = troubleshooting(LOST_QUORUM_SECTION)
 STRANDED: Final = troubleshooting(STRANDED_SECTION)
 SPLIT_BRAIN: Final = troubleshooting(SPLIT_BRAIN_SECTION)

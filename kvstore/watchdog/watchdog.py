@@ -16,6 +16,7 @@
 9. If a ``save`` point is reached, a thread writes ``dump.rdb``.
 10. If the nodes' passwords differ, or the users do not match the ACL file, that is reported.
 11. If a member has no Raft connection, it is asked whether it is still loading its data.
+12. If Python or its packages have changed, the node checks again that it has what it needs.
 
 The checks query other nodes through ``kvstore/bootstrap/admin_client.py``. During a network
 partition each query waits for its timeout, which delays all later checks. So periodic work that
@@ -46,6 +47,7 @@ from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.system_keys import PEER_AUTH_REQUIRED
 from kvstore.text import manual_links
 from kvstore.version import DATABASES_LEVEL
+from kvstore.watchdog.dependency_checks import DependencyChecks
 from kvstore.watchdog.loading_peers import LoadingPeers
 from kvstore.watchdog.password_checks import PasswordChecks
 from kvstore.watchdog.user_files import UserFiles
@@ -57,7 +59,7 @@ log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.5
 OTHER_CLUSTERS_INTERVAL_S: Final = 2.0
-CERTIFICATE_INTERVAL_S: Final = 2.0
+FILES_INTERVAL_S: Final = 2.0  # between two checks of the certificate and the installation
 # A newly added node sets an alarm if it has heard nothing from the primary after this long.
 FIRST_CONTACT_S: Final = 5.0
 
@@ -84,12 +86,13 @@ class HealthChecks:
         self._auth_policy = auth_policy
         self._secret = secret
         self._user_files = user_files
+        self._dependency_checks = DependencyChecks(service.settings)
         self._password_checks = PasswordChecks(service, secret.secrets)
         self._request_exit = request_exit
         self._stopping = threading.Event()
         self._loading_peers = LoadingPeers(service)
         self._databases_message = ""
-        self._next_certificate_check_s = 0.0  # a monotonic time, like the next three fields
+        self._next_files_check_s = 0.0  # a monotonic time, like the next three fields
         # The time of the last query to the --join addresses for their cluster id.
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
         # When this node last had a leader and was itself listed as a member.
@@ -113,7 +116,10 @@ class HealthChecks:
             self._reload_passwords()
             self._password_checks.check()
             self._user_files.check()
-            self._check_certificate()
+            if (now_s := self._service.clock.now_s()) >= self._next_files_check_s:
+                self._next_files_check_s = now_s + FILES_INTERVAL_S
+                self._check_certificate()
+                self.check_dependencies()
             self._loading_peers.check()
             self._files.disk.reclaim()
             self._service.rdb_saver.cron()
@@ -165,12 +171,14 @@ class HealthChecks:
         self._service.health.set_alarm(Code.PASSWORD_FILE, alarm)
 
     def _check_certificate(self) -> None:
-        certificates = self._service.certificates
-        if certificates is None or self._service.clock.now_s() < self._next_certificate_check_s:
-            return
-        self._next_certificate_check_s = self._service.clock.now_s() + CERTIFICATE_INTERVAL_S
-        alarm = certificates.alarm(time.time())
-        self._service.health.set_alarm(Code.CERTIFICATE, alarm)
+        if (certificates := self._service.certificates) is not None:
+            self._service.health.set_alarm(Code.CERTIFICATE, certificates.alarm(time.time()))
+
+    def check_dependencies(self) -> None:
+        """Find out what this machine lacks. The thread ``main`` calls this once before ``run``."""
+        monitor = self._service.dependencies
+        is_forced, monitor.needs_check = monitor.needs_check, False
+        monitor.set_own(self._dependency_checks.check(is_forced=is_forced))
 
     # ---- Addresses ----
 

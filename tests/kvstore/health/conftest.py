@@ -24,7 +24,7 @@ def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable
         stack.enter_context(patch("kvstore.connections.cron.CLIENT_CHECK_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "OTHER_CLUSTERS_INTERVAL_S", 0.05))
-        stack.enter_context(patch.object(watchdog, "CERTIFICATE_INTERVAL_S", 0.05))
+        stack.enter_context(patch.object(watchdog, "FILES_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(backup_schedule, "RETRY_S", 0.05))
         stack.enter_context(patch.object(backup_schedule, "POLL_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(remote_cluster, "LAG_S", 0.2))

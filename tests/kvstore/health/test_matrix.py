@@ -29,11 +29,13 @@ from kvstore.backups.backup_state import BackupState, is_backup_node
 from kvstore.cli.memory import show_memory
 from kvstore.health import node_checks
 from kvstore.health.codes import Code, Severity
+from kvstore.health.dependencies import LUA, METRICS
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import render_status
 from kvstore.overload import fair_queue, saturation
 from kvstore.persistence.data_disk import ArchiveCut
+from kvstore.scripts import worker_process
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.text.progress_reports import ManagerError
@@ -462,6 +464,58 @@ def entry_needs_a_newer_version(stage):
         yield
         end_process(stage.third)
     stage.third.start()
+
+
+@provokes(Code.BACKUP_FAILS)
+def test_every_node_that_could_not_write_a_backup_says_so_before_its_turn(start, tmp_path):
+    (taken := tmp_path / "backups").touch()
+    stage = start("--backup-every=1h", f"--backup-to={taken}/kv")
+
+    def list_failing() -> set[str]:
+        problems = stage.health().problems
+        return {name for each in problems if each.code == Code.BACKUP_FAILS for name in each.nodes}
+
+    stage.cluster.eventually(lambda: len(list_failing()) == 3, "all nodes report it")
+    taken.unlink()
+    stage.await_silence()
+
+
+def lacking(node: Node, name: str):
+    """A context in which the node finds that a dependency does not work."""
+    checks = node.server._health_checks._dependency_checks
+    return patch.object(checks, "check", return_value=checks.check() | {name: f"{name} is broken"})
+
+
+@incident(Code.LUA_MISSING, "lua is broken")
+def lua_missing(stage):
+    pytest.importorskip("lupa")
+    with lacking(stage.third, LUA):
+        yield
+
+
+@incident(Code.DEPENDENCY_MISSING, "prometheus_client is broken")
+def prometheus_client_missing(stage):
+    with lacking(stage.third, METRICS):
+        yield
+
+
+@provokes(Code.SCRIPTS_REFUSED)
+def test_cluster_without_lua_is_healthy_until_it_refuses_a_script(start):
+    stage = start()
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(worker_process, "find_spec", lambda name: None))
+        for node in reversed(stage.cluster.nodes):
+            stack.enter_context(lacking(node, LUA))
+            own = node.server._service.dependencies
+            stage.cluster.eventually(
+                lambda own=own: own.own[LUA] == "lua is broken", "it is noticed"
+            )
+        stage.await_silence()
+
+        assert "lua is broken: run pip" in str(stage.watched.connect().ask("EVAL", "return 1", "0"))
+        stage.await_tools(lambda text: Code.SCRIPTS_REFUSED in text)
+        stage.admin.call(*cure_command(Code.SCRIPTS_REFUSED, "SCRIPT FLUSH"))
+        stage.await_silence()
 
 
 @incident(Code.NOT_SERVING, "node3", is_exhaustive=True)

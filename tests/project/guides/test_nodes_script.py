@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.health.codes import Code
 from tests.support.program import ROOT
 
 pytestmark = pytest.mark.slow
@@ -26,6 +27,7 @@ case $call in
     *is-active*) [ ! -e exited ] ;;
     "kv-cluster verify"*) echo "$2 is intact: 2 keys, the state after entry $(cat $2)." ;;
     "kv-cluster status --json") echo '"cluster_id": "ours",'; exit 1 ;;
+    "kv-cluster status --json --endpoints"*) [ ! -e problem ] || echo "\\"code\\": \\"$(cat problem)\\"," ;;
     "kv-cluster status --wait --json"*) echo "  \\"failures_tolerated\\": $(cat tolerated),"; exit 1 ;;
     ssh*"mv -T"*) bash -c "${2//\\/var\\/lib/$PWD}" ;;
     "rclone lsf"*) printf '%s\\n' kv-1-ours kv-2-ours kv-3-other ;;
@@ -119,6 +121,25 @@ def test_deploy_script_refuses_a_restart_that_would_break_the_quorum(admin: Path
     assert "nothing was changed" in run(admin, f"{command} one").stderr
     assert "restart" not in (admin / "calls").read_text()
     assert run(admin, f"{command} one", failing="is-active").returncode == 0
+
+
+@pytest.mark.parametrize("command", ["configure", "upgrade HEAD"])
+@pytest.mark.parametrize(
+    ("code", "restarts"),
+    [
+        *((code, 1) for code in (Code.LUA_MISSING, Code.SCRIPTS_REFUSED, Code.DEPENDENCY_MISSING)),
+        (Code.DISK_LOW, 2),
+    ],
+)
+def test_nodes_sh_restarts_no_further_node_while_one_lacks_a_dependency(
+    admin: Path, command: str, code: Code, restarts: int
+):
+    (admin / "problem").write_text(code)
+
+    done = run(admin, f"{command} one two")
+
+    assert (admin / "calls").read_text().count("systemctl restart") == restarts
+    assert ("a node lacks Lua or a package" in done.stderr) == (restarts == 1) == done.returncode
 
 
 def test_deploy_script_resumes_an_interrupted_restore(admin: Path):

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
@@ -28,6 +28,7 @@ from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.parsing import parse_settings
+from kvstore.watchdog import dependency_checks
 from raft.core.messages import AppendEntries, Message
 from raft.core.ready import Role
 from raft.driver import snapshots
@@ -45,6 +46,10 @@ _FLAGS: Final = (
     *("--fsync=no", "--early-failover=no"),
     *("--heartbeat-interval=0.1", "--election-timeout=200-201"),
 )
+
+
+# Each trial starts a process, and this machine stays the same for all tests.
+_try_once: Final = cache(dependency_checks.try_dependencies)
 
 
 class Client(RespConnection):
@@ -383,6 +388,7 @@ def local_cluster(directory: Path, *flags: str, nodes: int = 3) -> Iterator[Loca
         stack.enter_context(patch.object(listener, "POLL_INTERVAL_S", 0.02))
         stack.enter_context(patch.object(links, "BACKOFF_S_MAX", links.BACKOFF_S_MIN))
         stack.enter_context(patch.object(snapshots, "RETRY_S", 0.0))
+        stack.enter_context(patch.object(dependency_checks, "try_dependencies", _try_once))
         cluster = LocalCluster(directory, flags, ExitStack())
         stack.callback(cluster.crash_all)
         stack.enter_context(cluster.closing)

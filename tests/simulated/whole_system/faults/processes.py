@@ -131,6 +131,37 @@ def end_of_a_child_process(strike: Strike):
     yield
 
 
+@fault(
+    1,
+    lasts_s=BRIEF_S,
+    needs=lambda s: s.topology not in ("one node", "two nodes and a witness"),
+    comes_alone=True,
+)
+def machine_without_lua(strike: Strike):
+    """Its node is named, and no script fails when that node then wins an election (F31)."""
+    cluster = strike.site.cluster
+    node = strike.pick_victim(cluster.data_nodes)
+    strike.tell(f"{node} restarts after an upgrade of its system, which has cost it Lua")
+    node.machine.has_lua = False
+    strike.restart(node)
+    for each in cluster.nodes:
+        if not poll_until(lambda each=each: "LUA_MISSING" in str(each.status()["problems"]), 20):
+            history.fail("status", f"{each} does not say that {node} lacks Lua")
+    strike.tell(f"kill -9 {(primary := cluster.primary())}")
+    strike.excuse_exit(primary)
+    strike.excuse_transfer()
+    strike.keep_clients_busy()
+    primary.kill()
+    strike.keep_clients_busy()
+    yield
+    primary.start()
+    cluster.await_ready()
+    strike.site.trouble.failed.clear()
+    strike.tell(f"the operator installs lupa for {node}, and restarts it")
+    node.machine.has_lua = True
+    strike.restart(node)
+
+
 @fault(1)
 def wrong_clock(strike: Strike):
     """It is ahead and then behind, or the other way round."""

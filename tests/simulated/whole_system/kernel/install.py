@@ -153,6 +153,8 @@ def _set_blocking(fd: int, is_blocking: bool) -> None:
 
 def _new_lua_runtime(**options: object):
     """A Lua whose instructions take time, as the calls of Python's functions do."""
+    if not own_program().machine.has_lua:
+        raise ImportError("No module named 'lupa'")
     runtime = _LuaRuntime(**options)
     runtime.execute(_COUNT_LUA_INSTRUCTIONS, lambda: offer_core(LUA_STEP_S))
     return runtime

@@ -50,6 +50,7 @@ class Machine:
         self.name, self.address = name, address
         self.slowdown = slowdown  # how many times longer work takes; 0: it takes no time
         self.wall_offset_s = 0.0
+        self.has_lua = True  # for the processes that start from now on
         self.processes: list[Process] = []
         self.disk = None  # a ``Disk``, if it has one of its own
         self.on_step: Callable[[], None] | None = None  # see ``failpoints.py``

@@ -1,0 +1,130 @@
+"""Finds out whether this machine has what a node needs: at the start, and after each installation.
+
+Rule 1: the check is a real trial in a child process (``dependency_probe.py``). It is repeated when
+Python, its packages or this program's files have changed, and when a script worker has failed to
+start. Otherwise a check costs a few calls of ``stat``.
+Rule 2: a machine that is short of memory, processes or time lacks nothing. Such a trial has no
+result, and is repeated.
+
+The thread ``main`` makes the first check, and the thread ``watchdog`` all others.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from kvstore import version
+from kvstore.errors import BadRequestError
+from kvstore.health.dependencies import LUA, METRICS, OK, PYTHON, Dependencies, list_missing
+from kvstore.scripts.worker_process import check_lupa
+from kvstore.settings.config import Settings
+from kvstore.system.background_process import start_module
+from kvstore.text import manual_links
+from raft.util.json_input import parse_json
+
+log = logging.getLogger(__name__)
+
+_PROBE_MODULE: Final = "kvstore.watchdog.dependency_probe"
+_PROBE_S_MAX: Final = 10.0
+_CONSEQUENCES: Final = {
+    LUA: "it can't run scripts without Lua",
+    METRICS: "it can't serve /metrics without prometheus_client",
+    PYTHON: "it can't start Python for backups, uploads and dump.rdb",
+}
+# Starting a program fails with these errors if the program is gone or damaged.
+_BAD_PROGRAM_ERRORS: Final = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ELOOP)
+# A broken library ends a process with one of these signals. Any other comes from outside.
+_CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGABRT)
+
+
+class DependencyChecks:
+    """Keeps the latest results for one node, and logs each dependency that goes missing."""
+
+    def __init__(self, settings: Settings) -> None:
+        needs = {LUA: not settings.witness, METRICS: settings.http_port is not None}
+        self._names = tuple(name for name, is_needed in needs.items() if is_needed)
+        self._results: Dependencies = {}
+        # The state of the installation to which ``_results`` belong.
+        self._checked_stamp: Sequence[object] = ()
+
+    def check(self, *, is_forced: bool = False) -> Dependencies:
+        """Return the results, after a new trial if the installation has changed or ``is_forced``."""
+        stamp = _read_installation_stamp()
+        if not self._names or (stamp == self._checked_stamp and not is_forced):
+            return self._results
+        if (results := try_dependencies(self._names)) is None:
+            self._checked_stamp = ()
+            return self._results
+        for name, text in list_missing(results).items():
+            if text != self._results.get(name):
+                log.warning(
+                    "this node lacks a dependency: %s. See %s", text, manual_links.DEPENDENCIES
+                )
+        self._results, self._checked_stamp = results, stamp
+        return results
+
+
+def _read_installation_stamp() -> Sequence[object]:
+    """Return a value that changes when Python, a package or this program is installed or removed."""
+    # The directories in ``sys.path`` that belong to no installation, such as a clone's, change for
+    # many other reasons.
+    libraries = (each for each in sys.path if each.endswith("-packages"))
+    stamp: list[object] = []
+    for path in (sys.executable, version.__file__, *libraries):
+        with suppress(OSError):
+            found = os.stat(path)
+            stamp.append((path, found.st_ino, found.st_mtime_ns))
+    return stamp
+
+
+def try_dependencies(names: Sequence[str]) -> Dependencies | None:
+    """Try Python and these dependencies. Return None if the machine is too busy to tell."""
+    if (failures := _run_probe(names)) is None:
+        return None
+    if LUA in names and not failures[LUA]:
+        # The node looks for the package too, with its own Python, before it starts a script worker.
+        try:
+            check_lupa()
+        except BadRequestError:
+            failures[LUA] = "lupa was installed for another Python than the one that runs the node"
+    return {name: f"{_CONSEQUENCES[name]} ({why})" if why else OK for name, why in failures.items()}
+
+
+def _run_probe(names: Sequence[str]) -> dict[str, str] | None:
+    """Return why each dependency does not work, or "" if it does. None means no result."""
+    args, pipe = [version.VERSION, *names], subprocess.PIPE
+    try:
+        with start_module(_PROBE_MODULE, args, stdout=pipe, stderr=pipe) as child:
+            try:
+                output, errors = child.communicate(timeout=_PROBE_S_MAX)
+            except subprocess.TimeoutExpired:
+                child.kill()
+                return None
+    except OSError as error:
+        if error.errno not in _BAD_PROGRAM_ERRORS:
+            return None
+        return _blame_python(names, f"{error.filename or sys.executable}: {error.strerror}")
+    if child.returncode > 0:
+        last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
+        return _blame_python(names, last_line or f"exit status {child.returncode}")
+    if child.returncode < 0 and -child.returncode not in _CRASH_SIGNALS:
+        return None
+    failures = dict(
+        zip(names, (str(parse_json(each)) for each in output.splitlines()), strict=False)
+    )
+    if untried := names[len(failures) :]:
+        failures[untried[0]] = f"its package crashes Python with signal {-child.returncode}"
+    return {PYTHON: "", **failures}
+
+
+def _blame_python(names: Sequence[str], why: str) -> dict[str, str]:
+    """Scripts need a child process, but the metrics do not, so nothing is known of those."""
+    return {PYTHON: why} | ({LUA: why} if LUA in names else {})

@@ -1,0 +1,173 @@
+"""A node without Lua is named, and leads only while no other can. These tests run on the simulator."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+
+import pytest
+
+from tests.simulated.whole_system.cluster import Cluster, Node, eventually
+from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+INCREMENT = "EVAL", "return redis.call('INCR', KEYS[1])", 1, "jobs"
+
+
+def set_lua(node: Node, has_lua: bool) -> None:
+    node.machine.has_lua = has_lua
+    node.restart()
+    node.cluster.await_ready()
+
+
+def list_problems(node: Node) -> list[tuple[str, list[str]]]:
+    return [(each["code"], each["nodes"]) for each in node.status()["problems"]]
+
+
+def force_election_of(bare: Node, other: Node) -> None:
+    """Leave ``bare`` with a longer log than ``other``, and kill the primary."""
+    primary = bare.cluster.primary()
+    other.stop()
+    primary.call("SET", "newer", 1)
+    primary.kill()
+    other.start()
+
+
+@simulated
+def test_node_without_lua_is_named_from_the_moment_that_it_is_ready() -> None:
+    cluster = Cluster.found()
+    bare = cluster.secondaries()[0]
+
+    set_lua(bare, False)
+
+    assert "it can't run scripts without Lua" in bare.log()
+    status = json.loads(cluster.run_tool("status", "--json").output)
+    assert status["headline"].startswith(f"Degraded: Lua is missing on {bare.name}.")
+    for node in cluster.nodes:
+        expected = [("LUA_MISSING", [bare.name])]
+        eventually(lambda n=node, e=expected: list_problems(n) == e, f"{node} names it")
+    assert bare.call(*INCREMENT) == 1
+
+    set_lua(bare, True)
+    eventually(lambda: not any(map(list_problems, cluster.nodes)), "the problem has ended")
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [INCREMENT],
+        [INCREMENT] * 3,
+        [["MULTI"], INCREMENT, ["EXEC"]],
+        [["SCRIPT", "LOAD", "return"]],
+    ],
+    ids=["alone", "pipelined", "MULTI", "SCRIPT LOAD"],
+)
+@pytest.mark.parametrize("at", ["bare", "other"])
+@simulated
+def test_scripts_wait_while_an_elected_node_without_lua_hands_over(requests, at) -> None:
+    cluster = Cluster.found()
+    bare, other = cluster.secondaries()
+    set_lua(bare, False)
+    replies, is_running = [], True
+
+    def send() -> None:
+        with {"bare": bare, "other": other}[at].connect() as client:
+            while is_running:
+                replies.extend(client.pipeline(requests))
+
+    force_election_of(bare, other)
+    other.await_log("serving clients")
+    (thread := threading.Thread(target=send, daemon=True)).start()
+    eventually(lambda: cluster.find_primary() is other, "the node with Lua leads")
+    time.sleep(0.5)
+    is_running = False
+    thread.join()
+
+    assert "it has a higher priority" in bare.log()
+    assert replies
+    assert not [each for each in replies if isinstance(each, Error)]
+    counted = [each for each in replies if isinstance(each, int | list)]
+    assert int(other.call("GET", "jobs") or 0) == len(counted)
+
+
+@simulated
+def test_node_without_lua_leads_while_no_other_can_and_says_why_scripts_fail() -> None:
+    cluster = Cluster.found()
+    first, bare = cluster.primary(), cluster.secondaries()
+    for node in bare:
+        set_lua(node, False)
+
+    first.stop()
+
+    primary = cluster.primary()
+    assert primary.call("SET", "k", "v") == "OK"
+    for node in bare:
+        assert f"{primary.name} is the primary, but it can't run scripts" in node.call(*INCREMENT)
+    assert ("SCRIPTS_REFUSED", [primary.name]) in list_problems(primary)
+    assert "higher priority" not in primary.log(), "it does not hand back to the stopping node"
+
+    first.start()
+    eventually(lambda: cluster.find_primary() is first, "the node with Lua leads")
+    assert primary.call(*INCREMENT) == 1
+    eventually(lambda: {code for code, _ in list_problems(first)} == {"LUA_MISSING"}, "it fades")
+
+
+@simulated
+def test_failover_never_chooses_a_node_without_lua() -> None:
+    cluster = Cluster.found()
+    first, (bare, other) = cluster.primary(), cluster.secondaries()
+    set_lua(bare, False)
+    time.sleep(2)
+
+    refusal = cluster.run_tool("failover", bare.name)
+    assert (refusal.status, cluster.primary()) == (1, first)
+    assert f"{bare.name} lacks Lua" in refusal.output
+    for successor in other, first:
+        assert cluster.run_tool("failover").status == 0
+        assert cluster.primary() is successor
+    assert "higher priority" not in bare.log()
+
+
+@simulated
+def test_cluster_without_lua_stays_healthy_and_keeps_its_primary() -> None:
+    cluster = Cluster()
+    for _ in range(3):
+        cluster.add_node("--bootstrap-expect=3").machine.has_lua = False
+    for node in cluster.nodes:
+        node.start()
+    cluster.await_ready()
+    term = cluster.primary().status()["term"]
+
+    time.sleep(30)
+
+    assert not any(map(list_problems, cluster.nodes))
+    assert "Healthy: " in cluster.run_tool("status").output
+    assert cluster.primary().status()["term"] == term
+    assert cluster.run_tool("failover", cluster.secondaries()[0].name).status == 0
+
+
+@simulated
+def test_cluster_with_loaded_scripts_is_not_healthy_once_its_last_node_has_lost_lua() -> None:
+    cluster = Cluster.found()
+    cluster.primary().call("SCRIPT", "LOAD", "return 1")
+
+    for node in cluster.nodes:
+        set_lua(node, False)
+
+    assert "Lua is missing on node1, node2 and node3" in cluster.run_tool("status").output
+
+
+@simulated
+def test_lua_that_a_running_primary_has_lost_is_noticed_at_the_first_script() -> None:
+    """No file of the installation has changed, as when a library of the system is gone."""
+    cluster = Cluster.found()
+    first = cluster.primary()
+    first.machine.has_lua = False
+
+    assert isinstance(first.call(*INCREMENT), Error)
+
+    eventually(lambda: cluster.find_primary() not in (None, first), "it has handed over", 5)
+    assert first.call(*INCREMENT) == 1
