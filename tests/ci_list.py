@@ -103,6 +103,7 @@ IN_CI: Final = {
     """,
     "G15: the status is never better than the truth": """
         kvstore/health
+        cluster/test_node_without_lua.py
     """,
     "G16: what a client has set or begun holds, or ends with an error": """
         cluster/interrupted_clients

@@ -94,7 +94,7 @@ def try_dependencies(names: Sequence[str]) -> Dependencies | None:
         try:
             check_lupa()
         except BadRequestError:
-            failures[LUA] = "lupa was installed for another Python than the one that runs the node"
+            failures[LUA] = "the Python that runs the node does not find lupa"
     return {name: f"{_CONSEQUENCES[name]} ({why})" if why else OK for name, why in failures.items()}
 
 

@@ -8,8 +8,9 @@ import time
 
 import pytest
 
-from tests.simulated.whole_system.cluster import Cluster, Node, eventually
-from tests.simulated.whole_system.connections import Error
+from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, Node, eventually
+from tests.simulated.whole_system.connections import NO_LOGIN, Connection, Error
+from tests.simulated.whole_system.kernel.processes import own_program
 from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
@@ -100,6 +101,12 @@ def test_node_without_lua_leads_while_no_other_can_and_says_why_scripts_fail() -
     for node in bare:
         set_lua(node, False)
 
+    # The stop takes a while, because the node waits for this proxy to move its subscriber.
+    proxy = cluster.start_proxy(own_program().machine, endpoints=f"{first.host}:{first.port}")
+    client = eventually(lambda: Connection(PROXY_ADDRESS, NO_LOGIN, 5), "the proxy listens")
+    client.call("SUBSCRIBE", "news")
+    proxy.freeze()
+
     first.stop()
 
     primary = cluster.primary()
@@ -107,7 +114,7 @@ def test_node_without_lua_leads_while_no_other_can_and_says_why_scripts_fail() -
     for node in bare:
         assert f"{primary.name} is the primary, but it can't run scripts" in node.call(*INCREMENT)
     assert ("SCRIPTS_REFUSED", [primary.name]) in list_problems(primary)
-    assert "higher priority" not in primary.log(), "it does not hand back to the stopping node"
+    assert not any("higher priority" in node.log() for node in bare), "none has handed back"
 
     first.start()
     eventually(lambda: cluster.find_primary() is first, "the node with Lua leads")

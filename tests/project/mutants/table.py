@@ -47,6 +47,31 @@ READS_WITHOUT_A_LEASE: Final = Mutant(
 
 MUTANTS: Final = (
     READS_WITHOUT_A_LEASE,
+    # ---- A node without Lua ----
+    Mutant(
+        "priority-ignored-by-handovers",
+        "a stopping leader chooses a voter with a low priority, although a better one could lead",
+        "raft/core/consensus.py",
+        " and not self._list_outranking(member_id)\n",
+        "\n",
+        "tests/raft/core/test_automatic_transfers.py::test_leadership_goes_to_a_low_priority_only_if_no_other_voter_can_take_it",
+    ),
+    Mutant(
+        "scripts-fail-during-the-handover",
+        "a primary without Lua refuses the scripts that arrive before it has handed over",
+        "kvstore/peers/dependency_monitor.py",
+        "        if self._node.internal.is_yielding:\n",
+        "        if False:\n",
+        "tests/cluster/test_node_without_lua.py::test_scripts_wait_while_an_elected_node_without_lua_hands_over",
+    ),
+    Mutant(
+        "leadership-returns-to-a-stopping-node",
+        "a primary without Lua hands back to the node that is stopping",
+        "kvstore/peers/dependency_monitor.py",
+        " and member_id not in self._stopping\n",
+        "\n",
+        "tests/cluster/test_node_without_lua.py::test_node_without_lua_leads_while_no_other_can_and_says_why_scripts_fail",
+    ),
     # ---- Idle connections of a node ----
     Mutant(
         "partial-request-is-not-watched",

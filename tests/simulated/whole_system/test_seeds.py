@@ -59,7 +59,7 @@ CI_SEEDS = {
     418: "orders,briefly-filled-disk",
     1440: "jobs,death-of-a-worker",
     66: "orders,deploy",
-    3: "orders,locks,machine-without-lua",
+    171: "orders,machine-without-lua",
     62: "orders,network-blip,partition,hang,partition,network-blip,hang",
 }
 # For each planted bug: the seed of CI that catches it, and the check that fails.
