@@ -15,8 +15,10 @@ Otherwise the last start is not known. Nothing here changes a file.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
@@ -33,8 +35,8 @@ from kvstore.daemon.last_flags import (
     read_last_flags,
     select_own_flags,
 )
-from kvstore.settings.config import ConfigError
-from kvstore.settings.parsing import flags_of_command
+from kvstore.settings.config import LOG_LEVELS, ConfigError
+from kvstore.settings.parsing import flags_of_command, parse_settings
 from raft.storage.wal_format import IDENTITY_NAME
 from raft.util.json_input import parse_json
 
@@ -55,8 +57,13 @@ class LastStart(NamedTuple):
     is_unrecorded: bool = False
 
 
-def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
-    """Find out with which flags a node was last started, from its directory, pid file and log."""
+def find_last_start(
+    directory: Path, pid_file: Path, log: Path, shared: Sequence[str] = ()
+) -> LastStart:
+    """Find out with which flags a node was last started, from its directory, pid file and log.
+
+    ``shared`` are the flags that the manager last gave to all nodes.
+    """
     recorded = read_last_flags(directory)
     if recorded is None and not os.path.exists(directory / IDENTITY_NAME):
         # This node has never run. If its log file exists, an earlier node of the same name wrote
@@ -73,7 +80,11 @@ def find_last_start(directory: Path, pid_file: Path, log: Path) -> LastStart:
     # if the last pid in the log differs from the lock file's, the node has probably been started by
     # hand since. Versions up to 0.12.0 log no pid.
     has_other_pid = logged_pid not in (None, pid)
-    is_by_hand = has_other_pid or _was_started_by_hand(directory, log, recorded)
+    # A node that logs only warnings may run without touching its log. The manager then leaves just
+    # one trace: it creates and removes the pid file, which changes the time of that file's
+    # directory. This is weaker evidence, because all nodes share the directory.
+    traces = [log] if _logs_its_start([*shared, *(recorded or ())]) else [log, pid_file.parent]
+    is_by_hand = has_other_pid or _was_started_by_hand(directory, traces, recorded)
     if is_by_hand and not _has_managers_pid(directory, pid_file):
         return LastStart(recorded, is_known=False, is_unrecorded=True)
     is_known = version in (_WRITES_UNCONFIRMED, b"") and logged_pid is None
@@ -126,20 +137,30 @@ def _has_managers_pid(directory: Path, pid_file: Path) -> bool:
     return False
 
 
-def _was_started_by_hand(directory: Path, log: Path, recorded: list[str] | None) -> bool:
+def _logs_its_start(flags: Sequence[str]) -> bool:
+    """Return whether a node with these flags writes a line to its log whenever it starts."""
+    relevant = [each for each in flags if flag_name(each) in ("--log-level", "--config")]
+    with suppress(ConfigError, OSError):
+        return LOG_LEVELS[parse_settings(relevant, {}).log_level] <= logging.INFO
+    return True
+
+
+def _was_started_by_hand(
+    directory: Path, traces: Sequence[Path], recorded: list[str] | None
+) -> bool:
     """Whether the files show that a stopped node was last started without the manager.
 
-    Every start rewrites the file ``lock``, but only a start by the manager writes to ``log``. So a
-    lock file that is newer than the log suggests a start by hand.
+    Every start rewrites the file ``lock``, but only a run under the manager changes one of the
+    paths in ``traces``. So a lock file that is newer than all of them suggests a start by hand.
     """
     with suppress(OSError):
-        paths = directory / IDENTITY_NAME, log, directory / "lock"
-        joined_ns, logged_ns, started_ns = (path.stat().st_mtime_ns for path in paths)
-        # A start by hand leaves the lock file newer than the log. But copying the data directory
-        # can do that too, because a copy gets new file times. The identity file tells the two cases
-        # apart. It is in the same directory as the lock file, so both are copied together. After a
-        # copy, the log's time is therefore not between theirs.
-        if joined_ns < logged_ns < started_ns:
+        paths = directory / IDENTITY_NAME, directory / "lock", *traces
+        joined_ns, started_ns, *traces_ns = (path.stat().st_mtime_ns for path in paths)
+        # A start by hand leaves the lock file newer than the traces. But copying the data
+        # directory can do that too, because a copy gets new file times. The identity file tells the
+        # two cases apart. It is in the same directory as the lock file, so both are copied together.
+        # After a copy, no trace's time is therefore between theirs.
+        if joined_ns < max(traces_ns) < started_ns:
             return True
     # The recorded flags include --port only if the node was started by hand.
     return any(flag_name(each) == "--port" for each in recorded or ())

@@ -736,7 +736,7 @@ class LocalNodes:
         directory, pid_file, log = (
             self.data_dir / f"{node_id}{end}" for end in ("", ".pid", ".log")
         )
-        return find_last_start(directory, pid_file, log)
+        return find_last_start(directory, pid_file, log, self._recorded_args)
 
     def _find_start_to_repeat(self, node: LocalNode) -> LastStart:
         """Return the flags to reuse for this node, as a ``LastStart``.

@@ -133,6 +133,32 @@ def test_manager_starts_a_node_that_an_older_manager_stopped(tmp_path, version, 
     assert {*own} <= {*command_of(home)}
 
 
+@pytest.mark.parametrize("source", ["shared", "own", "file"])
+@pytest.mark.parametrize("logged_s", [0, 2], ids=["empty log", "old warning"])
+@pytest.mark.parametrize("by_hand", [False, True])
+def test_quiet_node_of_an_older_version_is_refused_only_after_a_start_by_hand(
+    tmp_path, source, logged_s, by_hand
+):
+    (config := tmp_path / "node.toml").write_text('log-level = "warning"')
+    flag = f"--config={config}" if source == "file" else "--log-level=warning"
+    leave_node(home := tmp_path / "data", *[flag] * (source == "own"), is_managed=True)
+    shared = () if source == "own" else (flag,)
+    ClusterRecord("c", PORT, {"node1": NodeRecord(PORT)}, shared).save(home / "cluster.json")
+    (home / "node1/lock").write_text("4194305\n")
+    (home / "node1.log").write_text("WARNING of an earlier run\n" * bool(logged_s))
+    (home / "cluster.lock").touch()
+    # The manager's last stop removed the pid file at time 4.
+    times = {f"node1/{IDENTITY_NAME}": 1, "node1.log": logged_s, ".": 4}
+    for name, time_s in (times | {"node1/lock": 5 if by_hand else 3}).items():
+        os.utime(home / name, (time_s, time_s))
+
+    if by_hand:
+        with pytest.raises(ManagerError, match="an older version has run it last"):
+            command_of(home)
+    else:
+        assert flag in command_of(home)
+
+
 def test_manager_refuses_to_reuse_saved_settings_after_a_downgrade(tmp_path):
     leave_node(tmp_path, "--fsync=no", is_managed=True)
     run_older_version(tmp_path, logged_version="0.11.0", by_hand=False)
