@@ -26,14 +26,18 @@ from typing import Final
 import psutil
 
 from kvstore.cli.action_flag import has_action_flag, parse_action_flag
-from kvstore.cli.actions import run
+from kvstore.cli.actions import name_cluster, run
 from kvstore.cli.parsing import EXIT_USAGE, parse_subcommand
 from kvstore.client.terminal_output import print_error
 from kvstore.manager.backups import verify
 from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
 from kvstore.settings.config import ConfigError
 from kvstore.system.host_checks import foreign_files_hint, open_standard_streams
-from kvstore.text.manual_links import action_flag_spelling, cluster_command, error_prefix
+from kvstore.text.manual_links import (
+    action_flag_spelling,
+    cluster_command,
+    error_prefix,
+)
 from kvstore.text.progress_reports import ClusterBusyError, ManagerError
 
 __all__ = ["ClusterBusyError", "ClusterManager", "ManagerError", "main", "verify"]
@@ -58,7 +62,9 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
             print_error(f"{error_prefix()}: {_describe_error(error, options.data_dir)}")
             return 1
         except KeyboardInterrupt:
-            hint = f"{cluster_command('status')} shows which nodes run"
+            hint = (
+                f"{cluster_command('status', cluster=name_cluster(options))} shows which nodes run"
+            )
             if options.action == "import":
                 hint = "to continue, run the same command again"
             print_error(f"{error_prefix()}: interrupted; {hint}")

@@ -37,6 +37,7 @@ sys.path.append(str(Path(__file__).resolve().parent))
 from kvstore.client import JSONValue, KVStoreClient
 from kvstore.client.command_line import parse_command_line
 from kvstore.client.loader import LoadError, load
+from kvstore.client.login import name_cluster_at
 from kvstore.client.prompt_help import help_text
 from kvstore.client.repl import interact
 from kvstore.client.single_command import run_command, scan_keys
@@ -44,7 +45,7 @@ from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.settings.config import ConfigError
 from kvstore.startup import explain_import_error
-from kvstore.text.manual_links import cluster_command
+from kvstore.text.manual_links import NamedCluster, cluster_command, commands_for
 from kvstore.text.progress_reports import ManagerError
 
 if TYPE_CHECKING:
@@ -56,7 +57,6 @@ CALL_TIMEOUT_S: Final = 10.0
 LOAD_TIMEOUT_S: Final = 30.0  # enough for a failover by time-out (5-8 s) in the middle of a batch
 SETTLE_TIMEOUT_S: Final = 30.0  # for the secondaries to catch up, or to elect a primary
 EXIT_INTERRUPTED: Final = 130  # the shell's usual exit status after Ctrl-C
-START_HINT: Final = f"Start a cluster first: {cluster_command('start')}"
 CONTINUE_HINT: Final = "To continue, run the same command again."
 NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --endpoints HOST:PORT,..."
 # The list of local nodes, which kv-cluster writes here unless it is given --data-dir.
@@ -457,6 +457,20 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
 def main(arguments: Sequence[str] | None = None) -> int:
     options, command = _parse_args(sys.argv[1:] if arguments is None else arguments)
     _configure_stream_encodings()
+    with commands_for(_name_cluster(options)):
+        return _connect_and_run(options, command)
+
+
+def _name_cluster(options: argparse.Namespace) -> NamedCluster:
+    """Describe how the options select a cluster, for the commands that messages suggest."""
+    if options.has_default_nodes:
+        cluster = NamedCluster.in_directory(LOCAL_RECORD.parent)
+        return cluster._replace(variables=options.login.format_variables())
+    return name_cluster_at(options.nodes, options.login, by_variable=not options.names_nodes)
+
+
+def _connect_and_run(options: argparse.Namespace, command: Sequence[str]) -> int:
+    """Like ``_run``, but also find the nodes, and explain any failure."""
     timeout_s = LOAD_TIMEOUT_S if options.load else CALL_TIMEOUT_S
     try:
         nodes = _find_nodes(options)
@@ -465,7 +479,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ClaimError as error:
         return _fail(f"This is not true here: {error}")
     except NoPrimaryError as error:
-        return _fail(f"{error}\n{START_HINT}\n{NODES_HINT}")
+        advice = "Start a cluster first"
+        if not options.has_default_nodes:
+            advice = "If its nodes are stopped, start them on their machine, with their directory"
+        return _fail(f"{error}\n{advice}: {cluster_command('start')}\n{NODES_HINT}")
     except (KVError, LoadError, OSError) as error:
         goes_on = options.load and isinstance(error, KVError)
         return _fail(f"{error}\n{CONTINUE_HINT}" if goes_on else str(error))

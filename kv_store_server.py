@@ -182,8 +182,19 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     except (ConfigError, PermissionError) as error:
         sys.stderr.write(f"kv_store_server.py: {error}\n")
         return EXIT_FAULT if isinstance(error, OwnAddressUnknownError) else EXIT_USAGE
-    if CHECK_FLAG in argv:
-        return _check_config(settings)
+    with manual_links.commands_for(_name_own_cluster(settings)):
+        return _check_config(settings) if CHECK_FLAG in argv else _serve(settings, environ)
+
+
+def _name_own_cluster(settings: Settings) -> manual_links.NamedCluster:
+    """Describe how the commands that this node suggests reach its cluster."""
+    if not settings.port:
+        return manual_links.NamedCluster()
+    return manual_links.NamedCluster.at(Address(settings.advertise_host, settings.advertise_port))
+
+
+def _serve(settings: Settings, environ: Mapping[str, str]) -> int:
+    """Set up the process, and run the node until it is stopped; returns the exit status."""
     daemon.detach(settings)
     threading.current_thread().name = "main"
     os.umask(0o077)  # only this user may read the data

@@ -406,7 +406,7 @@ class Bootstrap:
             return Refuse(
                 f"--restore-from creates a new cluster, but {address} already belongs to one. To join "
                 "that cluster, leave out --restore-from. To replace it with the backup, stop all its "
-                f"nodes first (on one machine, {cluster_command('restore')} --force does all of "
+                f"nodes first (on one machine, {cluster_command('restore', 'FILE')} --force does all of "
                 f"that). To create a second cluster on purpose, name only this node: --join {self._here}"
             )
         if self._files.backup_error:

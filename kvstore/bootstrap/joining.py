@@ -60,7 +60,7 @@ from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import bootstrap_payloads
 from kvstore.state.system_keys import USER
 from kvstore.system.host_checks import is_being_restored, recorded_ports
-from kvstore.text.manual_links import cluster_command
+from kvstore.text.manual_links import NamedCluster, cluster_command
 from raft.core.membership import Identity, Member, new_id
 from raft.driver.bootstrap import bootstrap_cluster, reset_log_after
 from raft.storage.wal import ReplicationLog
@@ -151,10 +151,10 @@ def check_restore(settings: Settings, identity: Identity) -> None:
     data_dir = settings.data_dir
     if (identity.cluster_id or settings.restore_from is None) and is_being_restored(data_dir):
         home = data_dir.absolute().parent
+        start = cluster_command("start", cluster=NamedCluster.in_directory(home))
         raise JoinError(
             f"a restore of the cluster in {home} is running, or was interrupted. If it was "
-            f"interrupted, this command finishes or undoes it: {cluster_command('start')} "
-            f"--data-dir {home}"
+            f"interrupted, this command finishes or undoes it: {start}"
         )
     if settings.restore_from is None:
         return

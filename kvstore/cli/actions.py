@@ -25,11 +25,12 @@ from kvstore.cli.output import (
 )
 from kvstore.cli.parsing import creates_cluster_by_restore, version_text
 from kvstore.cli.top_view import show_top
+from kvstore.client.login import name_cluster_at
 from kvstore.client.terminal_output import print_error
 from kvstore.manager.backups import report_verification, verify
-from kvstore.manager.local_node_registry import ClusterRecord
+from kvstore.manager.local_node_registry import ClusterRecord, name_cluster_in
 from kvstore.manager.manager import BASE_PORT_DEFAULT, ClusterManager
-from kvstore.manager.node_client import use_cluster_secret
+from kvstore.manager.node_client import current_login, use_cluster_secret
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.secret_login import ClusterSecret
@@ -39,6 +40,7 @@ from kvstore.settings.parsing import parse_settings
 from kvstore.settings.validation import tiny_memory_warning
 from kvstore.startup import explain_import_error
 from kvstore.system.host_checks import RECORD_NAME
+from kvstore.text.manual_links import NamedCluster, commands_for, format_flag
 from kvstore.text.progress_reports import ManagerError
 
 
@@ -59,12 +61,30 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
         _make_certificates(options)
     elif options.endpoints and not _variable_names_local_cluster(options, server_script):
         operator = ClusterOperator(options.endpoints, timeout_s=options.timeout)
-        return _run_remote_action(operator, options)
+        with commands_for(name_cluster(options)):
+            return _run_remote_action(operator, options)
     else:
         manager = _local_manager(options, server_args, server_script)
         _warn_of_tiny_memory(server_args)
-        return _run_local_action(manager, options)
+        with commands_for(name_cluster(options, is_local=True)):
+            return _run_local_action(manager, options)
     return 0
+
+
+def name_cluster(options: argparse.Namespace, *, is_local: bool = False) -> NamedCluster:
+    """Describe how the options select a cluster, for the commands that messages suggest.
+
+    Pass ``is_local`` if any endpoints are known to be those of the cluster in the data directory.
+    """
+    if options.endpoints and not is_local:
+        by_variable = bool(options.expected_endpoints)
+        cluster = name_cluster_at(options.endpoints, current_login(), by_variable=by_variable)
+    else:
+        cluster = name_cluster_in(options.data_dir, options.nodes, options.base_port)
+    secret = options.cluster_secret_file
+    return cluster._replace(
+        secret_flag=format_flag("--cluster-secret-file", secret) if secret else ""
+    )
 
 
 def _warn_of_tiny_memory(server_args: Sequence[str] | None) -> None:
@@ -116,7 +136,7 @@ def _local_manager(
             raise ConfigError(
                 f"{ENDPOINTS_VARIABLE} names {address}, but this {options.action} would act on another "
                 f"cluster, the one in {options.data_dir.absolute()}. If you mean that one, add "
-                f"--data-dir {options.data_dir}. If not, run it on the nodes' machine, with their "
+                f"{format_flag('--data-dir', options.data_dir)}. If not, run it on the nodes' machine, with their "
                 "--data-dir" + (", or name their directories with --from." if options.at else ".")
             )
     return manager

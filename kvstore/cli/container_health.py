@@ -20,8 +20,10 @@ import psutil
 
 from kvstore.protocol.line_client import LineClient
 from kvstore.protocol.resp import encode_request
+from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
+from kvstore.text.manual_links import NamedCluster, cluster_command
 
 TIMEOUT_S: Final = 4.0
 _LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "": "127.0.0.1"}
@@ -52,7 +54,10 @@ def node_problem(argv: Sequence[str], environ: Mapping[str, str], stdin: Path | 
             knows_primary = settings.witness and first.startswith(b"-MOVED")
             return "" if knows_primary else _shown(first)
         *_, is_serving = (client.read_line() for _ in range(_PROXY_REPLY_LINES - 1))
-    return "" if is_serving == b":1\r\n" else "the node serves no requests: see kv-cluster status"
+    if is_serving == b":1\r\n":
+        return ""
+    cluster = NamedCluster.at(Address(host, settings.port)) if settings.port else NamedCluster()
+    return f"the node serves no requests: see {cluster_command('status', cluster=cluster)}"
 
 
 def proxy_problem(argv: Sequence[str]) -> str:

@@ -8,10 +8,11 @@ import json
 import os
 import sys
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Final
+from typing import Any, Final
 
 from rich.console import Console
 from rich.live import Live
@@ -21,7 +22,7 @@ from kvstore.client.terminal_output import escaped, print_error, print_text, saf
 from kvstore.health.cluster_checks import ClusterStatus, cluster_headline
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status, render_stopped
-from kvstore.text.manual_links import cluster_command, error_prefix
+from kvstore.text.manual_links import NamedCluster, cluster_command, complete_commands, error_prefix
 from kvstore.text.progress_reports import Report, silent
 
 WATCH_INTERVAL_S: Final = 0.5
@@ -77,7 +78,7 @@ def print_status(
     """
     if options.json:
         verdict = {"degraded": status.degraded, "headline": cluster_headline(status)}
-        print_text(json.dumps(asdict(status) | verdict, indent=2))
+        print_report_as_json(asdict(status) | verdict)
     else:
         console = stdout_console()
         render = render_stopped if is_stopped else render_status
@@ -86,10 +87,17 @@ def print_status(
         if not all(node.alive for node in here):
             print_text(f"Start the nodes that are down here: {cluster_command('start')}")
         if here and not any(node.alive for node in here):
-            print_text(
-                f"See a cluster on other machines: {cluster_command('status')} --endpoints HOST:PORT"
-            )
+            elsewhere = cluster_command("status", cluster=NamedCluster())
+            print_text(f"See a cluster on other machines: {elsewhere}")
     return 0 if status.healthy else 1
+
+
+def print_report_as_json(report: Mapping[str, Any]) -> None:
+    """Print a report. The cures of its problems get commands that act on the named cluster."""
+    if problems := report.get("problems"):
+        cured = [{**each, "cure": complete_commands(each["cure"])} for each in problems]
+        report = {**report, "problems": cured}
+    print_text(json.dumps(report, indent=2))
 
 
 def stdout_console() -> Console:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import select
 import termios
@@ -22,8 +21,8 @@ from rich.segment import Segments
 from rich.table import Table
 from rich.text import Text
 
-from kvstore.cli.output import stdout_console
-from kvstore.client.terminal_output import escaped_line, print_text
+from kvstore.cli.output import print_report_as_json, stdout_console
+from kvstore.client.terminal_output import escaped_line
 from kvstore.health.problems import from_json
 from kvstore.health.top_report import BusyClient, HotKey, NodeSummary, TopReport, Writes
 from kvstore.manager.data_nodes import DataNodes
@@ -50,9 +49,9 @@ def show_top(operator: ClusterOperator, options: argparse.Namespace) -> None:
     with closing(DataNodes(operator)) as nodes:
         report = _fetch(nodes)
     if options.json:
-        print_text(json.dumps(report, indent=2))
+        print_report_as_json(report)
     elif options.once or not console.is_terminal:
-        console.print(render_top(report, console.width))
+        console.print(render_top(report, console.width), crop=False)
     else:
         with suppress(KeyboardInterrupt):
             _show_live(operator, report, console)
@@ -141,7 +140,7 @@ def render_top(report: TopReport, width: int, rows_max: int = ROWS_MAX) -> Group
     return Group(*_first_lines(report, max(rows_max, PROBLEMS_MIN)), *spaced)
 
 
-def _first_lines(report: TopReport, problems_max: int) -> Iterator[Text]:
+def _first_lines(report: TopReport, problems_max: int) -> Iterator[RenderableType]:
     problems, cause = from_json(report.get("problems")), report["cause"]
     if headline := report.get("headline"):
         yield from headline_lines(headline)

@@ -114,7 +114,7 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     b"AUTH": "as_user() gives a client with another login",
     b"SELECT": "in_database() gives a client for another database",
     b"FOLLOW": "watch() gives the changes one by one",
-    b"BACKUP": f"its answer is a stream; use {cluster_command('backup')}",
+    b"BACKUP": f"its answer is a stream; use {cluster_command('backup', 'FILE')}",
     b"ONCE": _CONNECTION_SCOPED_REASON,
 }
 # The subcommands of CLIENT that are allowed, because they do not change the connection's state.

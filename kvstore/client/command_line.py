@@ -24,7 +24,7 @@ from kvstore.client.single_command import NEED_PROMPT, SCAN_COUNT_DEFAULT
 from kvstore.client.terminal_output import ArgumentParser, print_error
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE
-from kvstore.text.manual_links import CLUSTER, MANUAL, HelpFormatter
+from kvstore.text.manual_links import MANUAL, HelpFormatter, cluster_command
 from kvstore.version import VERSION
 
 T = TypeVar("T")
@@ -93,6 +93,7 @@ def parse_command_line(
         nodes               the addresses to connect to at first
         login               the credentials, TLS files and database
         node                the address given with -h, -p or -u, or None
+        names_nodes         true if a flag names a node
         has_default_nodes   true if neither a flag nor the environment names a node
     """
     parser = _build_parser(demos)
@@ -104,6 +105,7 @@ def parse_command_line(
         command = _checked_command(command)
         _check_action(options, command)
         named = options.endpoints, options.nodes, options.url, options.host, options.port
+        options.names_nodes = any(named)
         options.has_default_nodes = not (any(named) or os.environ.get(ENDPOINTS_VARIABLE))
         options.node, options.nodes, in_url = _choose_nodes(options)
         options.login = _choose_login(options, in_url)
@@ -305,9 +307,9 @@ def _explain_unknown_flag(argument: str) -> str:
     if flag == "--password-file":
         return f"there is no {flag}. To log in, set KV_PASSWORD_FILE"
     if flag in ("--bigkeys", "--memkeys"):
-        return f"there is no {flag}. To see what fills the memory: {CLUSTER} memory"
+        return f"there is no {flag}. To see what fills the memory: {cluster_command('memory')}"
     if flag in ("--hotkeys", "--stat", "--latency"):
-        return f"there is no {flag}. To see what keeps the cluster busy: {CLUSTER} top"
+        return f"there is no {flag}. To see what keeps the cluster busy: {cluster_command('top')}"
     return f"there is no {flag}. --help lists the flags; for others, redis-cli works here too"
 
 

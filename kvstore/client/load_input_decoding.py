@@ -79,7 +79,7 @@ def _check_format(path: Path, beginning: bytes) -> None:
         )
     if beginning == _BACKUP:
         raise LoadError(
-            f"{path} is a backup: create a new cluster from it with {cluster_command('restore')}."
+            f"{path} is a backup: create a new cluster from it with {cluster_command('restore', str(path))}."
         )
     for magic, what in _ARCHIVES.items():
         if beginning.startswith(magic):

@@ -15,6 +15,7 @@ users of the machine can read a command line.
 from __future__ import annotations
 
 import os
+import shlex
 import socket
 import ssl
 from collections.abc import Iterable, Mapping
@@ -25,8 +26,9 @@ from typing import Final, Self
 from kvstore.errors import AccessError
 from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
-from kvstore.settings.endpoints import TLS_VARIABLES, read_endpoints, tls_paths
+from kvstore.settings.endpoints import ENDPOINTS_VARIABLE, TLS_VARIABLES, read_endpoints, tls_paths
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
+from kvstore.text.manual_links import NamedCluster
 from raft.transport.sockets import dial
 from raft.transport.tls import CertificateError, TlsSocket, load_authority, load_certificate
 
@@ -101,6 +103,14 @@ class Login:
         texts = (self.user or DEFAULT_USER, password)
         return [b"AUTH", *(text.encode("utf-8", "surrogateescape") for text in texts)]
 
+    def format_variables(self) -> str:
+        """Return shell assignments that give a tool this login, except for a literal password."""
+        values = {"KV_USER": self.user, "KV_PASSWORD_FILE": self.password_file}
+        values |= zip(TLS_VARIABLES, (self.authority, self.certificate, self.key), strict=True)
+        return " ".join(
+            f"{name}={shlex.quote(str(value))}" for name, value in values.items() if value
+        )
+
     def connect(self, address: Address, timeout_s: float) -> socket.socket:
         """Connect to a node, with TLS if configured. The caller still has to send AUTH.
 
@@ -139,6 +149,23 @@ class Login:
                 f"a file for TLS {why} (see KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY)"
             ) from None
         return context
+
+
+def name_cluster_at(
+    addresses: Iterable[object], login: Login, *, by_variable: bool
+) -> NamedCluster:
+    """Describe how a suggested command reaches these nodes with this login.
+
+    Pass ``by_variable`` if the addresses come from KV_ENDPOINTS.
+    """
+    if login.database or (login.speaks_tls and login.authority is None):
+        scheme = "rediss" if login.speaks_tls else "redis"
+        addresses = (f"{scheme}://{each}/{login.database}" for each in addresses)
+    cluster = NamedCluster.at(*addresses)._replace(variables=login.format_variables())
+    if by_variable and "@" in os.environ.get(ENDPOINTS_VARIABLE, ""):
+        # The variable has a password, which the command needs, but which must not be printed.
+        return cluster._replace(endpoints=f'"${ENDPOINTS_VARIABLE}"')
+    return cluster
 
 
 def parse_endpoints(given: str | Iterable[str], login: Login) -> tuple[list[Address], Login]:

@@ -108,7 +108,7 @@ def unknown_command_hint(name: str) -> str:
         text = hint.removeprefix("- ")
         return f"{text[0].upper()}{text[1:]}."
     if name == "SHUTDOWN":
-        return f"To stop a node, run on its machine: {manual_links.CLUSTER} stop NAME"
+        return f"To stop a node, run on its machine: {manual_links.cluster_command('stop', 'NAME')}"
     if name in MISSING_TOP_LEVEL_COMMANDS:
         return f"{name} is a command of Redis that KV Store does not have. HELP lists the commands."
     names = [*(spec.name for spec in _available_commands()), *MISSING_TOP_LEVEL_COMMANDS]

@@ -473,7 +473,7 @@ class Executor:
     def _stream_backup(self, argv: Argv) -> Iterable[Encoded]:
         options = [arg.upper() for arg in argv[1:]]
         if self._client.wire_protocol != "lines" or options not in ([], [b"WHOLE"]):
-            text = f"BACKUP needs the plain-text protocol: use {cluster_command('backup')}"
+            text = f"BACKUP needs the plain-text protocol: use {cluster_command('backup', 'FILE')}"
             return self._reject([argv], BadRequestError(text))
         self._client.close_after_reply()
         request_stats.record_local_command(self._client, argv, None)

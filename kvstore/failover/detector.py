@@ -348,7 +348,9 @@ class Detector:
             # prompt reply (``needs_majority``). Other connections may stay on this node for now.
             # The node closes its subscribers itself, and a client blocked in BLPOP leaves once
             # another node is known to serve.
-            failure = NotServingError(f"{self._node} can't serve: see kv-cluster status")
+            failure = NotServingError(
+                f"{self._node} can't serve: see kv-cluster status --endpoints {self._node}"
+            )
             self._fail(prober, failure, drops=needs_majority)
         elif self.has_stopped:
             self.has_stopped, self.has_restarted = False, True

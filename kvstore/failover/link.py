@@ -283,7 +283,9 @@ class Link:
             self._outage = None
         alternatives = self._alternatives(silence)
         if any(node.detector.served_s > self._node.detector.unavailable_s for node in alternatives):
-            raise VerdictError(f"{self._node} can't serve: see kv-cluster status")
+            raise VerdictError(
+                f"{self._node} can't serve: see kv-cluster status --endpoints {self._node}"
+            )
         if now_s() >= silence.question_due_s - TIMER_ERROR_S:
             self._node.detector.ask(self._io_prober(), silence)
             for node in alternatives:

@@ -288,7 +288,7 @@ def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
             steps.append(f"move the node's own {found.dump} away")
         load = f"To replace the node's keys with that data, {', '.join(steps)}, and start the node anew"
     else:
-        load = f"To add that data, use {manual_links.cluster_command('import')}"
+        load = f"To add that data, use {manual_links.cluster_command('import', 'FILE')}"
     return (
         "To go on with the node's keys alone, move "
         f"{'that file' if len(paths) == 1 else 'those files'} to another directory. {load}. See "

@@ -45,6 +45,7 @@ from kvstore.manager.own_flags import (
 from kvstore.manager.ports import find_free_ports, is_port_free
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError, Settings
+from kvstore.settings.endpoints import DEFAULT_PORT
 from kvstore.settings.parsing import (
     SINGLE_NODE,
     flags_of_command,
@@ -54,7 +55,7 @@ from kvstore.settings.parsing import (
 )
 from kvstore.settings.validation import check_files, check_socket_path
 from kvstore.system.host_checks import RECORD_NAME
-from kvstore.text.manual_links import SERVER, cluster_command
+from kvstore.text.manual_links import SERVER, NamedCluster, cluster_command
 from kvstore.text.progress_reports import ClusterBusyError, ManagerError, pluralize
 from raft.core.membership import VOTERS_MAX
 from raft.storage.disk import sync, sync_directory
@@ -325,6 +326,19 @@ def node_environment() -> dict[str, str]:
     return {name: text for name, text in os.environ.items() if name not in LOGIN_VARIABLES}
 
 
+def name_cluster_in(
+    data_dir: Path, nodes: int | None = None, base_port: int | None = None
+) -> NamedCluster:
+    """Describe how a suggested command selects the cluster in this directory, and logs in to it."""
+    if os.path.exists(data_dir / RECORD_NAME):
+        # The record has the layout. A repeated --nodes would bring back a node that was removed.
+        nodes = base_port = None
+    cluster = NamedCluster.in_directory(
+        data_dir, nodes, None if base_port == DEFAULT_PORT else base_port
+    )
+    return cluster._replace(variables=Login.from_environment().format_variables())
+
+
 class LocalNodes:
     """The nodes that ``cluster.json`` lists or, if it is missing, those of a new cluster.
 
@@ -344,9 +358,10 @@ class LocalNodes:
         witness: bool = False,
     ) -> None:
         if count is not None and not 1 <= count <= VOTERS_MAX:
+            add = cluster_command("add", "NAME", "--node-id", cluster=name_cluster_in(data_dir))
             raise ConfigError(
                 f"--nodes: a cluster has 1 to {VOTERS_MAX} voters, not {count}. For more copies of the "
-                f"data, add learners ({cluster_command('add')} --learner)"
+                f"data, add learners ({add} --learner)"
             )
         if witness and count is not None and count < NODES_WITH_WITNESS_MIN:
             raise ConfigError(
@@ -410,6 +425,16 @@ class LocalNodes:
             records = dict(self.record.nodes)
         self._node_ids = tuple(records)
         self.nodes = tuple(self._node_of(node_id, record) for node_id, record in records.items())
+
+    def command(self, name: str, operand: str = "", operand_flag: str = "") -> str:
+        """Return a kv-cluster command that acts on these nodes, to suggest in a message."""
+        cluster = name_cluster_in(self.data_dir, self._count, self._base_port)
+        return cluster_command(name, operand, operand_flag, cluster=cluster)
+
+    def start_command(self) -> str:
+        """Return the command that starts these nodes with the flags that the user has given."""
+        flags = f" -- {format_flags(self._server_args)}" if self._given_args else ""
+        return f"{self.command('start')}{flags}"
 
     def _count_unrecorded_nodes(self) -> int:
         """Return the number of nodes to assume if there is no ``cluster.json``.
@@ -579,7 +604,7 @@ class LocalNodes:
                     flag = format_flags([f"--password-file={path}"])
                     return [
                         "KV_PASSWORD_FILE is only for logging in, and gives the nodes no password. "
-                        f"To require one: {cluster_command('restart')} -- {flag}"
+                        f"To require one: {self.command('restart')} -- {flag}"
                     ]
         return []
 
@@ -625,7 +650,7 @@ class LocalNodes:
         if not may_change and self._server_args != self._recorded_args:
             raise ManagerError(
                 f"the running nodes have other flags ({format_flags(self._recorded_args) or 'none'}). To give "
-                f"the new ones to all nodes: {cluster_command('restart')} -- {shlex.join(self._given_args or ())}"
+                f"the new ones to all nodes: {self.command('restart')} -- {shlex.join(self._given_args or ())}"
             )
         settings = parse_settings(self._server_args, {})
         check_files(settings)
@@ -635,7 +660,7 @@ class LocalNodes:
         ):
             raise ManagerError(
                 "--acl-file only gives a new cluster its users. For this one: "
-                f"{cluster_command('import', str(settings.acl_file), '--from')}"
+                f"{self.command('import', str(settings.acl_file), '--from')}"
             )
 
     def check_first_users(self) -> None:
@@ -654,7 +679,7 @@ class LocalNodes:
         if lacks_witness and len(self.nodes) >= count:
             raise ManagerError(
                 f"the cluster in {self.data_dir} has no witness, and a node can't change its role. To add "
-                f"one: {cluster_command('add', 'NAME', '--node-id')} --witness. {cluster_command('remove')} takes another node out"
+                f"one: {self.command('add', 'NAME', '--node-id')} --witness. {self.command('remove', 'NAME', '--node-id')} takes another node out"
             )
         while self.record is not None and len(self.nodes) < count:
             taken = {node.node_id for node in self.nodes}
@@ -762,17 +787,17 @@ class LocalNodes:
         if (start.flags is None or SHARED in start.flags) and self.record is None and is_unstated:
             return (
                 "they are not recorded. Give the nodes' flags after --, as in "
-                f"`{cluster_command('start')} -- --password-file FILE`, or only -- if they had none"
+                f"`{self.command('start')} -- --password-file FILE`, or only -- if they had none"
             )
         unconfirmed = [flag for flag in select_own_flags(own) if flag not in ROLE_FLAGS]
         flags = format_flags([*self._shared_args, *unconfirmed])
         if start.is_known and start.is_unrecorded and is_unstated and unconfirmed:
             return (
                 "it runs with flags that its version has not recorded. To confirm them: "
-                f"`{cluster_command('restart')} -- {flags}`"
+                f"`{self.command('restart')} -- {flags}`"
             )
         if not start.is_known and (unconfirmed or (start.is_unrecorded and is_unstated)):
-            example = f"{cluster_command('start')} -- {flags}".rstrip()
+            example = f"{self.command('start')} -- {flags}".rstrip()
             return (
                 "an older version has run it last, which may not have recorded them. Give all the "
                 "flags that it needs after --, such as its --password-file, and --NAME= for one that "
@@ -880,7 +905,7 @@ class LocalNodes:
             ids = {str(node.cluster_id()) for node in nodes}
             if len(ids) != 1:
                 raise ManagerError(
-                    f"the nodes in {self.data_dir} do not form one cluster: see {cluster_command('status')}"
+                    f"the nodes in {self.data_dir} do not form one cluster: see {self.command('status')}"
                 )
             self.nodes = nodes
             self.record_cluster(ids.pop())
@@ -984,7 +1009,7 @@ class LocalNodes:
             raise ManagerError(
                 f"{self.record_path} says that this cluster has {pluralize(count, 'node')} from port "
                 f"{base_port} on: give --nodes {count} (or more) and --base-port {base_port}, or "
-                f"leave them out. To make it smaller use {cluster_command('remove')}; for another cluster use "
+                f"leave them out. To make it smaller use {self.command('remove', 'NAME', '--node-id')}; for another cluster use "
                 "another --data-dir"
             )
 

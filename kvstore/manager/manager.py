@@ -66,7 +66,7 @@ from kvstore.system.host_checks import (
     port_owner,
     root_warning,
 )
-from kvstore.text.manual_links import SERVER_NAME, cluster_command
+from kvstore.text.manual_links import SERVER_NAME
 from kvstore.text.progress_reports import ClusterBusyError, ManagerError, Report, pluralize, silent
 from raft.util.aliases import alias_members
 
@@ -171,7 +171,7 @@ class ClusterManager(ClusterOperator):
     def check_founded(self) -> None:
         if not self._has_cluster():
             raise ManagerError(
-                f"there is no cluster in {self.data_dir}/. To create one: {cluster_command('start')}. For nodes that "
+                f"there is no cluster in {self.data_dir}/. To create one: {self._local.start_command()}. For nodes that "
                 f"you have started with {SERVER_NAME}, add --endpoints HOST:PORT"
             )
 
@@ -290,7 +290,7 @@ class ClusterManager(ClusterOperator):
             if is_bootstrap:
                 self._processes.terminate(started, silent)
                 raise
-            left = f"The other nodes keep running. To see them: {cluster_command('status')}. To stop them: {cluster_command('stop')}."
+            left = f"The other nodes keep running. To see them: {self._local.command('status')}. To stop them: {self._local.command('stop')}."
             if self._await_primary_if_quorum(deadline, progress):
                 left = "A majority of the nodes keeps running."
             raise ManagerError(f"{error}\n{left}") from error
@@ -598,8 +598,8 @@ class ClusterManager(ClusterOperator):
             reason = quorum_risk(status, node.node_id, voters=status.voters)
             if reason and not node.learner:
                 raise ManagerError(
-                    f"{node.node_id} is not restarted now: {reason} ({cluster_command('stop')} and "
-                    f"{cluster_command('start')} restart all at once)"
+                    f"{node.node_id} is not restarted now: {reason} ({self._local.command('stop')} and "
+                    f"{self._local.command('start')} restart all at once)"
                 )
             if node.node_id == status.primary:
                 self._transfer_leadership(node.node_id, None, report, progress)
@@ -652,7 +652,7 @@ class ClusterManager(ClusterOperator):
                 self._prepare_stop(node, "stopped", report, progress)
             self._processes.terminate([node], report)
             report(f"{node_id} is stopped; {self._describe_service()}.")
-            report(f"To start it again: {cluster_command('start', node_id, '--node-id')}")
+            report(f"To start it again: {self._local.command('start', node_id, '--node-id')}")
 
     def start_one(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
         """Start one node of the cluster, and wait until it has caught up."""
@@ -733,7 +733,7 @@ class ClusterManager(ClusterOperator):
         if reason:
             raise ManagerError(
                 f"{node.node_id} is not {verb}, because the cluster needs it: {reason}. "
-                f"{cluster_command('status')} says more. To do it anyway: --force"
+                f"{self._local.command('status')} says more. To do it anyway: --force"
             )
         if status.healthy and node.node_id == status.primary:
             self._transfer_leadership(node.node_id, None, report, progress)
@@ -751,7 +751,7 @@ class ClusterManager(ClusterOperator):
         if not (others_run or node.holds_data()):
             raise ManagerError(
                 f"{node.node_id} has no data on disk, and no other node runs here that it could join. "
-                f"To start all nodes anew: {cluster_command('stop')}, then {cluster_command('start')}"
+                f"To start all nodes anew: {self._local.command('stop')}, then {self._local.command('start')}"
             )
 
     def _await_rejoined(self, node: LocalNode, report: Report, progress: Report) -> None:
@@ -815,7 +815,7 @@ class ClusterManager(ClusterOperator):
             if member := status.member(node_id):
                 raise ManagerError(
                     f"{node_id} already exists, at {member.host}:{member.port}. If its data or its machine is "
-                    f"lost: {cluster_command('replace')}"
+                    f"lost: {self._local.command('replace', node_id, '--node-id')}"
                 )
             if witness:
                 _check_can_add_witness(status)
@@ -860,12 +860,12 @@ class ClusterManager(ClusterOperator):
             member = status.member(node_id)
             if node is None and member is None:
                 raise ManagerError(
-                    f"there is no {node_id} to replace. To add it: {cluster_command('add')}"
+                    f"there is no {node_id} to replace. To add it: {self._local.command('add', node_id, '--node-id')}"
                 )
             if (node and self._processes.find(node)) or (member and _member_responds(member)):
                 raise ManagerError(
                     f"{node_id} is running, and only a lost node can be replaced. To rebuild a running node, "
-                    f"use {cluster_command('remove')}, then {cluster_command('add')}"
+                    f"use {self._local.command('remove', node_id, '--node-id')}, then {self._local.command('add', node_id, '--node-id')}"
                 )
             self._check_quorum_without(node_id, status)
             new = node or self._local.new_node(node_id, witness=bool(member and member.witness))
@@ -896,7 +896,7 @@ class ClusterManager(ClusterOperator):
             # The new node could not be removed from the cluster, so don't stop its process. It may
             # already be a voter that the majority needs.
             report(
-                f"{node_id} can't be removed again now ({error}). Use {cluster_command('remove')} later."
+                f"{node_id} can't be removed again now ({error}). Use {self._local.command('remove', node_id, '--node-id')} later."
             )
 
     def _remove_member(
@@ -983,7 +983,7 @@ class ClusterManager(ClusterOperator):
         if not (has_old_data or is_repeated):
             raise ManagerError(
                 "a restore was interrupted here, and there was no data before. Repeat it with "
-                f"{cluster_command('restore')}. Or, for a new cluster without data, delete {self._local.record_path} and "
+                f"{self._local.command('restore', 'FILE', '--from')}. Or, for a new cluster without data, delete {self._local.record_path} and "
                 f"{self.data_dir / first_node.node_id}"
             )
         self._local.roll_back_restore()
@@ -1036,7 +1036,7 @@ class ClusterManager(ClusterOperator):
             run = "run" if len(running) > 1 else "runs"
             raise ManagerError(
                 f"{', '.join(running)} {run}. A restore creates a new cluster, so stop the old one first "
-                f"({cluster_command('stop')}). To restore single keys while the cluster runs: --at TIME --keys PATTERN"
+                f"({self._local.command('stop')}). To restore single keys while the cluster runs: --at TIME --keys PATTERN"
             )
         voters = [node for node in self.nodes if not node.learner]
         if len(voters) == 2 and any(node.witness for node in voters):
@@ -1121,7 +1121,7 @@ class ClusterManager(ClusterOperator):
             node.pid_file.unlink(missing_ok=True)
             yield (
                 f"{node.node_id} has ended. It was started by hand, and may have been stopped on "
-                f"purpose. To start it again: {cluster_command('start')}"
+                f"purpose. To start it again: {self._local.command('start', node.node_id, '--node-id')}"
             )
         if runs or not node.pid_file.exists():
             # Nothing to restart: the node runs, or was stopped on purpose, which removes its pid

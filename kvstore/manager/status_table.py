@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import textwrap
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
-from rich.console import Console, ConsoleOptions, Group, RenderResult
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.segment import Segment
+from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
@@ -31,6 +33,7 @@ def render_status(status: ClusterStatus, width: int) -> Group:
     return Group(
         _render_table(status, width),
         *map(_text, _status_hints(status)),
+        *map(_Unwrapped, _restore_hints(status)),
         # Problems that concern no particular node are shown in the headline instead.
         *problem_lines(each for each in status.problems if each.nodes),
         *headline_lines(cluster_headline(status)),
@@ -76,6 +79,24 @@ class _Unwrapped(NamedTuple):
         yield Segment(f"{escaped(self.text)}\n")
 
 
+class _Cure(NamedTuple):
+    """Advice that is wrapped, but never inside a command, which is given between backticks.
+
+    The first part of a wrapped command would act on the default cluster, if it were run alone.
+    """
+
+    text: str
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        # An escaped text has no NUL, so NUL can stand for a space at which no line may end.
+        parts = escaped_line(self.text).split("`")
+        text = "".join(part.replace(" ", "\0") if n % 2 else part for n, part in enumerate(parts))
+        width = options.max_width
+        for line in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False):
+            yield Segment(line.replace("\0", " "), Style(dim=True))
+            yield Segment.line()
+
+
 def _text(text: str, style: str = "") -> Text:
     """Return rich text that is shown literally: without markup, and with control codes escaped."""
     return Text(escaped(text), style=style)
@@ -99,7 +120,7 @@ def _verdict_colour(line: str) -> str:
     return {"Healthy:": _GOOD, "Not": _BAD}.get(line.partition(" ")[0], _DOUBTFUL)
 
 
-def problem_lines(problems: Iterable[Problem]) -> Iterator[Text]:
+def problem_lines(problems: Iterable[Problem]) -> Iterator[RenderableType]:
     """Yield two lines for each problem: its description, and then its code, age and remedy."""
     colours = {Severity.CRITICAL.value: _BAD, Severity.WARNING.value: _DOUBTFUL}
     for each in problems:
@@ -108,9 +129,9 @@ def problem_lines(problems: Iterable[Problem]) -> Iterator[Text]:
             if each.since is None
             else f" for {format_duration(max(0, int(time.time()) - each.since))}"
         )
-        cure = each.cure.replace("`", "").replace("kv-cluster", manual_links.CLUSTER)
         yield Text(escaped_line(f"{each.text}."), style=colours.get(each.severity, ""))
-        yield Text(escaped_line(f"  {each.code}{age}: {cure}"), style="dim")
+        cure = manual_links.complete_commands(each.cure)
+        yield _Cure(f"  {each.code}{age}: {cure}")
 
 
 def _advice(status: ClusterStatus) -> list[str]:
@@ -137,17 +158,21 @@ def _status_hints(status: ClusterStatus) -> list[str]:
         remarks.append(f"{names}: not started by the manager from this --data-dir.")
     if any(node.backup_every_seconds for node in status.nodes):
         remarks.append(_backup_remark(status))
-    since_ms = [n.restorable_since_ms for n in status.nodes if n.restorable_since_ms is not None]
-    if since_ms:
-        since = f"{local_datetime(min(since_ms)):%Y-%m-%d %H:%M:%S}"
-        remarks.append(
-            f"Any moment since {since} can be restored ({manual_links.cluster_command('restore')} --at)."
-        )
     primary = status.node(status.primary) if status.primary else None
     if primary and primary.config_set:
         values = ", ".join(f"{name}={value}" for name, value in primary.config_set.items())
         remarks.append(f"CONFIG SET applies to all nodes, and overrides flags: {values}.")
     return remarks
+
+
+def _restore_hints(status: ClusterStatus) -> list[str]:
+    """Return a sentence that says how far back a point-in-time restore reaches, if it can."""
+    since_ms = [n.restorable_since_ms for n in status.nodes if n.restorable_since_ms is not None]
+    if not since_ms:
+        return []
+    since = f"{local_datetime(min(since_ms)):%Y-%m-%d %H:%M:%S}"
+    restore = manual_links.cluster_command("restore")
+    return [f"Any moment since {since} can be restored ({restore} --at)."]
 
 
 def _backup_remark(status: ClusterStatus) -> str:

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, from_json, to_json
 from kvstore.state.entry_payload import encode_payload
+from kvstore.text.manual_links import complete_commands
 from kvstore.version import HEALTH_REPORTS_LEVEL
 from raft.node import RaftNode
 from raft.status import NodeStatus
@@ -113,7 +114,7 @@ class HealthMonitor:
                 # Put the problem's code into the format string. The log is rate-limited per format
                 # string, so a flood of one problem then can't hide another.
                 text = f"problem began code={each.code} nodes=%s: %s. %s"
-                log.log(level, text, ",".join(each.nodes), each.text, each.cure)
+                log.log(level, text, ",".join(each.nodes), each.text, complete_commands(each.cure))
         for key, each in self._logged.items():
             if key not in current:
                 seconds = int(time.time()) - (each.since or 0)

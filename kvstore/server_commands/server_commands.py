@@ -281,7 +281,7 @@ def _require_disk(client: Client) -> None:
     """Raise BadRequestError if this node runs without a disk."""
     if client.service.settings.in_memory:
         raise BadRequestError(
-            f"this node keeps all in memory (--in-memory): use {cluster_command('backup')}"
+            f"this node keeps all in memory (--in-memory): use {cluster_command('backup', 'FILE')}"
         )
 
 

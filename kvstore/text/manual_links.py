@@ -3,17 +3,24 @@
 In a source checkout, messages name the files, such as ``python cluster_manager.py`` and
 ``docs/SECURITY.md``. An installed copy names its commands instead, such as ``kv-cluster manual
 security``. ``tests/project/test_manual.py`` checks that every linked page and section exists.
+
+Rule: a suggested command acts on the cluster that the user has named, so only ``cluster_command``
+builds one. If the cluster is not known, the command has a placeholder, and never falls back to the
+default cluster. ``tests/kvstore/cli/test_hints.py`` finds commands that are built in another way.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
+import shlex
 import sys
 import textwrap
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
 
 _ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _INSTALLED_MANUAL: Final = os.path.join(_ROOT, "kvstore", "manual")
@@ -90,7 +97,73 @@ BACK_TO_REDIS: Final = _link("FROM_REDIS", "Go back to Redis")
 # The last lines of each ``--help``.
 MANUAL: Final = "To read or search the manual: kv-cluster manual [PAGE] [WORDS]"
 
-_uses_action_flag = False  # set by the main thread of kv-cluster, before it starts others
+# The subcommands of kv-cluster that need the nodes' files or processes, and those for which
+# --endpoints will do. The others act on no cluster.
+LOCAL_SUBCOMMANDS: Final = frozenset(["start", "stop", "restart", "add", "replace", "restore"])
+REMOTE_SUBCOMMANDS: Final = frozenset(
+    [
+        "status",
+        "monitor",
+        "top",
+        "memory",
+        "remove",
+        "failover",
+        "backup",
+        "export",
+        "import",
+        "move",
+    ]
+)
+# A command in the cure of a problem, such as `kv-cluster remove NAME`.
+_COMMAND_IN_CURE: Final = re.compile(r"`kv-cluster ([a-z]+)([^`]*)`")
+
+
+class NamedCluster(NamedTuple):
+    """How a command line selects a cluster, and logs in to it. All texts are quoted for a shell."""
+
+    # The flags that select the cluster's directory: "" for the default one, and None if unknown.
+    local_flags: str | None = None
+    endpoints: str = ""  # the value of --endpoints, which is used wherever a subcommand has that
+    variables: str = ""  # assignments such as KV_TLS_CA=ca.pem, but never a password
+    secret_flag: str = ""  # --cluster-secret-file, with which ``status`` needs no login
+
+    @classmethod
+    def in_directory(
+        cls, data_dir: Path, nodes: int | None = None, base_port: int | None = None
+    ) -> NamedCluster:
+        """Name a cluster on this machine. Give its layout only if no ``cluster.json`` has that."""
+        # Without --data-dir, KV_ENDPOINTS would select the cluster.
+        is_default = data_dir == Path("data") and not os.environ.get("KV_ENDPOINTS")
+        given = {"--data-dir": not is_default and data_dir, "--nodes": nodes}
+        given |= {"--base-port": base_port}
+        return cls(" ".join(format_flag(flag, value) for flag, value in given.items() if value))
+
+    @classmethod
+    def at(cls, *addresses: object) -> NamedCluster:
+        """Name a cluster by the addresses of some of its nodes."""
+        return cls(endpoints=shlex.quote(",".join(map(str, addresses))))
+
+
+def format_flag(flag: str, value: object) -> str:
+    """Format a flag and its value for a shell."""
+    text = str(value)
+    return f"{flag}{'=' if text.startswith('-') else ' '}{shlex.quote(text)}"
+
+
+# The main thread of a program sets these two, before it starts other threads.
+_uses_action_flag = False
+_named_cluster = NamedCluster()
+
+
+@contextmanager
+def commands_for(cluster: NamedCluster) -> Iterator[None]:
+    """Inside the ``with`` block, the commands that messages suggest act on this cluster."""
+    global _named_cluster
+    _named_cluster = cluster
+    try:
+        yield
+    finally:
+        _named_cluster = NamedCluster()
 
 
 @contextmanager
@@ -108,14 +181,46 @@ def action_flag_spelling(is_used: bool) -> Iterator[None]:
         _uses_action_flag = False
 
 
-def cluster_command(name: str, operand: str = "", operand_flag: str = "") -> str:
-    """Return a kv-cluster command to suggest in a message, like ``kv-cluster remove node4``.
+def cluster_command(
+    name: str, operand: str = "", operand_flag: str = "", *, cluster: NamedCluster | None = None
+) -> str:
+    """Return a command to suggest in a message, like ``kv-cluster remove node4 --data-dir shop``.
 
-    A user who typed ``--action`` gets that syntax instead: ``--action remove``, followed by
-    ``operand_flag`` and ``operand``.
+    It acts on ``cluster``, which defaults to the one of ``commands_for``. The caller may append
+    further flags.
+
+    A user who typed ``--action`` gets only the arguments, in that syntax: ``--action remove``,
+    followed by ``operand_flag`` and ``operand``.
     """
-    parts = ("--action", name, operand_flag) if _uses_action_flag else (CLUSTER, name)
-    return " ".join(filter(None, (*parts, operand)))
+    operand = operand and shlex.quote(operand)
+    if _uses_action_flag:
+        return _build_command("--action", name, f"{operand_flag} {operand}".strip(), cluster)
+    return _build_command(CLUSTER, name, operand, cluster)
+
+
+def complete_commands(cure: str) -> str:
+    """Return the cure of a problem, with its commands as ``cluster_command`` would write them."""
+    return _COMMAND_IN_CURE.sub(
+        lambda found: f"`{_build_command(CLUSTER, found[1], found[2].strip())}`", cure
+    )
+
+
+def _build_command(
+    program: str, name: str, arguments: str, cluster: NamedCluster | None = None
+) -> str:
+    if name not in LOCAL_SUBCOMMANDS | REMOTE_SUBCOMMANDS:
+        return f"{program} {name} {arguments}".rstrip()
+    cluster = cluster or _named_cluster
+    if name in REMOTE_SUBCOMMANDS and (cluster.endpoints or cluster.local_flags is None):
+        place = f"--endpoints {cluster.endpoints or 'HOST:PORT'}"
+    elif cluster.local_flags is None:
+        # The command is for a node's machine, which does not have this machine's login files.
+        place, cluster = "--data-dir DIR", NamedCluster()
+    else:
+        place = cluster.local_flags
+    variables = cluster.variables if program == CLUSTER else ""
+    secret_flag = cluster.secret_flag if name == "status" else ""
+    return " ".join(filter(None, (variables, program, name, arguments, place, secret_flag)))
 
 
 def error_prefix() -> str:

@@ -94,13 +94,16 @@ function show(status) {
   drawNodes(status);
 }
 
-function showProblems({headline, problems, serving}) {
+function showProblems({headline, problems, serving, host, port}) {
   const has = severity => problems.some(problem => problem.severity === severity);
   say($("verdict"), headline);
   $("verdict").className = !serving || has("critical") ? "bad" : has("warning") ? "warn" : "good";
   say($("advice"));
   const time = seconds => new Date(seconds * 1000).toLocaleString();
-  const code = text => text.split("`").map((part, i) => i % 2 ? make("code", {}, part) : part);
+  // Without --endpoints, a command would act on whichever cluster is in the reader's directory.
+  const endpoint = host.includes(":") ? `'[${host}]:${port}'` : `${host}:${port}`;
+  const completed = command => /^kv-cluster (?!certs|manual)/.test(command) ? `${command} --endpoints ${endpoint}` : command;
+  const code = text => text.split("`").map((part, i) => i % 2 ? make("code", {}, completed(part)) : part);
   say($("problems"), ...problems.map(problem => make("li", {className: problem.severity},
     make("b", {}, `${visible(problem.text)}.`), make("br"), ...code(problem.cure), " ", ...whatToDo(problem.section),
     make("small", {className: "quiet"}, `${problem.code}, since ${time(problem.since)}`))));

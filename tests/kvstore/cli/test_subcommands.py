@@ -131,9 +131,12 @@ def test_error_hint_uses_the_old_cli_syntax_only_if_the_user_did(capsys) -> None
     port = str(find_free_ports(3)[0])
 
     assert main(["restart", "--base-port", port]) == 1
-    assert "To create one: python cluster_manager.py start." in capsys.readouterr().err
+    assert (
+        f"To create one: python cluster_manager.py start --base-port {port}."
+        in capsys.readouterr().err
+    )
     assert main(["--action=restart", "--base-port", port]) == 1
-    assert "To create one: --action start." in capsys.readouterr().err
+    assert f"To create one: --action start --base-port {port}." in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -90,7 +90,9 @@ def test_manager_refuses_to_guess_the_flags_of_an_old_node_that_was_started_by_h
     leave_node(tmp_path, is_managed=is_managed)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
 
-    with pytest.raises(ManagerError, match=r"an older version has run it last.* start --`"):
+    with pytest.raises(
+        ManagerError, match=r"an older version has run it last.* start --data-dir \S+ --`"
+    ):
         command_of(tmp_path, node_id=node_id)
     assert "--fsync=no" in command_of(tmp_path, ["--fsync=no"], node_id)
 
@@ -116,7 +118,7 @@ def test_manager_asks_the_user_to_confirm_remembered_flags_that_may_be_outdated(
     leave_node(tmp_path, "--fsync=no")
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
 
-    with pytest.raises(ManagerError, match="start -- --max-memory=1gb --fsync=no`"):
+    with pytest.raises(ManagerError, match=r"start --data-dir \S+ -- --max-memory=1gb --fsync=no`"):
         command_of(tmp_path, ["--max-memory=1gb"])
     assert "--fsync=no" not in command_of(tmp_path, ["--max-memory=1gb", "--fsync="])
 
@@ -216,7 +218,9 @@ def test_password_set_during_a_version_rollback_survives_the_next_upgrade(
         stack.callback(old.kill)
         eventually(lambda: make_manager().status().healthy, "the old version serves")
 
-        with pytest.raises(ManagerError, match=f"restart -- {expected}`"):
+        with pytest.raises(
+            ManagerError, match=f"restart --data-dir {tmp_path}/data -- {expected}`"
+        ):
             make_manager().restart()
         old.terminate()
         old.wait()
@@ -336,7 +340,7 @@ def test_manager_warns_if_only_the_clients_are_configured_with_a_password(
         cluster.stop()
 
     warnings = [line for line in lines if line.startswith("KV_PASSWORD_FILE")]
-    cures = [line.rpartition(" restart ")[2] for line in warnings]
+    cures = [line.rpartition(f" restart --data-dir {cluster.data_dir} ")[2] for line in warnings]
     assert cures == ([] if given else [f"-- --password-file={password}"])
 
 

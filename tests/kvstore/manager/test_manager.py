@@ -472,7 +472,10 @@ def test_manager_commands_without_a_cluster_fail_and_create_no_directory(
 
     assert main(argv, FAKE_NODE) == 1
 
-    output = f"there is no cluster in {cluster.data_dir}/. To create one: --action start. For nodes"
+    start = (
+        f"--action start --data-dir {cluster.data_dir} --nodes 1 --base-port {cluster.base_port}"
+    )
+    output = f"there is no cluster in {cluster.data_dir}/. To create one: {start}. For nodes"
     assert capsys.readouterr().err.startswith(f"cluster_manager: {output}")
     assert not cluster.data_dir.exists()
 
@@ -663,7 +666,7 @@ def test_interrupting_the_cluster_monitor_leaves_the_nodes_running(make):
     stdout, _ = watching.communicate(timeout=WAIT_TIMEOUT_S)
 
     assert watching.returncode == 0
-    assert stdout.endswith("the nodes keep running (--action stop stops them).\n")
+    assert stdout.endswith(f"running (--action stop --data-dir {cluster.data_dir} stops them).\n")
     assert cluster.running() == ["node1"]
 
 
@@ -847,7 +850,7 @@ def test_manager_asks_for_a_restart_if_new_flags_differ_from_those_of_running_no
     cluster = make(server_args=["--fsync", "no"])
     cluster.begin()
     other = make(nodes=None, server_args=["--backup-every", "6h"])
-    hint = r"other flags \(--fsync=no\).*cluster_manager.py restart -- --backup-every 6h$"
+    hint = r"other flags \(--fsync=no\).*cluster_manager.py restart --data-dir \S+ -- --backup-every 6h$"
 
     for act in (other.begin, lambda: other.add("node4"), other.monitor):
         with pytest.raises(ManagerError, match=hint):

@@ -67,7 +67,7 @@ def test_last_remaining_voter_cannot_be_removed(make):
         ManagerError, match="node1 is the only voter: no other node can be the primary"
     ):
         cluster.failover()
-    with pytest.raises(ManagerError, match=r"node1 is the last voter: .* stop ends"):
+    with pytest.raises(ManagerError, match=r"node1 is the last voter: .* stop --data-dir \S+ ends"):
         cluster.remove("node1")
 
 
