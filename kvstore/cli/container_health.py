@@ -24,6 +24,7 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.text.manual_links import NamedCluster, cluster_command
+from kvstore.version import VERSION
 
 TIMEOUT_S: Final = 4.0
 _LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "": "127.0.0.1"}
@@ -120,6 +121,9 @@ def container_problem() -> str:
 
 
 def main() -> int:
+    if sys.argv[1:] == ["--version"]:
+        sys.stdout.write(f"container_health.py {VERSION}\n")
+        return 0
     try:
         problem = container_problem()
     except (OSError, ConfigError) as error:

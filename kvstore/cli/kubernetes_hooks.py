@@ -45,6 +45,7 @@ from kvstore.manager.node_client import use_login
 from kvstore.manager.pod_cluster import PodCluster, dns_failure, has_no_cluster
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.text.progress_reports import ManagerError, Report
+from kvstore.version import VERSION
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
 DATA_DIR: Final = Path("/data")
@@ -264,6 +265,7 @@ def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
+    parser.add_argument("--version", action="version", version=f"%(prog)s {VERSION}")
     hooks = parser.add_subparsers(dest="hook", required=True)
     hooks.add_parser("before-stop")
     hooks.add_parser("set-users").add_argument("file", type=Path, help="an ACL file")

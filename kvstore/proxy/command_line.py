@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -57,6 +58,17 @@ Exit status: 0 after a signal, 1 if an address or a file can't be used, 2 for a 
 """
 
 
+def _find_version() -> str:
+    """Return the version of this program, which may be installed without the server."""
+    try:
+        return str(import_module("kvstore.version").VERSION)
+    except ModuleNotFoundError:
+        # Imported here, because it is slow to import and seldom needed.
+        from importlib import metadata
+
+        return metadata.version("kv-store-redis")
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="kv-proxy",
@@ -73,6 +85,7 @@ def _parser() -> argparse.ArgumentParser:
             text += " (default: %(default)s)"
         group.add_argument(flag, metavar=metavar, help=text, **options)  # type: ignore[arg-type]
 
+    parser.add_argument("--version", action="store_true", help="show the version and exit")
     group = parser.add_argument_group("the cluster")
     add("--endpoints", "HOST:PORT,...", "some of its nodes; the others are learned", "KV_ENDPOINTS")
     add("--tls-ca", "FILE", "use TLS, and trust this authority", "KV_TLS_CA", type=Path)
@@ -154,6 +167,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the proxy until a signal, and return the exit status."""
     parser = _parser()
     args = parser.parse_args(argv)
+    if args.version:
+        sys.stdout.write(f"{parser.prog} {_find_version()}\n")
+        return 0
     handler, limit = logging.StreamHandler(), LogLimit(now_s)
     handler.addFilter(limit)
     text = "%(asctime)s %(levelname)s %(message)s"

@@ -68,6 +68,13 @@ def test_every_program_prints_its_version(script: str) -> None:
     assert run(script, "--version").stdout == f"{script} {VERSION}\n"
 
 
+@pytest.mark.parametrize("module", ["proxy", "cli.kubernetes_hooks", "cli.container_health"])
+def test_every_module_that_users_run_prints_its_version(module: str) -> None:
+    command = [sys.executable, "-m", f"kvstore.{module}", "--version"]
+
+    assert subprocess.check_output(command, cwd=ROOT, text=True).endswith(f" {VERSION}\n")
+
+
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_programs_find_their_packages_in_python_isolated_mode(script: str, tmp_path: Path) -> None:
     """As with PYTHONSAFEPATH=1, too."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import shutil
+import subprocess
 import sys
 import tomllib
 import venv
@@ -115,6 +116,15 @@ def test_proxy_works_when_redis_py_is_not_installed(
     ]
 
     assert values == [1, 2]
+
+
+def test_proxy_knows_its_version_without_the_server(
+    wheel: Path, environment: Environment, tmp_path: Path
+) -> None:
+    shutil.unpack_archive(wheel, tmp_path, "zip")
+    command = [environment.python, "-S", "-m", "kvstore.proxy", "--version"]
+
+    assert subprocess.check_output(command, cwd=tmp_path, text=True) == f"kv-proxy {VERSION}\n"
 
 
 def test_proxy_imports_only_the_standard_library_and_packaged_modules(wheel: Path) -> None:
