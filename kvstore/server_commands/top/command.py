@@ -129,7 +129,9 @@ def _merge_commands(summaries: Sequence[Summary]) -> list[Command]:
     rows: dict[str, Command] = {}
     for full_name, calls, took_s in (row for each in summaries for row in each["commands"]):
         name = full_name.partition("|")[0]  # times are recorded by command, not by subcommand
-        if name in registry.COMMANDS and full_name not in TOOL_COMMANDS:
+        # kv-proxy and kvstore.redis send ONCE by themselves, to probe a node and to announce the
+        # application's commands. Those commands have their own rows.
+        if name in registry.COMMANDS and name != "ONCE" and full_name not in TOOL_COMMANDS:
             row = rows.setdefault(name, Command(name=name, calls=0, time_ms=0.0))
             row["calls"] += calls
             row["time_ms"] = round(row["time_ms"] + 1000 * took_s, 3)

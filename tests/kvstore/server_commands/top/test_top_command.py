@@ -47,6 +47,12 @@ def test_activity_report_shows_no_problem_on_a_healthy_node(client, clock):
     assert (report["window_s"], calls(report)["SET"]) == (3, 100)
 
 
+def test_activity_report_leaves_out_the_protocol_of_the_proxy(client):
+    send(client, [("ONCE", "PROBE", "LOCAL"), ("ONCE", "NODES"), ("GET", "k")])
+
+    assert calls(top(client)).keys() & {"ONCE", "GET"} == {"GET"}
+
+
 def test_activity_report_covers_only_the_last_minute(client, clock):
     send(client, [("INCR", "old")] * 50)
     for _ in range(recent.INTERVALS):
