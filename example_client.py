@@ -39,7 +39,7 @@ from kvstore.client.command_line import parse_command_line
 from kvstore.client.loader import LoadError, load
 from kvstore.client.login import name_cluster_at
 from kvstore.client.prompt_help import help_text
-from kvstore.client.repl import interact
+from kvstore.client.repl import interact, lines_from_file
 from kvstore.client.single_command import run_command, scan_keys
 from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
@@ -445,7 +445,7 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
             argv += [sys.stdin.buffer.read()] if options.x else []
             return run_command(client, argv, options.node, is_raw=is_raw)
         else:
-            lines = None if sys.stdin.isatty() else sys.stdin
+            lines = None if sys.stdin.isatty() else lines_from_file(sys.stdin)
             is_legacy_script = lines is not None and options.demo == "interactive"
             # Don't use ``say`` here: it would escape the color codes in the output. ``interact``
             # escapes the replies itself, before it colors them.

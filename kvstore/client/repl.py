@@ -345,13 +345,37 @@ _TOKEN: Final = re.compile(PROMPT_ARG.pattern.decode(), re.DOTALL)
 _JSON: Final = json.JSONDecoder()
 
 
+def lines_from_file(file: Iterable[str]) -> Iterator[str]:
+    """Yield the lines of a file of commands. A bare CR ends a line only in a file without any LF.
+
+    In other files a CR may be part of a value, and the text after it must not run as a command.
+    """
+    for number, line in enumerate(file):
+        is_whole_file = number == 0 and not line.endswith("\n")
+        if is_whole_file and (line.endswith("\r") or _find_command_after_cr(line)):
+            yield from line.split("\r")
+        else:
+            yield line
+
+
+def _find_command_after_cr(line: str) -> str:
+    """Return the first name of a command that follows a CR inside the line, or else ""."""
+    words = map(str.upper, re.findall(r"\r[ \t]*([A-Za-z_]+)(?!\S)", line.strip()))
+    return next((word for word in words if word in COMMANDS), "")
+
+
 def parse_line(line: str) -> list[bytes]:
     """The request in a line; empty for a blank line. Raises BadRequestError."""
     data = line.strip().encode("utf-8", "surrogateescape")
     try:
-        strip_bom(data)
+        data = strip_bom(data)  # Files that were joined may have one in any line.
     except ValueError as error:
         raise BadRequestError(str(error)) from None
+    if name := _find_command_after_cr(line):
+        raise BadRequestError(
+            f"this line has a bare CR before {name}. If that is a new command, save the file with "
+            "LF or CRLF line ends. If it is data, write the CR as \\r in double quotes"
+        )
     # ``split_line`` rejects a line that looks like an HTTP request, such as "GET / HTTP/1.1". The
     # leading space bypasses that check.
     argv = split_line(b" " + data, is_typed=True)

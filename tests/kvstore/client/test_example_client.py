@@ -342,6 +342,32 @@ def test_cli_handles_piped_input_that_is_not_valid_utf_8(
     assert shown in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("data", "values", "error"),
+    [
+        (b"SET k a\rSET k b\r", [b"a", b"b"], ""),
+        (b"SET k a\r\rset k b", [b"a", b"b"], ""),
+        (b"SET k a\r\nSET k b\n", [b"a", b"b"], ""),
+        (b"SET k a\n\xef\xbb\xbfSET k b\n", [b"a", b"b"], ""),
+        (b"SET k a\rb\n", [b"a\rb"], ""),
+        (b"SET k a\rb", [b"a\rb"], ""),
+        (b'SET k "a\\rFLUSHALL"\n', [b"a\rFLUSHALL"], ""),
+        (b"SET k a\rSET k b\n", [], "a bare CR before SET"),
+        (b"SET k a\nSET k b\rFLUSHALL", [b"a"], "a bare CR before FLUSHALL"),
+    ],
+)
+def test_piped_commands_run_with_any_line_ends_or_get_an_error(
+    cluster, monkeypatch, capsys, data: bytes, values: list[bytes], error: str
+) -> None:
+    stored = []
+    monkeypatch.setattr(KVStoreClient, "execute", lambda _, *argv: stored.append(argv[-1]))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data), "utf-8", newline="\n"))
+
+    assert run(cluster) == 0
+    assert stored == values
+    assert error in capsys.readouterr().out
+
+
 def test_interactive_cli_continues_after_a_failed_request(interact) -> None:
     """An error is a reply like any other, and ``quit`` ends the prompt."""
     bad = ["NOSUCH x", "SET k", "INCR", 'GET "x', "GET / HTTP/1.1", "*1", "READONLY", "SET k text"]
