@@ -44,7 +44,7 @@ from kvstore.bootstrap.bootstrap_answers import (
     UnidentifiedNode,
     UnjoinedNode,
 )
-from kvstore.settings.address import Address
+from kvstore.settings.address import LOOPBACK_HOST, Address
 from kvstore.settings.config import Settings
 from kvstore.text.manual_links import cluster_command
 
@@ -386,8 +386,19 @@ class Bootstrap:
         )
         if isinstance(decision, Wait) and self._files.backup_error:
             reason = f"{decision.reason}. Another node has to restore: {self._files.backup_error}"
-            return replace(decision, reason=reason)
+            decision = replace(decision, reason=reason)
+        if isinstance(decision, Wait) and self._is_confined_to_loopback():
+            reason = (
+                f"{decision.reason}. This node listens only on {self._settings.host}, where other "
+                "machines can't reach it: set --host"
+            )
+            decision = replace(decision, reason=reason)
         return decision or self._create()
+
+    def _is_confined_to_loopback(self) -> bool:
+        """Return whether this node listens on loopback, although --join has other addresses."""
+        is_local = [LOOPBACK_HOST.fullmatch(each.host) for each in self._settings.join]
+        return bool(LOOPBACK_HOST.fullmatch(self._settings.host)) and not all(is_local)
 
     def _beside_a_cluster(self) -> Decision | None:
         waits = []

@@ -7,8 +7,8 @@ Rule 2: the dry run calls the same functions as a real start. Put a new check in
 which both run, unless it needs the data directory or a port.
 
 Rule 3: the dry run is stricter than a start. It also fails for a wrong setting that a node would
-only report, such as an unwritable ``logfile``. It merely prints warnings about deliberate choices,
-such as ``--fsync no``, and about this process's user and resource limits.
+only report, such as an unwritable ``logfile``. It merely prints warnings about settings that can
+work, such as ``--fsync no``, and about this process's user and resource limits.
 
 Runs on thread ``main``, for ``kv_store_server.py``.
 """
@@ -17,12 +17,13 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.access.access_control import open_users_warning, unknown_command_warning
+from kvstore.access.access_control import is_loopback, open_users_warning, unknown_command_warning
 from kvstore.access.acl_file import AclFileError, read_first_users, read_user_lines
 from kvstore.access.users import User
 from kvstore.bootstrap.admin_client import AdminClient
@@ -39,12 +40,20 @@ from kvstore.in_place_of_redis.redis_data import (
     check_redis_files,
     with_default_save_points,
 )
-from kvstore.peers.cluster_secret import SecretFile, check_secret_file
+from kvstore.peers.cluster_secret import (
+    COPY_FILE,
+    SecretFile,
+    check_secret_file,
+    default_paths,
+    parse_secrets,
+)
 from kvstore.settings.config import ConfigError, Mistake, Settings
+from kvstore.settings.passwords import PasswordFileError, read_passwords
 from kvstore.settings.validation import (
     check_backup_settings,
     check_data_dir_is_writable,
     check_files,
+    is_local_address,
 )
 from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
 from kvstore.system.host_checks import (
@@ -61,7 +70,7 @@ log = logging.getLogger(__name__)
 
 
 def warn_of_unsafe_settings(settings: Settings) -> None:
-    for text in settings.redis.warnings:
+    for text in (*settings.redis.warnings, *_password_warnings(settings)):
         log.warning("%s", text)
     _warn_of_risks(settings)
 
@@ -82,10 +91,45 @@ def _warn_of_risks(settings: Settings) -> None:
             "--read-mode lease: reads rely on clocks that run at nearly the same speed. Set it on "
             "every node"
         )
+    if settings.memory_policy != "noeviction" and not (
+        settings.memory_bytes_max or settings.witness
+    ):
+        log.warning(
+            "--max-memory-policy %s evicts nothing without a limit: set --max-memory, unless "
+            "CONFIG SET maxmemory has set one",
+            settings.memory_policy,
+        )
     if settings.in_memory and (warning := logout_data_loss_warning(os.getuid())):
         log.warning("%s", warning)
     if warning := root_warning(settings.data_dir):
         log.warning("%s", warning)
+
+
+def _password_warnings(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each password that is unsafe, or is probably not what was meant."""
+    passwords = [settings.redis.password] if settings.redis.password else []
+    if settings.password_file is not None:
+        with suppress(PasswordFileError):  # ``check_files`` reports that.
+            passwords = [*read_passwords(settings.password_file)]
+            if any(each != each.strip() for each in passwords):
+                yield (
+                    f"a line of {settings.password_file} begins or ends with a space, which is "
+                    "part of the password. Remove it, unless the clients send it too"
+                )
+    encoded = {each.strip().encode(errors="surrogateescape") for each in passwords}
+    if encoded and encoded.intersection(_read_cluster_secrets(settings)):
+        yield Mistake(
+            "the clients' password is the cluster secret, so every client can pose as a node. Give "
+            "--password-file and --cluster-secret-file different contents"
+        )
+
+
+def _read_cluster_secrets(settings: Settings) -> Iterator[bytes]:
+    """Yield the secrets in the files from which this node may take its cluster secret."""
+    given = settings.cluster_secret_file
+    for path in [given] if given else [settings.data_dir / COPY_FILE, *default_paths()]:
+        with suppress(OSError, ValueError):  # ``check_secret_file`` reports that.
+            yield from parse_secrets(path.read_bytes())
 
 
 def check_settings(settings: Settings) -> None:
@@ -137,6 +181,7 @@ def dry_run_settings(settings: Settings) -> Settings:
     """
     warnings = [
         *settings.redis.warnings,
+        *_password_warnings(settings),
         *memory_warnings(settings.memory_bytes_max, process_memory_limit_bytes()),
     ]
     for warning in warnings:
@@ -162,11 +207,79 @@ def dry_run_data_dir(settings: Settings) -> None:
     users = check_restore_and_users(settings, identity)
     if warning := open_users_warning(settings, users):
         log.warning("%s", warning)
+    _check_others_can_reach_node(settings, is_new=not has_cluster)
     if not has_cluster:
         check_first_start(settings)
+        _warn_of_short_join(settings)
     will_load = check_redis_files(settings, has_cluster=has_cluster, is_dry_run=True)
     settings = with_default_save_points(settings, will_load=will_load)
     _refuse([_explain_failing_saves(settings), _explain_ignored_preference(settings, identity)])
+
+
+def _check_others_can_reach_node(settings: Settings, *, is_new: bool) -> None:
+    """Check that a node is not confined to loopback while --join names other machines.
+
+    Raises ConfigError if a new node could never become a member. Otherwise it only warns.
+    """
+    if not (
+        settings.join_is_given and _resolves_to_loopback(settings.host, settings.advertise_host)
+    ):
+        return
+    outside = [each for each in settings.join if not _resolves_to_loopback(each.host)]
+    # Nodes of this machine can reach a loopback address. But if --join has this node's own port at
+    # another local address, it probably means this node, which does not listen there.
+    apart = [
+        each
+        for each in outside
+        if not is_local_address(each.host)
+        or (each.port == settings.port and "host" not in settings.origins)
+    ]
+    if not apart:
+        return
+    text = (
+        f"--join names {', '.join(map(str, apart))}, but other machines can't reach this node at a "
+        f"loopback address: it has --host {settings.host} and --advertise-host "
+        f"{settings.advertise_host}. Set --host 0.0.0.0, and let any --advertise-host be an address "
+        "that they can reach"
+    )
+    # A node that creates a cluster needs an answer from each address, and one that joins from any.
+    needs_all = (settings.primary or settings.bootstrap_expect) and settings.restore_from is None
+    is_needed = needs_all or len(apart) == len(settings.join)
+    # A tunnel may lead from the advertised address to this node. And a name that is not known yet
+    # may turn out to be one of this machine.
+    is_certain = _resolves_to_loopback(settings.advertise_host) and any(
+        _resolve(each.host) for each in apart
+    )
+    if is_new and is_needed and is_certain:
+        raise ConfigError(text)
+    log.warning("%s", text)
+
+
+def _resolves_to_loopback(*hosts: str) -> bool:
+    """Return whether any of these hosts has addresses, and only loopback ones."""
+    return any(found and all(map(is_loopback, found)) for found in map(_resolve, hosts))
+
+
+def _resolve(host: str) -> list[str]:
+    """Return the IP addresses of a host; none if its name is not known."""
+    try:
+        return [str(each[4][0]) for each in socket.getaddrinfo(host, None)]
+    except OSError:
+        return []
+
+
+def _warn_of_short_join(settings: Settings) -> None:
+    """Warn if a new node knows of too few nodes. That is no error, because others may call it."""
+    # The default addresses are those of this machine, which says nothing about other machines.
+    has_addresses = settings.join_is_given or _resolves_to_loopback(settings.advertise_host)
+    known = 1 + len(settings.join) * has_addresses
+    if known < settings.bootstrap_expect and not settings.learner:
+        log.warning(
+            "--bootstrap-expect is %d, but with --join this node knows of only %d, itself included. "
+            "It waits until the others find it: name all nodes in --join",
+            settings.bootstrap_expect,
+            known,
+        )
 
 
 def _refuse(mistakes: Iterable[str]) -> None:

@@ -65,8 +65,8 @@ class Code(StrEnum):
         "`kv-cluster backup FILE --from-node HOST:PORT`, and restore that file.",
         links.LOST_QUORUM_SECTION)
     NOT_JOINED = ("NOT_JOINED", _CRITICAL, "{nodes} can't join a cluster yet",
-        "The message says what the node waits for. If that is a node that runs, check `--join`, "
-        "and the firewall of its client port and peer port.", links.NOT_JOINED_SECTION)
+        "The message says what the node waits for. If that is a node that runs, check `--host`, "
+        "`--join`, and the firewall of its client port and peer port.", links.NOT_JOINED_SECTION)
     TWO_CLUSTERS = ("TWO_CLUSTERS", _CRITICAL, "there are two clusters",
         "Choose the cluster to keep. Back up the other one, stop all its nodes, and rebuild them.",
         links.SPLIT_BRAIN_SECTION)

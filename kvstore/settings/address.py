@@ -10,6 +10,7 @@ PORT_MAX: Final = 65535
 # The resolver refuses a host name with a label that is empty or longer than 63 characters, so no
 # member may have such a name.
 _HOST_NAME: Final = re.compile(r"(?=.{1,253}\Z)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?")
+LOOPBACK_HOST: Final = re.compile(r"127\.[\d.]+|::1|localhost")
 
 
 class Address(NamedTuple):

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvstore.settings.address import LOOPBACK_HOST
 from kvstore.settings.config import (
     BY_REDIS_NAME,
     REQUEST_BYTES_RANGE,
@@ -44,7 +45,6 @@ from kvstore.settings.redis_data_files import RedisDataFiles
 from kvstore.settings.redis_values import YES_OR_NO, enum_parser, parse_bytes, parse_number
 
 ERRORS_SHOWN_MAX: Final = 10
-_LOOPBACK: Final = re.compile(r"127\.[\d.]+|::1|localhost")
 # The directives that may have several values. All others must have exactly one, which catches two
 # lines that were joined by mistake.
 _WITH_MANY_VALUES: Final = {
@@ -246,7 +246,7 @@ def _bind(result: Translation, directive: Directive) -> None:
     elif {"*", "0.0.0.0"} & {*hosts}:
         host, hosts = "0.0.0.0", [each for each in hosts if ":" in each]
     else:  # prefer a non-loopback address, which other nodes can reach, and then IPv4
-        host = min(needed, key=lambda each: (bool(_LOOPBACK.fullmatch(each)), ":" in each))
+        host = min(needed, key=lambda each: (bool(LOOPBACK_HOST.fullmatch(each)), ":" in each))
     result.set("host", host, directive)
     # ``host`` is the main address, and the other ``bind`` addresses go into ``more_hosts``. There,
     # a leading dash means that the node starts even if it can't listen on that address.
@@ -256,7 +256,7 @@ def _bind(result: Translation, directive: Directive) -> None:
     # must too.
     result.more_hosts = tuple(
         each
-        if each in needed and host != "0.0.0.0" and not _LOOPBACK.fullmatch(each)
+        if each in needed and host != "0.0.0.0" and not LOOPBACK_HOST.fullmatch(each)
         else f"-{each}"
         for each in dict.fromkeys(hosts)
         if each != host

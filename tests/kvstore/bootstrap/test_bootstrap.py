@@ -55,6 +55,21 @@ def next_round(bootstrap, answers, files=MONDAY, elapsed_s=1000):
     return decide(bootstrap, answers)
 
 
+@pytest.mark.parametrize("flags", ["--bootstrap-expect=2", ""])
+@pytest.mark.parametrize(
+    ("host", "there", "is_named"),
+    [
+        ("127.0.0.1", THERE, True),
+        ("10.0.0.1", THERE, False),
+        ("::1", Address("localhost", 1), False),
+    ],
+)
+def test_waiting_node_says_if_other_machines_cannot_reach_it(flags, host, there, is_named):
+    decision = decide(node(f"{flags} --host={host}", [there]), {there: Silence.REFUSED})
+
+    assert ("set --host" in decision.reason) == is_named
+
+
 # ---- Founding ------------------------------------------------------------------------------------
 
 

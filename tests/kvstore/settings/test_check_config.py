@@ -13,7 +13,9 @@ import trustme
 
 from cluster_manager import ClusterManager
 from kv_store_server import main
+from kvstore.daemon import start_checks
 from kvstore.manager.ports import find_free_ports
+from kvstore.settings.parsing import parse_settings
 from kvstore.system.host_checks import ports_of_lock_holder
 from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
@@ -52,6 +54,9 @@ def test_check_config_names_the_invalid_setting_and_creates_no_files(
 
 FILES = {
     "short": "changeme",
+    "secret": "0123456789abcdef\n",
+    "copied": "a-password\r\n0123456789abcdef\r\n",
+    "spaced": "a-password \n",
     "closed.acl": "user default off",
     "redis/dump.rdb": "REDIS0009 and no more",
     "damaged.conf": "bind 127.0.0.1\ndir redis",
@@ -115,6 +120,11 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("--fsync no", 0, "WARNING --fsync no"),
         ("--max-memory 2", 2, "did you mean 2gb"),
         ("open.conf", 0, "these nopass users: jobs"),
+        ("--max-memory-policy allkeys-lru", 0, "evicts nothing without a limit"),
+        ("--cluster-secret-file secret --password-file secret", 2, "can pose as a node"),
+        ("--cluster-secret-file secret --password-file copied", 2, "can pose as a node"),
+        ("plain.conf --cluster-secret-file secret --requirepass 0123456789abcdef", 2, "can pose"),
+        ("--password-file spaced", 0, "ends with a space"),
     ],
 )
 def test_checking_the_config_reports_the_same_problems_as_starting_the_node(
@@ -123,6 +133,46 @@ def test_checking_the_config_reports_the_same_problems_as_starting_the_node(
     found, output = check(flags)
 
     assert (found, message in output) == (status, True), output
+
+
+@pytest.mark.parametrize(
+    ("flags", "status", "message"),
+    [
+        ("--bootstrap-expect 2 --join 192.0.2.2:1", 2, "Set --host"),
+        ("--bootstrap-expect 3 --join 127.0.0.1:1,192.0.2.2:1", 2, "Set --host"),
+        ("--witness --join 192.0.2.2:1", 2, "Set --host"),
+        ("--host localhost --join 192.0.2.2:1", 2, "Set --host"),
+        ("--host 0.0.0.0 --advertise-host 127.0.0.1 --join 192.0.2.2:1", 2, "Set --host"),
+        ("--join 127.0.0.1:1,192.0.2.2:1", 0, "WARNING --join names 192.0.2.2:1"),
+        ("--advertise-host 192.0.2.9 --join 192.0.2.2:1", 0, "WARNING --join names"),
+        ("--bootstrap-expect 3 --join 127.0.0.1:1", 0, "knows of only 2"),
+        ("--bootstrap-expect 3 --host 0.0.0.0 --advertise-host 192.0.2.1", 0, "knows of only 1"),
+        ("--data-dir data/node1 --join 192.0.2.2:1", 0, "WARNING --join names"),
+        # These settings are right, and get no warning.
+        ("--bootstrap-expect 3 --join 127.0.0.1:1,localhost:2", 0, ""),
+        ("--join 192.0.2.1:1", 0, ""),
+        ("--host 0.0.0.0 --advertise-host 192.0.2.1 --join 192.0.2.2:1", 0, ""),
+        ("--data-dir data/node1 --node-id node1 --bootstrap-expect 3 --join 127.0.0.1:1", 0, ""),
+    ],
+)
+def test_check_fails_only_for_a_node_that_could_never_join(
+    check, monkeypatch, flags, status, message
+) -> None:
+    monkeypatch.setattr(start_checks, "is_local_address", lambda host: host == "192.0.2.1")
+
+    found, output = check(f"--data-dir new {flags}")
+
+    assert (found, message in output, "--join" in output) == (status, True, bool(message)), output
+
+
+def test_node_only_warns_at_its_start_of_a_password_that_is_the_secret(tmp_path, caplog) -> None:
+    (path := tmp_path / "secret").write_text(FILES["secret"])
+    settings = parse_settings([f"--password-file={path}", f"--cluster-secret-file={path}"], {})
+
+    start_checks.warn_of_unsafe_settings(settings)
+    start_checks.check_settings(settings)
+
+    assert "can pose as a node" in caplog.text
 
 
 def test_checking_the_config_reports_all_mistakes_at_once(check) -> None:
