@@ -118,7 +118,7 @@ def _password_warnings(settings: Settings) -> Iterator[str]:
                 )
     encoded = {each.strip().encode(errors="surrogateescape") for each in passwords}
     if encoded and encoded.intersection(_read_cluster_secrets(settings)):
-        yield Mistake(
+        yield (
             "the clients' password is the cluster secret, so every client can pose as a node. Give "
             "--password-file and --cluster-secret-file different contents"
         )

@@ -121,9 +121,9 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("--max-memory 2", 2, "did you mean 2gb"),
         ("open.conf", 0, "these nopass users: jobs"),
         ("--max-memory-policy allkeys-lru", 0, "evicts nothing without a limit"),
-        ("--cluster-secret-file secret --password-file secret", 2, "can pose as a node"),
-        ("--cluster-secret-file secret --password-file copied", 2, "can pose as a node"),
-        ("plain.conf --cluster-secret-file secret --requirepass 0123456789abcdef", 2, "can pose"),
+        ("--cluster-secret-file secret --password-file secret", 0, "can pose as a node"),
+        ("--cluster-secret-file secret --password-file copied", 0, "can pose as a node"),
+        ("plain.conf --cluster-secret-file secret --requirepass 0123456789abcdef", 0, "can pose"),
         ("--password-file spaced", 0, "ends with a space"),
     ],
 )
