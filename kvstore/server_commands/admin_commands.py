@@ -533,8 +533,12 @@ def _fail_over(service: Service, argv: Argv) -> Reply:
         if target.witness:
             raise BadRequestError(f"{target.node_id} is the witness: it has no data to serve")
         service.dependencies.check_failover(target)
-        leads = target.member_id == node.identity.member_id and node.is_leader
-        primary = target if leads else node.transfer_leadership(target.member_id)
+        if target.member_id == node.identity.member_id:
+            # A primary that is cut off may have been replaced without knowing it, so ask a majority.
+            node.read_barrier()
+            primary = target
+        else:
+            primary = node.transfer_leadership(target.member_id)
     else:
         raise BadRequestError("usage: FAILOVER, or FAILOVER TO node-id")
     return json.dumps({"primary": address_fields(primary)}).encode()

@@ -514,6 +514,8 @@ class RaftCore:
                 self.voted_for = message.sender
                 self._timer.reset_elapsed()
                 self._timer.on_voted()
+                if message.transfer:
+                    self._timer.on_voted_for_successor()
         # After the leader's death, the servers take turns to campaign. We refuse this candidate if
         # its log is behind ours. With two or three voters, the candidate needs every survivor's
         # vote, and so can't win. Then move our own campaign one turn forward.

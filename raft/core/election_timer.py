@@ -103,6 +103,20 @@ class ElectionTimer:
         """
         self._pause_ticks += self._config.vote_ticks
 
+    def on_voted_for_successor(self) -> None:
+        """Give the target of a leadership transfer time to win, before our first turn comes.
+
+        This server may have taken the old leader's stepping down for its death. Its first turn
+        would then come within milliseconds, and depose the server that the leader has chosen. Later
+        turns already leave time for an election.
+
+        Other votes don't postpone the turn. After a real death, any winner will do, and a quick
+        turn replaces a candidate that fails.
+        """
+        if self._attempts == DEAD_LEADER_ATTEMPTS_MAX:
+            postponed_ticks = self.timeout_ticks + self._config.vote_ticks
+            self.timeout_ticks = min(postponed_ticks, self._config.election_ticks_max)
+
     def on_leader_contact(self) -> None:
         self.elapsed_ticks = 0
         self._start_ticks = 0

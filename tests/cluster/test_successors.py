@@ -87,6 +87,18 @@ def test_failover_to_a_named_node_tolerates_a_one_second_stall() -> None:
 
 
 @simulated
+def test_failover_to_the_primary_itself_fails_if_it_has_been_replaced() -> None:
+    """An idle primary that is cut off takes seconds to notice that."""
+    primary, (other, _) = start_cluster()
+    assert primary.name in primary.call("FAILOVER", "TO", primary.name).decode()
+
+    with primary.connect() as admin, primary.cut_off():
+        assert other.call("SET", "key", 1) == "OK"
+
+        assert isinstance(admin.call("FAILOVER", "TO", primary.name), Error)
+
+
+@simulated
 def test_nodes_log_their_roles_when_they_join_and_after_a_failover():
     cluster = Cluster.found()
 

@@ -233,6 +233,23 @@ def test_write_on_a_partitioned_leader_fails_with_unknown_outcome(
     assert old.holds("kept") == b"1"
 
 
+# ---- Leadership transfer -----------------------------------------------------------------------
+
+
+def test_leadership_transfer_fails_if_another_node_than_its_target_is_elected(
+    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    target, winner = (each.member for each in trio.others(leader))
+    core = leader.driver.core
+    elect_winner = partial(core.transfer_leadership_to, winner.member_id)
+    monkeypatch.setattr(core, "transfer_leadership_to", lambda *_, lagging: elect_winner())
+
+    with pytest.raises(BusyError, match=f"{winner.node_id} was elected instead"):
+        leader.node.transfer_leadership(target.member_id)
+
+
 # ---- Death -------------------------------------------------------------------------------------
 
 

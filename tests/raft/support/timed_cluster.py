@@ -35,6 +35,7 @@ class TimedCluster:
         clients: str = "b",
         old: str = "",
         delay_ms: int = 1,
+        seed: int = 0,
         **settings: Any,
     ) -> None:
         """``old`` servers have no pings. ``settings`` are fields of ``RaftConfig``."""
@@ -43,8 +44,8 @@ class TimedCluster:
         for name in learners:
             members = members.with_member(member(name, voter=False, stays_learner=True))
         self.cores = {
-            name: SimDisk(members, is_witness=name == witness).start(name, config, Random(seed))
-            for seed, name in enumerate(voters + learners)
+            name: SimDisk(members, is_witness=name == witness).start(name, config, Random(each))
+            for each, name in enumerate(voters + learners, 100 * seed)
         }
         self.clients = clients  # the servers that have requests
         self.has_writes = False  # every leader appends an entry at each step
