@@ -140,6 +140,8 @@ class ModifiedKeys:
         self.expired_fields: dict[tuple[int, bytes], list[bytes]] = {}
         # The ids of the stream entries that XADD or XTRIM trimmed with the option DELREF or ACKED.
         self.trimmed_ids: Sequence[int] = ()
+        # The members that ZREMRANGEBYLEX removed from a sorted set whose scores were not all equal.
+        self.removed_members: Sequence[bytes] = ()
 
     def __bool__(self) -> bool:
         return bool(self.keys or self.emptied)
@@ -149,7 +151,7 @@ class ModifiedKeys:
         self.emptied.clear()
         self.expired.clear()
         self.expired_fields.clear()
-        self.trimmed_ids = ()
+        self.trimmed_ids = self.removed_members = ()
 
 
 class DirtyTracker(Generic[_K]):

@@ -249,12 +249,17 @@ def zremrange(
     """Removes members by rank. Returns how many.
 
     ZREMRANGEBYSCORE: Removes members by score. Returns how many.
-    ZREMRANGEBYLEX: Removes members by name. Returns how many.
+    ZREMRANGEBYLEX: Removes members by name, if all have the same score. Returns how many.
     """
     members = open_sorted_set(keys, key)
     start, stop = (bound(members) for bound in bounds)
     if start >= stop:
         return 0
+    event, modified = argv[0].decode().lower(), keys.dirty.modified
+    is_partly_by_name = event == "zremrangebylex" and stop - start < len(members)
+    if is_partly_by_name and modified is not None and members.has_mixed_scores:
+        # Redis leaves this case unspecified, so Redis replicas must be told which members are gone.
+        modified.removed_members = members.members_between(start, stop)
     members.delete(start, stop)
-    save_sorted_set(keys, key, members, argv[0].decode().lower())
+    save_sorted_set(keys, key, members, event)
     return stop - start

@@ -245,14 +245,18 @@ class SortedSet:
             name += b"\0"  # the smallest name that sorts after it
         if not len(self):
             return 0
-
-        def name_at(rank: int) -> bytes:
-            return self._order.names_between(rank, rank + 1)[0]
-
-        code = _code_of(name_at(0))
-        if code == _code_of(name_at(len(self) - 1)):
+        code = _code_of(self._name_at(0))
+        if code == _code_of(self._name_at(len(self) - 1)):
             return self._order.rank(code + name)
-        return bisect_left(range(len(self)), name, key=lambda rank: _member_of(name_at(rank)))
+        return bisect_left(range(len(self)), name, key=lambda rank: _member_of(self._name_at(rank)))
+
+    @property
+    def has_mixed_scores(self) -> bool:
+        """Whether the scores are not all equal. The set must not be empty."""
+        return self._name_at(0)[:_SCORE_BYTES] != self._name_at(len(self) - 1)[:_SCORE_BYTES]
+
+    def _name_at(self, rank: int) -> bytes:
+        return self._order.names_between(rank, rank + 1)[0]
 
     # ---- Scanning ----
 

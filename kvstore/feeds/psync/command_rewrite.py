@@ -1,7 +1,8 @@
 """Rewrites applied commands into deterministic ones for Redis replicas (effects replication).
 
 Rule 1: the output depends only on the log and the state. So every node produces the same bytes, and
-a replica can resume on another node.
+a replica can resume on another node. If a release changes the bytes for a command, that command
+costs all replicas a full sync whenever it is used during the upgrade.
 Rule 2: a replica gets only commands that Redis 7.0 knows and that mean the same everywhere. None
 depends on the time, on randomness, or on a generated id.
 Rule 3: a small change stays small. A whole collection is sent only if a command has recreated it.
@@ -197,15 +198,15 @@ def _rewrite_zrangestore(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]
 def _rewrite_zremrangebylex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Return the commands that replicate a ZREMRANGEBYLEX to Redis replicas.
 
-    If all remaining scores are equal, that is the command itself. Otherwise its result is
-    unspecified and could differ on a replica, so the whole set is sent. That is expensive, but rare.
+    If all scores were equal, that is the command itself. Otherwise Redis might remove other members
+    than this store did, so it gets their names.
     """
-    if keys.is_alive(argv[1]):
-        members = open_sorted_set(keys, argv[1])
-        (_, first), (_, last) = members.at_ranks((0, len(members) - 1))
-        if first == last:
-            return [argv]
-    return [_recreate_or_delete(keys, argv[1])]
+    key, touched = argv[1], keys.dirty.modified
+    if not keys.is_alive(key):
+        return [[b"DEL", key]]
+    if touched is not None and touched.removed_members:
+        return [[b"ZREM", key, *touched.removed_members]]
+    return [argv]
 
 
 def _rewrite_expire(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:

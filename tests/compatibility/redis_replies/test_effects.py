@@ -34,7 +34,7 @@ from tests.compatibility.redis_replies import newer
 from tests.compatibility.redis_replies.histories import random_writes
 from tests.compatibility.redis_replies.servers import Connection, redis_server
 from tests.support.effects import RecordedEffects
-from tests.support.states import flush, open_db, snapshot, write
+from tests.support.states import flush, open_db, snapshot, write, write_lines
 
 pytestmark = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed"
@@ -143,6 +143,24 @@ def test_real_redis_has_the_same_data_after_replaying_the_replication_stream(
             _execute(redis, [[b"SELECT", selected], *(commands := effects.take())])
             selected = next((c[1] for c in reversed(commands) if c[0] == b"SELECT"), selected)
             _compare(store, redis, slack_ms)
+
+
+@pytest.mark.slow
+def test_real_redis_removes_the_same_members_by_name_if_their_scores_differ(tmp_path: Path) -> None:
+    rng, store = random.Random(1), new_store()
+    effects = RecordedEffects(store)
+    for key in range(200):
+        names = rng.sample("abcdef", rng.randint(2, 5))
+        members = " ".join(f"{rng.randint(0, 1)} {name}" for name in names)
+        write_lines(store, f"ZADD {key} {members}")
+        for _ in range(2):
+            low, high = sorted(rng.sample("abcdef", 2))
+            write_lines(store, f"ZREMRANGEBYLEX {key} [{low} [{high}")
+
+    with redis_server(tmp_path) as address, Connection(address, 2) as redis:
+        _execute(redis, effects.take())
+
+        _compare(store, redis, 0)
 
 
 @pytest.mark.slow

@@ -60,6 +60,13 @@ def _spelled(commands: list[Argv]) -> str:
         ),
         ("ZADD z 0 a 0 b 0 c", "ZREMRANGEBYLEX z [a [b", "ZREMRANGEBYLEX z [a [b"),
         ("ZADD z 0 a 1 b", "ZREMRANGEBYLEX z - +", "DEL z"),
+        ("ZADD z 1 a 2 b 3 c", "ZREMRANGEBYLEX z [a [a", "ZREM z a"),
+        ("ZADD z 0 a 1 b 1 c", "ZREMRANGEBYLEX z [a [b", "ZREM z a b"),
+        (
+            "ZADD z 0 a 1 b 1 c\nZREMRANGEBYLEX z [a [a",
+            "ZREMRANGEBYLEX z [b [b",
+            "ZREMRANGEBYLEX z [b [b",
+        ),
         ("", "GEOADD g 0 0 a", "ZADD g 3377699720527872 a"),
         ("HSET h f 1", "HINCRBYFLOAT h f 0.5", "HSET h f 1.5"),
         ("HSET h f 1 g 2", "HPEXPIRE h 0 FIELDS 2 f none", "HDEL h f none"),
@@ -102,13 +109,6 @@ def test_replica_gets_hdel_when_expired_hash_fields_are_purged() -> None:
 
     assert _spelled(_effects(setup, f"PURGE h {NOW + 10}", after_ms=10)) == "HDEL h f"
     assert _spelled(_effects(setup, "HINCRBY h f 1", after_ms=10)) == "HSET h f 1"
-
-
-def test_ambiguous_zremrangebylex_is_replicated_as_a_dump_of_the_result() -> None:
-    """What Redis finds in that case is nondeterministic."""
-    (restore,) = _effects("ZADD z 1 a 2 b 3 c", "ZREMRANGEBYLEX z [a [a")
-
-    assert restore[0] == b"RESTORE"
 
 
 def test_sorting_into_a_key_is_replicated_as_a_dump_of_the_result() -> None:
