@@ -46,6 +46,8 @@ _ID: Final = pack(b"ONCE", b"ID")
 # A connection that waits in the handshake queue checks this often whether to give up.
 _QUEUE_CHECK_S: Final = 1.0
 _ANSWER_POLL_S: Final = 0.005
+# An ONCE SCRIPTS with this many SHA-1s fits the lowest --max-request-bytes, which is 1 KiB.
+_SHAS_MAX: Final = 20
 
 
 class FailoverConnection(Link):
@@ -335,10 +337,16 @@ class FailoverConnection(Link):
         if not (texts := scripts.texts()):
             scripts.is_incomplete = scripts.has_forgotten
             return
-        (known,) = await self._ask(pack(b"ONCE", b"SCRIPTS", *texts), deadline)
-        command = b"ONCE", b"SCRIPT"
-        if isinstance(known, ReplyError):  # a node before version 0.10.0
+        shas = [*texts]
+        questions = [
+            pack(b"ONCE", b"SCRIPTS", *shas[at : at + _SHAS_MAX])
+            for at in range(0, len(shas), _SHAS_MAX)
+        ]
+        answers = await self._ask(b"".join(questions), deadline, len(questions))
+        if any(isinstance(answer, ReplyError) for answer in answers):  # a node before 0.10.0
             command, known = (b"SCRIPT", b"LOAD"), [0] * len(texts)
+        else:
+            command, known = (b"ONCE", b"SCRIPT"), [has for answer in answers for has in answer]
         loads = [
             pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
         ]

@@ -101,6 +101,11 @@ def is_unknown_subcommand(text: str) -> bool:
     return error_kind(text) is ErrorKind.UNKNOWN_SUBCOMMAND
 
 
+def is_too_large(text: str) -> bool:
+    """Whether an error says that a request has more bytes or arguments than the node accepts."""
+    return error_kind(text) is ErrorKind.TOO_LARGE
+
+
 def is_lost_reply(text: str) -> bool:
     """Whether this is REPLYLOST: a request was retried, but its first reply was not kept."""
     return text.startswith("REPLYLOST ") and error_kind(text) in (

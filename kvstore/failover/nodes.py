@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from kvstore.failover.detector import Detector
 from kvstore.failover.errors import LinkError
 from kvstore.failover.handshakes import Handshakes
+from kvstore.protocol.limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.settings.endpoints import DEFAULT_PORT as DEFAULT_PORT
 from kvstore.settings.endpoints import read_endpoints
 
@@ -98,6 +99,8 @@ class KnownCluster:
         # execute late. Maps session id to batch number. An entry is removed once we have cancelled
         # the write (ONCE FENCE).
         self.abandoned: dict[int, int] = {}
+        # The most writes that one ONCE FENCE cancels. It shrinks if a node refuses that many.
+        self.fence_writes_max = SESSION_BATCH_REQUESTS_MAX
         self._handshakes: dict[tuple[int, int], Handshakes] = {}
         # (the node that connections should use, a copy of its ``failed_s``). The copy reveals
         # whether the node has failed since it was chosen.

@@ -27,7 +27,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final
 
 from kvstore.failover.clock import now_ns, now_s
@@ -52,6 +52,7 @@ from kvstore.failover.errors import (
     RefusedError,
     UnresumableError,
     is_lost_reply,
+    is_too_large,
     is_unknown_subcommand,
 )
 from kvstore.failover.nodes import IdleSession, KnownCluster
@@ -153,6 +154,7 @@ class Session:
         # The writes that the ONCE FENCE in flight is cancelling, as a map from session id to batch
         # number.
         self._fencing: dict[int, int] = {}
+        self._is_last_fence = False  # whether that ONCE FENCE covers all abandoned writes
         # A blocking pop's request, reply and ``Pop``. The reply is held back from the caller until
         # the node has answered ONCE ACK, which confirms that the element was received.
         self._popped: tuple[Request, Any, Pop] | None = None
@@ -328,9 +330,9 @@ class Session:
         if self._cluster.abandoned and not self.is_fenced and self.needs_fence:
             # Another thread may have just emptied ``self._cluster.abandoned``, so the copy may be
             # empty.
-            self._fencing = self._cluster.abandoned.copy()
-            if self._fencing:
-                return self._fence()
+            abandoned = self._cluster.abandoned.copy()
+            if abandoned:
+                return self._fence(abandoned)
         if len(self.queued) == 1:  # the common case
             self.in_flight.append(request := self.queued.pop())
             pieces, may_write = [request[1]], request[0] not in REPEATABLE
@@ -353,12 +355,14 @@ class Session:
         self.batch_count += 1
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
 
-    def _fence(self) -> bytes:
+    def _fence(self, abandoned: dict[int, int]) -> bytes:
         """Return an ONCE FENCE command, and record it as in flight.
 
-        That command cancels the writes in ``_fencing``. They were unanswered when their connections
-        closed, and could otherwise still execute.
+        That command cancels as many of the ``abandoned`` writes as fit into one request. They were
+        unanswered when their connections closed, and could otherwise still execute.
         """
+        self._fencing = dict(islice(abandoned.items(), self._cluster.fence_writes_max))
+        self._is_last_fence = len(self._fencing) == len(abandoned)
         numbers = (b"%d" % number for pair in self._fencing.items() for number in pair)
         self.in_flight.append(request := (FENCE, pack(b"ONCE", b"FENCE", *numbers)))
         self._has_header, self._attempt = False, 0
@@ -425,6 +429,10 @@ class Session:
         return True
 
     def _on_fence_reply(self, fence: Request, reply: Any) -> Any:
+        if isinstance(reply, Exception) and is_too_large(str(reply)) and len(self._fencing) > 1:
+            # The node runs with a low --max-request-bytes, and closes the connection now.
+            self._cluster.fence_writes_max = len(self._fencing) // 2
+            raise LinkError(f"the fence is repeated in smaller parts on a new connection: {reply}")
         # Nodes before 0.10.0 can't cancel writes, and answer "unknown subcommand". Ignore that
         # error.
         if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
@@ -437,7 +445,7 @@ class Session:
             raise RefusedError(f"an abandoned write could not be fenced: {reply}")
         for session_id in self._fencing:
             self._cluster.abandoned.pop(session_id, None)
-        self.is_fenced, self._fencing = True, {}
+        self.is_fenced, self._fencing = self._is_last_fence, {}
         if isinstance(reply, Exception) and self.state.transaction:
             raise LinkError("the fence has aborted the transaction, which a new connection reopens")
         return PENDING

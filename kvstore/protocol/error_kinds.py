@@ -29,6 +29,7 @@ class ErrorKind(Enum):
     UNKNOWN_SUBCOMMAND = r"^(ERR )?unknown subcommand"
     WRONG_USAGE = r"^(ERR )?(wrong number|syntax error)"
     NO_SUCH_ELEMENT = r"^(ERR )?(index out of range|no such key)$"
+    TOO_LARGE = r"^(ERR )?(the request is larger than|a request may have|ONCE FENCE takes)"
 
     # A node has refused a connection or a login. These patterns match anywhere in the text, because
     # a library may have wrapped the message.

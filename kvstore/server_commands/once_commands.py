@@ -85,8 +85,8 @@ from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.status import Availability
 
-# The most request batches that one ONCE FENCE command may cancel. A proxy cancels at most one batch
-# per connection, and normally has fewer connections than this.
+# The most request batches that one ONCE FENCE command may cancel. Clients before version 0.14.0
+# cancel all their batches with one command, which is one batch for each connection at most.
 FENCES_MAX: Final = 50_000
 _CLOSED: Final = SimpleString("CLOSED")
 _AFTER_ALL_ATTEMPTS: Final = b"%d" % (SESSION_BATCH_ATTEMPTS_MAX + 1)

@@ -239,6 +239,19 @@ def test_client_can_still_read_if_cancelling_a_timed_out_write_fails(reply):
     assert bool(session._cluster.abandoned) is isinstance(reply, ReplyError)
 
 
+def test_client_cancels_all_abandoned_writes_in_slices_before_it_writes():
+    session = session_with("INCR n")
+    session._cluster.abandoned.update(dict.fromkeys(range(1, 2501), 2))
+    counts = []
+
+    while sent(data := session.next_batch()) == [b"FENCE"]:
+        counts.append(len(requests_in(data)[0][2:]) // 2)
+        assert session.on_reply(b"OK") is PENDING
+
+    assert (counts, sent(data)) == ([1000, 1000, 500], [b"BATCH", b"INCR"])
+    assert not session._cluster.abandoned
+
+
 def test_read_in_readonly_mode_does_not_wait_for_an_earlier_timed_out_write():
     """It may be stale anyway, and must work without a majority."""
     session = session_with("READONLY")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from itertools import cycle
 
 import pytest
@@ -308,6 +309,52 @@ def test_timed_out_write_cannot_take_effect_after_a_later_read() -> None:
     time.sleep(1)
 
     assert patient.get("orders") == checked
+
+
+@pytest.mark.parametrize("driver", ["proxy", "library"])
+@simulated
+def test_many_timed_out_writes_are_cancelled_within_the_lowest_request_limit(driver) -> None:
+    cluster = Cluster.found("--max-request-bytes=1kb", count=1)
+    if driver == "proxy":
+        start_proxy(cluster)
+    make_client = (
+        partial(kvstore.redis.Redis.from_url, f"redis://{cluster.endpoints}")
+        if driver == "library"
+        else partial(redis.Redis, *PROXY_ADDRESS, retry=None)
+    )
+    patient = make_client(socket_timeout=10)
+    clients = [make_client(socket_timeout=0.01) for _ in range(50)]
+    for client in patient, *clients:
+        client.ping()
+
+    with cluster.nodes[0].frozen():
+        writers = [threading.Thread(target=time_out, args=(each,)) for each in clients]
+        for writer in writers:
+            writer.start()
+        for writer in writers:
+            writer.join()
+        time.sleep(5)
+
+    assert patient.set("k", "later")
+    time.sleep(1)
+    assert patient.get("k") == b"later"
+
+
+def time_out(client: redis.Redis) -> None:
+    with pytest.raises(redis.TimeoutError):
+        client.set("k", "abandoned")
+
+
+@simulated
+def test_many_scripts_are_restored_within_the_lowest_request_limit() -> None:
+    cluster = Cluster.found("--max-request-bytes=1kb")
+    client = connect(cluster, "library")
+    shas = [client.script_load(f"return {number}") for number in range(50)]
+
+    node_of(cluster, client).kill()
+
+    assert client.ping()
+    assert client.script_exists(*shas[:10], *shas[-10:]) == [True] * 20
 
 
 @simulated
