@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from raft.storage.disk import write_new_file
+from raft.storage.disk import sync_directory, write_new_file
 from raft.util.text_file import strip_bom
 
 log = logging.getLogger(__name__)
@@ -110,6 +110,7 @@ class SecretFile:
                 if record != path:
                     with _temp_file(record, text) as draft:
                         draft.replace(record)
+            sync_directory(self._data_dir)
         except OSError as error:
             log.warning("can't record where the cluster secret is: %s", error)
 
@@ -169,9 +170,10 @@ class PeerAuthPolicy:
         self._is_required = False
 
     def require(self) -> None:
-        """Require authentication from now on, also after restarts. Raises OSError."""
+        """Require authentication from now on, also after a power loss. Raises OSError."""
         if not self.is_required():
             self._flag_file.touch()
+            sync_directory(self._flag_file.parent)
 
     def is_required(self) -> bool:
         """Whether peers must authenticate. Any thread may call this."""
@@ -249,12 +251,16 @@ def _check_owner(path: Path) -> None:
 
 
 def _create_secret_file(path: Path) -> None:
-    """Create the file atomically, unless it exists. Raises OSError."""
+    """Create the file atomically and durably, unless it exists. Raises OSError."""
     if path.exists():
         return
     secret = f"{secrets.token_hex(SECRET_BYTES)}\n".encode()
     with _temp_file(path, secret) as draft, suppress(FileExistsError):  # another node was faster
         os.link(draft, path)
+    sync_directory(path.parent)
+    # The file's directory may be new too. A user who may not list its parent can't sync that.
+    with suppress(PermissionError):
+        sync_directory(path.parent.parent)
 
 
 @contextmanager

@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 import random
 import signal
+import subprocess
+import sys
 import tempfile
 import threading
 from collections import Counter
@@ -20,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.peers.cluster_secret import COPY_FILE, PATH_FILE
 from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_machine import snapshot_position
 from kvstore.protocol.replies import Reply
@@ -46,6 +49,7 @@ from tests.cluster.crash_points.test_crash_points import (
     SMALL_LOG,
     Writes,
 )
+from tests.raft.support.root import ROOT
 from tests.support.processes.cluster import STEADY_TIMERS, WAIT_TIMEOUT_S, Cluster
 from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.states import read_one
@@ -307,6 +311,33 @@ def test_node_recovers_from_a_power_loss_while_installing_a_snapshot(
         cluster.await_in_sync()
         with cluster.resp(cluster.primary()) as connection:
             writes.check(connection.ask)
+
+
+@pytest.mark.parametrize(
+    ("call", "names"),
+    [
+        ("PeerAuthPolicy(directory).require()", {"proofs-needed"}),
+        ("SecretFile(None, directory).record_in_data_dir()", {COPY_FILE, PATH_FILE}),
+    ],
+)
+def test_files_of_peer_authentication_survive_a_power_loss(
+    environment: Path, tmp_path: Path, call: str, names: set[str]
+) -> None:
+    """A running node writes them, and may not sync its directory for anything else."""
+    rng, _ = seeded(call)
+    directory = tmp_path / "data"
+    directory.mkdir()
+    code = (
+        f"from kvstore.peers.cluster_secret import *; directory = Path({str(directory)!r}); {call}"
+    )
+    environ = os.environ | {"KV_POWER_PREFIX": str(directory), "HOME": str(tmp_path)}
+
+    with subprocess.Popen([sys.executable, "-c", code], cwd=ROOT, env=environ) as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    disk = replay_journal(directory, {}, environment / str(process.pid))
+
+    assert contents(directory).keys() == names
+    assert all(disk.after_loss(rng) == contents(directory) for _ in range(IMAGES))
 
 
 def test_power_loss_simulation_detects_lost_writes_if_fsync_is_off(

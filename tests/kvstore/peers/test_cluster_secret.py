@@ -25,6 +25,21 @@ def test_nodes_that_start_at_once_create_the_same_default_cluster_secret(
     assert path.stat().st_mode & 0o777 == 0o600
 
 
+def test_new_default_cluster_secret_and_its_directory_are_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a power loss could leave this host with another secret than its cluster has."""
+    path, durable = tmp_path / "home" / "cluster-secret", []
+    monkeypatch.setattr(cluster_secret, "default_paths", lambda: [path])
+    monkeypatch.setattr(
+        cluster_secret, "sync_directory", lambda directory: durable.extend(directory.iterdir())
+    )
+
+    SecretFile(None, tmp_path / "node")
+
+    assert {path, path.parent} <= {*durable}
+
+
 def test_nodes_without_a_home_directory_share_the_default_cluster_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
