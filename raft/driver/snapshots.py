@@ -27,7 +27,7 @@ import random
 import secrets
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
 from typing import Final, Protocol
@@ -157,11 +157,11 @@ class _OutgoingTransfer:
     snapshot_id: int
     began_s: float
     sent_s: float
+    window: SendWindow  # The snapshotter's lock guards it.
     # The number of resends since the follower last answered. The transfer times out by this count
     # and not by elapsed time. A follower only ever replies to chunks, so it is also silent while we
     # are too busy to send any.
     resends_count: int = 0
-    window: SendWindow = field(default_factory=SendWindow)  # The snapshotter's lock guards it.
 
 
 @dataclass
@@ -304,29 +304,29 @@ class Snapshotter:
             outgoing.window.rewind()
             # If the follower already has all bytes, this sends an empty chunk. The follower's reply
             # then shows that it is still alive while it installs the snapshot.
-            offset = self._take_next_chunk_locked(outgoing)
-        self._send_chunk(outgoing, term, offset)
+            span = self._take_next_chunk_locked(outgoing)
+        self._send_chunk(outgoing, term, span)
 
     def _fill_window(self, outgoing: _OutgoingTransfer, term: int) -> None:
         """Send as many of the next chunks as the window allows."""
-        window, offsets = outgoing.window, []
+        window, spans = outgoing.window, []
         with self._lock:
             while window.is_open and window.next_offset < outgoing.reader.size_bytes:
-                offsets.append(self._take_next_chunk_locked(outgoing))
-        for offset in offsets:
-            self._send_chunk(outgoing, term, offset)
+                spans.append(self._take_next_chunk_locked(outgoing))
+        for span in spans:
+            self._send_chunk(outgoing, term, span)
 
-    def _take_next_chunk_locked(self, outgoing: _OutgoingTransfer) -> int:
-        """Count the next chunk as sent, and return its offset."""
+    def _take_next_chunk_locked(self, outgoing: _OutgoingTransfer) -> range:
+        """Count the next chunk as sent, and return the offsets of its bytes."""
         offset = outgoing.window.next_offset
         outgoing.sent_s = self._clock.now_s()
-        size_bytes = min(CHUNK_BYTES, outgoing.reader.size_bytes - offset)
+        size_bytes = min(outgoing.window.chunk_bytes, outgoing.reader.size_bytes - offset)
         outgoing.window.on_sent(size_bytes, outgoing.sent_s)
-        return offset
+        return range(offset, offset + size_bytes)
 
-    def _send_chunk(self, outgoing: _OutgoingTransfer, term: int, offset: int) -> None:
+    def _send_chunk(self, outgoing: _OutgoingTransfer, term: int, span: range) -> None:
         try:
-            data = outgoing.reader.read(offset, CHUNK_BYTES)
+            data = outgoing.reader.read(span.start, len(span))
         except OSError as error:  # for example, the transfer has ended and closed the file
             log.debug("snapshot not sent: %s", error)
             return
@@ -336,9 +336,9 @@ class Snapshotter:
                 to=outgoing.member_id,
                 term=term,
                 snapshot_id=outgoing.snapshot_id,
-                offset=offset,
+                offset=span.start,
                 data=data,
-                is_last=offset + len(data) == outgoing.reader.size_bytes,
+                is_last=span.start + len(data) == outgoing.reader.size_bytes,
             )
         )
 
@@ -622,7 +622,8 @@ class Snapshotter:
             with self._lock:
                 self._begun_s[member_id] = now_s
             return
-        outgoing = _OutgoingTransfer(member_id, reader, secrets.randbits(63), now_s, now_s)
+        window = SendWindow(CHUNK_BYTES)
+        outgoing = _OutgoingTransfer(member_id, reader, secrets.randbits(63), now_s, now_s, window)
         with self._lock:
             if self._term == term:
                 self._wanted.discard(member_id)

@@ -453,9 +453,10 @@ def test_follower_saves_its_own_state_before_installing_a_snapshot(
     assert not kept.snapshotter.is_receiving
 
 
+@pytest.mark.parametrize("sizes", [(1,), (1, 1, 1, 4)], ids=["equal chunks", "changing chunks"])
 @pytest.mark.parametrize("seed", range(5))
 def test_snapshot_transfer_survives_lost_repeated_and_reordered_messages(
-    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, seed: int
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, seed: int, sizes: tuple[int, ...]
 ) -> None:
     monkeypatch.setattr(snapshots, "CHUNK_BYTES", 1)
     chance, received, most_in_flight = random.Random(seed), b"", 0
@@ -464,6 +465,7 @@ def test_snapshot_transfer_survives_lost_repeated_and_reordered_messages(
     whole = kept.snapshot()
 
     while received != whole:
+        kept.snapshotter._outgoing["follower"].window.chunk_bytes = chance.choice(sizes)
         posted = kept.host.posted
         if not posted:
             kept.snapshotter._resend("follower")
