@@ -436,6 +436,7 @@ class Client:
     def finish_blocking(self) -> None:
         """Mark the blocking command as finished. Time spent blocked does not count as idle."""
         self.blocked, self.last_request.at_s = None, self.service.clock.now_s()
+        self.service.active_clients.mark(self.id)
         self.update_blocked_index()
 
     @property
