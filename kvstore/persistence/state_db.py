@@ -8,11 +8,14 @@ entries that the state includes.
 Rule 3: no disk and no peer is trusted. The hash of every loaded state is recomputed. If it differs
 from the saved one, the state is refused, with a message that says what to do.
 Rule 4: ``state.db`` is created or replaced only by renaming a file that is complete and synced.
+Rule 5: after a flush (FLUSHALL, FLUSHDB or SWAPDB), a save deletes the flushed rows or copies the
+others into a new file, whichever writes less. So it writes a small multiple of the remaining data at
+most, provided that the disk has room for that copy.
 
 The files in a node's data directory, beside the log:
 
     state.db        the saved state; ``state_schema.py`` has its tables
-    new.db          the next ``state.db``, while it is created or compacted
+    new.db          the next ``state.db``, while it is created, compacted or copied after a flush
     incoming.db     a snapshot that is being received
     outgoing.db     a snapshot that is being written; it is then unlinked, and read while still open
 
@@ -26,7 +29,7 @@ import errno
 import os
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
@@ -216,6 +219,9 @@ class StateDb:
         chunks: Iterable[bytes] = (),
         pause: Callable[[], None] | None = None,
         on_saved: Callable[[], None] = lambda: None,
+        *,
+        cleared: Collection[int] = (),
+        data_bytes: int = 0,
     ) -> None:
         """Write the changed data and the metadata in one transaction. Then compact if due.
 
@@ -225,6 +231,8 @@ class StateDb:
           log entry. They replace the saved chunks.
         - ``pause`` is called often during a compaction, and may sleep.
         - ``on_saved`` is called once the state is durable, before any compaction.
+        - ``cleared`` has the numbers of the tables that ``slices`` will empty, as after FLUSHDB, and
+          ``data_bytes`` is the size of all data that remains. They decide rule 5.
 
         Raises OSError or StateDbError, and passes on any error from iterating ``slices``. After an
         error the file has either the old state, or the new one, which may not be synced. Either way
@@ -233,6 +241,13 @@ class StateDb:
         with self._locked() as connection:
             saved = self._read_header().applied_index
             assert header.applied_index >= saved, (header.applied_index, saved)
+            if state_schema.estimate_clear_bytes(connection, cleared) > data_bytes:
+                with self._new_file() as path:
+                    if self._copy_remaining(path, cleared, data_bytes, pause):
+                        self._write_to_copy(path, header, slices, chunks)
+                        self._sync_and_install(path)
+                        on_saved()
+                        return
             has_changes = state_schema.has_change_table(connection)
             in_place = not has_changes or self._is_short_of_space()
             self._limit_write_cache(_SMALL_CACHE_BYTES if has_changes else self.cache_bytes)
@@ -245,7 +260,7 @@ class StateDb:
             snapshots.failpoint("save-begun")
             try:
                 with self._transaction():
-                    self._write(header, slices, chunks, in_place=in_place)
+                    _write(connection, header, slices, chunks, is_short_of_space=in_place)
             except BaseException:
                 # Empty sqlite's -wal file. It would otherwise keep the space that the failed save
                 # took, which the Raft log needs if the disk is full.
@@ -368,8 +383,15 @@ class StateDb:
             with suppress(sqlite3.OperationalError):
                 self._open()
 
-    def _write_copy(self, path: Path, cache_bytes: int, pause: Callable[[], None] | None) -> None:
-        """Write a compacted copy of the state file to ``path``.
+    def _write_copy(
+        self,
+        path: Path,
+        cache_bytes: int,
+        pause: Callable[[], None] | None,
+        left_out: Collection[int] = (),
+        bytes_max: int = 0,
+    ) -> None:
+        """Write a compacted copy of the state file to ``path``: see ``write_compacted_copy``.
 
         The source is read sequentially and needs little cache, so ``cache_bytes`` is for the copy.
         """
@@ -378,7 +400,9 @@ class StateDb:
         self._connection.set_progress_handler(pause, _PAUSE_CHECK_STEPS)
         try:
             with written_back_in_steps(path) if self._fsync else nullcontext():
-                state_schema.write_compacted_copy(self._connection, path, cache_bytes)
+                state_schema.write_compacted_copy(
+                    self._connection, path, cache_bytes, left_out, bytes_max
+                )
         finally:
             self._connection.set_progress_handler(None, 0)
 
@@ -394,26 +418,47 @@ class StateDb:
         share_bytes = max(self.used_bytes // _SNAPSHOT_CACHE_SHARE, _SMALL_CACHE_BYTES)
         return min(self.cache_bytes, share_bytes)
 
-    def _write(
+    def _copy_remaining(
         self,
-        header: StateHeader,
-        slices: Iterable[RowSlice],
-        chunks: Iterable[bytes],
-        *,
-        in_place: bool,
+        path: Path,
+        cleared: Collection[int],
+        data_bytes: int,
+        pause: Callable[[], None] | None,
+    ) -> bool:
+        """Copy the state file to ``path`` without the tables in ``cleared``. False if it doesn't fit.
+
+        No archived log is deleted to make room, because a restore may need it to undo the flush.
+        """
+        disk = self.disk.measure()
+        # sqlite sorts the remaining rows of the table ``change`` in temporary files.
+        sort_bytes = min(data_bytes, state_schema.change_table_bytes(self._connection))
+        bytes_max = disk.free_bytes - disk.least_bytes - sort_bytes
+        if data_bytes >= bytes_max:
+            return False
+        try:
+            with state_schema.translate_sqlite_errors(path):
+                self._write_copy(path, self.cache_bytes, pause, cleared, bytes_max)
+        except OSError as error:
+            # Rows can take more space in the file than in memory, for example if keys are long.
+            if error.errno != errno.ENOSPC:
+                raise
+            return False
+        return True
+
+    def _write_to_copy(
+        self, path: Path, header: StateHeader, slices: Iterable[RowSlice], chunks: Iterable[bytes]
     ) -> None:
-        connection = self._connection
-        state_schema.upgrade_format(connection, state_schema.common_format_version(header))
-        is_known = header.cluster_level.level >= RANGE_TOMBSTONES_LEVEL
-        writer = state_schema.RowWriter(
-            connection, defers_clears=in_place and is_known, may_grow=not in_place
-        )
-        for row_slice in state_schema.coalesce_slices(slices):
-            writer.write(row_slice)
-            snapshots.failpoint("save-rows-written")
-        state_schema.write_chunks(connection, chunks)
-        state_schema.write_header(connection, header)
-        snapshots.failpoint("save-header-written")
+        """Write a save into the copy at ``path``, which is not the state file yet."""
+        with (
+            closing(state_schema.connect(path, "mode=rw")) as connection,
+            written_back_in_steps(path) if self._fsync else nullcontext(),
+        ):
+            # The copy needs no journal, because it is deleted if anything fails.
+            connection.execute("PRAGMA journal_mode = OFF")
+            connection.execute("PRAGMA synchronous = OFF")
+            self._limit_cache(connection, _SMALL_CACHE_BYTES)
+            with state_schema.transaction(connection):
+                _write(connection, header, slices, chunks, is_short_of_space=False)
 
     def _is_short_of_space(self) -> bool:
         """Whether the disk is filling up, or has no space for a copy of the state."""
@@ -454,18 +499,27 @@ class StateDb:
 
     def _install_compacted(self, pause: Callable[[], None] | None = None) -> None:
         """Replace the state file by a compacted copy."""
-        path = self._directory / "new.db"
-        try:
+        with self._new_file() as path:
             with self.disk.grant(self.used_bytes, Purpose.SNAPSHOT), self.compactions.running():
                 self._write_copy(path, self.cache_bytes, pause)
-            with path.open("rb") as file:
-                if self._fsync:
-                    write_back(file.fileno(), _COMPACTION_STEP_BYTES)
-                self._sync(file.fileno())
-            snapshots.failpoint("fold-synced")
-            self._replace_with(path)
+            self._sync_and_install(path)
+
+    @contextmanager
+    def _new_file(self) -> Iterator[Path]:
+        """Yield the path for the next state file, and delete that file unless it was installed."""
+        path = self._directory / "new.db"
+        try:
+            yield path
         finally:
             _remove(path)
+
+    def _sync_and_install(self, path: Path) -> None:
+        with path.open("rb") as file:
+            if self._fsync:
+                write_back(file.fileno(), _COMPACTION_STEP_BYTES)
+            self._sync(file.fileno())
+        snapshots.failpoint("fold-synced")
+        self._replace_with(path)
 
     @contextmanager
     def _locked(self) -> Iterator[sqlite3.Connection]:
@@ -579,6 +633,26 @@ class StateDb:
 
     def _sync_directory(self) -> None:
         self._opened_directory.sync(self._sync)
+
+
+def _write(
+    connection: sqlite3.Connection,
+    header: StateHeader,
+    slices: Iterable[RowSlice],
+    chunks: Iterable[bytes],
+    *,
+    is_short_of_space: bool,
+) -> None:
+    """Write the rows, chunks and header of one save, in the caller's transaction."""
+    state_schema.upgrade_format(connection, state_schema.common_format_version(header))
+    is_known = header.cluster_level.level >= RANGE_TOMBSTONES_LEVEL
+    writer = state_schema.RowWriter(connection, defers_clears=is_short_of_space and is_known)
+    for row_slice in state_schema.coalesce_slices(slices):
+        writer.write(row_slice)
+        snapshots.failpoint("save-rows-written")
+    state_schema.write_chunks(connection, chunks)
+    state_schema.write_header(connection, header)
+    snapshots.failpoint("save-header-written")
 
 
 def _wal_of(path: Path) -> Path:

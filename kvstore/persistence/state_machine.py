@@ -215,15 +215,13 @@ class StoreMachine(StateMachine):
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
         assert self._in_progress is None, "half of an entry must not be saved"
         with self.lock:
-            flush, size_bytes = self.store.begin_flush(), self.store.memory_bytes
+            flush = self.store.begin_flush()
             self.saves.on_begun(flush)
         membership = position.membership.encode()
         header = StateHeader.of(flush, position.term, membership, position.membership_index)
-        return partial(self._save, self.store, header, flush, size_bytes)
+        return partial(self._save, self.store, header, flush)
 
-    def _save(
-        self, store: KeyValueStore, header: StateHeader, flush: Flush, size_bytes: int
-    ) -> None:
+    def _save(self, store: KeyValueStore, header: StateHeader, flush: Flush) -> None:
         is_saved = False
 
         # Called as soon as the state is durable. If applying log entries was paused for this save,
@@ -238,13 +236,21 @@ class StoreMachine(StateMachine):
         try:
             self.disk.reclaim()
             slices = self.saves.pace(flush.slices(self.lock))
-            self._file.save(header, slices, flush.chunks, self.saves.pace_copy(), on_saved)
+            self._file.save(
+                header,
+                slices,
+                flush.chunks,
+                self.saves.pace_copy(),
+                on_saved,
+                cleared=flush.cleared,
+                data_bytes=flush.data_bytes,
+            )
             self.disk.measure()
         finally:
             if not is_saved:
                 with self.lock:
                     store.end_flush(saved=False)
-                self.saves.on_ended(size_bytes)
+                self.saves.on_ended(flush.data_bytes)
 
     def throttle(self, entries: Sequence[Entry]) -> None:
         self.saves.throttle(entries)

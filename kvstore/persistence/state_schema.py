@@ -19,7 +19,7 @@ import itertools
 import sqlite3
 import struct
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cache, partial
 from hashlib import blake2b
@@ -65,9 +65,7 @@ _LARGE_VALUE_BYTES: Final = 2000
 # for each row in that table.
 _SMALL_ROW_COST_BYTES: Final = 1000
 _SEARCH_COST_BYTES: Final = 16
-# FLUSHDB deletes the rows of a database one by one if it has fewer than this. So few rows fit into
-# sqlite's page cache.
-_LARGE_DATABASE_ROWS: Final = 10_000
+_PAGE_BYTES: Final = 4096  # sqlite's default
 # How many prepared statements sqlite3 caches. Each keeps a copy of its last values, up to 1 MiB, so
 # the default of 128 could take 128 MiB.
 _CACHED_STATEMENTS: Final = 4
@@ -146,11 +144,11 @@ CREATE TABLE stream(
 # A row of the table ``change`` with this version marks its key as deleted. No real key has version
 # 0.
 _TOMBSTONE: Final = 0
-# After a command such as FLUSHDB, deleting all of a database's rows in one transaction might not
-# fit on the disk. So if disk space is short, a save writes a single row instead, a *range
-# tombstone*. It marks all of that database's rows in the table ``key`` as deleted. The tombstone is
-# in the table ``key`` too. It has this value in the column ``database``, and the flushed database's
-# number in the column ``key``.
+# After a command such as FLUSHDB, the disk may have room neither for a new file, nor for deleting
+# all of a database's rows in one transaction. So if disk space is short, a save writes a single row
+# instead, a *range tombstone*. It marks all of that database's rows in the table ``key`` as deleted.
+# The tombstone is in the table ``key`` too. It has this value in the column ``database``, and the
+# flushed database's number in the column ``key``.
 _RANGE_TOMBSTONES: Final = -1
 _CLEARED: Final = f"SELECT key FROM main.key WHERE database = {_RANGE_TOMBSTONES}"
 _KEY_COLUMN: Final = {Table.KEY: "key", Table.SESSION: "id"}
@@ -788,19 +786,13 @@ class RowWriter:
     table.
     """
 
-    def __init__(
-        self, connection: sqlite3.Connection, *, defers_clears: bool = False, may_grow: bool = False
-    ) -> None:
+    def __init__(self, connection: sqlite3.Connection, *, defers_clears: bool = False) -> None:
         """Prepare to write the rows of one save.
 
         With ``defers_clears``, the rows of a flushed database are not deleted yet. One row, a range
         tombstone, marks them all as deleted, and a compaction removes them later.
-
-        ``may_grow`` says that the disk has room for two copies of the file. The fast way to delete
-        a large database needs that room.
         """
         self._connection = connection
-        self._may_grow = may_grow
         self._defers_clears = defers_clears
         self._cleared = {*cleared_databases(connection)}
         # A budget for the extra work of updating rows in place instead of appending them. The extra
@@ -852,47 +844,23 @@ class RowWriter:
             connection.execute(
                 f"INSERT OR IGNORE INTO key VALUES ({_RANGE_TOMBSTONES}, ?, 0, 0, x'')", (database,)
             )
-        elif self._may_grow and _holds_most_rows(connection, database):
-            _keep_other_databases(connection, database)
         else:
             connection.execute("DELETE FROM key WHERE database = ?", (database,))
 
 
-def _holds_most_rows(connection: sqlite3.Connection, database: int) -> bool:
-    """Whether ``database`` is large, and the other databases are small enough to be rewritten.
+def estimate_clear_bytes(connection: sqlite3.Connection, databases: Collection[int]) -> int:
+    """Estimate how many bytes sqlite would write to delete all rows of these databases.
 
-    They must have fewer rows than ``database``, and at most a quarter of the file's bytes. Their
-    pages may be half empty, so rewriting them can take one and a half times the file's size.
+    Each row of the table ``key`` costs a page, because the table and its index are in different
+    orders. The table ``change`` has no index, so its rows cost only their size.
     """
-    ((count,),) = connection.execute("SELECT count(*) FROM key WHERE database = ?", (database,))
-    if count < _LARGE_DATABASE_ROWS:
-        return False
-    # A key's name is stored twice: in the table, and in its index.
-    size = "2 * length(key) + length(CAST(value AS BLOB)) + 32"
-    ((other_count, other_bytes),) = connection.execute(
-        f"SELECT count(*), total(size) FROM (SELECT {size} AS size FROM key WHERE database != ? LIMIT ?)",
-        (database, count),
-    )
-    return bool(other_count < count and 4 * other_bytes <= measure_used_bytes(connection))
-
-
-def _keep_other_databases(connection: sqlite3.Connection, database: int) -> None:
-    """Delete the rows of ``database``: empty the table ``key``, and put the other rows back.
-
-    sqlite empties a whole table by freeing its pages. To delete single rows, it would write a page
-    for each, because the table and its index are in different orders. With ten million keys that
-    takes minutes.
-    """
-    connection.execute("CREATE TABLE kept(database, key, version, deadline_ms, value)")
-    # Sorted rows fill the index from start to end. Without OR ROLLBACK, sqlite would keep a copy of
-    # each overwritten page in memory, in order to undo the statement.
-    connection.execute(
-        "INSERT OR ROLLBACK INTO kept SELECT * FROM key WHERE database != ? ORDER BY database, key",
-        (database,),
-    )
-    connection.execute("DELETE FROM key")
-    connection.execute("INSERT OR ROLLBACK INTO key SELECT * FROM kept")
-    connection.execute("DROP TABLE kept")
+    if not (databases and has_change_table(connection)):
+        return 0  # Format 1 has one database, and sqlite empties a whole table without writing it.
+    where = f"WHERE database IN ({', '.join(map(str, databases))})"
+    ((count,),) = connection.execute(f"SELECT count(*) FROM key {where}")
+    size = "length(key) + length(CAST(value AS BLOB)) + 16"
+    ((change_bytes,),) = connection.execute(f"SELECT total({size}) FROM change {where}")
+    return int(count * _PAGE_BYTES + change_bytes)
 
 
 def _write_without_change_table(connection: sqlite3.Connection, row_slice: RowSlice) -> None:
@@ -995,14 +963,17 @@ def _delete(table: Table, count: int) -> str:
 # ---- Compaction ----------------------------------------------------------------------------------
 
 
-def _merge_changes(connection: sqlite3.Connection, schema: str, first: int, last: int) -> None:
-    """Apply the rows of the table ``change`` with rowids ``first`` to ``last`` to table ``key``.
+def _merge_changes(
+    connection: sqlite3.Connection, schema: str, condition: str, order: str = "rowid"
+) -> None:
+    """Apply the rows of the table ``change`` that meet ``condition`` to the table ``key``.
 
     ``schema`` names the sqlite database whose table ``key`` is updated, such as "main" or "copy".
+    ``order`` must sort the rows of each key from the oldest to the newest.
     """
-    changes = f"main.change WHERE rowid BETWEEN {first} AND {last}"
+    changes = f"main.change WHERE {condition}"
     connection.execute(
-        f"INSERT INTO {schema}.key SELECT * FROM {changes} ORDER BY rowid {_ON_KEY_CONFLICT}"
+        f"INSERT INTO {schema}.key SELECT * FROM {changes} ORDER BY {order} {_ON_KEY_CONFLICT}"
     )
     connection.execute(
         f"DELETE FROM {schema}.key WHERE version = {_TOMBSTONE} "
@@ -1017,7 +988,7 @@ def merge_oldest_changes(connection: sqlite3.Connection, first: int, last: int) 
     first. Such a tombstone marks all of a database's rows in ``key`` as deleted, and would hide the
     moved rows too.
     """
-    _merge_changes(connection, "main", first, last)
+    _merge_changes(connection, "main", f"rowid BETWEEN {first} AND {last}")
     connection.execute("DELETE FROM change WHERE rowid BETWEEN ? AND ?", (first, last))
 
 
@@ -1067,10 +1038,17 @@ def change_table_bytes(connection: sqlite3.Connection) -> int:
     return int(size_bytes)
 
 
-def write_compacted_copy(connection: sqlite3.Connection, path: Path, cache_bytes: int) -> None:
+def write_compacted_copy(
+    connection: sqlite3.Connection,
+    path: Path,
+    cache_bytes: int,
+    left_out: Collection[int] = (),
+    bytes_max: int = 0,
+) -> None:
     """Copy the state to a new sqlite file at ``path``, with only the latest row of each key.
 
-    The copy is not synced.
+    The databases in ``left_out`` are not copied. If the copy would exceed ``bytes_max``, sqlite
+    fails as on a full disk; 0 means no limit. The copy is not synced.
     """
     connection.execute("ATTACH ? AS copy", (str(path.absolute()),))
     try:
@@ -1083,22 +1061,35 @@ def write_compacted_copy(connection: sqlite3.Connection, path: Path, cache_bytes
         # or a backup would still contain their values in its free pages.
         connection.execute("PRAGMA copy.secure_delete = ON")
         connection.execute(f"PRAGMA copy.cache_size = -{cache_bytes >> 10}")
+        connection.execute(f"PRAGMA copy.max_page_count = {-(-bytes_max // _PAGE_BYTES)}")
         connection.execute(f"PRAGMA copy.application_id = {_APPLICATION_ID}")
         connection.execute(f"PRAGMA copy.user_version = {_format_version(connection)}")
         connection.execute("BEGIN")
         tables = connection.execute("SELECT name, sql FROM main.sqlite_master WHERE type = 'table'")
         for name, sql in [(name.decode(), sql.decode()) for name, sql in tables]:
             connection.execute(sql.replace("TABLE ", "TABLE copy.", 1))
-            if name != "change":
-                # The two tables have the same schema, so sqlite copies the records without decoding
-                # them.
+            if name not in ("key", "change"):
                 connection.execute(f"INSERT INTO copy.{name} SELECT * FROM main.{name}")
-        if has_change_table(connection):
-            connection.execute(f"DELETE FROM copy.key WHERE database IN ({_CLEARED})")
-            connection.execute(f"DELETE FROM copy.key WHERE database = {_RANGE_TOMBSTONES}")
-            _merge_changes(connection, "copy", 1, change_count(connection))
+        _copy_key_rows(connection, left_out)
         connection.execute("COMMIT")
     finally:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         connection.execute("DETACH copy")
+
+
+def _copy_key_rows(connection: sqlite3.Connection, left_out: Collection[int]) -> None:
+    """Fill ``copy.key`` with the latest row of each key, but for the databases in ``left_out``."""
+    if hidden := [*left_out, *cleared_databases(connection)]:
+        # Sorted rows fill the copy and its index from start to end, so each page is written once.
+        connection.execute(
+            f"INSERT INTO copy.key SELECT * FROM main.key WHERE database != {_RANGE_TOMBSTONES} "
+            f"AND database NOT IN ({', '.join(map(str, hidden))}) ORDER BY database, key"
+        )
+        condition = f"database NOT IN ({', '.join(map(str, left_out))})"
+        _merge_changes(connection, "copy", condition, "database, key, rowid")
+        return
+    # The two tables have the same schema, so sqlite copies the records without decoding them.
+    connection.execute("INSERT INTO copy.key SELECT * FROM main.key")
+    if has_change_table(connection):
+        _merge_changes(connection, "copy", "TRUE")

@@ -125,7 +125,13 @@ def flush(store: KeyValueStore, db: StateDb) -> None:
     """Save all changes, undisturbed, in as many slices as there are rows."""
     header, begun = header_of(store), store.begin_flush()
     assert StateHeader.of(begun, TERM, MEMBERSHIP, header.membership_index) == header
-    db.save(header, begun.slices(nullcontext(), rows_max=1), begun.chunks)
+    db.save(
+        header,
+        begun.slices(nullcontext(), rows_max=1),
+        begun.chunks,
+        cleared=begun.cleared,
+        data_bytes=begun.data_bytes,
+    )
     store.end_flush(saved=True)
 
 

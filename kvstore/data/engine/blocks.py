@@ -701,6 +701,13 @@ class Blocks:
 
     # ---- Persistence ----
 
+    def mark_all_dirty(self) -> None:
+        """Have the next save replace all blocks on disk by the present ones."""
+        self.dirty.forget_saved_rows()
+        self.dirty.mark_new_rows_dirty(
+            chain.from_iterable(rows.blocks for rows in self._rows.values())
+        )
+
     def begin_flush(self) -> TableFlush[bytes]:
         """Start saving the blocks that changed since the last save. See ``DirtyTracker``."""
         lost: dict[int, Mapping[bytes, bytes]] = {}

@@ -343,12 +343,16 @@ class DirtyTracker(Generic[_K]):
         """
         if self.modified is not None:
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
-        self._keys, self._dropped, self._replacement = {}, [], None
-        self._cleared, self.clean_bytes, self.names_bytes = True, 0, 0
+        self.forget_saved_rows()
         # Copy ``awaited``, because another thread may remove keys from it during the loop.
         self.woken.update(((self.database, key), None) for key in [*self.awaited])
         if self.cached_rows is not None:
             self.cached_rows.invalidate_all()
+
+    def forget_saved_rows(self) -> None:
+        """Have the next save delete all rows on disk, and write only those that are marked later."""
+        self._keys, self._dropped, self._replacement = {}, [], None
+        self._cleared, self.clean_bytes, self.names_bytes = True, 0, 0
 
     def replace(self: DirtyTracker[bytes], old: KeyTable, new: KeyTable) -> None:
         """Record, for the next save, that SWAPDB has replaced the keys ``old`` with ``new``."""
@@ -446,7 +450,7 @@ class TableFlush(Generic[_K]):
         self.dropped = dropped
         self.clear = clear
         self._table = table
-        self._table_number = database
+        self.table_number = database
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left: Iterator[_K] = chain(keys, also_gone)
@@ -483,7 +487,7 @@ class TableFlush(Generic[_K]):
     def slices(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowSlice]:
         """Yield the changes to save, in batches. ``lock`` is held only while a batch is read."""
         if self.clear:
-            yield RowSlice(self._table, (), (), clear=True, database=self._table_number)
+            yield RowSlice(self._table, (), (), clear=True, database=self.table_number)
         while True:
             with lock:
                 part = self._next_slice(rows_max)
@@ -516,7 +520,7 @@ class TableFlush(Generic[_K]):
         if not rows and not gone:
             self._is_taken = True
             return None
-        return RowSlice(self._table, rows, gone, database=self._table_number)
+        return RowSlice(self._table, rows, gone, database=self.table_number)
 
 
 class _WholeTableFlush(TableFlush[bytes]):

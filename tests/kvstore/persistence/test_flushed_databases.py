@@ -1,119 +1,198 @@
-"""Saving the state after FLUSHDB, when the flushed database takes most of the state file."""
+"""The save after FLUSHALL, FLUSHDB or SWAPDB writes a small multiple of the remaining data at most."""
 
 from __future__ import annotations
 
 import random
+import shutil
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
 from kvstore.data.engine.dirty_rows import RowSlice
-from kvstore.persistence import state_db, state_schema
+from kvstore.persistence import snapshots, state_schema
 from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.states import header_of, load, state, write, write_lines
+from raft.core.membership import Membership, Snapshot
+from tests.support.states import copy_directory, header_of, open_db, state, write, write_lines
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not psutil.LINUX, reason="needs /proc/self/io")]
 
 KEYS = 3000
 CACHE_BYTES = 32 << 10  # much less than the file, as with millions of keys
+EMPTY_FILE_BYTES = 100_000  # what it takes to write a state file without keys
 
-counts_written_bytes = pytest.mark.skipif(not psutil.LINUX, reason="needs /proc/self/io")
+
+def load(directory: Path) -> KeyValueStore:
+    with open_db(directory) as db:
+        return db.load()[1]
+
+
+class Node:
+    """A store and its state file."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.db = StateDb(directory, fsync=False, cache_bytes=CACHE_BYTES)
+        self._machine = StoreMachine(self.db)
+        self.store = self._machine.store
+        self._rng = random.Random(1)
+
+    def fill(self, database: int, count: int = KEYS, key_bytes: int = 16) -> None:
+        """Write keys in random order."""
+        random_bytes = self._rng.randbytes
+        pairs = (arg for _ in range(count) for arg in (random_bytes(key_bytes), random_bytes(128)))
+        write(self.store, b"IN", b"%d" % database, b"MSET", *pairs)
+
+    def save(self) -> int:
+        """Save the changes, and return how many bytes this process has written meanwhile."""
+        before = psutil.Process().io_counters().write_chars
+        self._machine.begin_save(Snapshot(self.store.applied_index, 1, Membership(), 0))()
+        return psutil.Process().io_counters().write_chars - before
+
+    def save_and_compact(self) -> None:
+        self.save()
+        self.db._install_compacted()
+
+    def assert_saved(self) -> None:
+        self.db.close()
+        assert state(load(self.directory)) == state(self.store)
+
+    def assert_save_is_small(self) -> None:
+        assert self.save() < 3 * self.store.memory_bytes + EMPTY_FILE_BYTES
+        self.assert_saved()
 
 
 @pytest.fixture
-def db(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StateDb]:
-    monkeypatch.setattr(state_schema, "_LARGE_DATABASE_ROWS", 100)
-    monkeypatch.setattr(state_schema, "_SORT_ROWS", 1)  # Sorting would hide the keys' random order.
-    monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 40_000)
-    with closing(StateDb(tmp_path, fsync=False, cache_bytes=CACHE_BYTES)) as db:
-        yield db
+def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
+    """It has a few keys in database 3. A test may give the cluster level as a parameter."""
+    (tmp_path / "node").mkdir()
+    node = Node(tmp_path / "node")
+    write_lines(node.store, f"LEVEL {getattr(request, 'param', PROGRAM.level)} test")
+    write_lines(node.store, "IN 3 SET a 1", "IN 3 SET b 2 PX 5000", "IN 3 SET overwritten old")
+    with closing(node.db):
+        yield node
 
 
-@pytest.fixture
-def store() -> KeyValueStore:
-    """Many keys in database 0, created in random order, and a few in others."""
-    store, rng = KeyValueStore(), random.Random(1)
-    write_lines(store, f"LEVEL {PROGRAM.level} test", "IN 3 SET a 1", "IN 15 SET b 2 PX 5000")
-    write_lines(store, "IN 3 HSET hash field value", "IN 3 SET overwritten old")
-    for _ in range(KEYS):
-        write(store, b"SET", rng.randbytes(16), rng.randbytes(128))
-    return store
+def report_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=free_bytes))
 
 
-def save(store: KeyValueStore, db: StateDb) -> int:
-    """Save the changes, and return how many bytes this process has written meanwhile."""
-    header, begun = header_of(store), store.begin_flush()
-    before = psutil.Process().io_counters().write_chars if psutil.LINUX else 0
-    db.save(header, begun.slices(nullcontext(), rows_max=1))
-    store.end_flush(saved=True)
-    return psutil.Process().io_counters().write_chars - before if psutil.LINUX else 0
-
-
-@counts_written_bytes
-def test_flushdb_does_not_write_a_page_for_each_deleted_key(
-    db: StateDb, store: KeyValueStore
+@pytest.mark.parametrize("node", [4, PROGRAM.level], indirect=True)
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("command", ["FLUSHALL", "FLUSHDB", "SWAPDB 0 2"])
+def test_save_after_a_flush_writes_little_more_than_the_remaining_data(
+    node: Node, command: str, is_compacted: bool
 ) -> None:
-    save(store, db)
-    file_bytes = db.used_bytes
-    write_lines(store, "FLUSHDB")
+    node.fill(0)
+    node.fill(1)
+    node.save_and_compact() if is_compacted else node.save()
+    write_lines(node.store, command)
 
-    assert save(store, db) < file_bytes
+    node.assert_save_is_small()
 
 
-def test_flushdb_of_a_large_database_keeps_the_other_databases(
-    tmp_path: Path, db: StateDb, store: KeyValueStore
+def test_flush_of_a_large_collection_writes_nothing_for_each_of_its_blocks(node: Node) -> None:
+    write(node.store, b"RPUSH", b"list", *(b"%01000d" % number for number in range(5000)))
+    write(node.store, b"IN", b"3", b"RPUSH", b"kept", *(b"%01000d" % n for n in range(6)))
+    node.save_and_compact()
+    write_lines(node.store, "FLUSHDB")
+
+    node.assert_save_is_small()
+
+
+def test_flush_on_a_nearly_full_disk_writes_little_and_frees_the_space(
+    node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save(store, db)
-    write_lines(store, "IN 3 SET overwritten new", "IN 3 DEL a")
-    save(store, db)
-    write_lines(store, "FLUSHDB", "SET after 1")
+    node.fill(0)
+    node.save_and_compact()
+    report_free(monkeypatch, 200_000)
+    write_lines(node.store, "FLUSHDB")
 
-    save(store, db)
-
-    db.close()
-    assert state(load(tmp_path)) == state(store)
+    node.assert_save_is_small()
+    assert (node.directory / "state.db").stat().st_size < EMPTY_FILE_BYTES
 
 
-@counts_written_bytes
-def test_flushdb_does_not_rewrite_large_values_of_other_databases(
-    db: StateDb, store: KeyValueStore
+@pytest.mark.parametrize("key_bytes", [16, 1100], ids=["short keys", "keys that grow on disk"])
+def test_flush_is_saved_even_if_a_copy_of_the_remaining_data_does_not_fit(
+    node: Node, monkeypatch: pytest.MonkeyPatch, key_bytes: int
 ) -> None:
-    write(store, b"IN", b"3", b"SET", b"large", b"x" * 30_000_000)
-    save(store, db)
-    write_lines(store, "FLUSHDB")
+    node.fill(0)
+    node.fill(1, 400_000 // (key_bytes + 200), key_bytes)
+    node.save_and_compact()
+    report_free(monkeypatch, 300_000 if key_bytes == 16 else 800_000)
+    write_lines(node.store, "FLUSHDB")
+    inode = (node.directory / "state.db").stat().st_ino
 
-    assert save(store, db) < 30_000_000
+    node.save()
+
+    assert (node.directory / "state.db").stat().st_ino == inode
+    assert not (node.directory / "new.db").exists()
+    node.assert_saved()
 
 
-def test_flushdb_at_an_old_cluster_level_does_not_grow_the_file_on_a_small_disk(
-    db: StateDb, monkeypatch: pytest.MonkeyPatch
+def test_frequent_flushes_of_a_small_database_do_not_rewrite_a_large_one(node: Node) -> None:
+    node.fill(0, 4 * KEYS)
+    node.fill(1, 20)
+    node.save_and_compact()
+
+    for _ in range(5):
+        write_lines(node.store, "IN 1 FLUSHDB")
+        node.fill(1, 500)
+        assert node.save() < node.db.used_bytes / 4
+    node.assert_saved()
+
+
+def test_kill_during_the_save_after_a_flush_leaves_the_old_or_the_new_state(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At that level there are no range tombstones, so the save has to delete the rows itself."""
-    store = KeyValueStore()
-    write_lines(store, "LEVEL 4 0.4.0", *(f"SET {number} {'x' * 128}" for number in range(KEYS)))
-    write_lines(store, *(f"IN 1 SET {number} {'x' * 128}" for number in range(KEYS // 10)))
-    save(store, db)
-    db._install_compacted()  # This leaves no free pages that the save could use.
-    monkeypatch.setattr(db, "_is_short_of_space", lambda: True)
-    sizes_bytes = [db._path.stat().st_size]
-    monkeypatch.setattr(
-        db, "_compact_in_place", lambda _: sizes_bytes.append(db._path.stat().st_size)
-    )
-    write_lines(store, "FLUSHDB")
+    """Other databases keep their appended changes, and the flushed one its new keys."""
+    node.fill(0)
+    node.save_and_compact()
+    write_lines(node.store, "IN 3 SET overwritten new", "IN 3 DEL a", "SET flushed 1")
+    node.save()
+    write_lines(node.store, "IN 3 SET overwritten newer", "IN 3 SET a again")
+    node.save()
+    old, killed = state(node.store), list[Path]()
+    write_lines(node.store, "FLUSHDB", "SET after 1", "IN 3 DEL b")
 
-    save(store, db)
+    def kill(_: str) -> None:
+        killed.append(copy_directory(node.directory, tmp_path / str(len(killed))))
 
-    before_bytes, after_bytes = sizes_bytes
-    assert after_bytes <= before_bytes
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshots, "failpoint", kill)
+        node.save()
+
+    states = [state(load(each)) for each in killed]
+    assert (states[0], states[-1]) == (old, state(node.store))
+    assert all(each in (old, states[-1]) for each in states)
 
 
-def test_failed_save_after_flushdb_leaves_the_old_state(
-    tmp_path: Path, db: StateDb, store: KeyValueStore
+def test_copy_after_a_flush_leaves_out_the_rows_that_an_earlier_flush_has_only_hidden(
+    node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save(store, db)
+    node.fill(0)
+    node.save_and_compact()
+    write_lines(node.store, "IN 3 FLUSHDB", "IN 3 SET a new")
+    with monkeypatch.context() as patch:
+        report_free(patch, 200_000)
+        patch.setattr(node.db, "_compact_in_place", lambda _: None)
+        node.save()
+    assert state_schema.cleared_databases(node.db._connection) == [3]
+    write_lines(node.store, "FLUSHDB")
+
+    node.assert_save_is_small()
+
+
+def test_failed_save_after_flushdb_leaves_the_old_state(node: Node) -> None:
+    node.fill(0)
+    node.save()
+    store = node.store
     saved = state(store)
     write_lines(store, "FLUSHDB")
 
@@ -122,7 +201,8 @@ def test_failed_save_after_flushdb_leaves_the_old_state(
         raise OSError("the disk has failed")
 
     with pytest.raises(OSError, match="the disk has failed"):
-        db.save(header_of(store), failing_slices())
+        node.db.save(header_of(store), failing_slices(), cleared=[0])
 
-    db.close()
-    assert state(load(tmp_path)) == saved
+    assert not (node.directory / "new.db").exists()
+    node.db.close()
+    assert state(load(node.directory)) == saved

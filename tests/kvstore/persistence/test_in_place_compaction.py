@@ -48,6 +48,12 @@ DELETIONS: dict[str, Callable[[KeyValueStore], object]] = {
 }
 
 
+@pytest.fixture(autouse=True)
+def no_room_for_the_remaining_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the save after a flush would copy these tests' few other keys into a new file."""
+    monkeypatch.setattr(state_db.StateDb, "_copy_remaining", lambda *_: False)
+
+
 def saved_store(directory: Path) -> KeyValueStore:
     store = KeyValueStore()
     write_lines(store, f"LEVEL {PROGRAM.level} {PROGRAM.version}", "IN 1 SET other 1")

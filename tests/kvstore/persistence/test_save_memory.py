@@ -237,4 +237,4 @@ def test_larger_dataset_gets_a_larger_cache_while_its_snapshot_is_written(
     ) as write_copy:
         machine.open_snapshot().close()
 
-    assert write_copy.call_args.args[-1] == 10 << 20
+    assert write_copy.call_args.args[2] == 10 << 20

@@ -139,7 +139,7 @@ def test_log_is_not_compacted_while_the_state_cannot_be_saved(
 ) -> None:
     """Entries are dropped from the log only when the saved state has them."""
 
-    def fail(header: StateHeader, slices: Iterator[RowSlice], *rest: object) -> None:
+    def fail(header: StateHeader, slices: Iterator[RowSlice], *_: object, **__: object) -> None:
         host.did.append("tried")
         raise OSError("no space")
 

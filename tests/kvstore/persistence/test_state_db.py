@@ -87,7 +87,6 @@ def small_groups() -> Iterator[None]:
     """Let a few rows make many steps of a save, a few changes be folded, and a few bytes be long."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(state_schema, "_SORT_ROWS", 1)
-        patch.setattr(state_schema, "_LARGE_DATABASE_ROWS", 1)
         patch.setattr(state_db, "_COMPACT_BYTES_MIN", 40_000)
         patch.setattr(keyspace, "STRING_BYTES_MAX", 40)
         yield

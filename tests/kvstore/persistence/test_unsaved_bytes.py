@@ -43,8 +43,11 @@ def save(store, *, is_saved=True, meanwhile=lambda: None):
 
 def assert_is_exact(store, what):
     counted_bytes = store.unsaved_bytes
+    # The count includes the deletion markers of blocks, which a save omits if they outweigh the data.
+    omits_markers = store.keys.blocks.dirty.names_bytes > store.memory_bytes
     size_bytes, count = save(store)
-    assert size_bytes <= counted_bytes <= size_bytes + EXCESS_BYTES * count, what
+    assert size_bytes <= counted_bytes, what
+    assert omits_markers or counted_bytes <= size_bytes + EXCESS_BYTES * count, what
     assert store.unsaved_bytes == 0
 
 
@@ -156,6 +159,8 @@ def test_disk_space_reserved_for_a_save_covers_what_sqlite_writes(
     def measure(step):
         if step == "save-committed":
             wal_sizes.append((tmp_path / "state.db-wal").stat().st_size)
+        elif step == "fold-synced":  # SWAPDB may be saved into a new file instead.
+            wal_sizes.append((tmp_path / "new.db").stat().st_size)
 
     monkeypatch.setattr("kvstore.persistence.snapshots.failpoint", measure)
     with open_db(tmp_path) as db:
