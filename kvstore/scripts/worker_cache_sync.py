@@ -9,7 +9,8 @@ never committed.
 
 Rule 2: this module records each row that it sends, under the store lock. If the row changes in the
 store, it is sent again before the next batch. ``kvstore/data/engine/dirty_rows.py`` reports the
-changes.
+changes. These records take the node's memory, so they are limited. Beyond that limit nothing is
+recorded, and the worker drops its whole cache before the next batch.
 
 So when a batch starts, every row in the worker matches the store. If the store changes after that,
 the log entry with the batch's writes is a no-op (see ``ReadVersion``). If a script fetches a row
@@ -25,7 +26,8 @@ Runs on the thread ``script-scheduler``. The worker's side is
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse
 from typing import Final
 
@@ -36,6 +38,7 @@ from kvstore.data.engine.rng import DeterministicRng
 from kvstore.data.engine.value_types import unpack
 from kvstore.data.table.records import EMBEDDED_BYTES_MAX
 from kvstore.errors import BadRequestError
+from kvstore.persistence.saves import DIRTY_ROW_BYTES
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.replies import Argv
@@ -103,7 +106,8 @@ class WorkerCacheSync:
             return b"CHANGED", [*sent.changed_rows(), *sent.unsent_rows(declared_keys)]
         if sent is not None:
             sent.close()
-        self._rows = sent = SentRows(store)
+        # The names of sent rows have the same memory limit as the names of unsaved rows.
+        self._rows = sent = SentRows(store, lambda: self._machine.saves.memory_bytes_max)
         return b"ALL", [*sent.changed_rows(), *sent.unsent_rows(declared_keys)]
 
     def matches_read_version(self, read_version: ReadVersion) -> bool:
@@ -164,12 +168,18 @@ class SentRows:
     The caller holds the store lock.
     """
 
-    def __init__(self, store: KeyValueStore) -> None:
+    def __init__(
+        self, store: KeyValueStore, names_bytes_max: Callable[[], int] = lambda: sys.maxsize
+    ) -> None:
+        """``names_bytes_max`` returns how much memory the records of sent rows may take."""
         self.store = store
         # The cluster's feature level determines how values are stored, so the worker's copy is
         # valid only as long as the level stays the same.
         self.level = store.cluster_level.level
-        self._size_bytes = 0
+        self._size_bytes = 0  # the estimated memory of the recorded rows in the worker
+        self._names_bytes = 0  # the estimated memory of their records in this process
+        self._names_bytes_max = names_bytes_max
+        self._has_unrecorded_rows = False
         self._keys: dict[int, ScriptWorkerRowTracker] = {}  # by database
         # What the worker was last told about the databases: their count, then the numbers of the
         # non-empty ones.
@@ -195,6 +205,7 @@ class SentRows:
             store is self.store
             and store.cluster_level.level == self.level
             and self._size_bytes + ids_bytes <= ROWS_BYTES_MAX
+            and not self._has_unrecorded_rows
             and not any(tracker.is_invalidated for tracker in trackers)
         )
 
@@ -257,7 +268,7 @@ class SentRows:
                 if len(keyspace) > int(cost):
                     return [_answer_about_names(keyspace, question)]
                 with self.store.viewed_at(int(now_ms)):
-                    return [(b"NAMES", *keyspace), (b"DUE", *keyspace.expiry_candidates())]
+                    return [[b"NAMES", *keyspace], (b"DUE", *keyspace.expiry_candidates())]
             case [b"USES", what, number, key, *numbers]:
                 return [self._key_access_row(what, int(number), key, *map(int, numbers))]
         raise ValueError
@@ -308,10 +319,13 @@ class SentRows:
             self._record_sent(tracker, key, 0)
         yield (b"MISSING", *missing)
         yield from self._rows_with_directories(number, filter(keyspace.__contains__, keys))
-        size_bytes_max = self._size_bytes + PREFETCH_BYTES_MAX
+        left_bytes = PREFETCH_BYTES_MAX
         for key in filter(keyspace.__contains__, prefetch_keys):
-            if self._size_bytes < size_bytes_max:
-                yield from self._rows_with_directories(number, (key,))
+            for row in self._rows_with_directories(number, (key,)):
+                left_bytes -= sum(map(len, row))
+                yield row
+            if left_bytes <= 0:
+                return
 
     def _rows_with_directories(self, number: int, keys: Iterable[bytes]) -> Iterator[Argv]:
         """Yield each key's stored form and, for a large collection, the index of its blocks."""
@@ -341,6 +355,7 @@ class SentRows:
             # otherwise reach the cache limit.
             if (size_bytes := self._blocks.sizes.pop(key, None)) is not None:
                 self._size_bytes -= _ROW_OVERHEAD_BYTES + len(key) + size_bytes
+                self._names_bytes -= DIRTY_ROW_BYTES + len(key)
             return (b"BLOCK", key)
         self._record_sent(self._blocks, key, len(block))
         return (b"BLOCK", key, block)
@@ -355,9 +370,13 @@ class SentRows:
 
     def _record_sent(self, tracker: ScriptWorkerRowTracker, key: bytes, size_bytes: int) -> None:
         before = tracker.sizes.get(key)
-        tracker.sizes[key] = size_bytes
         if before is None:
-            size_bytes += _ROW_OVERHEAD_BYTES + len(key)
+            if self._names_bytes > self._names_bytes_max():
+                self._has_unrecorded_rows = True
+                return
+            self._names_bytes += DIRTY_ROW_BYTES + len(key)
+            self._size_bytes += _ROW_OVERHEAD_BYTES + len(key)
+        tracker.sizes[key] = size_bytes
         self._size_bytes += size_bytes - (before or 0)
 
 

@@ -14,7 +14,7 @@ detect that a single block was replaced. So it is cleared whenever a block is lo
 from __future__ import annotations
 
 import struct
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import filterfalse, islice
@@ -57,6 +57,8 @@ _BLOCK_KEY_BYTES: Final = 16
 # Do not prefetch if a command itself needs more than this many uncached keys. The request to the
 # server is large enough already.
 _PREFETCH_MISSES_MAX: Final = 10
+# The most keys or blocks that one query needs. The server takes memory for each while it answers.
+_QUERY_ROWS_MAX: Final = 1000
 _POPS: Final = frozenset(("LPOP", "RPOP", "RPOPLPUSH", "LMOVE", "ZPOPMIN", "ZPOPMAX"))
 _SCALARS: Final = frozenset((bytes, int, type(None)))  # the types of most replies
 # After a script pops from a queue, read about this many of the next elements, to predict which keys
@@ -338,8 +340,8 @@ class WorkerBlocks(Blocks):
 
     def _fetch_missing(self, keys: Iterable[bytes]) -> None:
         missing = [key for key in keys if super(WorkerBlocks, self).get(key) is None]
-        if missing:
-            for _, key, *block in self._query_server([[b"BLOCKS", *missing]]):
+        for some in _split_for_queries(missing):
+            for _, key, *block in self._query_server([[b"BLOCKS", *some]]):
                 if block:
                     self._rows.setdefault(value_id_of(key), ValueBlocks(value_id_of(key))).blocks[
                         key
@@ -507,6 +509,8 @@ class WorkerKeyspace(Keyspace):
         # An entry is valid until the batch of scripts ends, or until the key is added to
         # ``_known``.
         self._alive: dict[bytes, AccessPattern | None] = {}
+        # The keys that KEYS or SCAN has returned, and that are in line to be prefetched.
+        self._listed: deque[bytes] = deque()
         # Whether a script in this batch has deleted a key that existed before the script's request
         # began. Only then does SCAN count as progress. The server lets a script that makes progress
         # run longer (see ``_count_progress``).
@@ -544,6 +548,7 @@ class WorkerKeyspace(Keyspace):
         self._names_cost = self._scanned_to = 0
         self._has_deleted, self._keys_until_report = False, DELETIONS_PER_REPORT
         self._alive = {}
+        self._listed.clear()
         for key in changed - resent:
             self.load_row(key, ())
             self._known.discard(key)
@@ -595,42 +600,49 @@ class WorkerKeyspace(Keyspace):
                 self.load_row(key, row)
             else:
                 known.add(key)
-        if missing:
-            self._fetch(
-                self._with_listed_keys(missing) if needs_values else missing,
-                needs_values=needs_values,
-            )
+        for some in _split_for_queries(missing) if missing else ():
+            self._fetch(some, needs_values=needs_values)
 
-    def _with_listed_keys(self, missing: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the keys to fetch: ``missing``, and perhaps all keys that KEYS or SCAN returned.
+    def _take_listed_keys(self, is_new: Callable[[bytes], bool]) -> list[bytes]:
+        """Return the next results of KEYS or SCAN to prefetch, and remove them from ``_listed``.
 
-        The latter are added if a key in ``missing`` is one of them. A script that reads one result
-        of KEYS or SCAN will probably read them all, in an order that is hard to predict.
+        A script that reads one such result will probably read them all, in an order that is hard to
+        predict. But if each fetch takes new ones, few fetches are needed in any order.
         """
-        if not any(key in self._alive and self._alive[key] is None for key in missing):
-            return missing
-        alive, self._alive = self._alive, {}
-        listed = (key for key, walk in alive.items() if walk is None and key not in self._known)
-        return [*dict.fromkeys((*missing, *listed))]
+        listed = self._listed
+        if not listed:
+            self._alive = {key: walk for key, walk in self._alive.items() if key not in self._known}
+            listed += (key for key, walk in self._alive.items() if walk is None)
+        keys = (listed.popleft() for _ in range(len(listed)))
+        return [*islice(filter(is_new, keys), _QUERY_ROWS_MAX)]
 
     def _fetch(self, missing: Sequence[bytes], *, needs_values: bool) -> None:
         """Fetch these keys from the server, and prefetch those likely to be needed next."""
         known, prefetched = self._known, self._prefetched
         names = self._table if self._has_names else None
         ahead: dict[bytes, AccessPattern] = {}
+        needed, listed = set(missing), list[bytes]()
 
         def is_new(key: bytes) -> bool:
-            if key in known or key in prefetched or key in ahead or key in missing:
+            if key in known or key in prefetched or key in ahead or key in needed:
                 return False
             return (names is None or key in names) and (needs_values or key not in self._alive)
 
         if len(missing) <= _PREFETCH_MISSES_MAX:
             for key in missing:
                 ahead |= self._prefetcher.predict_keys(key, is_new)
+        if needs_values and any(key in self._alive and self._alive[key] is None for key in missing):
+            listed = self._take_listed_keys(is_new)
         numbers = self._server_database, len(missing)
         kind = (b"ROWS",) if needs_values else (b"EXISTS", b"%d" % self.context.now_ms)
-        query = (*kind, *(b"%d" % number for number in numbers), *missing, *ahead)
-        for table, *row in self._query_server([query]):
+        query = (*kind, *(b"%d" % number for number in numbers), *missing, *ahead, *listed)
+        self._load_answer(self._query_server([query]), ahead)
+        # The server limits the bytes that it prefetches. What it has left out stays next in line.
+        self._listed.extendleft(filterfalse(known.__contains__, reversed(listed)))
+
+    def _load_answer(self, answer: Sequence[Argv], ahead: Mapping[bytes, AccessPattern]) -> None:
+        """Cache the answer to a ROWS or EXISTS query. ``ahead`` has the keys that were predicted."""
+        for table, *row in answer:
             if table == b"ALIVE":
                 for key in row:
                     walk = self._alive[key] = ahead.get(key)
@@ -846,6 +858,7 @@ class WorkerKeyspace(Keyspace):
         self._prefetched, other._prefetched = other._prefetched, self._prefetched
         self._has_names, other._has_names = other._has_names, self._has_names
         self._alive, other._alive = other._alive, self._alive
+        self._listed, other._listed = other._listed, self._listed
         self._expiry_candidates, other._expiry_candidates = (
             other._expiry_candidates,
             self._expiry_candidates,
@@ -858,6 +871,10 @@ class WorkerKeyspace(Keyspace):
             other._server_database,
             self._server_database,
         )
+
+
+def _split_for_queries(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    return (keys[at : at + _QUERY_ROWS_MAX] for at in range(0, len(keys), _QUERY_ROWS_MAX))
 
 
 def _no_hash(key: bytes, value: Value, version: int, expiry: int) -> int:

@@ -33,7 +33,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from io import BytesIO
-from itertools import accumulate, chain, pairwise, repeat
+from itertools import accumulate, chain, islice, pairwise, repeat
 from typing import Any, Final, NamedTuple
 
 from kvstore.protocol.arguments import DATABASES_MAX, INT64_MAX
@@ -199,6 +199,33 @@ def encode_payload(now_ms: int, argv: Argv) -> bytes:
 def encode_argvs(now_ms: int, commands: Sequence[Argv]) -> bytes:
     """Encode a timestamp and a list of commands. ``decode_argvs`` is the inverse."""
     return _encode(_FORMAT_COMMANDS, now_ms, commands)
+
+
+def encoded_argvs_bytes(commands: Sequence[Argv]) -> int:
+    """Return the length of what ``encode_argvs`` would return."""
+    sizes_count = len(commands) + sum(map(len, commands))
+    return _COMMANDS_HEADER.size + 4 * sizes_count + sum(map(len, chain.from_iterable(commands)))
+
+
+def encode_argvs_in_pieces(
+    now_ms: int, commands: Sequence[Argv], piece_bytes: int
+) -> Iterator[bytes]:
+    """Yield the result of ``encode_argvs`` in pieces, without ever holding all of it in memory.
+
+    A piece exceeds ``piece_bytes`` by at most one argument.
+    """
+    yield _COMMANDS_HEADER.pack(_FORMAT_COMMANDS, now_ms, len(commands), sum(map(len, commands)))
+    sizes = map(len, chain(commands, chain.from_iterable(commands)))
+    # While a size is packed, it takes about ten times its four bytes.
+    while some := [*islice(sizes, piece_bytes // 40)]:
+        yield struct.pack(f">{len(some)}I", *some)
+    piece = bytearray()
+    for arg in chain.from_iterable(commands):
+        piece += arg
+        if len(piece) >= piece_bytes:
+            yield bytes(piece)
+            piece.clear()
+    yield bytes(piece)
 
 
 def _encode(

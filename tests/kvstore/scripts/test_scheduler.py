@@ -17,7 +17,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import redis
@@ -1233,6 +1233,19 @@ def test_script_batch_with_large_writes_is_split_into_several_log_entries(
 
     assert connect().strlen("k") == 10 * 5 * 4000
     assert max(map(len, node.entries)) < 11_000
+
+
+@pytest.mark.slow
+def test_writes_that_fit_no_log_entry_do_not_reach_the_server(connect: Connect) -> None:
+    code = "local v = string.rep('x', 2^20) for _ = 1, 80 do redis.call('SET', 'k', v) end"
+
+    with (
+        patch("kvstore.scripts.script_batch.ScriptBatch.load_results") as load_results,
+        pytest.raises(redis.ResponseError, match="a script may write 74448896 bytes at most"),
+    ):
+        connect().eval(code, 0)
+
+    load_results.assert_not_called()
 
 
 def test_script_can_update_a_hash_of_any_size(connect: Connect) -> None:

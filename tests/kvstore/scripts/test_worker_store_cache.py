@@ -91,7 +91,7 @@ class StoreAndWorker:
         self._copy = WorkerState(self._context, self._ask, PROGRAM.level)
         self.now_ms = NOW
         self.questions_count = 0
-        self.answered_bytes = 0
+        self.answered_bytes = self.answer_bytes_max = self.answer_rows_max = 0
         self.reports: list[bytes] = []  # of progress
 
     def _ask(self, question: Sequence[Argv]) -> Sequence[Argv]:
@@ -100,7 +100,10 @@ class StoreAndWorker:
             return question
         self.questions_count += 1
         answer = self._sent.answer_query(question[0])
-        self.answered_bytes += sum(len(arg) for row in answer for arg in row)
+        size_bytes = sum(len(arg) for row in answer for arg in row)
+        self.answered_bytes += size_bytes
+        self.answer_bytes_max = max(self.answer_bytes_max, size_bytes)
+        self.answer_rows_max = max(self.answer_rows_max, len(answer))
         return answer
 
     def begin(self, *named: bytes) -> None:
@@ -427,6 +430,48 @@ def test_script_that_lists_all_keys_gets_their_values_in_one_fetch() -> None:
 
     assert {turns.call(b"GET", name) for name in names} == {b"value"}
     assert turns.questions_count == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["forward", "backward", "random"])
+@pytest.mark.parametrize("listing", ["KEYS c*", "SCAN 0 COUNT 9999"])
+@pytest.mark.parametrize(("count", "value_bytes"), [(5000, 10), (200, 50_000)])
+def test_script_gets_the_values_of_listed_keys_in_few_answers_of_limited_size(
+    order: str, listing: str, count: int, value_bytes: int
+) -> None:
+    turns, _ = cache_of(count, value_bytes * b"x")
+    reply = turns.call(*listing.encode().split())
+    names = [*(reply[1] if listing.startswith("SCAN") else reply)]
+    if order == "random":
+        random.Random(1).shuffle(names)
+
+    lengths = {turns.call(b"STRLEN", name) for name in names[:: -1 if order == "backward" else 1]}
+
+    assert (len(names), lengths) == (count, {value_bytes})
+    assert turns.answer_bytes_max < 1_200_000 and turns.answer_rows_max < 1500
+    assert turns.questions_count < 15
+
+
+@pytest.mark.slow
+def test_command_that_needs_many_keys_or_blocks_gets_them_in_answers_of_limited_size() -> None:
+    turns, names = cache_of(3000, b"x")
+    write(turns.store, b"RPUSH", b"list", *5000 * [1000 * b"x"])
+    turns.begin()
+
+    assert turns.call(b"EXISTS", *names) == 3000
+    assert turns.call(b"COPY", b"list", b"copy") == 1
+    assert turns.answer_rows_max < 1500
+
+
+def test_server_stops_recording_sent_keys_at_its_limit_and_then_resets_the_worker() -> None:
+    turns, names = cache_of(300, b"old")
+    turns._sent._names_bytes_max = lambda: 10_000
+
+    assert turns.call(b"MGET", *names) == 300 * [b"old"]
+    assert len(turns._sent._tracker_for(0).sizes) < 100
+    write(turns.store, b"SET", names[-1], b"new")
+    turns.begin()
+    assert turns.call(b"GET", names[-1]) == b"new"
 
 
 def test_scripts_that_keep_deleting_the_same_key_fetch_it_only_once() -> None:
