@@ -12,10 +12,11 @@ is deleted when the nodes together have ``--backup-keep`` newer ones, and it is 
 ``--backup-keep`` times ``--backup-every``.
 
 Rule 4: backups are deleted for lack of space (*displaced*) only to make room for a new backup. As
-few as possible go, the oldest first, and never the newest good one. If the new backup fails anyway,
-repeated attempts must not delete all the others. So a later attempt deletes more only if the data
-has grown. The file ``kv-CLUSTER.displaced`` records the data's size for that comparison. It also
-informs restarted nodes, and other nodes that share the folder.
+few as possible go, the oldest first, and never the newest good one. More than one goes only for what
+the data has grown. If the new backup fails anyway, repeated attempts must not delete all the others.
+So a later attempt deletes more only if the data has grown again. The file ``kv-CLUSTER.displaced``
+records the data's size for that comparison. It also informs restarted nodes, and other nodes that
+share the folder.
 
 Rule 5: after a restore, the folder may still have backups of the old cluster, which had another id.
 Under rule 4 they are displaced before this cluster's good backups. Nothing else deletes them.
@@ -182,8 +183,13 @@ class BackupFolder:
         except ValueError:
             # The marker file should hold the data's size at the time of the deletion, but version
             # 0.12.0 leaves it empty. Use the size of the newest good backup instead.
-            sizes = [each.file.size_bytes for each in self.list_backups() if each.is_good]
-            return max(0, size_bytes - sizes[-1]) if sizes else 0
+            newest_bytes = self.measure_newest_bytes()
+            return max(0, size_bytes - newest_bytes) if newest_bytes else 0
+
+    def measure_newest_bytes(self) -> int:
+        """Return the size of this cluster's newest good backup; 0 if it has none. Raises OSError."""
+        sizes = [each.file.size_bytes for each in self.list_backups() if each.is_good]
+        return sizes[-1] if sizes else 0
 
     def displace(self, paths: Sequence[Path], size_bytes: int) -> None:
         """Delete the backups at ``paths`` to make room for a new one of ``size_bytes``.

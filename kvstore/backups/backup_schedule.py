@@ -272,8 +272,9 @@ class BackupSchedule:
     def _choose_displaced(self, size_bytes: int, missing_bytes: int) -> dict[Path, int]:
         """Choose old backups to delete so that a new one fits. Return {path: bytes freed}.
 
-        Raises NoRoomError in three cases: deleting would not free enough, an earlier deletion did
-        not help, or the disk may be full only briefly. May also raise another OSError.
+        Raises NoRoomError if deleting would not free enough, if an earlier deletion did not help, or
+        if several backups would go for space that another program has taken. May also raise another
+        OSError.
         """
         chosen: dict[Path, int] = {}
         for path in self._folder.list_displaceable():
@@ -287,14 +288,32 @@ class BackupSchedule:
         # file may share this disk.
         growth_bytes = self._folder.growth_since_displacement(size_bytes)
         has_lost_room = growth_bytes is not None and missing_bytes > 2 * growth_bytes
-        # Another program may fill the disk for just a few seconds, which should not cost us several
-        # backups. So if the disk is full and several backups would have to go, wait for the next
-        # attempt. Delete them only if the disk has stayed full until then.
+        # Even if the data has grown, another program may have filled the disk for just a few seconds.
+        # So if the disk is full, several backups go only if it stays full until the next attempt.
         has_stayed_full, self._has_stayed_full = self._has_stayed_full, self._is_disk_full()
-        must_wait = len(chosen) > 1 and self._has_stayed_full and not has_stayed_full
-        if sum(chosen.values()) < missing_bytes or has_lost_room or must_wait:
+        must_wait = self._has_stayed_full and not has_stayed_full
+        costs_too_many = len(chosen) > 1 and (
+            must_wait or missing_bytes > self._own_shortage_bytes_max(size_bytes)
+        )
+        if sum(chosen.values()) < missing_bytes or has_lost_room or costs_too_many:
             raise NoRoomError(size_bytes, missing_bytes)
         return chosen
+
+    def _own_shortage_bytes_max(self, size_bytes: int) -> int:
+        """Return how much space a backup of ``size_bytes`` can lack because of the data alone.
+
+        The last backup did fit. So only the new one's size can be missing, and what the other copies
+        of the data on this disk have grown since. Another program has taken whatever else is missing.
+        """
+        if not self._is_on_data_disk:
+            return size_bytes
+        # The other nodes of this host may share the disk, as those of ``kv-cluster`` do. Each has a
+        # state file, and may have an RDB file too.
+        members, host = self._host.node.membership.members, self._settings.advertise_host
+        nodes_count = max(1, sum(each.host == host and not each.witness for each in members))
+        copies_count = nodes_count * (2 if self._settings.save_points else 1)
+        growth_bytes = max(0, size_bytes - self._folder.measure_newest_bytes())
+        return size_bytes + copies_count * growth_bytes
 
     def _is_disk_full(self) -> bool:
         """Whether the backup disk is already below its minimum of free space. Raises OSError."""

@@ -43,6 +43,7 @@ class Node:
         self._reserve_bytes = 2 * self._usual_bytes
         disk = DataDisk(directory, lambda measured: measured._replace(state_bytes=self._size_bytes))
         settings = Mock(backup_to=self.folder, data_dir=directory, backup_keep=8)
+        settings.advertise_host, settings.save_points = MEMBER.host, ()
         self.service = mock_service(settings=settings, machine=Mock(disk=disk, store=self.store))
         self.found("old", MEMBER)
         monkeypatch.setattr(states, "MEMBERSHIP", Membership((MEMBER,)).encode())
@@ -135,19 +136,61 @@ def test_node_refuses_a_new_backup_rather_than_delete_the_last_good_one(node, ei
     node.assert_refused(2.5, schedule)
 
 
-def test_node_deletes_more_than_one_old_backup_only_if_the_disk_stays_full(node, either_disk):
-    old = [node.back_up() for _ in range(4)]
+def test_disk_that_another_program_keeps_full_costs_no_backups(node, either_disk):
+    _, *others = (node.back_up() for _ in range(5))
     schedule = BackupSchedule(node.service)
-    node.service.node.status().is_serving = False  # So no alarm has to be worded.
 
-    node.assert_refused(1.5, schedule)
-    node.set_shortage(0)
-    schedule.check_retention()
-    node.assert_refused(1.5, schedule)
-    schedule.check_retention()
-    new = node.back_up(1.5, schedule)
+    for _ in range(3):
+        node.assert_refused(1.5, schedule)
+    new = node.back_up(0.5, schedule)
+
+    assert node.backups() == [*others, new]
+
+
+def test_growth_of_the_data_does_not_excuse_deleting_backups_for_another_program(node, either_disk):
+    old = [node.back_up() for _ in range(6)]
+    schedule = BackupSchedule(node.service)
+    node.grow_data(1.5)
+
+    for _ in range(3):
+        node.assert_refused(2.5, schedule)
+    new = node.back_up(1.4, schedule)  # The other program has given its space back.
 
     assert node.backups() == [*old[2:], new]
+
+
+def test_several_backups_make_room_for_grown_data_only_if_the_disk_stays_full(node):
+    old = [node.back_up() for _ in range(5)]
+    schedule = BackupSchedule(node.service)
+    node.service.node.status().is_serving = False  # So no alarm has to be worded.
+    node.grow_data(2)
+
+    node.assert_refused(2.5, schedule)
+    node.set_shortage(0)
+    schedule.check_retention()
+    node.assert_refused(2.5, schedule)
+    schedule.check_retention()
+    new = node.back_up(2.5, schedule)
+
+    assert node.backups() == [*old[3:], new]
+
+
+@pytest.mark.parametrize("copy", ["another node of this host", "a dump"])
+def test_backups_go_on_while_other_copies_of_the_data_grow_on_the_same_disk(node, copy):
+    old = [node.back_up() for _ in range(5)]
+    schedule = BackupSchedule(node.service)
+    node.grow_data(1.5)
+    node.assert_refused(2.4, schedule)
+    node.assert_refused(2.4, schedule)
+
+    if copy == "a dump":
+        node.service.settings.save_points = ((60, 1),)
+    else:
+        other = MEMBER._replace(member_id="b", node_id="node2", port=3, peer_port=4)
+        node.service.node.membership = Membership((MEMBER, other))
+    new = node.back_up(2.4, schedule)
+
+    assert node.backups() == [*old[3:], new]
 
 
 def test_last_good_backup_stays_even_if_a_damaged_one_is_newer(node):
