@@ -519,7 +519,8 @@ class Server:
         if not self._await_users():
             self._clients.remove_unix_socket()
             self._health_checks.stop()
-            self._close()
+            if not self._abandon_snapshot():
+                self._close()
             return self._exit_status
         if self._http is not None:
             self._http.service = self._service
@@ -590,6 +591,9 @@ class Server:
         service = self._clients.service
         service.is_stopping = True
         service.stopping_nodes.announce()
+        if self._abandon_snapshot():
+            self._clients.remove_unix_socket()
+            return
         service.feeds.changes.send_final_progress()
         if self._http is not None:
             self._http.shutdown()
@@ -611,6 +615,17 @@ class Server:
         if not (self._exit_status or self._settings.in_memory):
             service.rdb_saver.save_at_shutdown()
         self._close()
+
+    def _abandon_snapshot(self) -> bool:
+        """Return True if a received snapshot is being loaded, so that the process should just exit.
+
+        A load can take minutes, and the other steps of a stop would wait for it. Nothing is lost:
+        the old state and the log stay on disk until the load has ended.
+        """
+        if self._service.machine.forbid_installs():
+            return False
+        log.info("stopped while loading a snapshot: the node asks for a new one at its next start")
+        return True
 
     def _close(self) -> None:
         self._node.stop()

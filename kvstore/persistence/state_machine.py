@@ -125,6 +125,8 @@ class StoreMachine(StateMachine):
         # has no keys.
         self.is_loading = False
         self._loading_lock = threading.Lock()  # guards ``is_loading``; see ``metadata_lock``
+        # Held while a received snapshot is checked and loaded, and for good once the node stops.
+        self.install_lock = threading.Lock()
         self.snapshot_progress: StepProgress | None = None  # Any thread may read it.
         self.has_refused_snapshot = False  # The last snapshot that arrived could not be loaded.
         header, self.store = file.load(progress)  # replaced when a snapshot is installed
@@ -454,6 +456,10 @@ class StoreMachine(StateMachine):
             disk = self.disk.measure()
         return max(0, disk.free_bytes - SAVE_COPIES * disk.unsaved_bytes)
 
+    def forbid_installs(self) -> bool:
+        """Refuse all later snapshots, because the node stops. False if one is being installed."""
+        return self.install_lock.acquire(blocking=False)
+
     def set_cache_bytes(self, cache_bytes: int) -> None:
         """Limit sqlite's page cache for the state file. This takes effect at the next save."""
         self._file.cache_bytes = cache_bytes
@@ -496,9 +502,17 @@ class _IncomingSnapshot:
     def install(self) -> None:
         """Replace the node's state by the snapshot, in memory and on disk.
 
-        Raises SnapshotRefusedError if the snapshot can't be loaded. The node then has its old
-        state.
+        Raises SnapshotRefusedError if the snapshot can't be loaded, or if the node is stopping. The
+        node then has its old state.
         """
+        if not self._machine.install_lock.acquire(blocking=False):
+            raise SnapshotRefusedError("this node is stopping")
+        try:
+            self._replace_state()
+        finally:
+            self._machine.install_lock.release()
+
+    def _replace_state(self) -> None:
         machine = self._machine
         # The snapshot may be damaged. If the old state is fully saved, just try to load the
         # snapshot, and reload the old state if that fails. Otherwise verify the snapshot first,

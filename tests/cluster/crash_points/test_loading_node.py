@@ -33,9 +33,8 @@ def losing_entries(node: Node):
     return patch.object(Inbox, "on_messages", without_entries)
 
 
-@simulated
-def test_node_loading_a_snapshot_refuses_reads_but_keeps_its_acls_and_clients() -> None:
-    """Its clients were there before, and go on afterwards."""
+def hold_loads() -> tuple[threading.Event, threading.Event]:
+    """Make loads of snapshots wait. Return the events that one has begun, and that it may go on."""
     is_loading, may_load = threading.Event(), threading.Event()
 
     def hold_the_load(step: str) -> None:
@@ -44,8 +43,50 @@ def test_node_loading_a_snapshot_refuses_reads_but_keeps_its_acls_and_clients() 
             may_load.wait()
 
     snapshots.failpoint = hold_the_load
+    return is_loading, may_load
+
+
+def make_it_load(trio: Cluster, victim: Node, writes: Writes, is_loading: threading.Event) -> None:
+    """Write until the others have cut their logs, and wait until ``victim`` loads a snapshot."""
+    primary, others = trio.primary(), trio.others(victim)
+    writer = RespConnection(primary.address)
+    # Or the frozen node would catch up from what its socket has held.
+    with losing_entries(victim):
+        with victim.frozen():
+            last_index = primary.status()["applied_index"]
+
+            def has_cut_its_log(node: Node) -> bool:
+                return node.status()["first_index"] > last_index + 1
+
+            eventually(
+                lambda: writes.write(writer) and all(map(has_cut_its_log, others)),
+                "the others have cut their logs",
+            )
+        eventually(is_loading.is_set, "it has dropped its keys")
+
+
+@simulated
+def test_node_stops_without_waiting_for_the_load_of_a_snapshot() -> None:
+    is_loading, may_load = hold_loads()
+    trio, writes = Cluster.found(*SHORT_TIMERS, *SMALL_LOG), Writes()
+    victim = trio.secondaries()[0]
+    make_it_load(trio, victim, writes, is_loading)
+
+    victim.stop()
+
+    may_load.set()
+    victim.start()
+    trio.await_ready()
+    trio.await_in_sync()
+    writes.check(RespConnection(victim.address).ask)
+
+
+@simulated
+def test_node_loading_a_snapshot_refuses_reads_but_keeps_its_acls_and_clients() -> None:
+    """Its clients were there before, and go on afterwards."""
+    is_loading, may_load = hold_loads()
     trio = Cluster.found(*SHORT_TIMERS, *SMALL_LOG, "--replica-reads=stale")
-    primary, (victim, bystander) = trio.primary(), trio.secondaries()
+    primary, victim = trio.primary(), trio.secondaries()[0]
     writer = RespConnection(primary.address)
     reader, worker, consumer = (RespConnection(victim.address) for _ in range(3))
     assert writer.ask("SET", "old", "1") == "OK"
@@ -58,19 +99,7 @@ def test_node_loading_a_snapshot_refuses_reads_but_keeps_its_acls_and_clients() 
     eventually(lambda: b"blocked_clients:2" in bytes(reader.ask("INFO", "clients")), "both wait")
     before, writes = trio.await_in_sync(), Writes()
 
-    # Or the frozen node would catch up from what its socket has held.
-    with losing_entries(victim):
-        with victim.frozen():
-            last_index = primary.status()["applied_index"]
-
-            def has_cut_its_log(node: Node) -> bool:
-                return node.status()["first_index"] > last_index + 1
-
-            eventually(
-                lambda: writes.write(writer) and all(map(has_cut_its_log, (primary, bystander))),
-                "the others have cut their logs",
-            )
-        eventually(is_loading.is_set, "it has dropped its keys")
+    make_it_load(trio, victim, writes, is_loading)
 
     status = victim.status()
     assert not status["ready"] and status["keys"] >= before["keys"]
