@@ -37,6 +37,7 @@ except ImportError:  # before 83ae68c7
 else:
     compact = state_db.StateDb._compact_in_place
     state_db.StateDb._is_short_of_space = lambda db: True
+    state_db.StateDb._copy_remaining = lambda db, *args: False
     state_db.StateDb._compact_in_place = lambda db, *args: (
         state_schema.cleared_databases(db._connection) or compact(db, *args)
     )
