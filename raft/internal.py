@@ -119,10 +119,10 @@ class InternalApi:
         self._driver.core.set_priorities(priorities)
 
     @property
-    def is_yielding(self) -> bool:
+    def expects_other_leader(self) -> bool:
         """Whether this node does not lead, or may be about to hand over for its low priority."""
         with self._driver.lock:
-            return self._driver.core.is_yielding
+            return self._driver.core.expects_other_leader
 
     # ---- Requests that the application sends to the leader itself ----
 

@@ -602,7 +602,7 @@ class ClusterManager(ClusterOperator):
                     f"{self._local.command('start')} restart all at once)"
                 )
             if node.node_id == status.primary:
-                self._transfer_leadership(node.node_id, None, report, progress)
+                self._hand_over_before_leaving(status, report, progress)
         report(f"Restarting {node.node_id} ({number})...")
         self._respawn(node)
         self._await_caught_up(node, progress)
@@ -736,7 +736,7 @@ class ClusterManager(ClusterOperator):
                 f"{self._local.command('status')} says more. To do it anyway: --force"
             )
         if status.healthy and node.node_id == status.primary:
-            self._transfer_leadership(node.node_id, None, report, progress)
+            self._hand_over_before_leaving(status, report, progress)
 
     def _check_may_rejoin(self, node: LocalNode) -> None:
         """Raise ManagerError if the node can't be started again as a member of its cluster.

@@ -16,6 +16,7 @@ from typing import Final
 from kvstore.aliases import OPERATOR_KEYWORDS, OPERATOR_MEMBERS
 from kvstore.health.cluster_checks import ClusterStatus, able_voters, outage
 from kvstore.health.codes import Code
+from kvstore.health.dependencies import LUA, OK
 from kvstore.manager import acl_users, backups, import_export, point_in_time
 from kvstore.manager.deadline import Deadline
 from kvstore.manager.local_node_registry import LocalNode
@@ -266,6 +267,19 @@ class ClusterOperator:
         else:
             self._transfer_leadership(status.primary, to, report, progress)
 
+    def _hand_over_before_leaving(
+        self, status: ClusterStatus, report: Report, progress: Report
+    ) -> None:
+        """Transfer the leadership away from a primary that is about to be stopped or removed."""
+        assert status.primary is not None
+        voters = [node for node in status.live_data_nodes if node.voter and node.role]
+        with_lua = [node.node_id for node in voters if node.dependencies.get(LUA, OK) == OK]
+        # The only voter with Lua refuses FAILOVER. It hands over by itself when it leaves.
+        if with_lua == [status.primary] and len(voters) > 1:
+            report(f"Only {status.primary} has Lua, so scripts fail while it is away.")
+        else:
+            self._transfer_leadership(status.primary, None, report, progress)
+
     def _transfer_leadership(
         self, old: str, to: str | None, report: Report, progress: Report
     ) -> None:
@@ -297,7 +311,7 @@ class ClusterOperator:
         if not force:
             _check_witness_keeps_two_nodes(node_id, status)
         if status.primary == node_id:
-            self._transfer_leadership(node_id, None, report, progress)
+            self._hand_over_before_leaving(status, report, progress)
         self._remove_member(node_id, report, progress)
         report(f"{self.status().tolerance_text}.")
 

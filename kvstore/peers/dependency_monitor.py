@@ -4,19 +4,20 @@ Rule 1: a node tells a peer its dependencies when they change, and again wheneve
 missed a message. So the nodes of a stable cluster send nothing.
 Rule 2: a member with Lua has a higher Raft priority than one without, so a primary without Lua
 hands over (``raft/core/transfer_policy.py``). A member that has said nothing, or is stopping, has
-no priority.
+no priority. Nor has this node while a script worker that it started earlier still runs its scripts.
 Rule 3: what a member has said holds until it says something else. So a lack remains a problem
-while the nodes that have the dependency are down.
+while the nodes that have the dependency are down. Only a lack is forgotten when another process
+runs in that member's place, because that may be an older version, which says nothing.
 
-The thread ``server-cron`` calls ``announce``, and any thread may call the other methods.
+The thread ``server-cron`` calls ``cron``, and any thread may call the other methods.
 """
 
 from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.health.codes import Code
@@ -43,28 +44,43 @@ DEPENDENCIES_MESSAGE: Final = b"DEPENDENCIES"  # the app message's type
 _LUA_CURE: Final = "run pip install lupa in its environment, and restart it"
 
 
+class _Report(NamedTuple):
+    """What one process of a member has said."""
+
+    boot_id: str
+    dependencies: Dependencies
+
+
 class DependencyMonitor:
     """Exchanges the dependencies with the other nodes, and keeps a node without Lua from leading."""
 
-    def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
-        self._node, self._machine = node, machine
-        # Guards changes of the next two fields, and keeps the priorities in step with them. Both
+    def __init__(
+        self, node: RaftNode, machine: StoreMachine, has_script_worker: Callable[[], bool]
+    ) -> None:
+        self._node, self._machine, self._has_script_worker = node, machine, has_script_worker
+        # Guards changes of the next three fields, and keeps the priorities in step with them. They
         # are replaced and never changed in place, so readers need no lock.
         self._lock = threading.Lock()
-        self._by_member: dict[MemberId, Dependencies] = {}  # includes this node
+        self._reports: dict[MemberId, _Report] = {}  # includes this node's
+        self._outdated: frozenset[str] = frozenset()  # the boot ids of the reports to forget
         self._stopping: frozenset[MemberId] = frozenset()
         # What each peer was last sent, and the link's count of gaps at that time.
         self._sent: dict[MemberId, tuple[Dependencies, int]] = {}
-        # The version of the key SCRIPTS_FLUSHED when a script was last refused; None if none was.
+        # A refused script is a problem until the next SCRIPT FLUSH, which changes the version of the
+        # key SCRIPTS_FLUSHED. This is that version at the last refusal, or None if there was none.
         self._refused_at_flush: int | None = None
         self.has_refused_metrics = False
         # Set when a script worker has failed to start. The watchdog then checks the machine again.
-        self.needs_check = False
+        self.has_worker_failed = False
 
     @property
     def own(self) -> Dependencies:
         """This node's dependencies."""
-        return self._by_member.get(self._node.identity.member_id, {})
+        return self._reported_by(self._node.identity.member_id)
+
+    def _reported_by(self, member_id: MemberId) -> Dependencies:
+        report = self._reports.get(member_id)
+        return {} if report is None or report.boot_id in self._outdated else report.dependencies
 
     def set_own(self, dependencies: Dependencies) -> None:
         """Record the results of a check of this machine."""
@@ -72,22 +88,36 @@ class DependencyMonitor:
             self._refused_at_flush = None
         if dependencies != self.own:
             self.has_refused_metrics &= dependencies.get(METRICS) != OK
-            self._record(self._node.identity.member_id, dependencies)
+            self._record(self._node.identity.member_id, _Report(self._node.boot_id, dependencies))
 
     # ---- Messages ----
 
-    def announce(self) -> None:
-        """Send this node's dependencies to each peer that may not know them."""
-        own, peers = self.own, self._node.peers
-        for member_id, gaps_count in peers.message_gaps.items():
+    def cron(self) -> None:
+        """Tell the peers what they may not know, and forget the lacks of processes that are gone."""
+        self._announce()
+        outdated = frozenset(
+            boot_id
+            for member_id, (boot_id, dependencies) in self._reports.items()
+            if list_missing(dependencies)
+            and self._node.peers.is_alive(member_id, except_boot_id=boot_id)
+        )
+        if outdated != self._outdated:
+            with self._lock:
+                self._outdated = outdated
+                self._set_priorities_locked()
+
+    def _announce(self) -> None:
+        node, own = self._node, self.own
+        for member_id, gaps_count in node.peers.message_gaps.items():
             if self._sent.get(member_id) != (own, gaps_count):
-                me = self._node.identity.member_id.encode()
-                message = encode_payload(0, (DEPENDENCIES_MESSAGE, me, json.dumps(own).encode()))
-                if peers.send(member_id, message, level=NOTICES_LEVEL):
+                texts = node.identity.member_id, node.boot_id, json.dumps(own)
+                message = encode_payload(0, (DEPENDENCIES_MESSAGE, *map(str.encode, texts)))
+                if node.peers.send(member_id, message, level=NOTICES_LEVEL):
                     self._sent[member_id] = own, gaps_count
 
-    def on_message(self, member_id: bytes, dependencies: bytes) -> None:
-        self._record(member_id.decode(), parse_dependencies(parse_json(dependencies)))
+    def on_message(self, member_id: bytes, boot_id: bytes, dependencies: bytes) -> None:
+        report = _Report(boot_id.decode(), parse_dependencies(parse_json(dependencies)))
+        self._record(member_id.decode(), report)
 
     def on_stopping(self, member_id: MemberId) -> None:
         """Take a member's priority away until its next start, so that it is not made the primary."""
@@ -95,20 +125,24 @@ class DependencyMonitor:
             self._stopping |= {member_id}
             self._set_priorities_locked()
 
-    def _record(self, member_id: MemberId, dependencies: Dependencies) -> None:
+    def _record(self, member_id: MemberId, report: _Report) -> None:
         with self._lock:
-            self._by_member = self._by_member | {member_id: dependencies}
+            self._reports = self._reports | {member_id: report}
             self._stopping -= {member_id}
             self._set_priorities_locked()
 
     def _set_priorities_locked(self) -> None:
-        self._node.internal.set_priorities(
-            {
-                member_id: int(each[LUA] == OK)
-                for member_id, each in self._by_member.items()
-                if LUA in each and member_id not in self._stopping
-            }
-        )
+        priorities = {
+            member_id: int(lua == OK)
+            for member_id in self._reports.keys() - self._stopping
+            if (lua := self._reported_by(member_id).get(LUA))
+        }
+        # Nodes that share an installation lose Lua together, and notice it one by one. A handover
+        # would then stop the scripts that a running worker could still serve.
+        me = self._node.identity.member_id
+        if priorities.get(me) == 0 and self._has_script_worker():
+            del priorities[me]
+        self._node.internal.set_priorities(priorities)
 
     # ---- Consequences ----
 
@@ -117,11 +151,13 @@ class DependencyMonitor:
 
         If this primary is about to hand over, the scripts wait for the next one.
         """
-        self.needs_check = True
+        self.has_worker_failed = True
         self._refused_at_flush = self._machine.store.system_version(SCRIPTS_FLUSHED)
         if (why := list_missing(self.own).get(LUA)) is None:
             return error
-        if self._node.internal.is_yielding:
+        with self._lock:
+            self._set_priorities_locked()
+        if self._node.internal.expects_other_leader:
             return NoLeaderError("the primary has no Lua, and is handing over")
         name = self._node.identity.node_id
         return BadRequestError(f"{name} is the primary, but {why}: {_LUA_CURE}")
@@ -130,7 +166,7 @@ class DependencyMonitor:
         """Raise BadRequestError if a failover to ``target``, or to any voter, would be undone."""
         node = self._node
         has_lua = {
-            each: self._by_member.get(each.member_id, {}).get(LUA)
+            each: self._reported_by(each.member_id).get(LUA)
             for each in node.membership.full.members
             if each.voter and node.peers.is_alive(each.member_id)
         }
@@ -152,7 +188,7 @@ class DependencyMonitor:
         uses_lua = bool(has_refused or store.scripts or store.system_version(LIBRARIES))
         uses = {LUA: uses_lua, METRICS: self.has_refused_metrics}
         used = [each for each, is_used in uses.items() if is_used]
-        others = (self._by_member.get(each.member_id, {}) for each in node.membership.members)
+        others = (self._reported_by(each.member_id) for each in node.membership.members)
         yield from dependency_problems(name, own, others, used)
         if has_refused and node.is_leader and (why := list_missing(own).get(LUA)):
             yield Problem.of(Code.SCRIPTS_REFUSED, why, name)

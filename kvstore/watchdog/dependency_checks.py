@@ -5,6 +5,9 @@ Python, its packages or this program's files have changed, and when a script wor
 start. Otherwise a check costs a few calls of ``stat``.
 Rule 2: a machine that is short of memory, processes or time lacks nothing. Such a trial has no
 result, and is repeated.
+Rule 3: an upgrade of this program replaces its files while the node runs, and the trial with them.
+That is no lack, and no trial is made until the restart. Only if a script worker then fails to start
+does the node lack Lua.
 
 The thread ``main`` makes the first check, and the thread ``watchdog`` all others.
 """
@@ -14,11 +17,13 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from kvstore import version
@@ -28,17 +33,19 @@ from kvstore.scripts.worker_process import check_lupa
 from kvstore.settings.config import Settings
 from kvstore.system.background_process import start_module
 from kvstore.text import manual_links
-from raft.util.json_input import parse_json
+from kvstore.watchdog import dependency_probe
 
 log = logging.getLogger(__name__)
 
-_PROBE_MODULE: Final = "kvstore.watchdog.dependency_probe"
 _PROBE_S_MAX: Final = 10.0
 _CONSEQUENCES: Final = {
     LUA: "it can't run scripts without Lua",
     METRICS: "it can't serve /metrics without prometheus_client",
     PYTHON: "it can't start Python for backups, uploads and dump.rdb",
 }
+_REPLACED: Final = (
+    "it can't run scripts until its restart, because another version has replaced its files"
+)
 # Starting a program fails with these errors if the program is gone or damaged.
 _BAD_PROGRAM_ERRORS: Final = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ELOOP)
 # A broken library ends a process with one of these signals. Any other comes from outside.
@@ -54,13 +61,19 @@ class DependencyChecks:
         self._results: Dependencies = {}
         # The state of the installation to which ``_results`` belong.
         self._checked_stamp: Sequence[object] = ()
+        self._own_version_file = _read_version_file()
 
-    def check(self, *, is_forced: bool = False) -> Dependencies:
-        """Return the results, after a new trial if the installation has changed or ``is_forced``."""
+    def check(self, *, has_worker_failed: bool = False) -> Dependencies:
+        """Return the results, after a new trial if the installation or a script worker calls for one."""
         stamp = _read_installation_stamp()
-        if not self._names or (stamp == self._checked_stamp and not is_forced):
+        if not self._names or (stamp == self._checked_stamp and not has_worker_failed):
             return self._results
-        if (results := try_dependencies(self._names)) is None:
+        results: Dependencies | None = self._results
+        if _read_version_file() == self._own_version_file:
+            results = try_dependencies(self._names)
+        elif has_worker_failed:
+            results = {**self._results, LUA: _REPLACED}
+        if results is None:
             self._checked_stamp = ()
             return self._results
         for name, text in list_missing(results).items():
@@ -70,6 +83,12 @@ class DependencyChecks:
                 )
         self._results, self._checked_stamp = results, stamp
         return results
+
+
+def _read_version_file() -> bytes:
+    with suppress(OSError):
+        return Path(version.__file__).read_bytes()
+    return b""
 
 
 def _read_installation_stamp() -> Sequence[object]:
@@ -100,9 +119,9 @@ def try_dependencies(names: Sequence[str]) -> Dependencies | None:
 
 def _run_probe(names: Sequence[str]) -> dict[str, str] | None:
     """Return why each dependency does not work, or "" if it does. None means no result."""
-    args, pipe = [version.VERSION, *names], subprocess.PIPE
+    pipe = subprocess.PIPE
     try:
-        with start_module(_PROBE_MODULE, args, stdout=pipe, stderr=pipe) as child:
+        with start_module(dependency_probe.__name__, names, stdout=pipe, stderr=pipe) as child:
             try:
                 output, errors = child.communicate(timeout=_PROBE_S_MAX)
             except subprocess.TimeoutExpired:
@@ -114,13 +133,14 @@ def _run_probe(names: Sequence[str]) -> dict[str, str] | None:
         return _blame_python(names, f"{error.filename or sys.executable}: {error.strerror}")
     if child.returncode > 0:
         last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
+        if "MemoryError" in last_line:
+            return None
         return _blame_python(names, last_line or f"exit status {child.returncode}")
     if child.returncode < 0 and -child.returncode not in _CRASH_SIGNALS:
         return None
-    failures = dict(
-        zip(names, (str(parse_json(each)) for each in output.splitlines()), strict=False)
-    )
-    if untried := names[len(failures) :]:
+    pattern = rf"^{dependency_probe.RESULT_PREFIX}({'|'.join(names)}):(.*)$"
+    failures = dict(re.findall(pattern, output.decode(errors="replace"), re.MULTILINE))
+    if untried := [name for name in names if name not in failures]:
         failures[untried[0]] = f"its package crashes Python with signal {-child.returncode}"
     return {PYTHON: "", **failures}
 

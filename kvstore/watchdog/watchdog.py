@@ -177,8 +177,8 @@ class HealthChecks:
     def check_dependencies(self) -> None:
         """Find out what this machine lacks. The thread ``main`` calls this once before ``run``."""
         monitor = self._service.dependencies
-        is_forced, monitor.needs_check = monitor.needs_check, False
-        monitor.set_own(self._dependency_checks.check(is_forced=is_forced))
+        has_failed, monitor.has_worker_failed = monitor.has_worker_failed, False
+        monitor.set_own(self._dependency_checks.check(has_worker_failed=has_failed))
 
     # ---- Addresses ----
 

@@ -322,7 +322,7 @@ class RaftCore:
         self._transfer_policy.priorities = dict(priorities)
 
     @property
-    def is_yielding(self) -> bool:
+    def expects_other_leader(self) -> bool:
         """Whether this server does not lead, or may be about to hand over for its low priority."""
         is_settled = self.is_serving_leader and self.committed_in_own_term
         return not is_settled or bool(self.leadership.transferee or self._due_priority_transfer())

@@ -41,8 +41,8 @@ BUSY_MS: Final = 5000
 # The leadership moves to the preferred leader only after that node has kept up with the log for
 # this long.
 PREFERRED_MS: Final = 60_000
-# A leader that must hand over, for its priority or its full disk, waits this long between two
-# attempts, because each attempt holds up writes.
+# A leader that must hand over, for its priority or its full disk, waits this long before it
+# tries the same voter again, because each attempt holds up writes.
 TRANSFER_RETRY_S: Final = 10.0
 
 
@@ -74,9 +74,8 @@ class TransferPolicy:
         # term.
         self._preferred_since: tuple[int, int] | None = None
         self.priorities: Mapping[MemberId, int] = {}  # It is replaced, never changed in place.
-        # The term and the time of the last transfer to a higher priority.
-        self._priority_transfer = 0, -math.inf
-        self._priority_target = ""  # the target of that transfer
+        # For each voter, the term and the time of the last transfer to it for its priority.
+        self._priority_transfers: dict[MemberId, tuple[int, int]] = {}
 
     def on_ping(self, ping: Ping) -> None:
         """If a peer announces an automatic leadership transfer, start no other for a while."""
@@ -89,8 +88,7 @@ class TransferPolicy:
         No other automatic transfer may start during the cooldown.
         """
         if transfer.is_for_priority:
-            self._priority_transfer = term, self._detector.now_ms
-            self._priority_target = transfer.target
+            self._priority_transfers[transfer.target] = term, self._detector.now_ms
             return 0
         has_helped = self._detector.now_ms >= self._paused_until_ms + HELPED_MS
         self._pause_for(PAUSE_S_MIN if has_helped else min(2 * self._pause_s, PAUSE_S_MAX))
@@ -109,7 +107,9 @@ class TransferPolicy:
         if not (detector.is_active or leadership.config.preferred_leader):
             return None
         able = filter(may_take_over, leadership.full_voters)
-        candidates = [each for each in able if not self._was_sick(each)]
+        # A voter with a lower priority would only hand the leadership back, or on.
+        equals = (each for each in able if not self.is_outranked(each, self._member_id))
+        candidates = [each for each in equals if not self._was_sick(each)]
         preferred = self._due_preferred(leadership, candidates)
         if detector.now_ms < self._paused_until_ms:
             return None
@@ -128,15 +128,16 @@ class TransferPolicy:
     def due_priority_transfer(
         self, leadership: Leadership, outranking: Sequence[MemberId]
     ) -> Transfer | None:
-        """Return the transfer to one of the ``outranking`` voters, unless one has just failed."""
-        term, began_ms = self._priority_transfer
-        is_recent = self._detector.now_ms < began_ms + 1000 * TRANSFER_RETRY_S
-        if not outranking or (term == leadership.term and is_recent):
+        """Return the transfer to one of the ``outranking`` voters that has not just failed in one."""
+
+        def has_just_failed(member_id: MemberId) -> bool:
+            term, began_ms = self._priority_transfers.get(member_id, (0, 0))
+            is_recent = self._detector.now_ms < began_ms + 1000 * TRANSFER_RETRY_S
+            return term == leadership.term and is_recent
+
+        if not (able := [each for each in outranking if not has_just_failed(each)]):
             return None
-        progress = leadership.progress
-        # Ask them in turn, because one may refuse to campaign.
-        last = self._priority_target
-        target = max(outranking, key=lambda each: (each != last, progress[each].match_index))
+        target = max(able, key=lambda each: leadership.progress[each].match_index)
         return Transfer(target, "it has a higher priority", False, is_for_priority=True)
 
     def _was_sick(self, member_id: MemberId) -> bool:
@@ -188,9 +189,7 @@ class TransferPolicy:
         misses_more = (
             report is not None and report.unreachable_bits & ~self._detector.unreachable_bits
         )
-        # A preferred node with a lower priority would hand the leadership back.
-        is_outranked = self.is_outranked(preferred or "", self._member_id)
-        is_fit = preferred in candidates and not (misses_more or is_outranked)
+        is_fit = preferred is not None and preferred in candidates and not misses_more
         if preferred is None or not (is_fit and leadership.is_keeping_up(preferred)):
             self._preferred_since = None
             return None

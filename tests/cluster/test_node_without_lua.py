@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import threading
 import time
+from unittest.mock import patch
 
 import pytest
 
+from kvstore.peers.dependency_monitor import DependencyMonitor
+from kvstore.watchdog import dependency_checks
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, Node, eventually
 from tests.simulated.whole_system.connections import NO_LOGIN, Connection, Error
 from tests.simulated.whole_system.kernel.processes import own_program
@@ -178,3 +181,50 @@ def test_lua_that_a_running_primary_has_lost_is_noticed_at_the_first_script() ->
 
     eventually(lambda: cluster.find_primary() not in (None, first), "it has handed over", 5)
     assert first.call(*INCREMENT) == 1
+
+
+@simulated
+def test_only_node_with_lua_can_be_removed() -> None:
+    cluster = Cluster.found()
+    first = cluster.primary()
+    for node in cluster.secondaries():
+        set_lua(node, False)
+
+    removal = cluster.run_tool("remove", first.name)
+
+    assert removal.status == 0
+    assert f"Only {first.name} has Lua" in removal.output
+    eventually(lambda: cluster.find_primary() not in (None, first), "another node leads")
+
+
+@simulated
+def test_lack_is_forgotten_when_the_node_comes_back_and_says_nothing() -> None:
+    """So it does after a rollback to a version that reports no dependencies."""
+    cluster = Cluster.found()
+    first, node = cluster.primary(), cluster.secondaries()[0]
+    set_lua(node, False)
+    eventually(lambda: list_problems(first), "the primary knows of the lack")
+
+    with patch.object(DependencyMonitor, "_announce"):
+        set_lua(node, True)
+        time.sleep(2)
+
+        assert not isinstance(first.call("FAILOVER", "TO", node.name), Error)
+
+
+@simulated
+def test_primary_that_loses_lua_leads_until_its_running_worker_dies() -> None:
+    cluster = Cluster.found()
+    first = cluster.primary()
+    assert first.call(*INCREMENT) == 1
+    first.machine.has_lua = False
+
+    with patch.object(dependency_checks, "_read_installation_stamp", return_value=["changed"]):
+        eventually(lambda: list_problems(first) == [("LUA_MISSING", [first.name])], "it is named")
+        assert (first.call(*INCREMENT), cluster.primary()) == (2, first)
+
+        for process in [each for each in first.machine.processes if each.parent]:
+            process.kill()
+
+        assert first.call(*INCREMENT) == 3
+        assert cluster.primary() is not first

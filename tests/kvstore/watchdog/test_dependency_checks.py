@@ -93,6 +93,27 @@ def test_check_of_the_settings_warns_of_a_lua_that_does_not_work(environment, co
     assert reason in warnings
 
 
+def test_output_of_a_hook_at_the_start_of_python_is_no_result(environment):
+    environment.install("lupa")
+    environment.install("prometheus_client")
+    (environment.packages / "hook.pth").write_text("import sys; sys.stdout.write('loaded')")
+
+    assert "lacks" not in environment.check_config()
+
+
+def test_upgrade_of_the_files_is_no_lack_until_a_worker_fails(tmp_path, monkeypatch):
+    (path := tmp_path / "version.py").write_text("this version")
+    monkeypatch.setattr(dependency_checks.version, "__file__", str(path))
+    checks = DependencyChecks(Mock(witness=False, http_port=None))
+    checks.check()
+
+    path.unlink()
+
+    with patch.object(dependency_checks, "start_module", side_effect=AssertionError):
+        assert checks.check() == {PYTHON: OK, LUA: OK}
+        assert "until its restart" in checks.check(has_worker_failed=True)[LUA]
+
+
 def test_refused_script_is_a_problem_until_lupa_is_installed(environment):
     environment.start()
     assert not environment.list_codes()

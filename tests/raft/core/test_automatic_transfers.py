@@ -347,11 +347,11 @@ def with_priorities(cluster: TimedCluster, **priorities: int) -> TimedCluster:
 def test_leader_hands_over_to_a_higher_priority_at_once_and_for_good(clients) -> None:
     cluster = with_priorities(TimedCluster(clients=clients), a=0, b=0, c=1)
 
-    assert cluster["a"].is_yielding
+    assert cluster["a"].expects_other_leader
     assert cluster.seconds_until_replaced() <= 0.2
     wait(cluster, 3 * PAUSE_S_MIN)
     assert (cluster.leader, cluster.term) == ("c", 2)
-    assert not cluster["c"].is_yielding
+    assert not cluster["c"].expects_other_leader
 
 
 @pytest.mark.parametrize(
@@ -377,18 +377,39 @@ def test_leader_keeps_leading_if_the_higher_priority_cannot_lead(fault) -> None:
     with_priorities(cluster, a=0, b=0, c=1).run(3)
 
     assert cluster.is_undisturbed
-    assert not cluster["a"].is_yielding
+    assert not cluster["a"].expects_other_leader
 
 
-def test_failed_transfer_to_a_higher_priority_is_retried_later_with_another_voter() -> None:
+def test_failed_transfer_to_a_higher_priority_turns_to_another_voter_at_once() -> None:
     cluster = with_priorities(TimedCluster(), a=0, b=1, c=1)
     cluster["b"].may_campaign = False
 
+    assert 1 <= cluster.seconds_until_replaced() <= 1.3
+    assert cluster.leader == "c"
+
+
+def test_failed_transfer_to_a_higher_priority_is_repeated_only_after_a_pause() -> None:
+    cluster = with_priorities(TimedCluster(), a=0, b=1)
+    cluster["b"].may_campaign = False
     cluster.run(2)
-    assert (cluster.leader, cluster["a"].is_yielding) == ("a", False)
+    assert (cluster.leader, cluster["a"].expects_other_leader) == ("a", False)
+
+    cluster["b"].may_campaign = True
 
     assert TRANSFER_RETRY_S <= 2 + cluster.seconds_until_replaced() <= TRANSFER_RETRY_S + 0.2
-    assert cluster.leader == "c"
+
+
+@pytest.mark.parametrize("fault", ["cut link", "slow leader"])
+def test_leader_does_not_hand_over_to_a_voter_that_would_hand_back(fault) -> None:
+    cluster = with_priorities(TimedCluster(), a=1, b=0, c=int(fault == "cut link"))
+    if fault == "cut link":
+        cluster.cut("a", "c")
+    else:
+        cluster.slow_ms["a"] = SLOW_MS
+
+    cluster.run(15)
+
+    assert cluster.is_undisturbed
 
 
 def test_pause_between_automatic_transfers_does_not_delay_one_to_a_higher_priority() -> None:
