@@ -201,7 +201,7 @@ class Code(StrEnum):
 # a cut link.
 NOBODY_HEARS_CURE: Final = (
     "No other node reports contact with it. Read its log (`journalctl -u kv-store`, its "
-    "container's log, or data/NAME.log): if the node has stopped, start it, or rebuild it if its "
+    "container's log, or NAME.log in --data-dir): if the node has stopped, start it, or rebuild it if its "
     "disk has failed. If it runs, check the network, and kill it only if it hangs."
 )
 # The advice to show for NOT_JOINED instead of the usual one, if a restore from a backup can't

@@ -172,7 +172,7 @@ def _restore_hints(status: ClusterStatus) -> list[str]:
         return []
     since = f"{local_datetime(min(since_ms)):%Y-%m-%d %H:%M:%S}"
     restore = manual_links.cluster_command("restore")
-    return [f"Any moment since {since} can be restored ({restore} --at)."]
+    return [f"Any moment since {since} can be restored ({restore} --at TIME)."]
 
 
 def _backup_remark(status: ClusterStatus) -> str:
