@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import random
 import shutil
+import subprocess
+import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
@@ -19,6 +23,7 @@ from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.membership import Membership, Snapshot
+from tests.raft.support.released import cached_tree
 from tests.support.states import copy_directory, header_of, open_db, state, write, write_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not psutil.LINUX, reason="needs /proc/self/io")]
@@ -26,6 +31,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not psutil.LINUX, reason="nee
 KEYS = 3000
 CACHE_BYTES = 32 << 10  # much less than the file, as with millions of keys
 EMPTY_FILE_BYTES = 100_000  # what it takes to write a state file without keys
+
+# Loading a state computes its hash from the rows.
+PRINT_STATES = """
+import json, pathlib, sys
+from kvstore.persistence.state_db import StateDb
+from kvstore.version import PROGRAM
+stores = [StateDb(pathlib.Path(each), fsync=False).load()[1] for each in sys.argv[1:]]
+states = [[each.applied_index, len(each), each.recompute_state_hash()] for each in stores]
+print(json.dumps([PROGRAM.version, states]))
+"""
 
 
 def load(directory: Path) -> KeyValueStore:
@@ -171,6 +186,51 @@ def test_kill_during_the_save_after_a_flush_leaves_the_old_or_the_new_state(
     states = [state(load(each)) for each in killed]
     assert (states[0], states[-1]) == (old, state(node.store))
     assert all(each in (old, states[-1]) for each in states)
+
+
+@pytest.mark.parametrize(
+    ("node", "free_bytes", "steps"),
+    [
+        (4, 1 << 40, {"fold-synced", "install-closed", "install-renamed", "install-synced"}),
+        (11, 1 << 40, {"fold-synced", "install-closed", "install-renamed", "install-synced"}),
+        (11, 200_000, {"save-begun", "save-committed", "save-synced", "compaction-step"}),
+    ],
+    indirect=["node"],
+    ids=["copy at level 4", "copy", "no room for a copy"],
+)
+def test_release_0_13_opens_what_a_kill_during_the_save_after_a_flush_leaves(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, steps: set[str]
+) -> None:
+    """The flushed database has keys, and a list whose blocks outweigh all the remaining data."""
+    tree, store = cached_tree("0.13.0"), node.store
+    node.fill(0, 500)
+    node.fill(1, 300)
+    write(store, b"RPUSH", b"list", *(b"%01000d" % number for number in range(5000)))
+    write(store, b"IN", b"3", b"RPUSH", b"kept", *(b"%01000d" % number for number in range(6)))
+    node.save_and_compact()
+    write_lines(store, "IN 3 SET overwritten new", "IN 3 DEL a", "SET flushed 1")
+    node.save()
+    old = [store.applied_index, len(store), store.state_hash]
+    write_lines(store, "FLUSHDB", "SET after 1", "IN 3 DEL b", "IN 3 LPOP kept")
+    assert store.keys.blocks.dirty.names_bytes > store.memory_bytes
+    new = [store.applied_index, len(store), store.state_hash]
+    killed, counts = list[tuple[str, Path]](), Counter[str]()
+
+    def kill(step: str) -> None:
+        counts[step] += 1
+        # A compaction has hundreds of steps, so take the first, second, fourth, and so on.
+        if counts[step].bit_count() == 1:
+            killed.append((step, copy_directory(node.directory, tmp_path / str(len(killed)))))
+
+    report_free(monkeypatch, free_bytes)
+    monkeypatch.setattr(snapshots, "failpoint", kill)
+    node.save()
+
+    reached, directories = zip(*killed, strict=True)
+    assert {*reached} == {"save-rows-written", "save-header-written", *steps}
+    printed = subprocess.check_output([sys.executable, "-c", PRINT_STATES, *directories], cwd=tree)
+    commit = reached.index("install-renamed" if "install-renamed" in steps else "save-committed")
+    assert json.loads(printed) == ["0.13.0", commit * [old] + (len(reached) - commit) * [new]]
 
 
 def test_copy_after_a_flush_leaves_out_the_rows_that_an_earlier_flush_has_only_hidden(
