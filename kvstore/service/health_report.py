@@ -7,6 +7,7 @@ The node checks itself again for each request. The other nodes' reports are at m
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -27,7 +28,7 @@ from kvstore.memory.eviction import has_candidates
 from kvstore.peers.health_monitor import PeerReport
 from kvstore.service.service import Service
 from kvstore.state.memory_budget import data_bytes_max
-from raft.status import NodeStatus
+from raft.status import AlarmKind, NodeStatus
 
 # Keep reporting a node as full, of memory or of clients, for this long after it last was. Otherwise
 # the report would usually miss a node that hovers around its limit.
@@ -108,6 +109,10 @@ class HealthReport(NamedTuple):
 
 def health_report(service: Service, status: NodeStatus) -> HealthReport:
     """Check this node now, and return its report. Any thread may call this, without a lock."""
+    if service.is_stopping:
+        # A stopping node refuses snapshots on purpose, so there is nothing to cure.
+        alarms = (each for each in status.alarms if each.kind is not AlarmKind.CANT_CATCH_UP)
+        status = replace(status, alarms=tuple(alarms))
     found = [*node_problems(_facts(service, status)), *service.dependencies.find_problems()]
     return HealthReport(
         status, service.health.dated(found), service.health.peer_reports, service.dependencies.own

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 from collections.abc import Sequence
 from unittest.mock import patch
 
 import pytest
 
+from kv_store_server import TCPServer
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.persistence import snapshots
 from raft.core.messages import AppendEntries, Message
@@ -33,12 +35,12 @@ def losing_entries(node: Node):
     return patch.object(Inbox, "on_messages", without_entries)
 
 
-def hold_loads() -> tuple[threading.Event, threading.Event]:
+def hold_loads(at_step: str = "snapshot-loading") -> tuple[threading.Event, threading.Event]:
     """Make loads of snapshots wait. Return the events that one has begun, and that it may go on."""
     is_loading, may_load = threading.Event(), threading.Event()
 
     def hold_the_load(step: str) -> None:
-        if step == "snapshot-loading":
+        if step == at_step:
             is_loading.set()
             may_load.wait()
 
@@ -79,6 +81,27 @@ def test_node_stops_without_waiting_for_the_load_of_a_snapshot() -> None:
     trio.await_ready()
     trio.await_in_sync()
     writes.check(RespConnection(victim.address).ask)
+
+
+@simulated
+def test_stopping_node_does_not_report_the_snapshot_that_it_refuses_as_a_problem() -> None:
+    is_checked, may_install = hold_loads("snapshot-verified")
+    is_stopping, may_stop = threading.Event(), threading.Event()
+    trio = Cluster.found(*SHORT_TIMERS, *SMALL_LOG)
+    victim = trio.secondaries()[0]
+    make_it_load(trio, victim, Writes(), is_checked)
+
+    with patch.object(TCPServer, "move_clients", lambda _: is_stopping.set() or may_stop.wait()):
+        victim.program.send_signal(signal.SIGTERM)
+        eventually(is_stopping.is_set, "it waits for its clients")
+        is_checked.clear()
+        may_install.set()
+        eventually(is_checked.is_set, "it has refused one snapshot, and received the next")
+        codes = [each["code"] for each in victim.status()["problems"]]
+        may_stop.set()
+        victim.stop()
+
+    assert codes and "CANT_CATCH_UP" not in codes
 
 
 @simulated
