@@ -312,7 +312,10 @@ class BackupSchedule:
         members, host = self._host.node.membership.members, self._settings.advertise_host
         nodes_count = max(1, sum(each.host == host and not each.witness for each in members))
         copies_count = nodes_count * (2 if self._settings.save_points else 1)
-        growth_bytes = max(0, size_bytes - self._folder.measure_newest_bytes())
+        # Overwrites enlarge the state file until its next compaction, but not the data. New keys do
+        # count once they fill the disk, because every save is then followed by a compaction.
+        compacted_bytes = size_bytes - self._disk.last.appended_bytes
+        growth_bytes = max(0, compacted_bytes - self._folder.measure_newest_bytes())
         return size_bytes + copies_count * growth_bytes
 
     def _is_disk_full(self) -> bool:

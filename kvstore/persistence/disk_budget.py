@@ -84,6 +84,7 @@ class Disk(NamedTuple):
     unsaved_bytes: int = 0  # the size of the changed rows that the next save has to write
     granted_bytes: int = 0  # space that is reserved for copies of the state in progress
     archive_bytes: int = 0
+    appended_bytes: int = 0  # the part of ``state_bytes`` that was added since the last compaction
 
     # ---- How much must stay free ----
 

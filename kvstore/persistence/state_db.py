@@ -186,7 +186,10 @@ class StateDb:
         if (before_bytes := self._file_bytes_before_save) is not None:
             with suppress(FileNotFoundError):  # ``missing_file()`` checks for that separately
                 free_bytes += max(0, self._path.stat().st_size - before_bytes)
-        return disk._replace(free_bytes=free_bytes, state_bytes=self.used_bytes)
+        appended_bytes = max(0, self.used_bytes - self._compacted_bytes)
+        return disk._replace(
+            free_bytes=free_bytes, state_bytes=self.used_bytes, appended_bytes=appended_bytes
+        )
 
     def _wal_bytes(self) -> int:
         try:

@@ -32,9 +32,9 @@ class Node:
     """Makes one backup a day, and is restarted before each."""
 
     def __init__(self, directory: Path, db, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.folder, self._db = directory / "backups", db
+        self.folder, self.db = directory / "backups", db
         self.store, self.fails = KeyValueStore(), False
-        self._days, self._free_bytes = count(1), 0
+        self._days, self.free_bytes = count(1), 0
         write(self.store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
         write(self.store, b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes")
         write(self.store, b"SET", b"k", b"v")
@@ -62,14 +62,19 @@ class Node:
         return self.folder / f"kv-202001{next(self._days):02}T000000Z-{owner}.backup"
 
     def _report_usage(self, _) -> SimpleNamespace:
-        return SimpleNamespace(total=1, free=self._free_bytes)
+        return SimpleNamespace(total=1, free=self.free_bytes)
 
     def _write(self, path: Path, *_, **__) -> None:
         if self.fails:
             raise StateError("its check failed")
-        self._free_bytes = 1 << 40
-        flush(self.store, self._db)
-        path.write_bytes(snapshot(self._db))
+        self.free_bytes = 1 << 40
+        flush(self.store, self.db)
+        path.write_bytes(snapshot(self.db))
+
+    def write_keys(self, numbers: range) -> None:
+        pairs = (arg for number in numbers for arg in (b"%d" % number, 500 * b"v"))
+        write(self.store, b"MSET", *pairs)
+        flush(self.store, self.db)
 
     def grow_data(self, factor: float) -> None:
         """Make the next backup so many times as large as the first."""
@@ -78,7 +83,7 @@ class Node:
     def set_shortage(self, lacking: float) -> None:
         """Let the disk lack so many times the size of the first backup for the next one."""
         needed_bytes = self._size_bytes + self._reserve_bytes
-        self._free_bytes = needed_bytes - int(lacking * self._usual_bytes)
+        self.free_bytes = needed_bytes - int(lacking * self._usual_bytes)
 
     def back_up(self, lacking: float = 0, schedule: BackupSchedule | None = None) -> Path:
         """Make a backup despite that shortage. With a ``schedule``, the node is not restarted."""
@@ -155,6 +160,30 @@ def test_growth_of_the_data_does_not_excuse_deleting_backups_for_another_program
     for _ in range(3):
         node.assert_refused(2.5, schedule)
     new = node.back_up(1.4, schedule)  # The other program has given its space back.
+
+    assert node.backups() == [*old[2:], new]
+
+
+def test_overwrites_do_not_count_as_growth_of_the_data_but_new_keys_do(node):
+    node.free_bytes = 1 << 40
+    node.write_keys(range(2000))
+    node.db._install_compacted()
+    node.service.machine.disk = node.db.disk
+    old = [node.back_up(-1000) for _ in range(5)]
+    schedule, backup_bytes = BackupSchedule(node.service), old[-1].stat().st_size
+    node.write_keys(range(1000))
+    assert node.db.used_bytes > 1.3 * backup_bytes
+
+    node.free_bytes = 0
+    for _ in range(2):
+        with pytest.raises(NoRoomError):
+            schedule.make_backup()
+    assert node.backups() == old
+
+    node.free_bytes = backup_bytes
+    node.write_keys(range(2000, 2500))
+    node.free_bytes = 0
+    new = schedule.make_backup()
 
     assert node.backups() == [*old[2:], new]
 
