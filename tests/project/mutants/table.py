@@ -1124,8 +1124,8 @@ MUTANTS: Final = (
         "sick-voter-chosen",
         "the leadership goes to a voter that was sick lately",
         "raft/core/transfer_policy.py",
-        "        candidates = [each for each in able if not self._was_sick(each)]\n",
-        "        candidates = [*able]\n",
+        "        candidates = [each for each in equals if not self._was_sick(each)]\n",
+        "        candidates = [*equals]\n",
         "tests/raft/core/test_automatic_transfers.py::test_leadership_is_not_transferred_to_a_recently_unhealthy_voter",
     ),
     Mutant(
