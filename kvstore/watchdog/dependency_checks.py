@@ -1,8 +1,8 @@
 """Finds out whether this machine has what a node needs: at the start, and after each installation.
 
 Rule 1: the check is a real trial in a child process (``dependency_probe.py``). It is repeated when
-Python, its packages or this program's files have changed, and when a script worker has failed to
-start. Otherwise a check costs a few calls of ``stat``.
+Python or its packages have changed, while Python can't be started, and when a script worker has
+failed to start. Otherwise a check costs a few calls of ``stat``.
 Rule 2: a machine that is short of memory, processes or time lacks nothing. Such a trial has no
 result, and is repeated.
 Rule 3: an upgrade of this program replaces its files while the node runs, and the trial with them.
@@ -81,7 +81,9 @@ class DependencyChecks:
                 log.warning(
                     "this node lacks a dependency: %s. See %s", text, manual_links.DEPENDENCIES
                 )
-        self._results, self._checked_stamp = results, stamp
+        # Python also fails while this program is being installed again, and no stamp shows the end.
+        is_lasting = results.get(PYTHON, OK) == OK
+        self._results, self._checked_stamp = results, stamp if is_lasting else ()
         return results
 
 
@@ -92,12 +94,12 @@ def _read_version_file() -> bytes:
 
 
 def _read_installation_stamp() -> Sequence[object]:
-    """Return a value that changes when Python, a package or this program is installed or removed."""
+    """Return a value that changes when Python or a package is installed or removed."""
     # The directories in ``sys.path`` that belong to no installation, such as a clone's, change for
     # many other reasons.
     libraries = (each for each in sys.path if each.endswith("-packages"))
     stamp: list[object] = []
-    for path in (sys.executable, version.__file__, *libraries):
+    for path in (sys.executable, *libraries):
         with suppress(OSError):
             found = os.stat(path)
             stamp.append((path, found.st_ino, found.st_mtime_ns))

@@ -108,10 +108,19 @@ def test_upgrade_of_the_files_is_no_lack_until_a_worker_fails(tmp_path, monkeypa
     checks.check()
 
     path.unlink()
+    monkeypatch.setattr(dependency_checks, "_read_installation_stamp", lambda: ["after pip"])
 
     with patch.object(dependency_checks, "start_module", side_effect=AssertionError):
         assert checks.check() == {PYTHON: OK, LUA: OK}
         assert "until its restart" in checks.check(has_worker_failed=True)[LUA]
+
+
+def test_python_that_failed_during_an_installation_is_tried_again():
+    checks = DependencyChecks(Mock(witness=False, http_port=None))
+    with patch.object(dependency_checks.dependency_probe, "__name__", "not_copied_yet"):
+        assert "No module named not_copied_yet" in checks.check()[PYTHON]
+
+    assert checks.check() == {PYTHON: OK, LUA: OK}
 
 
 def test_refused_script_is_a_problem_until_lupa_is_installed(environment):
