@@ -146,6 +146,14 @@ groups:
         annotations:
           summary: "{{ $labels.member }} has the problem MEMORY_LOW or MEMORY_FULL"
           description: "kv-cluster status says what is wrong, and what to do."
+      - alert: MemberLacksDependency
+        expr: max by (job, namespace, code, member) (kv_problem{code=~"LUA_MISSING|SCRIPTS_REFUSED|DEPENDENCY_MISSING"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.member }} has the problem {{ $labels.code }}"
+          description: "Its Python lacks a package, perhaps after an upgrade of the system. Create its virtual environment again, install requirements.txt and lupa there, and restart the node."
       - alert: BackupFailed
         expr: max by (job, namespace, code, member) (kv_problem{code=~"BACKUP_FAILS|BACKUP_COPY_FAILS"})
         for: 5m
@@ -159,7 +167,7 @@ groups:
           severity: critical
         annotations: *problem
       - alert: NodeHasTrouble
-        expr: max by (job, namespace, code, member) (kv_problem{severity="warning", code!~"CATCHING_UP|CANT_CATCH_UP|NODE_SLOW|LINK_CUT|MEMORY_LOW|BACKUP_FAILS|BACKUP_OLD|BACKUP_COPY_FAILS"})
+        expr: max by (job, namespace, code, member) (kv_problem{severity="warning", code!~"CATCHING_UP|CANT_CATCH_UP|NODE_SLOW|LINK_CUT|MEMORY_LOW|BACKUP_FAILS|BACKUP_OLD|BACKUP_COPY_FAILS|LUA_MISSING|DEPENDENCY_MISSING"})
         for: 5m
         labels:
           severity: warning

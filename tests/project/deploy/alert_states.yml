@@ -217,6 +217,7 @@ tests:
       - {series: 'kv_problem{instance="a", member="node3", code="MEMORY_FULL", severity="critical"}', values: "_ _ 1 stale _ 1 stale _ 1 stale"}
       - {series: 'kv_rejected_connections_total{instance="a"}', values: "0x7 5x9"}
       - {series: 'kv_problem{instance="a", member="node3", code="BACKUP_FAILS", severity="warning"}', values: "1x30"}
+      - {series: 'kv_problem{instance="a", member="node3", code="LUA_MISSING", severity="warning"}', values: "1x30"}
       - {series: 'kv_problem{instance="a", member="node3", code="CERTIFICATE", severity="warning"}', values: "1x30"}
     alert_rule_test:
       - eval_time: 10m
@@ -261,6 +262,13 @@ tests:
             exp_annotations:
               summary: "node3 has the problem MEMORY_LOW or MEMORY_FULL"
               description: "kv-cluster status says what is wrong, and what to do."
+      - eval_time: 10m
+        alertname: MemberLacksDependency
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3, code: LUA_MISSING}
+            exp_annotations:
+              summary: "node3 has the problem LUA_MISSING"
+              description: "Its Python lacks a package, perhaps after an upgrade of the system. Create its virtual environment again, install requirements.txt and lupa there, and restart the node."
       - eval_time: 10m
         alertname: BackupFailed
         exp_alerts:
