@@ -108,10 +108,7 @@ def edit_of_the_users(strike: Strike):
     )
     if users.login != users.admin_logins[-1]:  # the applications have that login too
         strike.excuse(Limit.OLD_PASSWORD, harms=Harm.ERROR | Harm.CLOSE, errors=_LOGIN_ERRORS)
-        if (crowded := strike.site.crowded_node) is not None:
-            # The crowd is refused too. Its retries then ask for several times the node's processor.
-            reach, harms = strike.reach_users_of(crowded), Harm.HOLD | Harm.ERROR
-            strike.excuse(Limit.SATURATED, reach, harms, errors="Timeout connecting")
+        strike.excuse_refused_crowd()
     for node in nodes:
         users.copy_file_to(node)
         if restarts:

@@ -100,6 +100,8 @@ def flood_of_data(strike: Strike):
                 [("SET", k, strike.rng.randbytes(30_000), *expiry) for k in keys[-10:]]
             )
             refusal_count = refusal_count + 1 if isinstance(replies[-1], Error) else 0
+            if refusal_count == 1:
+                strike.excuse_refused_crowd()
             if refusal_count > 5 or len(keys) * 30_000 > 1.2 * (
                 setup.memory_bytes_max or setup.disk_bytes
             ):

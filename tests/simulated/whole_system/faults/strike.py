@@ -155,6 +155,12 @@ class Strike:
         self.excuse_transfer()
         return self.excuse(Limit.SICK_NODE, harms=Harm.HOLD | Harm.MISSED_MESSAGE)
 
+    def excuse_refused_crowd(self) -> None:
+        """Excuse the node whose crowd gets errors. Its retries ask for several times the processor."""
+        if (crowded := self.site.crowded_node) is not None:
+            reach, harms = self.reach_users_of(crowded), Harm.HOLD | Harm.ERROR
+            self.excuse(Limit.SATURATED, reach, harms, errors="Timeout connecting")
+
     def excuse_cut_link(self, *ends: Node) -> None:
         """Excuse a cut between two nodes. Unless one of them leads, it only costs messages."""
 
