@@ -41,8 +41,8 @@ BUSY_MS: Final = 5000
 # The leadership moves to the preferred leader only after that node has kept up with the log for
 # this long.
 PREFERRED_MS: Final = 60_000
-# A leader that must hand over, for its priority or its full disk, waits this long before it
-# tries the same voter again, because each attempt holds up writes.
+# A leader with a full disk waits this long between two attempts to hand over, because each attempt
+# holds up writes. A leader with a low priority waits this long before it tries the same voter again.
 TRANSFER_RETRY_S: Final = 10.0
 
 
