@@ -53,7 +53,13 @@ from benchmarks.harness.failing_clusters import (
 )
 from benchmarks.harness.incrementers import Incrementer, Library, read_counters
 from benchmarks.harness.libraries import from_npm, from_pypi, install_available, phpredis, ruby_gem
-from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.report import (
+    add_record_option,
+    chosen_names,
+    machine_facts,
+    print_progress,
+    report,
+)
 from benchmarks.harness.site_load import TLS_GROUPS, Load, Site, create_security, prefer_tls_group
 from benchmarks.harness.systems import (
     ROOT,
@@ -337,16 +343,6 @@ def measure_site(args: argparse.Namespace) -> None:
 
 
 # ---- The program ---------------------------------------------------------------------------------
-
-
-def chosen_names(
-    parser: argparse.ArgumentParser, text: str | None, names: Iterable[str]
-) -> list[str]:
-    """Return the names in a flag's comma-separated value, or all if it is not given."""
-    found = text.split(",") if text else [*names]
-    if unknown := sorted({*found} - {*names}):
-        parser.error(f"{', '.join(unknown)}: expected some of {','.join(names)}")
-    return found
 
 
 def parse_arguments() -> argparse.Namespace:

@@ -9,30 +9,25 @@ beside the application. The delay comes from ``tests/cluster/chaos/links.py``, w
 
 from __future__ import annotations
 
-import itertools
 import statistics
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import psutil
 import redis
 
 from benchmarks.harness.report import machine_facts, parse_rounds_and_record, print_progress, report
 from benchmarks.harness.systems import (
-    NODES,
     ProxyProcess,
-    discard_report,
-    primary_of,
     scratch_directory,
 )
 from benchmarks.harness.workload import LoadError
-from cluster_manager import ClusterManager, ManagerError
+from benchmarks.harness.zoned_cluster import ZonedCluster
+from cluster_manager import ManagerError
 from kvstore.settings.address import Address
-from tests.cluster.chaos.links import CLIENT, OUTSIDE, LinkConditions, Network
 
 ROUND_TRIP_S: Final = 0.1
 _INCREMENT: Final = "EVAL return(redis.call('INCR',KEYS[1])) 1 counter"
@@ -50,41 +45,6 @@ REQUESTS: Final[Mapping[str, Sequence[Sequence[str]]]] = {
         ["MULTI", "SET key value", "EXEC"],
     ],
 }
-
-
-class ZonedCluster:
-    """Three nodes, which each other and their clients reach only through a slow network."""
-
-    def __init__(self, directory: Path) -> None:
-        self._network = Network(seed=0)
-        self._manager = ClusterManager(
-            NODES, None, directory, [f"--advertise-host={OUTSIDE}"], spawn=self._spawn
-        )
-
-    def _spawn(self, command: Sequence[str], **more: Any) -> psutil.Popen:
-        (node,) = (node for node in self._manager.nodes if f"--node-id={node.node_id}" in command)
-        self._network.serve(node.node_id, node.port, node.peer_port)
-        return psutil.Popen(command, **more)
-
-    def start(self) -> None:
-        self._manager.start(report=discard_report)
-        names = [CLIENT, *(node.node_id for node in self._manager.nodes)]
-        conditions = LinkConditions(delay_s=ROUND_TRIP_S / 2)
-        self._network.change(itertools.permutations(names, 2), conditions)
-
-    def addresses(self) -> dict[str, Address]:
-        """The distant addresses of the primary and of a secondary, by these words."""
-        primary = primary_of(self._manager)
-        secondary = next(node for node in self._manager.nodes if node != primary)
-        return {
-            "primary": Address(OUTSIDE, primary.port),
-            "secondary": Address(OUTSIDE, secondary.port),
-        }
-
-    def close(self) -> None:
-        self._network.heal()
-        self._manager.stop(report=discard_report)
-        self._network.close()
 
 
 def count_round_trips(client: redis.Redis, steps: Sequence[Sequence[str]]) -> float:
@@ -116,7 +76,7 @@ def measure(directory: Path, rounds: int) -> dict[str, dict[str, float]]:
     """The figures of each route."""
     routes = {}
     with closing(ZonedCluster(directory / "nodes")) as cluster:
-        cluster.start()
+        cluster.start(ROUND_TRIP_S, are_nodes_apart=True)
         addresses = cluster.addresses()
         for place, address in addresses.items():
             print_progress(f"at the {place}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -130,6 +130,31 @@ def count_outcomes(
         own["twice"] += not written and int(value or 0) > 1
         own["overwritten"] += written == "paid" and not call.error and value == b"unpaid"
     return found[1:]
+
+
+class JobOutcomes(NamedTuple):
+    """What became of the jobs of ``clients/job_queue.py``."""
+
+    push_s: float  # the longest wait of a push
+    job_s: float  # the longest time from the start of a push to its job's arrival
+    errors: int  # pushes and pops that failed
+    lost: int  # jobs whose push was acknowledged, but which have not arrived
+    twice: int  # jobs that arrived more than once
+
+
+def job_outcomes(calls: Sequence[Call], since_s: float, until_s: float) -> JobOutcomes:
+    """Judge the pushes that began before ``until_s``. Waits count if they ended after ``since_s``."""
+    pushes = [call for call in calls if call.caller == "push" and call.began_s < until_s]
+    pops = [call for call in calls if call.caller == "pop" and not call.error]
+    arrivals_s = {pop.key.replace("pop", "push"): pop.ended_s for pop in reversed(pops)}
+    arrived = [push for push in pushes if arrivals_s.get(push.key, since_s) > since_s]
+    return JobOutcomes(
+        push_s=max((p.ended_s - p.began_s for p in pushes if p.ended_s > since_s), default=0.0),
+        job_s=max((arrivals_s[push.key] - push.began_s for push in arrived), default=0.0),
+        errors=sum(bool(call.error) for call in calls),
+        lost=sum(not push.error and push.key not in arrivals_s for push in pushes),
+        twice=sum(count > 1 for count in Counter(pop.key for pop in pops).values()),
+    )
 
 
 @dataclass

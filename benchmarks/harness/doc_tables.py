@@ -9,6 +9,7 @@ from different runs can't be compared, so the manual has them in one table, and 
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import statistics
@@ -593,6 +594,62 @@ def connections_summary(figures: Figures) -> str:
     return f"{before}\n\n{markdown_table(heads, rows)}\n\n{after}"
 
 
+RECOVERY_WAYS: Final = {
+    "pool": "`kv-proxy --pool`",
+    "proxy": "`kv-proxy`",
+    "kvstore.redis": "`kvstore.redis`",
+}
+# The title and the format of each figure. Mistakes are summed, because a median would hide them.
+RECOVERY_FIGURES: Final = {
+    "wait_s": ("longest wait, s", ".2f"),
+    "push_s": ("longest wait of a push, s", ".2f"),
+    "job_s": ("longest wait of a job, s", ".2f"),
+    "blocked_s": ("until all are blocked, s", ".2f"),
+    "processor_ms": ("processor time of a request, ms", ".2f"),
+    "cold_rps": ("requests/s in the first 3 s", ",.0f"),
+    "warm_rps": ("requests/s afterwards", ",.0f"),
+    "connections": ("connections opened", ",.0f"),
+    "errors": ("failed calls, in all", ",.0f"),
+    "lost": ("lost, in all", ",.0f"),
+    "twice": ("duplicates, in all", ",.0f"),
+}
+RECOVERY_MISTAKES: Final = ("errors", "lost", "twice")
+
+
+def recovery_table(figures: Figures, shown: Iterable[str] = RECOVERY_FIGURES) -> str:
+    """Format the medians of the figures ``shown``, with a column for each way and tree."""
+    values: dict[tuple[str, str], dict[str, list[float]]] = {}
+    for run, name in itertools.product(figures["runs"], shown):
+        if name in run["figures"]:
+            load = ", ".join(filter(None, (run["load"], run["event"])))
+            way = RECOVERY_WAYS[run["way"]] + (f" ({run['tree']})" if run["tree"] else "")
+            values.setdefault((load, name), {}).setdefault(way, []).append(run["figures"][name])
+    ways = [*dict.fromkeys(way for row in values.values() for way in row)]
+    rows = []
+    for (load, name), row in values.items():
+        title, spec = RECOVERY_FIGURES[name]
+        combine = sum if name in RECOVERY_MISTAKES else statistics.median
+        found = {way: combine(each) for way, each in row.items()}
+        cells = {way: format(value, spec) for way, value in found.items()}
+        for way in found if name == "processor_ms" else ():
+            if "--pool" in way and (without := found.get(way.replace(" --pool", ""))):
+                cells[way] += f" ({found[way] / without:.2f} times)"
+        rows.append([load, title, *(cells.get(way, "") for way in ways)])
+    return markdown_table(["load", "figure", *ways], rows, text_columns=2)
+
+
+def recovery_summary(figures: Figures) -> str:
+    """Format the main figure of each load, and say what went wrong in all runs together."""
+    if not figures["runs"]:
+        return "No run is recorded."
+    errors, lost, twice = (
+        sum(run["figures"].get(name, 0) for run in figures["runs"]) for name in RECOVERY_MISTAKES
+    )
+    table = recovery_table(figures, ("wait_s", "processor_ms", "cold_rps", "warm_rps"))
+    mistakes = f"In all, {errors:,} calls failed, {lost:,} writes were lost, and {twice:,} were duplicated."
+    return f"{table}\n\n{figures['note']} {mistakes}"
+
+
 def size_summary(connections: Figures, large_data: Figures) -> str:
     """Say for the README what holds with the most connections, and with the largest data."""
     runs = {run["title"]: run for run in connections["runs"]}
@@ -868,6 +925,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "large_data": operations_table,
     "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
     "site": site_table,
+    "recovery": recovery_table,
     "library_defaults": library_tables,
     "proxy": proxy_table,
     "connections": connections_summary,
@@ -930,6 +988,7 @@ def render_tables() -> dict[str, str]:
         "largest_data": largest_data_table(load_results("large_data")),
         "memory": memory_summary(load_results("large_data")),
         "connections": connections_summary(load_results("connections")),
+        "recovery": recovery_summary(load_results("recovery")),
         "size": size_summary(load_results("connections"), load_results("large_data")),
         "machine": describe_machine(compare),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import threading
 from collections.abc import Mapping, Sequence
@@ -49,6 +50,9 @@ class ReportingProgram:
         """Raise LoadError if the program has exited."""
         if (status := self._process.poll()) is not None:
             raise LoadError(f"this client has exited with {status}: {self.argv!r}")
+
+    def send_signal(self, number: signal.Signals) -> None:
+        self._process.send_signal(number)
 
     def stop(self) -> None:
         self._process.kill()

@@ -13,7 +13,7 @@ import os
 import platform
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -80,6 +80,16 @@ def add_record_option(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="replace the figures in benchmarks/results, which `make tables` shows in the docs",
     )
+
+
+def chosen_names(
+    parser: argparse.ArgumentParser, text: str | None, names: Iterable[str]
+) -> list[str]:
+    """Return the names in a flag's comma-separated value, or all if it is not given."""
+    found = text.split(",") if text else [*names]
+    if unknown := sorted({*found} - {*names}):
+        parser.error(f"{', '.join(unknown)}: expected some of {','.join(names)}")
+    return found
 
 
 def parse_rounds_and_record(name: str, description: str | None) -> argparse.Namespace:

@@ -4,8 +4,9 @@ Rule 1: each fault meets a new cluster, and all connections are at its primary.
 Rule 2: the fault begins when every thread is connected and has been answered.
 Rule 3: the measurement ends when every thread has been answered again, or after ``RECOVERY_S_MAX``.
 
-Each thread keeps a connection of its own, calls at even intervals, and does not make up for calls
-that it has missed. redis-py has its default settings, except that it has no timeout behind kv-proxy.
+Each thread keeps a connection of its own, unless those of a process share one client and its pool.
+A thread calls at even intervals, and does not make up for calls that it has missed.
+redis-py has its default settings, except that it has no timeout behind kv-proxy.
 TLS secures every link but that from a process to its proxy.
 """
 
@@ -54,7 +55,7 @@ class Load(NamedTuple):
     """The size of a site."""
 
     processes: int = 8
-    threads: int = 25  # of each process, each with a connection
+    threads: int = 25  # of each process
     rate: int = 150  # requests a second, of all together
 
     @property
@@ -84,10 +85,21 @@ def prefer_tls_group(group: str, directory: Path) -> Iterator[None]:
 class Site:
     """The processes of an application that use a cluster, each with its proxy if they need one."""
 
-    def __init__(self, cluster: FailingCluster, kind: str, load: Load, directory: Path) -> None:
+    def __init__(
+        self,
+        cluster: FailingCluster,
+        kind: str,
+        load: Load,
+        directory: Path,
+        *,
+        proxy_flags: Sequence[str] = (),
+        shares_client: bool = False,
+    ) -> None:
         assert cluster.security is not None
         self._cluster, self._security = cluster, cluster.security
         self._kind, self._load, self._directory = kind, load, directory
+        self._proxy_flags = proxy_flags
+        self._connections = "shared" if shares_client else "own"
         self._programs: list[Incrementer] = []
         self._metrics_ports: list[int] = []  # of the proxies
 
@@ -97,14 +109,14 @@ class Site:
             self._cluster.start(self._directory / "nodes")
             stack.callback(self._cluster.stop)
             self._start_processes(stack)
-            if not self._await_answers(CONNECT_S_MAX):
+            if not self.await_answers(CONNECT_S_MAX):
                 raise LoadError(f"not all threads were answered within {CONNECT_S_MAX:.0f} s")
             began_s = time.monotonic()
             time.sleep(CALM_S)
             if any(moves_before := self._moves()):
                 print_progress(f"    the proxies had moved before the fault: {moves_before}")
             fault(self._cluster)
-            if not self._await_answers(RECOVERY_S_MAX):
+            if not self.await_answers(RECOVERY_S_MAX):
                 print_progress(f"    some threads still wait {RECOVERY_S_MAX:.0f} s after it")
             end_s = time.monotonic()
             moves = [now - before for now, before in zip(self._moves(), moves_before, strict=True)]
@@ -135,7 +147,9 @@ class Site:
             elif self._kind == "kv-proxy":
                 known = [self._start_proxy(nodes, stack)]
             timing = load.threads, load.period_s, number / load.rate
-            library = Library("redis-py", (sys.executable, str(PROGRAM), *map(str, timing)))
+            library = Library(
+                "redis-py", (sys.executable, str(PROGRAM), *map(str, timing), self._connections)
+            )
             program = Incrementer(f"site:{number}", library, self._kind, known, environment)
             stack.callback(program.stop)
             self._programs.append(program)
@@ -145,7 +159,11 @@ class Site:
         proxy = ProxyProcess(
             nodes,
             self._directory / f"proxy-{port}.log",
-            flags=(f"--tls-ca={self._security.authority}", f"--http-port={port}"),
+            flags=(
+                f"--tls-ca={self._security.authority}",
+                f"--http-port={port}",
+                *self._proxy_flags,
+            ),
             password=self._security.password,
             tree=self._cluster.tree,
         )
@@ -153,7 +171,7 @@ class Site:
         self._metrics_ports.append(port)
         return proxy.address
 
-    def _await_answers(self, timeout_s: float) -> bool:
+    def await_answers(self, timeout_s: float) -> bool:
         """Wait until a call that begins from now on has succeeded in each thread."""
         since_s, count = time.monotonic(), self._load.processes * self._load.threads
         while time.monotonic() < since_s + timeout_s:
