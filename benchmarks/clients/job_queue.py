@@ -2,8 +2,10 @@
 
     python benchmarks/clients/job_queue.py ROLE WORKERS RATE HOST:PORT,...
 
-``ROLE`` is ``producer`` (redis-py without a timeout), ``workers`` (bare connections without a
-handshake, which take little processor time), or ``kvstore.redis`` (both, on one asyncio client).
+``ROLE`` is ``producer`` or ``workers``, or ``kvstore.redis`` for both on one asyncio client. The first
+two use bare connections without a handshake, which take little processor time. They have the same
+settings, as in one application, so ``kv-proxy --pool`` lends the producer's connection to workers.
+
 One worker starts at once, and the others at SIGUSR1. The producer does not make up for the pushes
 that it misses while it waits.
 
@@ -18,6 +20,7 @@ import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import redis
@@ -28,28 +31,36 @@ from benchmarks.clients.incrementer import reported
 QUEUE = "jobs"
 RETRY_PAUSE_S = 0.1
 
+Push = Callable[[int], Awaitable[object]]
 Pop = Callable[[], Awaitable[bytes]]
 
 
 class BareConnection:
-    """A connection that can only pop. After an error it connects again."""
+    """A connection that can only push and pop. After an error it connects again."""
 
-    def __init__(self, host: str, port: int) -> None:
-        self._address = host, port
+    def __init__(self, address: str) -> None:
+        self._host, self._port = address.split(":")
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
+    async def push(self, job: int) -> None:
+        await self._execute("LPUSH", QUEUE, str(job), reply_start=b":", more_lines=0)
+
     async def pop(self) -> bytes:
-        reader, writer = self._streams or await asyncio.open_connection(*self._address)
+        return await self._execute("BRPOP", QUEUE, "0", reply_start=b"*2", more_lines=4)
+
+    async def _execute(self, *argv: str, reply_start: bytes, more_lines: int) -> bytes:
+        """Return the reply's last line."""
+        reader, writer = self._streams or await asyncio.open_connection(self._host, self._port)
         self._streams = None
-        writer.write(
-            b"*3\r\n$5\r\nBRPOP\r\n$%d\r\n%b\r\n$1\r\n0\r\n" % (len(QUEUE), QUEUE.encode())
-        )
-        if (head := await reader.readline()) != b"*2\r\n":
+        arguments = "".join(f"${len(each)}\r\n{each}\r\n" for each in argv)
+        writer.write(f"*{len(argv)}\r\n{arguments}".encode())
+        if not (line := await reader.readline()).startswith(reply_start):
             writer.close()
-            raise ConnectionError(f"BRPOP got {head!r}")
-        *_, job = [await reader.readuntil(b"\r\n") for _ in range(4)]
+            raise ConnectionError(f"{argv[0]} got {line!r}")
+        for _ in range(more_lines):
+            line = await reader.readuntil(b"\r\n")
         self._streams = reader, writer
-        return job.rstrip()
+        return line.rstrip()
 
 
 async def work(pop: Pop) -> None:
@@ -73,11 +84,11 @@ async def run_workers(pops: list[Pop]) -> None:
     await asyncio.gather(first, *map(work, pops[1:]))
 
 
-def produce(client: redis.Redis, period_s: float) -> None:
+async def produce(push: Push, period_s: float) -> None:
     for job in itertools.count():
-        time.sleep(-time.monotonic() % period_s)
+        await asyncio.sleep(-time.monotonic() % period_s)
         with reported(f"push:{job}"):
-            client.lpush(QUEUE, job)
+            await push(job)
 
 
 async def produce_and_work(addresses: str, workers: int, period_s: float) -> None:
@@ -88,13 +99,8 @@ async def produce_and_work(addresses: str, workers: int, period_s: float) -> Non
         _, job = await client.brpop(QUEUE)
         return bytes(job)
 
-    async def push_periodically() -> None:
-        for job in itertools.count():
-            await asyncio.sleep(-time.monotonic() % period_s)
-            with reported(f"push:{job}"):
-                await client.lpush(QUEUE, job)
-
-    await asyncio.gather(run_workers([pop] * workers), push_periodically())
+    push = partial(client.lpush, QUEUE)
+    await asyncio.gather(run_workers([pop] * workers), produce(push, period_s))
 
 
 def main() -> None:
@@ -103,12 +109,10 @@ def main() -> None:
     gc.disable()  # This process' own pauses would count as waits.
     if role == "kvstore.redis":
         asyncio.run(produce_and_work(addresses, int(workers), period_s))
-        return
-    host, port = addresses.split(":")
-    if role == "producer":
-        produce(redis.Redis(host, int(port), socket_timeout=None), period_s)
+    elif role == "producer":
+        asyncio.run(produce(BareConnection(addresses).push, period_s))
     else:
-        asyncio.run(run_workers([BareConnection(host, int(port)).pop for _ in range(int(workers))]))
+        asyncio.run(run_workers([BareConnection(addresses).pop for _ in range(int(workers))]))
 
 
 if __name__ == "__main__":

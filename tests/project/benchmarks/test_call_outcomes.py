@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from benchmarks.harness.call_outcomes import Call, FaultImpact, FaultRound, impact_per_round
+from benchmarks.harness.call_outcomes import (
+    Call,
+    FaultImpact,
+    FaultRound,
+    JobOutcomes,
+    impact_per_round,
+    job_outcomes,
+)
 
 ROUNDS = [FaultRound("kill -9", 10.0, None), FaultRound("SIGTERM", 20.0, None)]
 
@@ -58,3 +65,25 @@ def test_failover_benchmark_counts_downtime_until_the_end_if_a_client_never_reco
 
     assert first.wait_s == 19.0
     assert second.wait_s == 9.0
+
+
+def test_job_waits_from_the_start_of_its_push_until_it_arrives() -> None:
+    """The first job arrived before the event, and the last was pushed after the measurement."""
+    pushes = calls("1 8 push:0 ", "9 11 push:1 ", "21 30 push:2 ")
+    pops = calls("0 9 pop:0 ", "0 14 pop:1 ")
+
+    assert job_outcomes([*pushes, *pops], 10, 20) == JobOutcomes(2.0, 5.0, 0, 0, 0)
+
+
+def test_only_an_acknowledged_job_that_never_arrives_is_lost() -> None:
+    reported = calls("11 12 push:0 ", "12 13 push:1 Error: gone away", "0 12 pop: EOFError()")
+
+    found = job_outcomes(reported, 10, 20)
+
+    assert (found.errors, found.lost, found.twice) == (2, 1, 0)
+
+
+def test_job_that_arrives_twice_waits_until_its_first_arrival() -> None:
+    found = job_outcomes(calls("11 12 push:0 ", "0 13 pop:0 ", "0 19 pop:0 "), 10, 20)
+
+    assert (found.job_s, found.twice) == (2.0, 1)

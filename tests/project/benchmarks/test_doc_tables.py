@@ -7,6 +7,7 @@ from benchmarks.harness.doc_tables import (
     README_JOBS,
     job_rates_table,
     load_results,
+    recovery_summary,
     site_summary,
 )
 
@@ -41,6 +42,28 @@ def test_website_benchmark_shows_the_worst_wait_for_each_tls_key_exchange() -> N
     assert "so 60 connections, and sends 90 requests a second" in " ".join(summary.split())
     assert "X25519 / P-384" in summary
     assert _cells(summary, "is killed")[1:] == ["1.5 s / 3.0 s", "1,200 / 7", "2 / 2", "3 / 3"]
+
+
+def _recovery_runs(load: str, way: str, *figures: dict[str, float]) -> list[dict[str, object]]:
+    return [{"load": load, "event": "", "way": way, "tree": "", "figures": f} for f in figures]
+
+
+def test_recovery_benchmark_shows_the_median_wait_and_every_lost_write() -> None:
+    runs = _recovery_runs("site", "pool", {"wait_s": 9, "lost": 2}, {"wait_s": 1}, {"wait_s": 2})
+
+    summary = recovery_summary({"runs": runs, "note": ""})
+
+    assert _cells(summary, "site") == ["longest wait, s", "2.00"]
+    assert "2 writes were lost" in summary
+
+
+def test_recovery_benchmark_relates_the_processor_time_with_the_pool_to_that_without() -> None:
+    runs = _recovery_runs("visits", "pool", {"processor_ms": 3})
+    runs += _recovery_runs("visits", "proxy", {"processor_ms": 2})
+
+    summary = recovery_summary({"runs": runs, "note": ""})
+
+    assert _cells(summary, "visits")[1:] == ["3.00 (1.50 times)", "2.00"]
 
 
 def test_all_published_benchmarks_come_from_one_version_and_machine() -> None:
