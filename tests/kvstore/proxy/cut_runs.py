@@ -35,7 +35,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, cast
 
-from kvstore.failover.clock import now_s
 from kvstore.failover.commands import pack
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FailoverOptions
@@ -341,7 +340,7 @@ class _Run:
         assert not self._watchdog.done(), self._watchdog.exception()
         if shared.pool is not None:
             await asyncio.sleep(_SETTLE_S)
-            shared.pool.cron(now_s() + IDLE_S)
+            shared.pool.cron(self._loop.time() + IDLE_S)
             assert not shared.pool.active, shared.pool.active
         for node in shared.cluster.nodes:
             node.detector.release(shared.prober)
