@@ -16,7 +16,9 @@ Rule 3: a request is buffered only up to the size that the node would accept fro
 Rule 4: a client that has sent EOF still gets the replies that are due. But it may have timed out,
 and sent its requests again on a new connection. So the proxy does not retry them on another node,
 and does not let a command such as BLPOP keep waiting. To keep the requests of both connections in
-order, all other clients wait until this client's writes have ended (``write_barrier.py``).
+order, all other clients wait until this client's writes have ended (``write_barrier.py``). If the
+client has waited before its EOF, it has given up, and requests that are held up are dropped. The
+time that a busy proxy takes to read the EOF does not count as such a wait.
 
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. If it closed in the middle,
 a library would send the whole pipeline again.
@@ -30,6 +32,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import math
 import socket
 import struct
 from collections import deque
@@ -78,6 +81,8 @@ LINGER_S: Final = 2.0
 # Before the proxy closes a connection in the middle of a pipeline that writes, it waits this long
 # for the rest of the pipeline.
 PIPELINE_END_S: Final = 5.0
+# The proxy holds back at most this many bytes of replies after an EOF (see ``_held_replies``).
+HELD_REPLIES_BYTES_MAX: Final = 16 * 1024
 _CHUNK_BYTES: Final = 64  # the estimated memory overhead of each buffered request or piece of input
 _POP_AT_EXIT: Final = "kv-proxy stops, and a popped element has not reached its host"
 _NAME: Final = itemgetter(0)  # gets the command name of a request
@@ -105,6 +110,12 @@ class ProxyClient(asyncio.Protocol):
         self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when the state changed from OPEN to ENDING
         self._is_at_eof = self._is_lost = False
+        # When the proxy last saw that the client had waited PROMPT_S for a reply without closing.
+        self._seen_waiting_s = -math.inf
+        # None unless the client has sent writes and EOF without waiting. Then these are the replies
+        # that are not written yet. If the client has closed its socket, writing them would end the
+        # connection with a TCP reset, before its last requests are executed.
+        self._held_replies: bytearray | None = None
         # A client that has sent EOF may have closed only its sending side, and still read replies.
         # ``_check_is_reading`` detects that with this pair: the bytes written to the client up to
         # the last check, and the number of checks at which that total had grown.
@@ -301,6 +312,7 @@ class ProxyClient(asyncio.Protocol):
     # ---- Replies ----
 
     def on_pop(self, pop: Pop, end_bytes: int) -> None:
+        self._release_replies()
         self._settle_pops()
         self._deliveries.add(pop, end_bytes)
         self._is_ordinary = False
@@ -315,13 +327,21 @@ class ProxyClient(asyncio.Protocol):
             self._deliveries.settle(self._undelivered_bytes(error))
 
     def _write(self, data: bytes) -> None:
-        if data:
+        if self._held_replies is not None:
+            self._held_replies += data
+            if len(self._held_replies) > HELD_REPLIES_BYTES_MAX:
+                self._release_replies()
+        elif data:
             self._transport.write(data)
             # A closing transport discards the data, so do not add it to ``written_bytes``.
             # Otherwise a discarded reply to BLPOP would look delivered, and the proxy would not put
             # the popped element back.
             if self._is_ordinary or not self._transport.is_closing():
                 self._deliveries.written_bytes += len(data)
+
+    def _release_replies(self) -> None:
+        held_replies, self._held_replies = self._held_replies, None
+        self._write(bytes(held_replies or b""))
 
     def pause_writing(self) -> None:
         self._is_output_full, self._is_ordinary = True, False
@@ -414,12 +434,15 @@ class ProxyClient(asyncio.Protocol):
         upstream.may_resume = False
         self._written_at_eof = self._deliveries.written_bytes, 0
         waited_s = self._waited_s(now_s())
-        has_waited = waited_s >= PROMPT_S
+        has_waited = waited_s >= PROMPT_S and (
+            self._was_seen_waiting(waited_s) or has_timed_out(self._socket)
+        )
+        if self._has_unanswered_write() and not self._is_output_full:
+            self._writer.on_left(waited_s)
+            self._held_replies = None if has_waited else bytearray()
         if self._writer.held_s is None:
             has_waited |= bool(upstream.session.in_flight)
             has_waited &= upstream.session.awaits_reply and not upstream.is_ready
-        if self._has_unanswered_write() and not self._is_output_full:
-            self._writer.on_left(waited_s)
         if has_waited or (not upstream.session.is_blocked and has_timed_out(self._socket)):
             served_s = now_s() - waited_s - self._opened_s
             self._shared.listen_queues.on_timed_out(now_s(), served_s=served_s)
@@ -469,6 +492,7 @@ class ProxyClient(asyncio.Protocol):
             return
         self._transition("finish")
         self._progress = None
+        self._release_replies()
         self._write(last_replies)
         if self._refusal is None:
             self._close_upstream()
@@ -543,6 +567,8 @@ class ProxyClient(asyncio.Protocol):
             self._check_is_reading()
         elif self._input and self._state is not FINISHED:
             self._regulate_reading()
+        if not self._is_at_eof and upstream.session.awaits_reply:
+            self._check_is_waiting(time_s)
         if self._refusal is None:
             self._writer.check(time_s)
         elif time_s >= self._refusal[1] and not self._is_output_full:
@@ -552,13 +578,33 @@ class ProxyClient(asyncio.Protocol):
         elif self._host_checked_s is not None and upstream.relay.is_subscriber:
             self._host_checked_s = None
             probe_seldom(self._socket, self._shared.dead_host_s)
-        if self._state is DRAINING and not self._is_output_full:
+        # A client at the write barrier does not wait for a node. ``OrderedWriter`` limits its wait.
+        if self._state is DRAINING and not self._is_output_full and self._writer.held_s is None:
             is_waiting = self._is_blocked() if upstream.is_ready else self._is_at_eof
             limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S
             if is_waiting and upstream.silent_s(time_s) >= limit_s:
                 self._finish()
         self._check_stall(time_s)
         self._check_deliveries(time_s)
+
+    def _check_is_waiting(self, time_s: float) -> None:
+        """Find out whether the client is still there when it has waited PROMPT_S for a reply.
+
+        Its EOF may have arrived long ago, while the proxy was busy or had paused reading. So this
+        takes a timer, which the event loop runs only after it has read the sockets once more.
+        """
+        waited_s = self._waited_s(time_s)
+        if self._transport.is_reading() and not self._was_seen_waiting(waited_s):
+            loop = asyncio.get_running_loop()
+            loop.call_later(PROMPT_S - waited_s, self._note_waiting, self._received_bytes)
+
+    def _note_waiting(self, received_bytes: int) -> None:
+        # If more input has come, an EOF may be right behind it.
+        if received_bytes == self._received_bytes:
+            self._seen_waiting_s = now_s()
+
+    def _was_seen_waiting(self, waited_s: float) -> bool:
+        return self._seen_waiting_s > now_s() - waited_s
 
     def _check_deliveries(self, time_s: float) -> None:
         """Close the connection if a blocking pop's reply can't reach the client.

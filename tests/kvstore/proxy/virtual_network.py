@@ -140,6 +140,9 @@ class Transport(asyncio.Transport):
     def is_closing(self) -> bool:
         return self._is_closing
 
+    def is_reading(self) -> bool:
+        return not (self._is_reading_paused or self._is_closing)
+
     def pause_reading(self) -> None:
         self._is_reading_paused = True
 
