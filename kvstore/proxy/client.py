@@ -582,7 +582,7 @@ class ProxyClient(asyncio.Protocol):
         if self._state is DRAINING and not self._is_output_full and self._writer.held_s is None:
             is_waiting = self._is_blocked() if upstream.is_ready else self._is_at_eof
             limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S
-            if is_waiting and upstream.silent_s(time_s) >= limit_s:
+            if is_waiting and upstream.unanswered_s(time_s) >= limit_s:
                 self._finish()
         self._check_stall(time_s)
         self._check_deliveries(time_s)

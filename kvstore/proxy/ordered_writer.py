@@ -130,6 +130,6 @@ class OrderedWriter:
         self._upstream.send([])
 
     def end_if_silent(self) -> None:
-        is_silent = self._upstream.silent_s(now_s()) >= self._shared.options.silence_s
+        is_silent = self._upstream.unanswered_s(now_s()) >= self._shared.options.silence_s
         if is_silent and self.held_s is None and self._end is not None:
             self._end()

@@ -16,6 +16,7 @@ from kvstore.proxy.client import LINGER_S
 from kvstore.system.keepalive import PROMPT_S
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, Node, eventually
 from tests.simulated.whole_system.connections import Address, Connection, encode
+from tests.simulated.whole_system.kernel.network import network
 from tests.simulated.whole_system.kernel.processes import Program, own_program
 from tests.simulated.whole_system.simulated import (  # noqa: F401
     simulated,
@@ -97,6 +98,18 @@ def test_half_closed_client_keeps_its_place_at_the_barrier(site) -> None:
         client.sock.shutdown(socket.SHUT_WR)
 
     assert {each.read() for each in clients} == {1, 2, 3, 4, 5}
+
+
+@simulated
+def test_half_closed_clients_keep_their_places_in_the_queue_for_handshakes(site) -> None:
+    """The node is far away, so the last handshakes begin after seconds."""
+    network.extra_delay_s[site.node.machine] = 0.1
+
+    clients = [site.send(INCR) for _ in range(200)]
+    for client in clients:
+        client.sock.shutdown(socket.SHUT_WR)
+
+    assert {each.read() for each in clients} == {*range(1, 201)}
 
 
 @EITHER_SOCKET
