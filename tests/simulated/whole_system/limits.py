@@ -78,6 +78,8 @@ class Limit(Enum):
         "docs/TROUBLESHOOTING.md#disk-or-memory-is-full")
     SATURATED = ("the clients of a saturated node wait for seconds",
         "docs/MACHINES.md#leave-headroom")
+    RETRY_STORM = ("during a retry storm, a patient client may wait in connect",
+        "docs/adr/0063-waits-follow-measured-delays.md#costs")
     PAUSE = ("requests hang during CLIENT PAUSE",
         "docs/TROUBLESHOOTING.md#requests-hang-or-time-out")
     LONG_WRITE = ("all requests wait for a long write",

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from tests.simulated.whole_system.kernel.scheduler import Machine, kernel
+from tests.simulated.whole_system.kernel.scheduler import Machine, Process, kernel
 
 Address = tuple[str, int]
 
@@ -29,6 +29,9 @@ class Network:
         self.loss_chance: Counter[Machine] = Counter()
         # Asked for each packet with data. True: a gateway on its way drops the connection.
         self.drops_connection: Callable[[Machine, Machine], bool] | None = None
+        # Called when a full listen queue drops a SYN: with the process that connects, the listener's
+        # machine, and the time until the next SYN.
+        self.on_dropped_syn: Callable[[Process, Machine, float], None] = lambda *_: None
         self.unassigned: set[Machine] = set()  # those that do not have their address yet
         # The data that has met a closed socket at its first try, because that socket's FIN was lost.
         # Its sender gets only a reset, and can't tell whether it was read.

@@ -15,7 +15,7 @@ from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
 
 from tests.simulated.whole_system.kernel.descriptors import File, fail
 from tests.simulated.whole_system.kernel.network import LOOPBACK, Address, network
-from tests.simulated.whole_system.kernel.scheduler import Machine, kernel
+from tests.simulated.whole_system.kernel.scheduler import Machine, Process, kernel
 
 ANY_HOST = "0.0.0.0"
 RETRANSMISSION_S_MIN, RETRANSMISSION_S_MAX = 0.2, 120.0
@@ -62,6 +62,7 @@ class TcpSocket(File):
         self.outbox = bytearray()  # not yet acknowledged
         self.retransmission_count = self.probe_count = 0  # since the peer last answered
         self._peer: TcpSocket | None = None
+        self._caller: Process | None = None  # of ``connect``
         self._listen_queue: deque[TcpSocket] = deque()
         self._listen_queue_max = 0
         self._delivered_bytes = 0  # of the outbox: the peer has them, but its answer was lost
@@ -115,7 +116,7 @@ class TcpSocket(File):
         host, port = network.balancers[address]() if address in network.balancers else address
         target = self.machine if host in (LOOPBACK, ANY_HOST) else network.machines.get(host)
         self.address = LOOPBACK if host == LOOPBACK else self.machine.address, _pick_port()
-        self.state, self.peer_address = State.SYN_SENT, address
+        self.state, self.peer_address, self._caller = State.SYN_SENT, address, kernel.task.process
         delay_s = network.pick_delay_s(self.machine, target or self.machine)
         kernel.call_later(2 * delay_s, self._on_syn_arrival, target, (host, port), 0)
         fail(errno.EINPROGRESS)
@@ -222,9 +223,10 @@ class TcpSocket(File):
             if listener is None or listener.address[0] not in (ANY_HOST, address[0]):
                 self.abort(errno.ECONNREFUSED)
                 return
-            if len(listener._listen_queue) <= listener._listen_queue_max:  # else it drops the SYN
+            if len(listener._listen_queue) <= listener._listen_queue_max:
                 self._establish(listener, address)
                 return
+            network.on_dropped_syn(self._caller, target, 2**attempt)
         if attempt < SYN_RETRANSMISSIONS_MAX:
             kernel.call_later(2**attempt, self._on_syn_arrival, target, address, attempt + 1)
         else:

@@ -9,11 +9,14 @@ from collections import deque
 from tests.simulated.whole_system.clients import Client, Route
 from tests.simulated.whole_system.connections import Error
 from tests.simulated.whole_system.history import history
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.scheduler import Machine, Process
 from tests.simulated.whole_system.limits import (
+    Harm,
     Limit,
 )
 from tests.simulated.whole_system.setups import Setup
-from tests.simulated.whole_system.trouble import Excuse
+from tests.simulated.whole_system.trouble import Excuse, is_plain
 from tests.simulated.whole_system.workloads.base import Workload
 
 SESSION_BYTES = 20_000
@@ -105,6 +108,18 @@ class Crowd(Workload):
         self._size = int(1200 / self.site.setup.slowdown)
         self._node = self.site.crowded_node = self.rng.choice(self.site.cluster.data_nodes)
         self.spawn(self._run_all, [Route.NODE])
+        network.on_dropped_syn = self._excuse_dropped_syn
+
+    def _excuse_dropped_syn(self, caller: Process, target: Machine, retry_s: float) -> None:
+        """The node sheds the crowd's retries by dropping SYNs. A bystander then waits for its next one."""
+
+        def is_caller(client: Client) -> bool:
+            return client.machine is caller.machine and is_plain(client) and client.is_at(node)
+
+        node = self._node
+        if target is node.machine and caller.name != self.name:
+            excuse = Excuse(Limit.RETRY_STORM, is_caller, Harm.HOLD)
+            self.site.trouble.add(excuse).end(after_s=retry_s)
 
     def _run_all(self, client: Client) -> None:
         for _ in range(self._size):
