@@ -58,8 +58,8 @@ _UNPROTECTED: Final = parse_names(
 _UNPROTECTED_SUBCOMMANDS: Final = parse_names("flush kill pause unblock")
 # The cluster puts a popped element back unless the client confirms its receipt with ONCE ACK.
 BLOCKING_POPS: Final = parse_names("BLPOP BRPOP BLMOVE BRPOPLPUSH BLMPOP BZPOPMIN BZPOPMAX BZMPOP")
-_STREAM_READS: Final = parse_names("XREAD XREADGROUP")
-BLOCKING: Final = BLOCKING_POPS | _STREAM_READS | parse_names("WAIT WAITAOF")
+STREAM_READS: Final = parse_names("XREAD XREADGROUP")
+BLOCKING: Final = BLOCKING_POPS | STREAM_READS | parse_names("WAIT WAITAOF")
 # When a blocking command is resent, its timeout is reduced by the time that it has waited. A
 # timeout of this size or more is left as it is, because the node may have to refuse it as out of
 # range.
@@ -95,7 +95,12 @@ def is_harmed_by_a_move(request: Request) -> bool:
 def may_block(request: Request) -> bool:
     """Whether a healthy node may take long to answer this request, if it is outside MULTI."""
     name, data = request
-    return name in BLOCKING and (name not in _STREAM_READS or b"\nBLOCK\r" in data.upper())
+    return name in BLOCKING and (name not in STREAM_READS or b"\nBLOCK\r" in data.upper())
+
+
+def waits_for_data(request: Request) -> bool:
+    """Whether this request, if it is outside MULTI, may wait for another client's write."""
+    return not request[0].startswith(b"WAIT") and may_block(request)
 
 
 def with_rest_of_timeout(request: Request, waited_s: float) -> bytes:
@@ -122,7 +127,7 @@ def _timeout_position(name: bytes, arguments: list[bytes]) -> tuple[int, int]:
 
     The unit is 1 for seconds, and 1000 for milliseconds.
     """
-    if name in _STREAM_READS:
+    if name in STREAM_READS:
         options = [argument.upper() for argument in arguments]
         start = 4 if name == b"XREADGROUP" else 1
         return options.index(b"BLOCK", start, options.index(b"STREAMS", start)) + 1, 1000

@@ -16,7 +16,7 @@ Rule 4: a broken connection does not show that its node has failed, so the same 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import pack
@@ -152,10 +152,25 @@ class FailoverConnection(Link):
         finally:
             self._end_turn()
 
+    @property
+    def _is_awaited(self) -> bool:
+        """Whether a request waits for this connection."""
+        return self._session.awaits_reply
+
+    @property
+    def blocked_since_s(self) -> float | None:
+        """When the request that needs this connection was made, if it will block as BLPOP does."""
+        return self._session.blocked_since_s
+
     async def _await_turn(self, outage: Outage, deadline: Deadline) -> None:
         handshakes = self._cluster.handshakes(is_blocking=self._is_blocking)
         turn = self._turn = Turn(handshakes)
-        handshakes.join(turn, has_request=self._session.awaits_reply, is_blocking=self._is_blocking)
+        handshakes.join(
+            turn,
+            has_request=self._is_awaited,
+            blocked_since_s=self.blocked_since_s,
+            is_blocking=self._is_blocking,
+        )
         if turn.began_s is None:
             waiter = ThreadWaiter() if self._is_blocking else TaskWaiter()
             turn.wake = waiter.wake
@@ -249,13 +264,17 @@ class FailoverConnection(Link):
             await self._ask(batch, deadline, count)
         if session.ticket_request:
             await self._redeem_ticket(outage, deadline)
-        if resume := session.resume():
+        await self._resume_batch(deadline)
+        self._is_ready, session.ticket_request = True, b""
+
+    async def _resume_batch(self, deadline: Deadline) -> None:
+        """Send the unanswered requests again, or queue them if they can't have written."""
+        if resume := self._session.resume():
             (reply,) = await self._ask(resume, deadline)
             if isinstance(reply, ReplyError):
                 if str(reply).startswith("EXPIRED "):
-                    session.on_resume_expired()
+                    self._session.on_resume_expired()
                 raise LinkError(str(reply))  # the node closes the connection after this error
-        self._is_ready, session.ticket_request = True, b""
 
     async def _redeem_ticket(self, outage: Outage, deadline: Deadline) -> None:
         """Move our subscriptions to the newly connected node, without losing a message.
@@ -337,6 +356,17 @@ class FailoverConnection(Link):
         if not (texts := scripts.texts()):
             scripts.is_incomplete = scripts.has_forgotten
             return
+        replies = await self._load_missing_scripts(texts, deadline)
+        # The client may have dropped some scripts to save memory, and can't ask the node about
+        # those. If the node had all the scripts that the client still has, it is probably the same
+        # node as before. Assume then that the node has the dropped scripts too.
+        scripts.is_incomplete |= scripts.has_forgotten and bool(replies)
+        scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
+
+    async def _load_missing_scripts(
+        self, texts: dict[bytes, bytes], deadline: Deadline
+    ) -> list[Any]:
+        """Load those of these scripts, by SHA-1, that the node lacks. Return a reply for each."""
         shas = [*texts]
         questions = [
             pack(b"ONCE", b"SCRIPTS", *shas[at : at + _SHAS_MAX])
@@ -350,12 +380,7 @@ class FailoverConnection(Link):
         loads = [
             pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
         ]
-        replies = await self._ask(b"".join(loads), deadline, len(loads))
-        # The client may have dropped some scripts to save memory, and can't ask the node about
-        # those. If the node had all the scripts that the client still has, it is probably the same
-        # node as before. Assume then that the node has the dropped scripts too.
-        scripts.is_incomplete |= scripts.has_forgotten and bool(loads)
-        scripts.is_incomplete |= any(isinstance(reply, ReplyError) for reply in replies)
+        return await self._ask(b"".join(loads), deadline, len(loads))
 
     async def _restore_watches(self, deadline: Deadline) -> None:
         """Repeat the connection's WATCH commands, and then select its current database.

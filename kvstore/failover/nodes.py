@@ -191,6 +191,11 @@ def cluster_id_of(token: bytes) -> str:
     return token.partition(b":")[0].decode(errors="replace")
 
 
+def member_id_of(token: bytes) -> bytes:
+    """Return the member id of the node that has given out ``token``, or b"" for no token."""
+    return token.partition(b":")[2].partition(b":")[0]
+
+
 _nodes: Final[dict[Address, KnownNode]] = {}
 _clusters: Final[dict[tuple[Address, ...], KnownCluster]] = {}
 # Maps a cluster id to its ``KnownCluster.abandoned``, so that all URLs of a cluster share one dict.

@@ -124,6 +124,12 @@ class Outage:
         return self._failures.total() > self._failures[node] == self.timeouts[node]
 
     @property
+    def blames_only_a_node(self) -> bool:
+        """Whether nothing has gone wrong so far, except that one node was declared failed."""
+        count = self._failures.total()
+        return count == 0 or (count == 1 and isinstance(self.last_failure, VerdictError))
+
+    @property
     def has_tried_all(self) -> bool:
         nodes = self._cluster.nodes
         return all(node in self._failures or node.detector.is_silent for node in nodes)

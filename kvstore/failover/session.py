@@ -44,6 +44,7 @@ from kvstore.failover.commands import (
     may_block,
     pack,
     unpack,
+    waits_for_data,
     with_rest_of_timeout,
 )
 from kvstore.failover.connection_state import ConnectionState
@@ -284,6 +285,19 @@ class Session:
         return not self.in_flight or self.in_flight[0][0] in BLOCKING
 
     @property
+    def blocked_since_s(self) -> float | None:
+        """When the first unanswered request began to wait, if it is one like BLPOP. Else None."""
+        due = self.in_flight if self.in_flight and not self._is_fencing else self.queued
+        if not (due and waits_for_data(due[0])) or self.state.transaction:
+            return None
+        return now_s() if self._blocking is None else self._blocking[1]
+
+    @property
+    def needs_resume(self) -> bool:
+        """Whether the requests in flight may have written, so that a retry must say it is one."""
+        return bool(self.in_flight) and self._has_header
+
+    @property
     def awaits_write(self) -> bool:
         """Whether a non-blocking request that may write is waiting for its reply.
 
@@ -320,8 +334,11 @@ class Session:
         self.in_flight.clear()
         self.is_streaming = True
 
-    def next_batch(self) -> bytes:
-        """Return the next bytes to send: b"" if the last batch is unanswered or none is queued."""
+    def next_batch(self, count_max: int = SESSION_BATCH_REQUESTS_MAX) -> bytes:
+        """Return the next bytes to send, for at most ``count_max`` requests.
+
+        Returns b"" if the last batch is unanswered, or if no request is queued.
+        """
         if self.is_streaming:
             self._awaits_message |= bool(self.queued)
             return self.take_queued()
@@ -337,7 +354,7 @@ class Session:
             self.in_flight.append(request := self.queued.pop())
             pieces, may_write = [request[1]], request[0] not in REPEATABLE
         else:
-            pieces, may_write = _take_batch(self.queued, self.in_flight)
+            pieces, may_write = _take_batch(self.queued, self.in_flight, count_max)
         self._batch_size, self._attempt = len(pieces), 0
         self.sent_count += bool(pieces)
         self._has_header = may_write and self.is_logged_in
@@ -507,7 +524,7 @@ class Session:
         batch that was sent without an ONCE BATCH header can't have written. This method just puts
         its requests back into ``queued``, and returns b"".
         """
-        if not (self.in_flight and self._has_header):
+        if not self.needs_resume:
             self.requeue()
             return b""
         if any(map(is_unrepeatable_admin_command, self.in_flight)):
@@ -550,18 +567,16 @@ class Session:
         self.in_flight.clear()
 
 
-def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[bytes], bool]:
+def _take_batch(
+    source: deque[Request], batch: deque[Request], count_max: int = SESSION_BATCH_REQUESTS_MAX
+) -> tuple[list[bytes], bool]:
     """Move as many requests as fit into one batch from ``source`` to ``batch``.
 
     Returns their bytes, and whether any of them may write.
     """
     pieces: list[bytes] = []
     size_bytes, may_write = 0, False
-    while (
-        source
-        and size_bytes < SESSION_BATCH_FULL_BYTES
-        and len(pieces) < SESSION_BATCH_REQUESTS_MAX
-    ):
+    while source and size_bytes < SESSION_BATCH_FULL_BYTES and len(pieces) < count_max:
         name, data = request = source.popleft()
         batch.append(request)
         pieces.append(data)

@@ -58,6 +58,7 @@ class Silence:
         # True if a probe's reply says that the node closed the connection deliberately, as for
         # CLIENT KILL. Only a proxy's connections get such a reply.
         self.is_closed_on_purpose = False
+        self.is_closed_as_idle = False  # the node's reason for that was the setting ``timeout``
         self._changed_s = self.started_s
         # How many bytes the node had received on this connection, according to the last probe.
         self._received_bytes: int | None = None
@@ -92,6 +93,7 @@ class Silence:
         self.has_report = True
         if isinstance(report, bytes):
             self.is_dead = self.is_closed_on_purpose = True
+            self.is_closed_as_idle = report == b"IDLE"
             return
         # An empty report means that the node does not know this connection, although we have not
         # seen it close.

@@ -15,7 +15,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.commands import BLOCKING_POPS, Request
+from kvstore.failover.commands import Request
 from kvstore.failover.link import TIMEOUT_MIN_S
 from kvstore.failover.outage import Deadline
 from kvstore.failover.session import PENDING
@@ -24,7 +24,7 @@ from kvstore.redis.connection import RedisPyConnection
 from kvstore.redis.interruptions import raise_if_swallowed, raise_interruption
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
 from kvstore.redis.pops import CallPops, requeue
-from kvstore.redis.requests import command_name, split_requests
+from kvstore.redis.requests import command_name, split_requests, will_block
 from kvstore.redis.retry import GuardedRetry
 from kvstore.redis.tls import SharingConnection
 
@@ -278,9 +278,9 @@ class Redis(redis.Redis):
             self.connection_pool.__class__ = ConnectionPool
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
-        if command_name(args[0]) not in BLOCKING_POPS:
+        if not will_block(args):
             return super().execute_command(*args, **options)
-        pops = CallPops()
+        pops = CallPops(will_block=True)
         try:
             return super().execute_command(*args, **options)
         except BaseException as error:

@@ -66,7 +66,7 @@ from kvstore.redis.options import (
     failover_options,
     login_options,
 )
-from kvstore.redis.pops import CallerPop, keep_popped, requeue
+from kvstore.redis.pops import CallerPop, is_in_blocking_call, keep_popped, requeue
 from kvstore.redis.prober import ThreadProber, address_count
 from kvstore.redis.requests import PackedRequests, command_name
 
@@ -496,6 +496,17 @@ class RedisPyConnection(FailoverConnection):
                 self._add_failure(failure)
                 if not self._can_move():
                     raise self._lost_error(error) from error
+
+    @property
+    def _is_awaited(self) -> bool:
+        # redis-py connects just before it sends a request, so only a subscriber connects idly.
+        return self.awaits_reply or not self._session.is_streaming
+
+    @property
+    def blocked_since_s(self) -> float | None:
+        if not self.awaits_reply and is_in_blocking_call():
+            return now_s()
+        return super().blocked_since_s
 
     def _can_move(self) -> bool:
         """Whether the connection can fail over unnoticed, without losing state that matters."""

@@ -60,11 +60,21 @@ class CallPops(list[Pop]):
     its connection to the pool.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, will_block: bool = False) -> None:
+        self.will_block = will_block
         _current_call.set(weakref.ref(self))
 
 
 _current_call: Final[ContextVar[weakref.ref[CallPops] | None]] = ContextVar("call", default=None)
+
+
+def is_in_blocking_call() -> bool:
+    """Whether this thread or task is in a call such as ``blpop``.
+
+    redis-py connects before it sends the request, so a new connection could not tell otherwise.
+    """
+    reference = _current_call.get()
+    return reference is not None and (call := reference()) is not None and call.will_block
 
 
 def keep_popped(pop: Pop) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import Any
 
 from redis.exceptions import DataError
 
-from kvstore.failover.commands import Request, parse_request
+from kvstore.failover.commands import BLOCKING_POPS, STREAM_READS, Request, parse_request
 
 
 class PackedRequests(list[bytes]):
@@ -20,6 +21,16 @@ def command_name(first_argument: str | bytes) -> bytes:
     """Return the command's name in upper case, such as ``b"CLIENT"`` for ``"client setname"``."""
     text = first_argument.encode() if isinstance(first_argument, str) else first_argument
     return b"".join(text.split()[:1]).upper()
+
+
+def will_block(args: tuple[Any, ...]) -> bool:
+    """Whether these arguments of ``execute_command`` make it wait for another client's write."""
+    name = command_name(args[0])
+    return name in BLOCKING_POPS or (name in STREAM_READS and any(map(_is_block_option, args)))
+
+
+def _is_block_option(argument: object) -> bool:
+    return argument == (b"BLOCK" if isinstance(argument, bytes) else "BLOCK")
 
 
 def split_requests(packed: object) -> list[Request]:

@@ -22,6 +22,7 @@ from tests.kvstore.redis_client.conftest import Clients
 from tests.kvstore.redis_client.proxy import Proxy
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 from tests.simulated.whole_system.cluster import Cluster
+from tests.simulated.whole_system.kernel.network import network
 from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
@@ -156,7 +157,7 @@ def test_client_limits_concurrent_handshakes_across_threads(proxy):
     ):
         writes = [threads.submit(r.incr, "n") for _ in range(count)]
         waiting = (
-            nodes.shared_cluster("127.0.0.1", proxy.port, ()).handshakes(is_blocking=True)._idle
+            nodes.shared_cluster("127.0.0.1", proxy.port, ()).handshakes(is_blocking=True)._prompt
         )
         eventually(lambda: len(waiting) == count - HANDSHAKES_MIN, "all want to connect")
         eventually(lambda: len(proxy.received) >= HANDSHAKES_MIN, "the first ones do")
@@ -165,6 +166,30 @@ def test_client_limits_concurrent_handshakes_across_threads(proxy):
         proxy.is_silent = False
         proxy.break_connections()
         assert sorted(write.result() for write in writes) == [*range(1, count + 1)]
+
+
+@pytest.mark.parametrize("command", ["BLPOP jobs 0", "XREAD BLOCK 0 STREAMS jobs 0"])
+@simulated
+def test_write_connects_before_the_workers_that_started_earlier(node, direct, command):
+    count, words = 6 * HANDSHAKES_MAX, command.split()
+    network.extra_delay_s[node.machine] = 0.05
+    with (
+        Redis.from_url(f"redis://{node.host}:{node.port}", max_connections=2 * count) as r,
+        ThreadPoolExecutor(count) as threads,
+    ):
+        pops = [threads.submit(r.execute_command, *words) for _ in range(count)]
+        time.sleep(0.05)
+
+        assert r.incr("n") == 1
+
+        accepted_count = direct.info("stats")["total_connections_received"]
+        eventually(lambda: direct.info("clients")["blocked_clients"] == count, "all workers block")
+        if words[0] == "BLPOP":
+            direct.rpush("jobs", *range(count))
+        else:
+            direct.xadd("jobs", {"job": 1})
+        assert all(pop.result() for pop in pops)
+    assert accepted_count < count / 2
 
 
 @simulated

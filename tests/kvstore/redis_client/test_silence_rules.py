@@ -91,6 +91,42 @@ def test_connections_with_a_pending_request_reconnect_before_idle_connections():
     assert begun(turns)[:6] == [0, 1, 2, 3, 7, 10]
 
 
+def join_full_queue(blocked_since_s: list[float | None]):
+    """Queue a turn for each time, behind as many short requests as may connect at once."""
+    queue = handshakes.Handshakes()
+    turns = [handshakes.Turn(queue) for _ in range(HANDSHAKES_MIN + len(blocked_since_s))]
+    for turn, since_s in zip(turns, [None] * HANDSHAKES_MIN + blocked_since_s, strict=True):
+        queue.join(turn, has_request=True, blocked_since_s=since_s)
+    return queue, turns[:HANDSHAKES_MIN], turns[HANDSHAKES_MIN:]
+
+
+def test_short_request_connects_before_the_workers_that_came_earlier():
+    queue, running, turns = join_full_queue([*range(100), None])
+
+    queue.leave(running[0])
+
+    assert begun(turns) == [0, 100]
+
+
+def test_worker_that_has_been_blocked_longest_connects_first():
+    queue, running, turns = join_full_queue([5, 3, 9, 1, 7])
+
+    queue.leave(running[0])
+
+    assert begun(turns) == [1, 3]
+
+
+def test_workers_connect_one_after_the_other_while_short_requests_are_waiting():
+    queue, running, turns = join_full_queue([None] * 100 + [*range(5)])
+    queue.leave(running[0])
+
+    for worker in turns[100:]:
+        assert worker.began_s is not None
+        queue.leave(worker)
+
+    assert len(begun(turns[:100])) < 20
+
+
 def test_thread_that_opens_many_connections_never_waits_for_itself():
     cluster = nodes.KnownCluster([])
     queue = cluster.handshakes(is_blocking=True)

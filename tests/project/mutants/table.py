@@ -177,7 +177,7 @@ MUTANTS: Final = (
         "resent-without-resume",
         "a write whose reply is missing goes to the next node as a new batch",
         "kvstore/failover/session.py",
-        "        if not (self.in_flight and self._has_header):\n",
+        "        if not self.needs_resume:\n",
         "        if True:\n",
         "tests/kvstore/proxy/test_cuts.py::test_client_notices_nothing_when_the_link_from_proxy_to_node_breaks",
     ),
