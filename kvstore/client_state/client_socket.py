@@ -35,6 +35,7 @@ class ClientSocket:
         # Whether this node closed the connection deliberately, as with CLIENT KILL. A proxy must
         # then pass the close on to its own client, instead of reconnecting to another node.
         self.is_closed_on_purpose = False
+        self.is_closed_as_idle = False  # The only reason for that was the setting ``timeout``.
         # Whether the client presented a verified certificate, which the TLS settings may require.
         self.has_certificate = isinstance(sock, TlsSocket) and sock.has_certificate
         self._loop = loop
@@ -110,6 +111,12 @@ class ClientSocket:
     def disconnect_for_unread_replies(self) -> None:
         self.disconnect("it does not read, and too many replies wait")
 
+    def record_idle_close(self) -> None:
+        """Log that this node closes the connection because of the setting ``timeout``."""
+        if not self.is_closed_on_purpose:
+            self.record_close("it was idle for the setting timeout")
+            self.is_closed_as_idle = True
+
     def record_close(self, reason: str, *, on_purpose: bool = True) -> None:
         """Log why this node closes the connection. Only the first reason is logged.
 
@@ -119,6 +126,7 @@ class ClientSocket:
         client too. If False, the proxy may move the client to another node.
         """
         self.is_closed_on_purpose |= on_purpose
+        self.is_closed_as_idle &= not on_purpose
         if not self._has_logged_close:
             self._has_logged_close = True
             # Put the reason into the format string, because the log's rate limit is per format

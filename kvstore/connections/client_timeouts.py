@@ -109,5 +109,5 @@ class ClientTimeouts:
         at_s = client.last_request.at_s
         self._idle.add(client.id, at_s)
         if 0 < limit_s < now_s - at_s:
-            client.socket.record_close("it was idle for the setting timeout")
+            client.socket.record_idle_close()
             connection.stop_reading()

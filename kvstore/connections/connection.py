@@ -176,6 +176,9 @@ class ClientConnection:
             previous = self.state
             following = TRANSITIONS[event].get(previous)
             assert following is not None, f"{event} in state {previous.name}"
+            if following is IDLE and self._service.settings.idle_s_max:
+                # As in Redis, the time that a client has waited for its reply is not idle time.
+                self.client.last_request.at_s = self._service.clock.now_s()
             self.state = following
             self._mark_active()
         return previous
@@ -280,7 +283,8 @@ class ClientConnection:
                 was_reset=self._was_reset, output_buffer=client.output_buffer
             )
             if client.is_proxied and client.socket.is_closed_on_purpose:
-                service.closed_tokens.add(self._activity.token)
+                is_idle = client.socket.is_closed_as_idle
+                service.closed_tokens.add(self._activity.token, is_idle=is_idle)
             service.remove_client(client)
             service.blocked.pop(client.id, None)
             # Break the reference cycles.

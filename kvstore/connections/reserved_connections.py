@@ -220,6 +220,7 @@ class ReservedConnection(ClientConnection):
                 if not may_run:
                     # Close as after a protocol error: the remaining input is discarded first, so
                     # that the client can read the error.
+                    self.client.socket.record_close("this node has reached --max-clients")
                     self._parser.broken = True
                     self.client.close_after_reply()
                     return

@@ -52,7 +52,8 @@ PROXY returns a list with these items. Nodes before version 0.13.0 leave out the
 6. Whether a new connection would have the same user without logging in.
 
 On a connection that has sent ONCE PROXY, the node describes itself as a standalone master. If the
-node later closes that connection on purpose, PROBE returns CLOSED for it.
+node later closes that connection on purpose, PROBE returns CLOSED for it, or IDLE if the reason was
+the setting ``timeout``. A proxy's pool may have just lent such a connection to a new client.
 
 If PROXY gives the client's address, the node shows that address in place of the proxy's. The
 connection then counts as remote and without a certificate, even if the proxy is local or has one.
@@ -89,6 +90,7 @@ from raft.status import Availability
 # cancel all their batches with one command, which is one batch for each connection at most.
 FENCES_MAX: Final = 50_000
 _CLOSED: Final = SimpleString("CLOSED")
+_IDLE: Final = SimpleString("IDLE")
 _AFTER_ALL_ATTEMPTS: Final = b"%d" % (SESSION_BATCH_ATTEMPTS_MAX + 1)
 _IP_AND_PORT: Final = re.compile(rb"([\d.]{7,15}|\[[\da-f:.]{2,45}\]):\d{1,5}")
 
@@ -279,6 +281,7 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
 
     - For an open connection: [is executing, bytes received, bytes sent, ms since the last push].
     - CLOSED if it was a proxy's connection, and this node closed it on purpose.
+    - IDLE instead, if the reason for that was the setting ``timeout``.
     - [] if it has ended in any other way.
     - None if it belongs to another node.
     """
@@ -287,9 +290,10 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
         return None
     found = local_clients(service).get(token.client_id)
     if found is None or found.activity.token != text:
-        return _CLOSED if text in service.closed_tokens else []
+        was_idle = service.closed_tokens.was_idle(text)
+        return [] if was_idle is None else _IDLE if was_idle else _CLOSED
     if found.is_proxied and found.socket.is_closed_on_purpose:
-        return _CLOSED
+        return _IDLE if found.socket.is_closed_as_idle else _CLOSED
     activity = found.activity
     pushed_s = activity.pushed_s
     push_age_ms = -1 if pushed_s is None else math.ceil((service.clock.now_s() - pushed_s) * 1000)

@@ -25,13 +25,15 @@ class ClosedTokens:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._tokens: OrderedDict[bytes, None] = OrderedDict()
+        # For each token, whether the connection was closed for being idle.
+        self._tokens: OrderedDict[bytes, bool] = OrderedDict()
 
-    def __contains__(self, token: bytes) -> bool:
-        return token in self._tokens
+    def was_idle(self, token: bytes) -> bool | None:
+        """Whether the connection was closed for being idle. None if it is not remembered."""
+        return self._tokens.get(token)
 
-    def add(self, token: bytes) -> None:
+    def add(self, token: bytes, *, is_idle: bool) -> None:
         with self._lock:
-            self._tokens[token] = None
+            self._tokens[token] = is_idle
             if len(self._tokens) > TOKENS_MAX:
                 self._tokens.popitem(last=False)
