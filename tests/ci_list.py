@@ -88,6 +88,7 @@ IN_CI: Final = {
     "G11: clients of a living node, of kvstore.redis and of kv-proxy notice no failover": """
         cluster/test_any_node.py
         kvstore/proxy/test_cuts.py
+        kvstore/proxy/test_early_close.py
         kvstore/proxy/test_failures.py
         kvstore/redis_client/test_failover.py
     """,
@@ -111,6 +112,7 @@ IN_CI: Final = {
     """,
     "G17: load causes no failure, and no client waits without need": """
         kvstore/overload/test_fairness.py
+        kvstore/proxy/test_pool_dials.py
         raft/core/test_automatic_transfers.py
         simulated/timer_waits
     """,
@@ -195,6 +197,7 @@ BEFORE_A_RELEASE: Final = {
         cluster/test_witness.py
         kvstore/system/test_host_checks.py
         kvstore/persistence/test_small_disks.py
+        kvstore/proxy/test_access.py::test_pool_gives_each_client_its_own_connection_to_an_older_server
         kvstore/proxy/test_access.py::test_proxy_does_not_duplicate_writes_on_an_older_server
         kvstore/redis_client/test_discovery.py
         kvstore/redis_client/test_servers.py

@@ -10,10 +10,8 @@ from typing import Any, Final
 
 from kvstore.failover.commands import STATEFUL, Request, pack, unpack
 
-_CLIENT_SETTINGS: Final = (
-    *((b"SETNAME",), (b"NO-EVICT",), (b"NO-TOUCH",)),
-    *((b"SETINFO", b"LIB-NAME"), (b"SETINFO", b"LIB-VER")),
-)
+_LIBRARY_INFO: Final = (b"SETINFO", b"LIB-NAME"), (b"SETINFO", b"LIB-VER")
+_CLIENT_SETTINGS: Final = ((b"SETNAME",), (b"NO-EVICT",), (b"NO-TOUCH",), *_LIBRARY_INFO)
 _RESET: Final = pack(b"RESET")
 # A command that every node refuses: GET without a key. When a MULTI is replayed after a failover,
 # this stands in for any command that the old node refused. That ensures that EXEC still fails.
@@ -45,10 +43,14 @@ class ConnectionState:
         """The requests that give another connection the same user, protocol and options."""
         return [_RESET] * self._was_reset + self.logins + [*self._others.values()]
 
-    def copy_settings(self) -> ConnectionState:
-        """Return a copy with the settings and the database, but no transaction or watched keys."""
+    def copy_shared_settings(self) -> ConnectionState:
+        """Return a copy with the database and the settings that make a difference at a node.
+
+        It has no transaction or watched keys, and no CLIENT SETINFO, which a node does not keep.
+        """
         copy = ConnectionState(self.initial_database)
-        copy.database, copy.logins, copy._others = self.database, self.logins, self._others.copy()
+        copy.database, copy.logins = self.database, self.logins
+        copy._others = {key: data for key, data in self._others.items() if key not in _LIBRARY_INFO}
         copy._was_reset, copy.is_readonly = self._was_reset, self.is_readonly
         return copy
 

@@ -11,46 +11,59 @@ The code uses these terms:
 - A client *offers* its connection when it has all its replies. It keeps the connection until
   another client of the group takes it, so the pool costs a lone client nothing.
 - A *spare* is a connection that belongs to no client. It is new, or its client has left.
+- A *worker* is a client whose request will block, such as BLPOP. Other requests are *short*.
+- To *dial* is to open a connection.
 
-For example, A sends GET, gets the reply, and offers its connection. B takes that for a BLPOP. When
-A sends again, nothing is on offer. So A waits, and the pool opens a spare. A gets whichever
-connection is free first, the spare or B's.
+For example, A sends GET, gets the reply, and offers its connection. B takes that for a SET. When A
+sends again, nothing is on offer, so A waits a moment for B's connection. C sends BLPOP, and would
+not give a connection back, so the pool dials one for C.
 
-Rule 1: a new connection is opened for each waiting client, so nobody waits for another's BLPOP.
+Rule 1: the pool dials at once where no connection would come back, that is, for a worker, and for a
+group that has none. Otherwise it at least doubles a group's connections each time that short requests
+have had to wait for four times as long as a dial takes.
 
-Rule 2: a connection that nobody has borrowed for IDLE_S is closed, but a group with clients keeps
-its last one. Their password may have been removed since, so a new connection could not log in. As
-in Redis, removing a password must not disconnect the clients that have used it.
+A dial costs as much as dozens of requests, so the queue after a failover is gone sooner without
+one. The busier the machines are, the longer a dial takes, and the longer the pool holds back. A
+queue that stays, or that keeps coming back, as with a distant node, does get its connections.
+
+Rule 2: a group with clients keeps one connection for short requests. No worker takes it from other
+clients, and it is not closed like the others when nobody has borrowed it for IDLE_S. A new one might
+be refused, because the nodes are full, or because the clients' password has been removed since.
 
 Rule 3: a node can't see a client that holds no connection, so CLIENT KILL USER would miss it. The
 pool therefore keeps one extra connection for each login, the ``Anchor``. If the node kills the
 anchor, the proxy closes those clients.
 
-Rule 4: the pool opens spares only for a profile that a node has accepted. Until then one client,
-the *pioneer*, tries the profile on a connection of its own. So a wrong password fails once, as it
-would without the pool.
+Rule 4: the pool dials spares only for a profile that a node has accepted. Until then a client, the
+*pioneer*, tries the profile on a connection of its own. So a wrong password fails once, as it would
+without the pool.
 
-``pooled_upstream.py`` has a client's side of this, ``pool_connections.py`` has the spares and
-anchors, and ``pool_rules.py`` says what may be shared. This module does no I/O.
+``pool_group.py`` has the queues, ``pooled_upstream.py`` has a client's side of this,
+``pool_connections.py`` has the spares and anchors, and ``pool_rules.py`` says what may be shared.
+This module does no I/O.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
-from kvstore.failover.clock import now_s
+from kvstore.failover.clock import TIMER_ERROR_S, now_s
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.handshakes import HANDSHAKES_MAX
+from kvstore.proxy.pool_group import IDLE_S, Borrower, Group, Login
 from kvstore.proxy.pool_rules import KeepReason, Profile
 
-IDLE_S: Final = 10.0
-# How many connections the pool opens in parallel, at first, for clients with the same settings.
-# With more, their TLS handshakes would compete and delay the first connection. With only one, an
-# attempt that hangs would stall all those clients.
-DIALS_MIN: Final = 2
+# The pool's *patience* is how long short requests wait before it dials for them (rule 1). It is
+# this multiple of the last dial's duration.
+PATIENCE_FACTOR: Final = 4
+# The longest patience. It also applies while a dial is under way, since that one may hang.
+PATIENCE_S_MAX: Final = 0.5
+# A group with a long queue more than doubles: it gets a connection for this many waiting clients.
+WAITERS_PER_DIAL: Final = 8
 # How long the pool waits before it tries to connect again after a failure. If the node refused the
 # password, the pool does not try again.
 REDIAL_S: Final = 1.0
@@ -58,34 +71,6 @@ REDIAL_S: Final = 1.0
 # pings that connection this often while clients use the login. Otherwise the node's idle
 # ``timeout``, which is at least a second, could close it.
 ANCHOR_PING_S: Final = 0.5
-
-Login = tuple[str, tuple[bytes, ...]]  # the client's host ("" if local) and its AUTH request
-
-
-class Borrower(Protocol):
-    """The interface of ``PooledUpstream`` that the pool uses. It avoids a circular import."""
-
-    @property
-    def is_spare(self) -> bool: ...
-
-    @property
-    def is_outdated(self) -> bool: ...
-
-    @property
-    def has_socket(self) -> bool: ...
-
-    @property
-    def hold_reason(self) -> KeepReason | None: ...
-
-    def silent_s(self, time_s: float) -> float: ...
-
-    def take_connection(self, holder: Borrower, group: Group) -> None: ...
-
-    def drop_connection(self) -> None: ...
-
-    def dial(self) -> None: ...
-
-    def end_as_killed(self) -> None: ...
 
 
 class Anchor(Protocol):
@@ -102,67 +87,6 @@ class Anchor(Protocol):
     def ping(self) -> None: ...
 
     def drop_connection(self) -> None: ...
-
-
-class Group:
-    """Clients with the same login, database and options, and the connections that they share.
-
-    The dicts are used as ordered sets.
-    """
-
-    def __init__(self, profile: Profile, state: ConnectionState) -> None:
-        self.profile, self.state = profile, state
-        self.members: dict[Borrower, None] = {}  # all clients that share these connections
-        # The current holder of each shared connection. It is a client, or a placeholder
-        # (``_Spare``) for a connection that no client has.
-        self.holders: dict[Borrower, None] = {}
-        # The ``holders`` whose connection is idle, so that another client may take it. The one that
-        # has been idle longest comes first.
-        self.offers = OrderedDict[Borrower, None]()
-        self.waiters = OrderedDict[Borrower, None]()
-        self.dialers: dict[Borrower, None] = {}
-        # The limit on concurrent connection attempts. It starts low: short requests return their
-        # connection quickly, so a few connections serve many waiting clients. It rises if no
-        # connection is returned, as when many workers each begin a BLPOP and so each need their
-        # own.
-        self.dials_max = DIALS_MIN
-        # Whether a client has made its connection available since the pool last opened one. If so,
-        # ``dials_max`` need not grow, because waiting clients can reuse the existing connections.
-        self.has_got_one_back = False
-        # The client that connects first, to test whether the nodes accept this login, database and
-        # options. The other clients with the same settings wait for the result.
-        self.pioneer: Borrower | None = None
-        # The earliest time at which the pool may open another connection for this group. It is
-        # infinite until a node has accepted the group's login, database and options.
-        self.dial_after_s = math.inf
-        # Whether the node said, on the last new connection, that it admits clients without a
-        # password.
-        self.admits_newcomers = True
-        # True while ``Pool.serve`` is running for this group, to prevent recursion.
-        self.is_serving = False
-
-    @property
-    def login(self) -> Login:
-        return self.profile.host, self.profile.logins
-
-    @property
-    def is_accepted(self) -> bool:
-        return self.dial_after_s < math.inf
-
-    @property
-    def is_unused(self) -> bool:
-        return not (self.members or self.holders or self.waiters or self.dialers or self.pioneer)
-
-    def expects_offer(self, time_s: float) -> bool:
-        """Whether one of this group's connections is likely to become free soon.
-
-        That is so if a connection has an ordinary request in flight. It is also so if one is in a
-        blocking command or a transaction, and was active within the last IDLE_S.
-        """
-        return any(
-            each.hold_reason is KeepReason.REQUEST or each.silent_s(time_s) < IDLE_S
-            for each in self.holders
-        )
 
 
 class _Account:
@@ -185,9 +109,13 @@ class Pool:
     """All shared connections of the proxy, grouped by their login, database and options."""
 
     def __init__(
-        self, make_spare: Callable[[Group], Borrower], make_anchor: Callable[[Group], Anchor]
+        self,
+        make_spare: Callable[[Group], Borrower],
+        make_anchor: Callable[[Group], Anchor],
+        call_later: Callable[[float, Callable[[], None]], None],
     ) -> None:
-        self.make_spare, self._make_anchor = make_spare, make_anchor
+        self.make_spare, self._make_anchor, self._call_later = make_spare, make_anchor, call_later
+        self.dial_s = 0.0  # how long the last dial took, from its first packet to the login's reply
         self._groups: dict[Profile, Group] = {}
         self._accounts: dict[Login, _Account] = {}
         # The groups that ``cron`` has to check. The value is True if a group has been used since
@@ -205,7 +133,7 @@ class Pool:
         """
         profile = Profile.of(host, state)
         if (group := self._groups.get(profile)) is None:
-            group = self._groups[profile] = Group(profile, state.copy_settings())
+            group = self._groups[profile] = Group(profile, state.copy_shared_settings())
             self._accounts.setdefault(group.login, _Account()).groups[group] = None
         self.activate(group)
         return group
@@ -217,40 +145,98 @@ class Pool:
     # ---- Lending ----
 
     def serve(self, group: Group) -> None:
-        """Give idle connections to the longest-waiting clients. Open more if any still wait."""
+        """Give idle connections to the waiting clients, and dial as rule 1 says."""
         if group.is_serving:
             return
         group.is_serving = True
         try:
-            while group.waiters and group.offers:
-                # Take the most recently used connection. Surplus connections then stay idle, and
-                # are closed after a while.
-                holder = next(reversed(group.offers))
-                if holder.is_outdated:
-                    holder.drop_connection()
-                elif holder.is_spare or self.ensure_anchor(group):
-                    group.waiters.popitem(last=False)[0].take_connection(holder, group)
-                else:
-                    break
-            if group.waiters:
-                self._dial_for_waiters(group)
-            else:
-                group.dials_max = DIALS_MIN
-                for dialer in [each for each in group.dialers if not each.has_socket]:
-                    # No client needs a connection any more, so cancel the connection attempts that
-                    # have no socket yet.
-                    dialer.drop_connection()
+            time_s = now_s()
+            self._lend(group, time_s)
+            group.count_wait(time_s)
+            if group.has_queue:
+                self._dial_for_queues(group, time_s)
+            if group.dialers and group.shared_count and not group.waiters:
+                self._cancel_queued_dials(group.dialers)
+            if group.worker_dialers and not group.workers:
+                self._cancel_queued_dials(group.worker_dialers)
         finally:
             group.is_serving = False
 
-    def _dial_for_waiters(self, group: Group) -> None:
-        if now_s() >= group.dial_after_s:
-            while len(group.dialers) < min(len(group.waiters), group.dials_max):
-                group.dialers[spare := self.make_spare(group)] = None
-                spare.dial()
-        elif group.pioneer is None and not (group.dialers or group.expects_offer(now_s())):
-            group.pioneer, _ = group.waiters.popitem(last=False)
-            group.pioneer.dial()
+    def _lend(self, group: Group, time_s: float) -> None:
+        while group.offers and group.has_queue:
+            # Take the most recently used connection. Surplus connections then stay idle, and are
+            # closed after a while.
+            holder = next(reversed(group.offers))
+            if holder.is_outdated:
+                holder.drop_connection()
+                continue
+            queue = group.choose_queue(holder, time_s)
+            if not (queue and (holder.is_spare or self.ensure_anchor(group))):
+                return
+            queue.popitem(last=False)[0].take_connection(holder, group)
+
+    def on_unshared(self, group: Group) -> None:
+        """Note that a connection of ``group`` was closed, or has gone to a client for long."""
+        self.activate(group)
+        if group.waiters and not (group.shared_count or group.is_serving):
+            self._call_later(0, partial(self.serve, group))
+
+    # ---- Dialing ----
+
+    def _dial_for_queues(self, group: Group, time_s: float) -> None:
+        if time_s >= group.dial_after_s:
+            for _ in range(self._count_due_dials(group, len(group.waiters), time_s)):
+                self._dial_spare(group, group.dialers)
+            while len(group.worker_dialers) < min(len(group.workers), HANDSHAKES_MAX):
+                self._dial_spare(group, group.worker_dialers)
+        elif self._is_pioneer_due(group, time_s):
+            pioneer, _ = (group.waiters or group.workers).popitem(last=False)
+            group.dialers[pioneer] = None
+            pioneer.dial()
+
+    def _is_pioneer_due(self, group: Group, time_s: float) -> bool:
+        """Whether a waiting client should connect by itself, while the pool may not (rule 4)."""
+        if group.waiters:
+            return not group.expects_offer(time_s) and self._count_due_dials(group, 1, time_s) > 0
+        if group.is_accepted or group.dialers:
+            return False
+        return len(group.holders) <= 1 or not group.expects_offer(time_s)  # rule 2
+
+    def _count_due_dials(self, group: Group, count_max: int, time_s: float) -> int:
+        """Return how many connections to open for short requests now, and restart their wait."""
+        if count_max and (group.shared_count or group.dialers):
+            patience_s = PATIENCE_S_MAX if group.dialers else PATIENCE_FACTOR * self.dial_s
+            rest_s = min(patience_s, PATIENCE_S_MAX) - group.waited_s
+            if rest_s > TIMER_ERROR_S:
+                if not (group.has_timer or group.dialers):
+                    group.has_timer = True
+                    self._call_later(rest_s, partial(self._on_timer, group))
+                return 0
+        if group.dialers:
+            # A lone dial that takes too long gets a second beside it, in case its route is dead.
+            wanted_count = max(group.shared_count, 2)
+        elif group.shared_count:
+            wanted_count = max(group.shared_count, len(group.waiters) // WAITERS_PER_DIAL)
+        else:
+            wanted_count = 1
+        count = min(wanted_count - len(group.dialers), count_max)
+        if count > 0:
+            group.restart_wait(time_s)
+        return max(count, 0)
+
+    def _on_timer(self, group: Group) -> None:
+        group.has_timer = False
+        self.serve(group)
+
+    def _dial_spare(self, group: Group, dialers: dict[Borrower, None]) -> None:
+        dialers[spare := self.make_spare(group)] = None
+        spare.dial()
+
+    @staticmethod
+    def _cancel_queued_dials(dialers: dict[Borrower, None]) -> None:
+        """Cancel the dials that still wait for their turn, and so have cost nothing yet."""
+        for dialer in [each for each in dialers if each.is_spare and not each.has_socket]:
+            dialer.drop_connection()
 
     def on_accepted(self, group: Group) -> None:
         """Record that a node has accepted this group's login and settings.
@@ -258,33 +244,56 @@ class Pool:
         The pool may now open more connections for this group.
         """
         group.dial_after_s, self._accounts[group.login].is_refused = -math.inf, False
+        group.dial_error = ""
 
-    def on_pioneer_done(self, group: Group) -> None:
-        """Serve the waiting clients, now that the group's first client has tried to connect.
-
-        That client (``pioneer``) has shown whether the nodes accept the group's login and settings.
-        If they don't, each waiting client connects by itself, and so gets its own error.
-        """
-        group.pioneer = None
+    def on_dial_ended(self, group: Group, dialer: Borrower) -> None:
+        """Forget a dial that has succeeded, failed or been cancelled."""
+        group.worker_dialers.pop(dialer, None)
+        if dialer in group.dialers:
+            del group.dialers[dialer]
+            group.restart_wait(now_s())
         self.activate(group)
-        while group.waiters and now_s() < group.dial_after_s:
-            group.waiters.popitem(last=False)[0].dial()
+
+    def on_pioneer_done(self, group: Group, pioneer: Borrower, *, is_refused: bool) -> None:
+        """Serve the waiting clients, now that a pioneer has an answer or has left.
+
+        If the nodes have refused the group's login or settings, and no connection will come back,
+        each waiting client connects by itself, and so gets its own error.
+        """
+        self.on_dial_ended(group, pioneer)
+        if is_refused and not group.expects_offer(now_s()):
+            while group.has_queue and now_s() < group.dial_after_s:
+                (group.waiters or group.workers).popitem(last=False)[0].dial()
         self.serve(group)
 
-    def on_dialed(self, group: Group, dialer: Borrower) -> None:
-        del group.dialers[dialer]
-        raised_max = min(group.dials_max + 1, HANDSHAKES_MAX)
-        group.dials_max = DIALS_MIN if group.has_got_one_back else raised_max
-        group.has_got_one_back = False
-
-    def on_dial_failed(self, group: Group, *, is_login_refused: bool) -> None:
+    def on_dial_failed(self, group: Group, error: str, *, is_login_refused: bool) -> None:
         """After a failed connection attempt, wait REDIAL_S before the next one for ``group``.
 
         Existing connections stay in use. A refused login is not retried at all, because nodes
         throttle failed logins.
         """
         group.dial_after_s = math.inf if is_login_refused else now_s() + REDIAL_S
+        group.dial_error = error
+        self._cancel_queued_dials(group.dialers)
+        self._cancel_queued_dials(group.worker_dialers)
         self.serve(group)
+
+    def on_node_failed(self) -> None:
+        """Order the workers, and replace the connections for short requests before theirs.
+
+        The workers might otherwise fill the next node. Without workers there is no hurry, so an idle
+        group then waits for its next request.
+        """
+        groups = [*self._groups.values()]
+        if not (self.kept_counts.total() or any(each.blocked or each.workers for each in groups)):
+            return
+        for group in groups:
+            group.sort_workers()
+            for holder in [each for each in group.offers if each.is_outdated]:
+                holder.drop_connection()
+            has_none = not (group.shared_count or group.dialers)
+            if has_none and group.members and now_s() >= group.dial_after_s:
+                self._dial_spare(group, group.dialers)
 
     # ---- Anchors ----
 
@@ -318,7 +327,7 @@ class Pool:
         self.on_anchor_settled(login)
 
     def restart_anchor(self, login: Login) -> None:
-        """Replace the ``Anchor`` connection of ``login``, after it has failed to reach any node.
+        """Replace the ``Anchor`` connection of ``login``, which has timed out or reached no node.
 
         No new anchor is opened unless some client still uses the login.
         """
@@ -327,17 +336,13 @@ class Pool:
         for group in account.groups:
             if group.members:
                 self.ensure_anchor(group)
+        self.on_anchor_settled(login)
 
     # ---- For the watchdog and the metrics ----
 
     def cron(self, time_s: float) -> None:
         """Retry failed connection attempts, close idle connections, and delete empty ``Group``s."""
         for group, was_used in [*self.active.items()]:
-            if group.pioneer is not None and group.waiters:
-                # One client (``pioneer``) is connecting, and the others wait to see whether the
-                # node accepts their common login. That attempt may hang on a dead network route. So
-                # at each tick, let one waiting client open its own connection.
-                group.waiters.popitem(last=False)[0].dial()
             self.serve(group)
             self._close_idle(group, time_s)
             account = self._accounts[group.login]
@@ -347,15 +352,11 @@ class Pool:
                     account.anchor.ping()
             if group.is_unused:
                 self._remove(group)
-            elif not (self.active[group] or group.waiters or self._may_shrink(group)):
+            elif not (self.active[group] or group.has_queue or group.has_surplus):
                 del self.active[group]
 
-    @staticmethod
-    def _may_shrink(group: Group) -> bool:
-        return bool(group.offers) and len(group.holders) > bool(group.members)
-
     def _close_idle(self, group: Group, time_s: float) -> None:
-        while self._may_shrink(group):
+        while group.has_surplus:
             holder = next(iter(group.offers))
             if holder.silent_s(time_s) < IDLE_S or not (
                 holder.is_spare or self.ensure_anchor(group)
@@ -377,7 +378,7 @@ class Pool:
 
     def count_waiting(self) -> int:
         """The clients that wait for a connection."""
-        return sum(len(group.waiters) for group in self.active)
+        return sum(len(group.waiters) + len(group.workers) for group in self.active)
 
     def count_pooled(self) -> int:
         """Count the pool's connections, including the extra one that it keeps for each login."""

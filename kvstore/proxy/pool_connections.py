@@ -6,14 +6,21 @@ the proxy notices when a node kills that user's connections. ``pool.py`` explain
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request, pack
 from kvstore.failover.errors import GaveUpError, LinkError, ReplyError
+from kvstore.failover.nodes import member_id_of
+from kvstore.failover.outage import Deadline
+from kvstore.failover.silence import Silence
 from kvstore.proxy.greeting import is_login_error
-from kvstore.proxy.pool import Borrower, Group, Pool
+from kvstore.proxy.pool import Pool
+from kvstore.proxy.pool_group import Borrower, Group
 from kvstore.proxy.pooled_upstream import PooledUpstream
 from kvstore.proxy.reply_scanner import ReplyScanner
 from kvstore.proxy.shared import Shared
@@ -31,7 +38,11 @@ _NEEDS_LOGIN: Final = "NOAUTH Authentication required."
 
 def make_pool(shared: Shared) -> Pool:
     """Create the connection pool, with factories for the connections that no client owns."""
-    return Pool(partial(_Spare, shared), partial(_Anchor, shared))
+    return Pool(partial(_Spare, shared), partial(_Anchor, shared), _call_later)
+
+
+def _call_later(delay_s: float, callback: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_later(delay_s, callback)
 
 
 def _address_of(group: Group) -> str:
@@ -55,8 +66,17 @@ class _Spare(PooledUpstream):
         """Do nothing, because this object is no client, and ``Group.members`` has only clients."""
 
     def dial(self) -> None:
-        self.session.state = self._group.state.copy_settings()
+        self.is_for_worker = self in self._group.worker_dialers
+        self.session.state = self._group.state.copy_shared_settings()
         Upstream.connect(self)
+
+    @property
+    def _is_awaited(self) -> bool:
+        return True
+
+    @property
+    def blocked_since_s(self) -> float | None:
+        return self._group.first_blocked_s if self.is_for_worker else None
 
     def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
         """Offer a newly opened connection to the pool, or close it after unexpected output.
@@ -64,13 +84,15 @@ class _Spare(PooledUpstream):
         This method is called without frames once the connection is ready. Any other call means that
         the node has sent something that no request asked for.
         """
-        if self not in self._group.dialers or frames:
+        if frames or not (self in self._group.dialers or self in self._group.worker_dialers):
             self.drop_connection()
         # The node now demands a password, but the clients that wait for this connection have none.
         elif not self.session.is_logged_in:
             self.give_up(ReplyError(_NEEDS_LOGIN))
+        elif self._greeting is None:
+            self.give_up(LinkError(f"{self._node} is too old for --pool: upgrade it"))
         else:
-            self._pool.on_dialed(self._group, self)
+            self._pool.on_dial_ended(self._group, self)
             super().on_frames(frames, scanner)
 
     def on_link_lost(self, failure: LinkError) -> None:
@@ -85,11 +107,10 @@ class _Spare(PooledUpstream):
         self._disconnect()
         self.drop_connection()
         is_login_refused = isinstance(error, LinkError) and is_login_error(error)
-        self._pool.on_dial_failed(self._group, is_login_refused=is_login_refused)
+        self._pool.on_dial_failed(self._group, str(error), is_login_refused=is_login_refused)
 
     def drop_connection(self) -> None:
-        self._group.dialers.pop(self, None)
-        self._pool.activate(self._group)
+        self._pool.on_dial_ended(self._group, self)
         if self._state is not CLOSED:
             Upstream.close(self)
 
@@ -106,7 +127,8 @@ class _Anchor(Upstream):
 
     A node can't see pooled clients that hold no connection. So the pool keeps one anchor for each
     login. If CLIENT KILL or ACL DELUSER closes the anchor, the proxy closes the idle clients with
-    that login. After a node failure the anchor reconnects, like any idle connection.
+    that login. After a node failure the anchor reconnects, like any idle connection, and brings
+    the scripts of those clients to the next node.
     """
 
     def __init__(self, shared: Shared, group: Group) -> None:
@@ -119,6 +141,7 @@ class _Anchor(Upstream):
         # out to be a kill, such as CLIENT KILL USER, the proxy closes only these clients. Clients
         # that logged in later stay open.
         self._members_at_loss: list[Borrower] | None = None
+        self._answered_s = now_s()  # when the node last showed that it counts us as active
         self.connect()
 
     def ping(self) -> None:
@@ -127,7 +150,7 @@ class _Anchor(Upstream):
             self.send([_PING])
 
     def on_frames(self, frames: list[bytes], scanner: ReplyScanner) -> None:
-        self._members_at_loss = None
+        self._members_at_loss, self._answered_s = None, now_s()
         super().on_frames(frames, scanner)
         if self._is_ready and not self.session.is_logged_in:
             self.give_up(ReplyError(_NEEDS_LOGIN))
@@ -138,6 +161,29 @@ class _Anchor(Upstream):
     def on_link_lost(self, failure: LinkError) -> None:
         self._members_at_loss = self._pool.list_members(self._login)
         super().on_link_lost(failure)
+
+    async def _restore_scripts(self, deadline: Deadline) -> None:
+        """Load the scripts of this login's clients, as each would do without the pool.
+
+        One client may call a script by its SHA-1, although only an idle one has sent its text.
+        """
+        # A first connection is no sign of a failure. Where a client's own node lacks its script, it
+        # was flushed, and must stay so.
+        unless_at = member_id_of(self.session.token) if self.is_starting else None
+        texts: dict[bytes, bytes] = {}
+        for member in self._pool.list_members(self._login):
+            texts |= member.list_scripts(unless_at)
+        await self._load_missing_scripts(texts, deadline)
+
+    def _on_closed_on_purpose(self, answer: Silence) -> None:
+        if not answer.is_closed_as_idle:
+            super()._on_closed_on_purpose(answer)
+            return
+        # A client may have become active just before the timeout, too late for a ping to say so.
+        for member in self._pool.list_members(self._login):
+            member.end_if_idle(self._answered_s)
+        self.drop_connection()
+        self._pool.restart_anchor(self._login)
 
     def _end(self, reason: str) -> None:
         """Close all clients with this login, because the node has killed this connection.

@@ -44,10 +44,11 @@ STATELESS: Final = KEY_READS | parse_names(
 # database or options. After one of them, a client shares connections with the clients that have its
 # new settings.
 _SETTINGS: Final = parse_names("AUTH HELLO SELECT")
-_CLIENT_SETTINGS: Final = parse_names("setinfo no-evict no-touch")
+_CLIENT_SETTINGS: Final = parse_names("no-evict no-touch")
 # The subcommands of CLIENT that leave no state on the connection. MAINT_NOTIFICATIONS, which
-# redis-py sends on each connection, is among them because the node refuses it.
-_STATELESS_CLIENT_SUBCOMMANDS: Final = parse_names("getname list maint_notifications")
+# redis-py sends on each connection, is among them because the node refuses it. SETINFO is among
+# them because the node keeps nothing of it.
+_STATELESS_CLIENT_SUBCOMMANDS: Final = parse_names("getname list maint_notifications setinfo")
 # These commands leave state on the connection only for a while. The connection can be shared again
 # once the transaction or WATCH has ended.
 _TRANSACTIONS: Final = parse_names("WATCH UNWATCH MULTI EXEC DISCARD")
@@ -117,7 +118,14 @@ class Profile(NamedTuple):
 
     @classmethod
     def of(cls, host: str, state: ConnectionState) -> Profile:
+        state = state.copy_shared_settings()
         return cls(host, (*state.logins,), (*state.settings,), state.database)
+
+
+def changes_profile(request: Request) -> bool:
+    """Whether this request sets a connection's login, database or options."""
+    name, data = request
+    return name in _SETTINGS or (name == b"CLIENT" and first_argument(data) in _CLIENT_SETTINGS)
 
 
 def predict_state(state: ConnectionState, request: Request) -> ConnectionState | None:
@@ -125,9 +133,8 @@ def predict_state(state: ConnectionState, request: Request) -> ConnectionState |
 
     Returns None for a request that changes no login, database or option.
     """
-    name, data = request
-    if name in _SETTINGS or (name == b"CLIENT" and first_argument(data) in _CLIENT_SETTINGS):
-        predicted = state.copy_settings()
+    if changes_profile(request):
+        predicted = state.copy_shared_settings()
         # A malformed request gives None. The node will answer it with an error.
         with suppress(ValueError, IndexError, StopIteration):
             predicted.record(request, b"OK")

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.failover.commands import STREAMING, Request, may_block, pack, unpack
+from kvstore.failover.commands import STREAMING, Request, first_argument, may_block, pack, unpack
 from kvstore.failover.connection_state import ABORTS_TRANSACTION
 from kvstore.proxy.relay import ReplyEditor
 from kvstore.proxy.reply_scanner import ERROR, decode, encode_error
@@ -29,6 +29,8 @@ _REFUSALS: Final = {
     },
 }
 MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", b"XREAD", *_REFUSALS}
+# The subcommands of CLIENT that libraries pipeline on every new connection. They need no change.
+_HANDSHAKE_SUBCOMMANDS: Final = b"setinfo", b"maint_notifications"
 # The proxy replaces each ``$`` in a blocking XREAD by the stream's last id, so that a failover
 # skips no entry. Looking up one id costs a round trip. So an XREAD with more than this many ``$``
 # arguments is sent unchanged.
@@ -47,7 +49,9 @@ _BEFORE_ID: Final = {
 
 
 def is_special(request: Request) -> bool:
-    name = request[0]
+    name, data = request
+    if name == b"CLIENT":
+        return first_argument(data) not in _HANDSHAKE_SUBCOMMANDS
     return name in MAY_BE_SPECIAL and (name != b"XREAD" or bool(new_entry_streams(request)))
 
 

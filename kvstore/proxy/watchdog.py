@@ -59,6 +59,8 @@ class Watchdog:
             upstream.check(time_s)
         if shared.pool is not None:
             shared.pool.cron(time_s)
+            if has_verdict:
+                shared.pool.on_node_failed()
         self._watched.update()
         if shared.is_ready:
             self._move_idle_connections()

@@ -41,8 +41,8 @@ from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
 from kvstore.proxy.client import ProxyClient
 from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
-from kvstore.proxy.pool import IDLE_S
 from kvstore.proxy.pool_connections import make_pool
+from kvstore.proxy.pool_group import IDLE_S
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.watchdog import Watchdog
 from tests.kvstore.proxy.driven_node import DrivenNode, NodeConnection
@@ -334,10 +334,9 @@ class _Run:
             await asyncio.wait_for(self._has_left.wait(), _REPLY_TIMEOUT_S)
         return outcome
 
-    async def finish(self) -> None:
-        """Check that the proxy has let go of everything. Then the node gets the last of each link."""
-        shared, links = self._shared, self._network.links
-        assert not self._watchdog.done(), self._watchdog.exception()
+    async def _await_idle(self) -> None:
+        """Close what the pool and the detectors would close later, and let the tasks end."""
+        shared = self._shared
         if shared.pool is not None:
             await asyncio.sleep(_SETTLE_S)
             shared.pool.cron(self._loop.time() + IDLE_S)
@@ -346,6 +345,14 @@ class _Run:
             node.detector.release(shared.prober)
         if shared.tasks:  # the detector answers a question even if its client has left
             await asyncio.wait(shared.tasks, timeout=_REPLY_TIMEOUT_S)
+
+    async def finish(self) -> None:
+        """Check that the proxy has let go of everything. Then the node gets the last of each link."""
+        shared, links = self._shared, self._network.links
+        assert not self._watchdog.done(), self._watchdog.exception()
+        await self._await_idle()
+        if shared.pool is not None:  # One of the tasks may have been a slow dial for the pool.
+            await self._await_idle()
         await asyncio.sleep(_SETTLE_S)
         kept = [*self._clients, *shared.ready_sessions, *shared.tasks, *shared.cleanups]
         kept += *shared.watched.clients, *shared.watched.upstreams, *shared.watched.to_move

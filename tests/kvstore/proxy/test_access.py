@@ -239,6 +239,17 @@ def test_proxy_passes_on_the_maxclients_refusal_of_a_node(node, start_proxy, con
 
 
 @pytest.mark.proof
+def test_pool_gives_each_client_its_own_connection_to_an_older_server(tmp_path):
+    with (
+        ProgramCluster(server_script=older_program(tmp_path, "0.8.0"), nodes=1) as older,
+        ProxyProcess([f"127.0.0.1:{older.address('node1').port}"], "--pool") as proxy,
+        Application(proxy.port) as first,
+        Application(proxy.port) as second,
+    ):
+        assert [app.ask("INCR n") for app in (first, first, second, first)] == [1, 2, 3, 4]
+
+
+@pytest.mark.proof
 def test_proxy_does_not_duplicate_writes_on_an_older_server(tmp_path):
     with ProgramCluster(server_script=older_program(tmp_path, "0.8.0"), nodes=1) as older:
         link = FaultyLink(older.address("node1").port)

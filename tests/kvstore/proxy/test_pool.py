@@ -12,62 +12,14 @@ from random import Random
 
 import pytest
 
-from kvstore.proxy.pool import IDLE_S
+from kvstore.proxy.pool_group import IDLE_S
 from tests.kvstore.proxy.application import CLOSED, Application
-from tests.simulated.whole_system.cluster import Cluster, eventually
+from tests.kvstore.proxy.pooled_site import ANN, BOB, FEW, Site
+from tests.simulated.whole_system.cluster import eventually
 from tests.simulated.whole_system.history import history
-from tests.simulated.whole_system.proxy_process import SimulatedProxy
 from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
-
-ANN, BOB = "AUTH ann secret", "AUTH bob other"
-# A few for requests, one for each login that has no connection of its own, and the proxy's probes.
-FEW = 10
-
-
-class Site:
-    """A cluster with the users ann and bob, and a proxy with a pool."""
-
-    def __init__(self, stack: ExitStack, *node_flags: str, proxy_flags=()) -> None:
-        self._stack, self.cluster = stack, Cluster.found(*node_flags)
-        self.primary = self.cluster.primary()
-        self.admin = self.connect_to(self.cluster.secondaries()[0])
-        self.admin.ask_all("ACL SETUSER ann on >secret ~* &* +@all", "CLIENT SETNAME admin")
-        self.admin.ask("ACL SETUSER bob on >other ~* &* +@all")
-        time.sleep(0.5)  # Until then, a secondary may not know the users.
-        nodes = [self.primary, *self.cluster.secondaries()]
-        endpoints = [f"{node.host}:{node.port}" for node in nodes]
-        flags = "--pool", "--silence-timeout=0.5", *proxy_flags
-        self.proxy = stack.enter_context(SimulatedProxy(endpoints, *flags))
-
-    def connect_to(self, server) -> Application:
-        return self._stack.enter_context(Application(server.port, server.host))
-
-    def connect(self, *lines: str) -> Application:
-        """Return a client of the proxy that has sent these requests, one after the other."""
-        app = self.connect_to(self.proxy)
-        for line in lines:
-            assert not isinstance(reply := app.ask(line), str), reply
-        return app
-
-    def take_connections(self, *lines: str) -> None:
-        """Let another client with this profile take the offered connection, and block on it for good."""
-        blocked_count = self.admin.ask("CLIENT LIST").count(b" flags=b ")
-        self.connect(*lines).send("BLPOP never 0")
-        self.admin.await_blocked(blocked_count + 1)
-
-    def count_connections(self) -> int:
-        """The connections that the nodes have, apart from the operator's."""
-        return self.admin.ask("CLIENT LIST").count(b"\n") - 1
-
-    def count_accepted(self) -> int:
-        """The connections that the primary has ever accepted."""
-        info = self.primary.call("INFO", "stats")
-        return int(info.partition(b"total_connections_received:")[2].split()[0])
-
-    def count_kept(self, reason: str) -> int:
-        return self.proxy.metric(f'kept_connections{{reason="{reason}"}}')
 
 
 @simulated_fixture
@@ -497,7 +449,7 @@ def test_wait_command_covers_a_write_sent_on_another_pooled_connection(site, is_
     (blocked,) = (line for line in site.admin.ask("CLIENT LIST").splitlines() if b"flags=b" in line)
     with site.cluster.secondaries()[1].frozen():
         assert app.ask("SET k v") == b"OK"
-        site.take_connections()
+        site.take_idle_connections()
         # The only connection on offer is now the lender's, which has seen no write since the freeze.
         assert site.primary.call("CLIENT", "UNBLOCK", blocked.split()[0].removeprefix(b"id=")) == 1
         lender.read()
@@ -516,7 +468,7 @@ def test_pooled_client_reads_its_own_writes_with_asynchronous_replication(stack)
 
     for number in range(5):
         assert app.ask(f"SET k {number}") == b"OK"
-        site.take_connections()
+        site.take_idle_connections()
         assert app.ask("GET k") == b"%d" % number
 
 

@@ -202,8 +202,8 @@ MUTANTS: Final = (
         "pool-lends-with-a-reply-due",
         "a connection is lent although its last client has left in mid-request",
         "kvstore/proxy/pooled_upstream.py",
-        "        return not (session.in_flight or has_state or self.relay.long_frame_head)\n",
-        "        return not (has_state or self.relay.long_frame_head)\n",
+        "        return not (self.session.in_flight or self._needs_same_connection())\n",
+        "        return not self._needs_same_connection()\n",
         "tests/kvstore/proxy/test_pool.py::test_blpop_of_a_disconnected_client_leaks_no_element_to_another_client",
     ),
     Mutant(
@@ -252,7 +252,7 @@ MUTANTS: Final = (
         "kvstore/proxy/pooled_upstream.py",
         "        if needs_scripts:\n",
         "        if False:\n",
-        "tests/kvstore/proxy/test_pool.py::test_evalsha_of_a_pooled_client_works_after_a_failover",
+        "tests/kvstore/proxy/test_pool_dials.py::test_script_reaches_a_distant_node_before_its_clients_first_call_there",
     ),
     Mutant(
         "pool-waits-for-the-wrong-writes",
@@ -269,6 +269,30 @@ MUTANTS: Final = (
         "            member.end_as_killed()\n",
         "            pass\n",
         "tests/kvstore/proxy/test_pool.py::test_killing_a_user_disconnects_all_pooled_clients_of_that_user",
+    ),
+    Mutant(
+        "pool-retries-a-write-as-new",
+        "a write that was in flight at a failed node is executed again on a borrowed connection",
+        "kvstore/proxy/pooled_upstream.py",
+        "        if not session.needs_resume:\n",
+        "        if True:\n",
+        "tests/kvstore/proxy/test_pool_dials.py::test_writes_in_flight_at_a_failed_node_are_retried_once_on_a_few_connections",
+    ),
+    Mutant(
+        "pool-sends-requests-with-a-login",
+        "requests behind a failed login run as the user of the borrowed connection",
+        "kvstore/proxy/pooled_upstream.py",
+        "        if self._predicted is not None:\n            return 1\n",
+        "        if self._predicted is not None:\n            return SESSION_BATCH_REQUESTS_MAX\n",
+        "tests/kvstore/proxy/test_pool_dials.py::test_request_that_is_pipelined_behind_a_failed_login_runs_as_the_former_user",
+    ),
+    Mutant(
+        "pool-gives-workers-the-last-connection",
+        "blocked workers leave short requests no connection to a full node",
+        "kvstore/proxy/pool_group.py",
+        "        return self.shared_count > 1 or ",
+        "        return self.shared_count > 0 or ",
+        "tests/kvstore/proxy/test_pool_dials.py::test_workers_do_not_take_the_last_connection_of_full_nodes",
     ),
     # ---- Restores to a moment ----
     Mutant(
