@@ -38,7 +38,7 @@ def _find_forgotten(proxy: Proxy) -> Iterator[str]:
             yield "a client that has a deadline"
         yield from _check_upstream(client.upstream, watched)
     for group in () if pool is None else pool._groups.values():
-        if group.waiters and group not in pool.active:
+        if group.has_queue and group not in pool.active:
             yield "a group with waiting clients"
         for holder in group.holders:
             yield from _check_upstream(holder, watched)
