@@ -82,6 +82,7 @@ class Client:
         self.has_called = False
         self.heard_s = 0.0  # when a listener has last got what was due to it
         self._used_s = history.now_s  # when its last call began
+        self._may_be_closing = False  # see ``record_reply``
 
     def __str__(self) -> str:
         text = f"at {self.node}" if self.node else str(self.route)
@@ -124,7 +125,7 @@ class Client:
 
     def connect_bare(self) -> Connection:
         """A connection without redis-py, at a node or through the proxy. Raises OSError."""
-        self._login = self.site.users.login
+        self._login, self._may_be_closing = self.site.users.login, False
         connection = Connection(self._pick_address(), self._login, self.timeout_s or 30)
         connection.sock.settimeout(self.timeout_s)
         return connection
@@ -197,6 +198,7 @@ class Client:
             self.check_error(commands[0][0], error, began_s, self._used_s)
         if not may_block:
             self.check_wait(commands[0][0], began_s)
+        self.record_reply(began_s if errors else self._used_s, began_s)
         self._used_s = began_s
         if not errors:
             del self._masters[:-1]
@@ -229,6 +231,30 @@ class Client:
         waits_s = {(each.incident, each.limit): each.wait_s for each in by_length}
         return max([began_s, *held_until_s]) + self.site.setup.request_s_max + sum(waits_s.values())
 
+    def record_reply(self, used_s: float, began_s: float) -> None:
+        """Note whether a request has ended an idle time. ``used_s`` is the connection's use before it.
+
+        A node that closes an idle connection still answers a request that has just arrived. The client
+        then meets the close only at its next request.
+        """
+        self._may_be_closing = used_s < began_s and self._has_met_timeout(used_s, began_s)
+
+    def may_have_been_idle(self, used_s: float, began_s: float) -> bool:
+        """Whether the setting ``timeout`` may have closed a connection before a request reached it.
+
+        ``used_s`` is the connection's last use before that request, or ``began_s`` if it is new.
+        A new connection can be idle only if a bad network holds up its handshake for that long.
+        """
+        return self._may_be_closing or self._has_met_timeout(used_s, began_s)
+
+    def _has_met_timeout(self, used_s: float, began_s: float) -> bool:
+        timeout_s = self.site.idle_timeout_s
+        if not 0 < timeout_s < history.now_s - used_s:
+            return False
+        if any(each.limit is Limit.IDLE for each in self.list_excuses(used_s)):
+            return True
+        return used_s < began_s and timeout_s < self.find_deadline_s(began_s) - used_s
+
     def count_call(self, began_s: float) -> None:
         """Count a call as excused if it was allowed to fail, or as held if it only had no deadline."""
         if self.may_suffer(Harm.ERROR, began_s):
@@ -255,7 +281,7 @@ class Client:
             return
         if isinstance(error, TimeoutError | redis.TimeoutError):
             self.check_wait(what, began_s)
-        else:
+        elif not (is_close and self.may_have_been_idle(max(used_s, self.heard_s), began_s)):
             self.report("availability", text, began_s)
 
     def report(self, check: str, text: str, since_s: float) -> None:

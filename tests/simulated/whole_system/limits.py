@@ -80,6 +80,8 @@ class Limit(Enum):
         "docs/MACHINES.md#leave-headroom")
     RETRY_STORM = ("during a retry storm, a patient client may wait in connect",
         "docs/adr/0063-waits-follow-measured-delays.md#costs")
+    IDLE = ("with the setting timeout, a node closes a client that it has not heard for so long",
+        "docs/IN_PLACE_OF_REDIS.md#redisconf-the-same-settings-here")
     PAUSE = ("requests hang during CLIENT PAUSE",
         "docs/TROUBLESHOOTING.md#requests-hang-or-time-out")
     LONG_WRITE = ("all requests wait for a long write",

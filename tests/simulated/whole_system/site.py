@@ -22,7 +22,7 @@ from tests.simulated.whole_system.cluster import (
     add_machine,
     eventually,
 )
-from tests.simulated.whole_system.connections import Address, Connection
+from tests.simulated.whole_system.connections import Address, Connection, require
 from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.kernel.disks import MOUNT_ROOT
 from tests.simulated.whole_system.kernel.network import network
@@ -57,6 +57,7 @@ class Site:
             self.trouble.add(Excuse(Limit.REDIRECT, is_plain, Harm.ERROR, errors="(?i)moved"))
         self.damaged_nodes: set[Node] = set()  # whose files or disk a fault has broken
         self.crowded_node: Node | None = None  # that of the workload ``Crowd``
+        self.idle_timeout_s = 0  # the nodes' setting ``timeout``; 0: never
         self.proxies: dict[Machine, Program] = {}
         self._subnet = LOCAL_SUBNET if self.users.needs_local_clients else REMOTE_SUBNET
         self.apps = [
@@ -153,6 +154,20 @@ class Site:
     def stop_proxy(self, app: Machine) -> None:
         self.proxies[app].send_signal(signal.SIGTERM)
         self.proxies[app].wait()
+
+    def set_idle_timeout(self, timeout_s: int) -> None:
+        history.note(f"CONFIG SET timeout {timeout_s}")
+        self.idle_timeout_s = timeout_s
+        require(self.cluster.primary().call("CONFIG", "SET", "timeout", timeout_s))
+
+    @contextmanager
+    def suspend_idle_timeout(self) -> Iterator[None]:
+        """Turn the setting ``timeout`` off during a block. Clients are judged as if it were on."""
+        if self.idle_timeout_s:
+            require(self.cluster.primary().call("CONFIG", "SET", "timeout", 0))
+        yield
+        if self.idle_timeout_s:
+            self.set_idle_timeout(self.idle_timeout_s)
 
     def hurry_clients(self) -> None:
         """Let the clients hardly pause for a moment, and return in its middle: with requests in flight."""

@@ -73,6 +73,9 @@ def bad_network(strike: Strike):
         strike.excuse_slow_link(node, Harm.LOST_RESET)
     else:
         strike.excuse_delay(node, delay_s)
+    if strike.site.idle_timeout_s and (loss or delay_s >= 1):
+        # The node hears nothing for seconds, so even a busy client can seem idle to it.
+        strike.excuse(Limit.IDLE, strike.reach_users_of(node))
     network.extra_delay_s[node.machine] += delay_s
     network.loss_chance[node.machine] += loss
     yield

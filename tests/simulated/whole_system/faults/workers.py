@@ -70,7 +70,11 @@ class _Workers:
 @harmless_event(3, lasts_s=(0.1,), needs=lambda s: not (s.is_brief or s.has("--secondaries")))
 def death_of_a_worker(strike: Strike):
     site, rng = strike.site, strike.rng
-    with site.run_remote_proxy() as address, site.cluster.primary().connect() as producer:
+    with (
+        site.suspend_idle_timeout(),  # for the producer
+        site.run_remote_proxy() as address,
+        site.cluster.primary().connect() as producer,
+    ):
 
         def push_jobs(moment: str) -> None:
             for route in ROUTES:

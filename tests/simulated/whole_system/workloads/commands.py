@@ -83,9 +83,13 @@ class _Asking(Workload):
                     while self.think():
                         began_s = history.now_s
                         self.ask(client, connection)
+                        client.record_reply(since_s, began_s)
                         since_s = began_s
             except OSError as error:
-                client.check_error(self.last, error, began_s, since_s)
+                # ``ask`` may have left the connection idle for longer, during a call by HTTP.
+                was_idle = client.may_have_been_idle(since_s, history.now_s)
+                if isinstance(error, TimeoutError) or not was_idle:
+                    client.check_error(self.last, error, began_s, since_s)
                 since_s = began_s
                 time.sleep(0.5)
 

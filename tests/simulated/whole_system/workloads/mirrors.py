@@ -29,6 +29,7 @@ class Mirrors(Workload):
     """One client increments a counter. In the end, all listeners must have its last value."""
 
     listener = ""
+    can_be_idle = False  # whether the setting ``timeout`` applies to a listener
 
     def start(self) -> None:
         self.values: dict[Client, int] = {}
@@ -62,7 +63,7 @@ class Mirrors(Workload):
     def keep_listening(self, listen, client: Client, mode: str = "") -> None:
         """Connect again and again. ``listen`` yields whenever its connection has shown that it works."""
         while True:
-            since_s, backlog_ends_s = None, 0.0
+            since_s, backlog_ends_s, opened_s = None, 0.0, history.now_s
             try:
                 with client.connect_bare() as connection:
                     for _ in listen(client, connection):
@@ -72,7 +73,8 @@ class Mirrors(Workload):
                         if history.now_s > backlog_ends_s:
                             since_s, backlog_ends_s = history.now_s, 0.0
             except OSError as error:
-                if since_s is not None:
+                is_idle = self.can_be_idle and client.may_have_been_idle(opened_s, history.now_s)
+                if since_s is not None and not is_idle:
                     check_close(
                         client,
                         f"{self.listener} {mode}".strip(),
@@ -200,6 +202,7 @@ class Caches(Mirrors):
     """A cached value is invalidated soon after it changes, or its connection is closed."""
 
     chance, listener = 0.35, "a client-side cache"
+    can_be_idle = True
 
     def start_listeners(self) -> None:
         for _ in range(3):

@@ -193,9 +193,11 @@ class Replies(Workload):
                         for _ in range(self.BUSY_ROUNDS * self.site.rush.is_set()):
                             time.sleep(self.rng.uniform(0, 0.003 * self.site.setup.slowdown))
                             self._ask(client, connection, sender)
+                        client.record_reply(since_s or began_s, began_s)
                         since_s = began_s
             except OSError as error:
-                if since_s is not None and not isinstance(error, TimeoutError):
+                is_close = since_s is not None and not isinstance(error, TimeoutError)
+                if is_close and not client.may_have_been_idle(since_s, began_s):
                     check_close(
                         client, "a changing subscriber", error, since_s, Harm.CLOSED_SUBSCRIPTION
                     )
