@@ -13,6 +13,20 @@ PLANTED_BUGS = (
         "                pass\n",
     ),
     Mutant(
+        "borrower-is-closed-as-idle",
+        "a new client is closed because the connection that it has borrowed had been idle",
+        "kvstore/proxy/pooled_upstream.py",
+        "        if answer.is_closed_as_idle and self.session.awaits_reply:\n",
+        "        if False:\n",
+    ),
+    Mutant(
+        "busy-client-is-closed-as-idle",
+        "a node closes a client that has been idle for only half of the setting timeout",
+        "kvstore/connections/client_timeouts.py",
+        "        if 0 < limit_s < now_s - at_s:\n",
+        "        if 0 < limit_s / 2 < now_s - at_s:\n",
+    ),
+    Mutant(
         "resume-forgets-its-progress",
         "a resumed batch begins at its first command, and so fails",
         "kvstore/execution/resume.py",

@@ -43,19 +43,24 @@ from tests.simulated.whole_system.workloads.commands import KeyCommands, Questio
 from tests.simulated.whole_system.workloads.copies import Copies
 from tests.simulated.whole_system.workloads.counters import Counters, Transfers
 from tests.simulated.whole_system.workloads.handoffs import Handoffs
-from tests.simulated.whole_system.workloads.jobs import Jobs
+from tests.simulated.whole_system.workloads.jobs import Jobs, Workers
 from tests.simulated.whole_system.workloads.locks import Locks
 from tests.simulated.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders, Watchers
 from tests.simulated.whole_system.workloads.orders import Orders
+from tests.simulated.whole_system.workloads.pools import Threads, Visitors
 from tests.simulated.whole_system.workloads.registers import Registers
 from tests.simulated.whole_system.workloads.subscribers import Replies, Subscribers
 from tests.simulated.whole_system.workloads.tenants import Tenants
 
-WORKLOADS = (
+_FIRST_WORKLOADS = (
     *(Sessions, Registers, Orders, Jobs, Subscribers, Replies, Watchers, StreamReaders, Caches),
     *(KeyCommands, Questions, Reports, Crowd, Replicas, Counters, Transfers, Copies, Handoffs),
     Locks,
 )
+# Each of these is drawn with random numbers of its own, and is numbered after all other parts. So one
+# more at the end leaves the rest of every seed's plan as it is.
+_LAST_WORKLOADS = Threads, Workers, Visitors
+WORKLOADS = *_FIRST_WORKLOADS, *_LAST_WORKLOADS
 FULL_EVERY = 4  # the seeds that this divides are full, and the others brief
 IDLE_CHANCE = 0.1  # that a fault meets an idle cluster
 OVERLAP_CHANCE = 0.2  # that a fault strikes while the one before it lasts
@@ -82,16 +87,19 @@ class Plan(NamedTuple):
         is_brief = length == "brief" if length else seed % FULL_EVERY > 0
         rng = Random(f"plan {seed}")
         setup = Setup.pick(rng, is_brief=is_brief, has_pool=Random(f"pool {seed}").random() < 0.5)
-        workloads = [each for each in WORKLOADS if rng.random() < each.chance and each.fits(setup)]
-        workloads = [w for w in WORKLOADS if name_of(w) in only and w.fits(setup)] or workloads
+        drawn = [w for w in _FIRST_WORKLOADS if rng.random() < w.chance]
+        drawn += [w for w in _LAST_WORKLOADS if Random(f"{name_of(w)} {seed}").random() < w.chance]
+        fitting = [w for w in WORKLOADS if w.fits(setup)]
+        workloads = [w for w in fitting if name_of(w) in only] or [w for w in fitting if w in drawn]
         possible = sorted((each for each in FAULTS if each.needs(setup)), key=name_of)
         named = [each for name in only for each in possible if each.name == name]
         kinds = rng.choices(possible, [each.weight for each in possible], k=rng.randint(1, 5))
         faults = named + rng.choices(named or kinds, k=max(0, rng.randint(3, 8) - len(named)))
         upgrades = [each for each in faults if each.name == UPGRADE]
         faults = upgrades[:1] + [each for each in faults if each.name != UPGRADE]
-        tenants = [Tenants] * setup.has_pool
-        return cls(seed, setup, dict(enumerate([*workloads, *faults, *tenants], 1)))
+        first = [each for each in workloads if each in _FIRST_WORKLOADS]
+        last = [Tenants] * setup.has_pool + workloads[len(first) :]
+        return cls(seed, setup, dict(enumerate([*first, *faults, *last], 1)))
 
     def with_parts(self, numbers: Collection[int]) -> Self:
         return self._replace(parts={n: part for n, part in self.parts.items() if n in numbers})

@@ -61,12 +61,18 @@ CI_SEEDS = {
     66: "orders,deploy",
     171: "orders,machine-without-lua",
     62: "orders,network-blip,partition,hang,partition,network-blip,hang",
+    # In these, the clients answer a stall with more work (F32), or the nodes have a ``timeout``.
+    5: "threads,workers,kill,hang,partition",  # with a pool
+    202: "visitors,hang,kill,hang,hang,partition,hang",  # with a pool, and the longest round trips
+    35: "threads,workers,visitors,kill,hang",  # without a pool
 }
 # For each planted bug: the seed of CI that catches it, and the check that fails.
 CATCHES = {
     "proxy-forgets-idle-connections": (66, "forgotten"),
     "batch-misses-its-wake-up": (66, "wake-up"),
     "popped-element-is-not-watched": (1440, "client deadline"),
+    "borrower-is-closed-as-idle": (202, "availability"),
+    "busy-client-is-closed-as-idle": (35, "availability"),
     "resume-forgets-its-progress": (19, "availability"),
     "no-early-failover": (18, "wait"),
     "cluster-time-follows-the-wall-clock": (7, "expiry"),

@@ -20,8 +20,14 @@ from tests.simulated.whole_system.limits import (
     Harm,
     Limit,
 )
+from tests.simulated.whole_system.setups import Setup
 from tests.simulated.whole_system.trouble import can_move, is_plain
-from tests.simulated.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
+from tests.simulated.whole_system.workloads.base import (
+    ALL_ROUTES,
+    BARE_ROUTES,
+    SILENCE_S_MAX,
+    Workload,
+)
 
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
 UNCONFIRMED = "handed out a popped element that no node has confirmed"  # by one that gives up
@@ -30,6 +36,9 @@ UNCONFIRMED = "handed out a popped element that no node has confirmed"  # by one
 class Jobs(Workload):
     """Each worker waits at a queue of its own and, unless it moves its jobs, at a shared one."""
 
+    WORKER_COUNTS, ROUTES = (2, 4), WORKER_ROUTES
+    PRODUCER_ROUTES = ALL_ROUTES
+
     def start(self) -> None:
         self._command = self.rng.choice(("BLPOP", "BRPOP", "BLMOVE", "BLMPOP", "BZPOPMIN"))
         self._sent: dict[bytes, tuple[float, Outcome]] = {}
@@ -37,13 +46,11 @@ class Jobs(Workload):
         self._takers: dict[bytes, list[Client]] = defaultdict(list)
         self._workers: dict[str, Client] = {}  # by their own queues
         self._restored_pops: list[tuple[str, float]] = []  # a worker's queue, and a restore's time
-        for number in range(self.rng.randint(2, 4)):
+        for number in range(self.rng.randint(*self.WORKER_COUNTS)):
             queue = f"{self.name}:{number}"
-            self._workers[queue] = self.spawn(
-                partial(self._work, queue), WORKER_ROUTES, listens=True
-            )
+            self._workers[queue] = self.spawn(partial(self._work, queue), self.ROUTES, listens=True)
         for _ in range(2):
-            self.spawn(self._produce)
+            self.spawn(self._produce, self.PRODUCER_ROUTES)
         self._slow_queue = f"{self.name}:slow"  # its jobs wait for workers that come and go
         count = self.rng.randint(1, 3) if self._command != "BLMOVE" else 0
         self._leavers = [self.spawn(self._come_and_go, BARE_ROUTES) for _ in range(count)]
@@ -58,7 +65,8 @@ class Jobs(Workload):
         )
 
     def _produce(self, client: Client) -> None:
-        shared = [] if self._command == "BLMOVE" else [self.name, self._slow_queue] * 2
+        weight = 0 if self._command == "BLMOVE" else max(2, len(self._workers) // 2)
+        shared = [self.name, self._slow_queue] * weight
         while self.think():
             job, command = self._push(self.rng.choice([*self._workers, *shared]))
             self._sent[job] = history.now_s, client.call(*command).outcome
@@ -213,3 +221,22 @@ class Jobs(Workload):
                 history.fail(
                     "at most once", f"{name} was refused, and reached a worker", sent_s + 1
                 )
+
+
+class Workers(Jobs):
+    """Dozens of blocked workers behind the proxies, which all need a new connection in a failover.
+
+    The producers must not wait behind them. In the end each gets a job, so none has starved.
+    """
+
+    chance = 0.15
+    WORKER_COUNTS, ROUTES = (36, 60), (Route.PROXY,)
+    PRODUCER_ROUTES = (Route.PROXY,)
+
+    @classmethod
+    def fits(cls, setup: Setup) -> bool:
+        return not setup.has_slow_processors  # so many would saturate them
+
+    def start(self) -> None:
+        self.pause_s = 0.5
+        super().start()
