@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 from typing import Final
 
@@ -141,6 +142,7 @@ def pack(*arguments: bytes) -> bytes:
     return b"*%d\r\n%b" % (len(arguments), b"".join(bulks))
 
 
+_UP_TO_FIRST_ARGUMENT: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n[^\r]*\r\n\$(\d+)\r\n")
 READ: Final = pack(b"EXISTS", b"")  # a cheap read that tests whether a node can serve
 
 
@@ -151,7 +153,8 @@ def unpack(request: bytes) -> list[bytes]:
 
 def first_argument(request: bytes) -> bytes:
     """Return the first argument, such as a subcommand or SHA-1, in lower case, or else b""."""
-    return b"".join(parse_request(request, 0, 2)[0][1:]).lower()
+    head = _UP_TO_FIRST_ARGUMENT.match(request)
+    return request[head.end() : head.end() + int(head[1])].lower() if head else b""
 
 
 def parse_request(data: bytes, start: int, count_max: int = sys.maxsize) -> tuple[list[bytes], int]:

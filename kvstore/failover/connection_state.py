@@ -43,11 +43,14 @@ class ConnectionState:
         """The requests that give another connection the same user, protocol and options."""
         return [_RESET] * self._was_reset + self.logins + [*self._others.values()]
 
-    def copy_shared_settings(self) -> ConnectionState:
-        """Return a copy with the database and the settings that make a difference at a node.
+    @property
+    def shared_settings(self) -> tuple[bytes, ...]:
+        """``settings`` without CLIENT SETINFO, which a node does not keep."""
+        others = [data for key, data in self._others.items() if key not in _LIBRARY_INFO]
+        return (_RESET, *self.logins, *others) if self._was_reset else (*self.logins, *others)
 
-        It has no transaction or watched keys, and no CLIENT SETINFO, which a node does not keep.
-        """
+    def copy_shared_settings(self) -> ConnectionState:
+        """Return a copy with the database and ``shared_settings``, but no MULTI or WATCH."""
         copy = ConnectionState(self.initial_database)
         copy.database, copy.logins = self.database, self.logins
         copy._others = {key: data for key, data in self._others.items() if key not in _LIBRARY_INFO}

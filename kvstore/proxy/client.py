@@ -341,7 +341,8 @@ class ProxyClient(asyncio.Protocol):
 
     def _release_replies(self) -> None:
         held_replies, self._held_replies = self._held_replies, None
-        self._write(bytes(held_replies or b""))
+        if held_replies:
+            self._write(bytes(held_replies))
 
     def pause_writing(self) -> None:
         self._is_output_full, self._is_ordinary = True, False

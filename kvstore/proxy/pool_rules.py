@@ -118,8 +118,7 @@ class Profile(NamedTuple):
 
     @classmethod
     def of(cls, host: str, state: ConnectionState) -> Profile:
-        state = state.copy_shared_settings()
-        return cls(host, (*state.logins,), (*state.settings,), state.database)
+        return cls(host, (*state.logins,), state.shared_settings, state.database)
 
 
 def changes_profile(request: Request) -> bool:

@@ -91,10 +91,11 @@ class PooledUpstream(Upstream):
         #
         # - ``_may_have_new_profile``: a request that may change its settings, such as SELECT. To be
         #   quick, this is set for any request that is not both stateless and short.
+        # - ``_may_block``: a request that waits for another client, such as BLPOP.
         # - ``_may_be_in_transaction``: a MULTI.
         # - ``_may_wait_for_replicas``: a WAIT.
         self._may_have_new_profile, self._may_be_in_transaction = True, False
-        self._may_wait_for_replicas = False
+        self._may_wait_for_replicas = self._may_block = False
         # The times at which the current connection to the node was dialed, and was ready.
         self._dialed_s = self._opened_s = math.inf
         # False if this client has opened the connection, or has brought it from another group.
@@ -134,6 +135,7 @@ class PooledUpstream(Upstream):
         for request in requests:
             self._may_be_in_transaction |= request[0] == b"MULTI"
             self._may_wait_for_replicas |= request[0] in WAITS
+            self._may_block |= waits_for_data(request)
             is_queued = self._may_be_in_transaction
             if reason := find_keep_reason(request, may_be_in_transaction=is_queued):
                 self._keep(reason)
@@ -158,7 +160,7 @@ class PooledUpstream(Upstream):
     @property
     def _is_worker(self) -> bool:
         """Whether the first unanswered request waits for another client, as BLPOP does."""
-        return self._may_have_new_profile and self.blocked_since_s is not None
+        return self._may_block and self.blocked_since_s is not None
 
     def _return_last_connection(self) -> None:
         """Before taking the connection for long, return it if the others would have none left."""
@@ -204,7 +206,7 @@ class PooledUpstream(Upstream):
             elif self._is_worker:
                 self._return_last_connection()
         if self._is_ready and not self.relay.long_frame_head:
-            if self._holder_in is not None:
+            if self._may_block and self._holder_in is not None:
                 self._hold(self._holder_in)
             self._batch_requests_max = self._count_next_requests()
             self._check_connection()
@@ -221,7 +223,8 @@ class PooledUpstream(Upstream):
         """
         if self._predicted is not None:
             return 1
-        if self._may_have_new_profile and self._keep_reason is None and not self._is_worker:
+        may_split = self._may_have_new_profile and len(self.session.queued) > 1
+        if may_split and self._keep_reason is None and not self._is_worker:
             may_switch = self._is_in_handshake and not self.session.state.transaction
             for at, request in enumerate(islice(self.session.queued, SESSION_BATCH_REQUESTS_MAX)):
                 may_switch &= request[0] not in (b"MULTI", b"WATCH")  # these need this connection
@@ -326,7 +329,8 @@ class PooledUpstream(Upstream):
         if needs_writes:
             await self._require(pack(b"ONCE", b"FROM", session.writer_token), deadline)
             self._knows_writes = True
-        await self._resume_batch(deadline)
+        if session.in_flight:
+            await self._resume_batch(deadline)
 
     def list_scripts(self, unless_at: bytes | None) -> dict[bytes, bytes]:
         """Return the client's scripts by SHA-1, or none if it has left them at that member id."""
@@ -379,8 +383,10 @@ class PooledUpstream(Upstream):
             self._settle_prediction()
         if self._keep_reason is not None or not self._is_connection_clean():
             return
-        if self._may_have_new_profile and self._holder_in is not None:
-            self._holder_in.blocked.pop(self, None)
+        if self._may_block:
+            self._may_block = False
+            if self._holder_in is not None:
+                self._holder_in.blocked.pop(self, None)
         if self._may_have_new_profile and self.session.is_logged_in:
             self._set_membership(self._find_own_group())
             self._may_have_new_profile = self._may_be_in_transaction = False
