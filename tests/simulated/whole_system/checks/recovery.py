@@ -10,6 +10,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from tests.simulated.whole_system.clients import Client
@@ -45,6 +46,7 @@ COST_PROBES = (
     ("pipelines of writes", 3, [[("INCR", "probe")] * 30]),
     ("pipelines of scripts", 3, [[("EVAL", _SCRIPT, 1, "probe")] * 20]),
 )
+SLOW_FADES_S = 10.0
 COST_FACTOR_MAX, SPARE_S = 3.0, 0.02
 SPARE_COUNT = 4  # of commits, threads, sockets or files
 LINES_MAX, LINES_WINDOW_S = 100, 10.0  # of one kind, in one process
@@ -140,6 +142,8 @@ def compare_with_new_cluster(site: Site) -> None:
     used = site.cluster
     used.primary().call("UNLINK", "filler", "spike", "probe")
     backup = site.back_up(used, "used.kv")
+    # On slow processors, the last requests may have overloaded a node. That takes seconds to fade.
+    poll_until(lambda: "NODE_SLOW" not in _list_problem_codes(used), SLOW_FADES_S, 1)
     answers, costs, resources = _ask(site, used), _measure_costs(used), _count_resources(used)
     _check_that_large_disks_end_all_problems(site)
     for node in used.data_nodes:
@@ -161,14 +165,14 @@ def compare_with_new_cluster(site: Site) -> None:
             history.fail("leak", f"{who} has {count} {kind}, and a new one {new_count}")
 
 
+def _list_problem_codes(cluster: Cluster) -> list[str]:
+    return sorted({each["code"] for node in cluster.nodes for each in node.status()["problems"]})
+
+
 def _check_that_large_disks_end_all_problems(site: Site) -> None:
     """Follow the cure of the problems that have stood during the run, or a stuck alarm would pass."""
-    setup, nodes = site.setup, site.cluster.nodes
-
-    def list_codes() -> list[str]:
-        return sorted({each["code"] for node in nodes for each in node.status()["problems"]})
-
-    for node in nodes:
+    setup, list_codes = site.setup, partial(_list_problem_codes, site.cluster)
+    for node in site.cluster.nodes:
         node.disk.resize(LARGE_DISK_BYTES)
     # LOG_ARCHIVE_SHORT lasts until no restore needs the log that was deleted.
     due_s = RECOVERY_S_MAX + setup.backup_every_s * (setup.backup_keep + 1)
