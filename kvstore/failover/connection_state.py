@@ -41,19 +41,24 @@ class ConnectionState:
     @property
     def settings(self) -> list[bytes]:
         """The requests that give another connection the same user, protocol and options."""
-        return [_RESET] * self._was_reset + self.logins + [*self._others.values()]
+        return self._list_settings(self._others)
 
     @property
     def shared_settings(self) -> tuple[bytes, ...]:
         """``settings`` without CLIENT SETINFO, which a node does not keep."""
-        others = [data for key, data in self._others.items() if key not in _LIBRARY_INFO]
-        return (_RESET, *self.logins, *others) if self._was_reset else (*self.logins, *others)
+        return (*self._list_settings(self._shared_others),)
+
+    def _list_settings(self, others: dict[tuple[bytes, ...], bytes]) -> list[bytes]:
+        return [_RESET] * self._was_reset + self.logins + [*others.values()]
+
+    @property
+    def _shared_others(self) -> dict[tuple[bytes, ...], bytes]:
+        return {key: data for key, data in self._others.items() if key not in _LIBRARY_INFO}
 
     def copy_shared_settings(self) -> ConnectionState:
         """Return a copy with the database and ``shared_settings``, but no MULTI or WATCH."""
         copy = ConnectionState(self.initial_database)
-        copy.database, copy.logins = self.database, self.logins
-        copy._others = {key: data for key, data in self._others.items() if key not in _LIBRARY_INFO}
+        copy.database, copy.logins, copy._others = self.database, self.logins, self._shared_others
         copy._was_reset, copy.is_readonly = self._was_reset, self.is_readonly
         return copy
 

@@ -185,25 +185,28 @@ class Pool:
 
     def _dial_for_queues(self, group: Group, time_s: float) -> None:
         if time_s >= group.dial_after_s:
-            for _ in range(self._count_due_dials(group, len(group.waiters), time_s)):
+            for _ in range(self._claim_due_dials(group, len(group.waiters), time_s)):
                 self._dial_spare(group, group.dialers)
             while len(group.worker_dialers) < min(len(group.workers), HANDSHAKES_MAX):
                 self._dial_spare(group, group.worker_dialers)
-        elif self._is_pioneer_due(group, time_s):
-            pioneer, _ = (group.waiters or group.workers).popitem(last=False)
+        elif self._claim_pioneer_dial(group, time_s):
+            pioneer = group.pop_first_waiting()
             group.dialers[pioneer] = None
             pioneer.dial()
 
-    def _is_pioneer_due(self, group: Group, time_s: float) -> bool:
-        """Whether a waiting client should connect by itself, while the pool may not (rule 4)."""
+    def _claim_pioneer_dial(self, group: Group, time_s: float) -> bool:
+        """Return True if a waiting client must now connect by itself, as the pool may not (rule 4)."""
         if group.waiters:
-            return not group.expects_offer(time_s) and self._count_due_dials(group, 1, time_s) > 0
+            return not group.expects_offer(time_s) and self._claim_due_dials(group, 1, time_s) > 0
         if group.is_accepted or group.dialers:
             return False
         return len(group.holders) <= 1 or not group.expects_offer(time_s)  # rule 2
 
-    def _count_due_dials(self, group: Group, count_max: int, time_s: float) -> int:
-        """Return how many connections to open for short requests now, and restart their wait."""
+    def _claim_due_dials(self, group: Group, count_max: int, time_s: float) -> int:
+        """Return how many connections the caller must open for short requests now.
+
+        If there are any, their wait begins again. If it is too early, a timer calls ``serve`` later.
+        """
         if count_max and (group.shared_count or group.dialers):
             patience_s = PATIENCE_S_MAX if group.dialers else PATIENCE_FACTOR * self.dial_s
             rest_s = min(patience_s, PATIENCE_S_MAX) - group.waited_s
@@ -263,7 +266,7 @@ class Pool:
         self.on_dial_ended(group, pioneer)
         if is_refused and not group.expects_offer(now_s()):
             while group.has_queue and now_s() < group.dial_after_s:
-                (group.waiters or group.workers).popitem(last=False)[0].dial()
+                group.pop_first_waiting().dial()
         self.serve(group)
 
     def on_dial_failed(self, group: Group, error: str, *, is_login_refused: bool) -> None:

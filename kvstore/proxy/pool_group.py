@@ -152,6 +152,10 @@ class Group:
                 return self.workers
         return self.waiters
 
+    def pop_first_waiting(self) -> Borrower:
+        """Take the first client with a short request out of its queue, or else the first worker."""
+        return (self.waiters or self.workers).popitem(last=False)[0]
+
     def count_wait(self, time_s: float) -> None:
         """Bring ``waited_s`` up to date. Call this whenever ``waiters`` has changed."""
         if self._counted_s is not None:

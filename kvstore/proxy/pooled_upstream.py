@@ -401,7 +401,7 @@ class PooledUpstream(Upstream):
             self.drop_connection()
             return
         group.offers[self], self._pool.active[group] = None, True
-        if group.waiters or group.workers:
+        if group.has_queue:
             self._pool.serve(group)
 
     # ---- Its groups ----
