@@ -971,7 +971,7 @@ def describe_machine(figures: Figures) -> str:
         f"Unless a table names another version, it is of KV Store {machine['version']}, measured on "
         f"{machine['date']}. The machine has "
         f"{machine['cores']} cores ({machine['processor']}) and {machine['python']}, and a synced write of "
-        f"4 KiB takes {machine['fdatasync_4k_p50_ms']} ms."
+        f"4 KiB takes {machine['fdatasync_4k_p50_ms']} ms. Other versions may have run on other machines."
     )
     return textwrap.fill(text, PAGE_COLUMNS)
 
