@@ -6,6 +6,9 @@ NetworkPolicy of chart 0.9.0, they use the password.
 
 Rule 2: if DNS says that a pod's name is unknown, the pod does not exist. If DNS itself fails, the
 pod may exist.
+
+Rule 3: only the cluster's own DNS zone decides between the two. The pods' names are relative, so
+the resolver also tries them outside the cluster, and a failure there says nothing about the pod.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.health.cluster_checks import ClusterStatus
+from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import RepairUnsupportedError
 from kvstore.manager.deadline import Deadline
 from kvstore.manager.node_client import query_node, use_cluster_secret
@@ -44,12 +48,31 @@ def has_no_cluster(status: ClusterStatus) -> bool:
     )
 
 
-def _is_dns_working() -> bool:
+def _find_cluster_domain() -> str | None:
+    """Return what completes a service's name, such as ".cluster.local"; None if DNS fails."""
     try:
-        socket.getaddrinfo(_API_SERVER_NAME, None)
+        full_name = socket.getaddrinfo(_API_SERVER_NAME, None, flags=socket.AI_CANONNAME)[0][3]
     except OSError:
-        return False
-    return True
+        return None
+    return full_name.removeprefix(_API_SERVER_NAME).rstrip(".")
+
+
+def _is_unknown_name(absolute_name: str) -> bool:
+    try:
+        socket.getaddrinfo(absolute_name, None)
+    except socket.gaierror as error:
+        return error.errno in (socket.EAI_NONAME, socket.EAI_NODATA)
+    return False
+
+
+def _recheck_dns(node: NodeReport, domain: str | None) -> NodeReport:
+    """Correct the report's reason why a pod's name did not resolve. See rule 3."""
+    if node.dns and domain is None:
+        return replace(node, dns="fails")
+    is_completable = domain and domain.startswith(".") and node.host.endswith(".svc")
+    if node.dns == "fails" and is_completable and _is_unknown_name(f"{node.host}{domain}."):
+        return replace(node, dns="unknown name")
+    return node
 
 
 class PodCluster(ClusterOperator):
@@ -101,11 +124,10 @@ class PodCluster(ClusterOperator):
     def _status_by(self, *, uses_secret: bool) -> ClusterStatus:
         self._choose_login(uses_secret=uses_secret)
         status = super().status()
-        has_unknown = any(node.dns == "unknown name" for node in status.nodes)
-        if has_unknown and not status.healthy and not _is_dns_working():
-            nodes = (replace(node, dns="fails") if node.dns else node for node in status.nodes)
-            return replace(status, nodes=tuple(nodes))
-        return status
+        if status.healthy or not any(node.dns for node in status.nodes):
+            return status
+        domain = _find_cluster_domain()
+        return replace(status, nodes=tuple(_recheck_dns(node, domain) for node in status.nodes))
 
     def is_local_node_serving(self) -> bool:
         """Return whether this pod's node says that it serves. This works without DNS."""

@@ -1,4 +1,4 @@
-"""The chart's hooks, and a restore with the same flags everywhere. ``make kubernetes`` has them in pods."""
+"""The chart's hooks, and a restore with the same flags everywhere. ``make lab`` has them in pods."""
 
 from __future__ import annotations
 
@@ -244,20 +244,29 @@ DNS_ERRORS = {"unknown": socket.EAI_NONAME, "fails": socket.EAI_AGAIN}
 
 @pytest.fixture
 def run_hook(monkeypatch, tmp_path, capsys):
-    """Runs a hook whose pods are "unknown" to DNS or "down", or whose DNS "fails" or is "empty"."""
+    """Runs a hook whose pods are "unknown" to DNS or "down", or whose DNS "fails" or is "empty".
+
+    The relative name of a pod that is "gone" fails outside the cluster, while its full name is
+    unknown. That of a pod that is "back" fails too, but its full name resolves.
+    """
     monkeypatch.setattr(hooks, "PodCluster", partial(PodCluster, timeout_s=-1))
     monkeypatch.setenv("POD", "kv-2")
     monkeypatch.setenv("KV_ENDPOINTS", ",".join(f"kv-{n}.kv.shop.svc:6379" for n in range(3)))
     monkeypatch.setenv("KV_PASSWORD_FILE", str(tmp_path / "password"))
 
     def run(hook, states, *variables, has_secret=True):
-        def resolve(host, *_):
+        def resolve(host, *_, **__):
             state = states[int(host[3])] if host.startswith("kv-") else None
+            if state in ("gone", "back"):
+                is_absolute = host.endswith(".shop.svc.example.org.")
+                state = {"gone": "unknown", "back": None}[state] if is_absolute else "fails"
             if "empty" in states or state in DNS_ERRORS:
                 raise socket.gaierror(DNS_ERRORS.get(state, socket.EAI_NONAME), "no address")
             if state == "down":
                 raise ConnectionRefusedError("connection refused")
-            return []
+            return [
+                (socket.AF_INET, socket.SOCK_STREAM, 0, f"{host}.example.org", ("127.0.0.1", 0))
+            ]
 
         monkeypatch.setattr(socket, "getaddrinfo", resolve)
         for name in variables:
@@ -277,6 +286,8 @@ def run_hook(monkeypatch, tmp_path, capsys):
         ("before-upgrade", ["fails"] * 3, 1, "can't ask right now"),
         ("before-rollback", ["fails"] * 3, 1, "can't ask right now"),
         ("before-upgrade", ["unknown", "unknown", "fails"], 1, "can't ask right now"),
+        ("before-upgrade", ["gone"] * 3, 0, "no cluster yet"),
+        ("before-upgrade", ["gone", "gone", "back"], 1, "can't ask right now"),
         ("before-upgrade", ["empty"] * 3, 1, "can't ask right now"),
         ("before-upgrade", ["down"] * 3, 1, "kubectl delete pods -l app=kv"),
         ("before-upgrade", ["unknown", "unknown", "down"], 1, "No majority"),
