@@ -25,6 +25,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
+from kvstore.scripts.oom_guard import OomGuard, open_oom_guard
 from kvstore.scripts.worker_protocol import PipeError, WorkerPipe
 from kvstore.version import VERSION
 
@@ -281,15 +282,15 @@ def main() -> None:
     def begin(step: int) -> None:
         os.write(progress_fd, _STEP.pack(step + 1))
 
-    # A dead server can't kill a script that loops forever. So this thread exits the worker process
-    # when the server's socket closes.
-    threading.Thread(
-        target=_exit_on_hangup, args=(sock_fd,), name="script-watchdog", daemon=True
-    ).start()
     try:
         runner = ScriptRunner(ask, begin, sys.argv[3])
     except ImportError as error:
         sys.exit(f"the script worker can't load Lua: {error}")
+    # A dead server can't kill a script that loops forever. So this thread exits the worker process
+    # when the server's socket closes.
+    threading.Thread(
+        target=_watch, args=(sock_fd, open_oom_guard()), name="script-watchdog", daemon=True
+    ).start()
     _set_resource_limits()
     while True:
         try:
@@ -305,14 +306,18 @@ def main() -> None:
         pipe.send(now_ms, results)
 
 
-def _exit_on_hangup(sock_fd: int) -> None:
-    """Exit when the server closes the connection, even in the middle of a script."""
+def _watch(sock_fd: int, guard: OomGuard | None) -> None:
+    """Exit when the server closes the connection or the guard says so, even during a script."""
     watch = select.poll()
     watch.register(sock_fd, select.POLLHUP)
-    # On macOS, an incoming message may also end the poll, with no event. Keep waiting then.
-    while not watch.poll():
-        time.sleep(_POLL_S)
-    os._exit(0)
+    if guard is None:
+        # On macOS, an incoming message may also end the poll, with no event. Keep waiting then.
+        while not watch.poll():
+            time.sleep(_POLL_S)
+        os._exit(0)
+    while (wait_s := guard.check()) is not None and not watch.poll(1000 * wait_s):
+        pass
+    os._exit(1 if wait_s is None else 0)
 
 
 def _set_resource_limits() -> None:
