@@ -105,7 +105,8 @@ from kvstore.system.host_checks import (
     port_owner,
     ports_of_lock_holder,
 )
-from kvstore.system.sd_notify import notify
+from kvstore.system.journal import print_fatal_error
+from kvstore.system.sd_notify import notify, show_status
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
 from kvstore.watchdog.dependency_checks import DependencyChecks
@@ -180,7 +181,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     try:
         settings = parse_settings([each for each in argv if each != CHECK_FLAG], environ)
     except (ConfigError, PermissionError) as error:
-        sys.stderr.write(f"kv_store_server.py: {error}\n")
+        print_fatal_error(f"kv_store_server.py: {error}")
         return EXIT_FAULT if isinstance(error, OwnAddressUnknownError) else EXIT_USAGE
     with manual_links.commands_for(_name_own_cluster(settings)):
         return _check_config(settings) if CHECK_FLAG in argv else _serve(settings, environ)
@@ -539,6 +540,7 @@ class Server:
             self._node.identity.member_id,
         )
         daemon.announce_ready(settings)
+        self._health_checks.status_line.start()
         while (number := signal.sigwait((*STOP_SIGNALS, *OTHER_SIGNALS))) not in STOP_SIGNALS:
             name = signal.Signals(number).name
             log.info(
@@ -587,7 +589,7 @@ class Server:
 
     def _stop(self) -> None:
         log.info("stopping")
-        notify("STOPPING=1")
+        notify("STOPPING=1\nSTATUS=Stopping")
         service = self._clients.service
         service.is_stopping = True
         service.stopping_nodes.announce()
@@ -705,6 +707,7 @@ def wait_for_host(attempt: Callable[[], T]) -> T:
             text = f"waiting for up to {IN_USE_TIMEOUT_S:g} s: {_with_port_owner(error)}"
         if text != last_logged:
             log.info("%s", text)
+            show_status(f"Starting: {text}")
             last_logged = text
         _pause()
 

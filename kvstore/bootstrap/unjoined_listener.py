@@ -29,6 +29,7 @@ from kvstore.protocol.resp import LOADING, encode_reply
 from kvstore.server_commands import admin_commands
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
+from kvstore.system.sd_notify import show_status
 from raft.core.membership import Identity, Member
 from raft.transport.sockets import LISTEN_BACKLOG
 from raft.util.clock import Clock
@@ -94,12 +95,13 @@ class UnjoinedNodeListener:
     def set_waiting_reason(self, what: str) -> None:
         """Set the text that says what this node is waiting for.
 
-        STATUS shows it at once. It is logged only when it is set twice in a row, so that brief
-        waits don't clutter the log.
+        STATUS shows it at once. The log and systemd get it only when it is set twice in a row, so
+        that brief waits don't clutter the log.
         """
         if what == self.waits_for != self._logged:
             self._logged = what
             log.info("%s", what)
+            show_status(f"Starting: {what}")
         self.waits_for = what
 
     # ---- Thread unjoined-listener ----

@@ -110,7 +110,7 @@ def announce_ready(settings: Settings) -> None:
     """Announce readiness in the log, to systemd, and on stdout as Redis does."""
     is_logged = log.isEnabledFor(logging.INFO)
     log.info(READY)
-    notify(f"READY=1\nSTATUS={READY}")
+    notify("READY=1")
     if settings.is_daemon:
         _release_parent()
     elif settings.redis.is_given:

@@ -23,6 +23,7 @@ from queue import Empty, Full, Queue
 from typing import Final
 
 from kvstore.settings.config import LOG_LEVELS, Settings
+from kvstore.system.journal import JournalFormatter, is_stderr_the_journal
 from kvstore.system.log_limit import INTERVAL_S, LogLimit
 from raft.util.clock import REAL_CLOCK
 
@@ -30,6 +31,7 @@ log = logging.getLogger(__name__)
 
 RECORDS_MAX: Final = 1000  # the most log records that may wait for the writer thread
 FLUSH_S: Final = 1.0
+_TEXT_FORMAT: Final = "%(levelname)s %(threadName)s %(message)s"
 
 # A log destination: a function that takes the level and the formatted line, and may raise OSError.
 Output = Callable[[int, bytes], None]
@@ -46,7 +48,8 @@ def configure_logging(settings: Settings) -> None:
     # If the process was started with stderr closed, descriptor 2 may be reused for a data file. Log
     # nothing in that case, so that the file is not corrupted.
     if sys.stderr is not None:
-        handler = LogQueue(sys.stderr.fileno(), others)
+        journal = _journal_formatter_for(settings) if is_stderr_the_journal() else None
+        handler = LogQueue(sys.stderr.fileno(), others, journal)
     handler.setFormatter(formatter_for(settings))
     logging.basicConfig(level=LOG_LEVELS[settings.log_level], handlers=[handler], force=True)
     if file_error:
@@ -105,12 +108,16 @@ class LogQueue(QueueHandler):
     dropped; the next one that fits says how many.
     """
 
-    def __init__(self, fd: int, others: Sequence[Output] = ()) -> None:
+    def __init__(
+        self, fd: int, others: Sequence[Output] = (), fd_formatter: logging.Formatter | None = None
+    ) -> None:
+        """``fd_formatter`` takes the place of the handler's formatter for ``fd`` alone."""
         self._records: Queue[logging.LogRecord] = Queue(RECORDS_MAX)
         super().__init__(self._records)
         # Write to the descriptor instead of sys.stderr. At exit the interpreter takes the lock of
         # sys.stderr, and would hang if the writer thread were blocked while holding it.
         self._fd = fd
+        self._fd_formatter = fd_formatter
         self._others = others
         self._lost_count = 0  # guarded by the handler's lock
         self._limit = LogLimit(REAL_CLOCK.now_s)
@@ -158,6 +165,8 @@ class LogQueue(QueueHandler):
             for output in self._others:
                 with suppress(OSError):
                     output(record.levelno, data)
+            if self._fd_formatter is not None:
+                data = f"{self._fd_formatter.format(record)}\n".encode(errors="backslashreplace")
             while data:
                 data = data[os.write(self._fd, data) :]
         except OSError:
@@ -203,7 +212,14 @@ def formatter_for(settings: Settings) -> logging.Formatter:
     """The formatter that ``--log-format`` selects."""
     if settings.log_format == "json":
         return _JsonFormatter()
-    return _TextFormatter("%(asctime)s %(levelname)s %(threadName)s %(message)s")
+    return _TextFormatter(f"%(asctime)s {_TEXT_FORMAT}")
+
+
+def _journal_formatter_for(settings: Settings) -> logging.Formatter:
+    """Return the formatter for the journal. JSON keeps its field ``time``, which programs read."""
+    if settings.log_format == "json":
+        return JournalFormatter(_JsonFormatter())
+    return JournalFormatter(logging.Formatter(_TEXT_FORMAT))
 
 
 class _TextFormatter(logging.Formatter):

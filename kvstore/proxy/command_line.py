@@ -32,11 +32,13 @@ from kvstore.proxy.shared import Shared
 from kvstore.proxy.signals import OTHER_SIGNALS
 from kvstore.settings.address import Address
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE, read_endpoints, tls_paths
+from kvstore.system.journal import JournalFormatter, is_stderr_the_journal, print_fatal_error
 from kvstore.system.log_limit import INTERVAL_S, LogLimit
 from kvstore.system.sd_notify import notify
 
 log = logging.getLogger(__name__)
 
+_EXIT_USAGE: Final = 2  # as argparse has it
 SILENCE_TIMEOUT_S: Final = 0.5
 _DESCRIPTION: Final = """\
 Run this beside an application, which then connects to it as to one Redis server. When a node dies,
@@ -172,12 +174,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     handler, limit = logging.StreamHandler(), LogLimit(now_s)
     handler.addFilter(limit)
+    if is_stderr_the_journal():
+        handler.setFormatter(JournalFormatter(logging.Formatter("%(levelname)s %(message)s")))
     text = "%(asctime)s %(levelname)s %(message)s"
     logging.basicConfig(level=logging.INFO, format=text, handlers=[handler])
     try:
         cluster, files = _read_cluster(args)
         inherited = inherited_sockets()
     except ValueError as error:
+        if is_stderr_the_journal():
+            return _fail(error, _EXIT_USAGE)
         parser.error(str(error))
     except ListenError as error:
         return _fail(error)
@@ -206,9 +212,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _fail(error: Exception) -> int:
-    sys.stderr.write(f"kv-proxy: {error}\n")
-    return 1
+def _fail(error: Exception, exit_status: int = 1) -> int:
+    print_fatal_error(f"kv-proxy: {error}")
+    return exit_status
 
 
 def _place(sock: socket.socket) -> int | Path:

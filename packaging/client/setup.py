@@ -27,6 +27,7 @@ MODULES = (
     *(
         "kvstore/protocol/error_kinds.py",
         "kvstore/settings/endpoints.py",
+        "kvstore/system/journal.py",
         "kvstore/system/log_limit.py",
         "kvstore/system/listen_queues.py",
     ),

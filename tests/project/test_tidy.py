@@ -49,6 +49,7 @@ SHARED: Final = (
         "kvstore.text",
         "kvstore.system.keepalive",
         "kvstore.protocol.timeouts",
+        "kvstore.system.journal",
         "kvstore.system.listen_queues",
         "kvstore.system.log_limit",
         "kvstore.system.sd_notify",
