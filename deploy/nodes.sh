@@ -94,9 +94,11 @@ stage_code() {  # HOST COMMIT
 }
 
 prepare_code() {  # HOST
+    # A virtual environment loses its packages, pip included, when the system gets a new Python.
     # The node may not write to its code, so without bytecode each start would compile all of it.
     run_on "$1" "
         cd /opt/kv-store
+        if [ -e .venv/bin/pip ] && ! .venv/bin/python -c 'import pip' 2>/dev/null; then python3 -m venv .venv; fi
         .venv/bin/pip install -q -r next/requirements.txt
         .venv/bin/python -m compileall -q next/kvstore next/raft
     "
@@ -108,10 +110,12 @@ switch_code() {  # HOST
 }
 
 check_settings() {  # HOST CODE_DIRECTORY SETTINGS_FILE
+    # The scope has the unit's task limit. Without it, the check would warn of the limit of this ssh session.
     run_on "$1" "
         cd /opt/kv-store
         if [ -e $3 ] && grep -rqs --include='*.py' -e --check-config $2/kvstore; then
-            runuser -u kv-store -- .venv/bin/python $2/kv_store_server.py --check-config \
+            systemd-run --quiet --scope --property=TasksMax=infinity \
+                runuser -u kv-store -- .venv/bin/python $2/kv_store_server.py --check-config \
                 --config $3 --data-dir /var/lib/kv-store
         else
             echo 'The settings of $1 are not checked: it has no $3, or this version has no such check.'

@@ -28,7 +28,7 @@ def init(name: str) -> None:
     """Serve ``ssh`` and reap orphans, until the test closes the standard input."""
     socket.sethostname(name)
     UNITS.mkdir()
-    for program in ("apt-get", "journalctl", "python3", "scp", "ssh", "systemctl"):
+    for program in ("apt-get", "journalctl", "python3", "scp", "ssh", "systemctl", "systemd-run"):
         (PROGRAMS / program).symlink_to("stand-ins")
     listener = socket.create_server(("0.0.0.0", SSH_PORT))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -103,7 +103,7 @@ def python3(*arguments: str) -> None:
     if arguments[:2] != ("-m", "venv"):
         os.execv(sys.executable, [sys.executable, *arguments])
     subprocess.run([sys.executable, "-S", *arguments, "--without-pip"], check=True)
-    if not (pip := Path(arguments[2], "bin/pip")).exists():
+    if not (pip := Path(arguments[-1], "bin/pip")).exists():
         pip.symlink_to(PROGRAMS / "stand-ins")
 
 
@@ -230,6 +230,11 @@ def _listen(socket_unit: str) -> list[int]:
     return listeners
 
 
+def systemd_run(*arguments: str) -> None:
+    assert arguments[:3] == ("--quiet", "--scope", "--property=TasksMax=infinity"), arguments
+    os.execvp(arguments[3], arguments[3:])
+
+
 def journalctl(*arguments: str) -> None:
     match arguments:
         case ["-u", service, "-n", count]:
@@ -311,6 +316,7 @@ def promtool(*arguments: str) -> None:
 PARTS: Final[dict[str, Callable[..., None]]] = {
     "stand-ins": init,
     "apt-get": apt_get,
+    "systemd-run": systemd_run,
     **{
         each.__name__: each
         for each in (journalctl, pip, promtool, python3, rclone, scp, ssh, systemctl)
