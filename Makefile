@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim whole-system bench costs benchmarks soak mutants fuzz chaos chaos-smoke crash-points power-loss kubernetes
+.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim whole-system bench costs benchmarks soak mutants fuzz chaos chaos-smoke crash-points power-loss lab kubernetes
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -64,8 +64,11 @@ ROUNDS ?= 100
 power-loss:  ## real nodes lose everything that was not synced, ROUNDS=100 times
 	KV_TEST_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest tests/cluster/crash_points/test_power_loss.py -v --timeout 0
 
-kubernetes:  ## the Helm chart's life cycle under a real control plane, as root; ONLY=drain for one scenario
-	$(PYTHON) -m tests.project.kubernetes -k "$(ONLY)"
+lab:  ## the deployments on real systemd, Docker and Kubernetes, as root; ONLY=reboot for one scenario
+	$(PYTHON) -m tests.project.lab -k "$(ONLY)"
+
+kubernetes:  ## the lab's scenarios for Kubernetes alone
+	$(PYTHON) -m tests.project.lab -k "kubernetes$(if $(ONLY), and ($(ONLY)))"
 
 sim:  ## 1,000 simulated clusters on all cores, and which branches of the core they reached
 	$(PYTHON) -m tests.simulated.consensus.batch

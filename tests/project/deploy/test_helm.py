@@ -1,4 +1,4 @@
-"""The Helm chart, without a control plane. ``make kubernetes`` installs it in one."""
+"""The Helm chart, without a control plane. ``make lab`` installs it in one."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ mkdir old && pivot_root . old && umount -l /old && rmdir /old
 exec /usr/local/sbin/stand-ins {name}
 """
 # A shell keeps its variables and its working directory from one block of commands to the next.
-_SHELL: Final = """
+SHELL_PRELUDE: Final = """
 if [ -e /run/shell ]; then . /run/shell; else cd; fi
 trap '{ export -p; declare -p HOME $(compgen -v | grep "^[a-z]"); echo "cd $PWD"; } > /run/shell' EXIT
 """
@@ -130,7 +130,7 @@ class Machines:
 
     def run(self, name: str, commands: str, stdin: bytes = b"") -> tuple[int, str]:
         """Run commands as root, until one fails. Returns the exit status and both output streams."""
-        shell = "bash", "-euo", "pipefail", "-c", _SHELL + commands
+        shell = "bash", "-euo", "pipefail", "-c", SHELL_PRELUDE + commands
         done = subprocess.run(
             ["nsenter", f"--target={self.pid(name)}", "--net", "--mount", "--uts", "--pid", *shell],
             env=_ENVIRON,

@@ -27,6 +27,7 @@ from tests.support.processes.cluster import eventually
 
 NODES: Final = ("kv1", "kv2", "kv3")
 RESTORE: Final = "Restore a backup on the three nodes"
+OS_UPGRADE: Final = "Upgrade the operating system"
 SETTLE_TIMEOUT_S: Final = 120.0
 # These only look, and a reader who is too early looks again. All other steps get one attempt.
 LOOKS: Final = re.compile(

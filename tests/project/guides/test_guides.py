@@ -4,7 +4,8 @@ Every block runs on the machines that it names, with the default timers, and mus
 or ``outputs.md`` shows, apart from ids, times, figures and which node is primary.
 ``python -m tests.project.guides`` rewrites that output after a message has changed.
 
-The nodes, the proxy, kv-cluster, redis-cli, git, TLS, users and file permissions are real. These are stand-ins:
+The nodes, the proxy, kv-cluster, redis-cli, git, TLS, users and file permissions are real. ``make lab`` has the
+real programs for which these are stand-ins:
 
 - ``systemctl`` and ``journalctl`` read the installed unit files. They apply ExecStart, the user, the
   environment file, state and runtime directories, sockets, ProtectSystem and ProtectHome. They restart
@@ -37,6 +38,7 @@ from tests.project.guides.pages import (
     steps_with_outputs,
 )
 from tests.project.guides.reader import (
+    OS_UPGRADE,
     STORIES,
     Reader,
     ReleasedReader,
@@ -109,7 +111,8 @@ def test_every_guide_step_is_run_by_a_test_scenario(monkeypatch: pytest.MonkeyPa
     for story in (Reader.set_up_production, follow_backups_page, *STORIES.values()):
         story(Reader(Mock()))
 
-    assert taken == {*steps_with_outputs(PAGES_WITH_STEPS), *steps(OUTPUTS)}
+    others = {*steps_with_outputs(PAGES_WITH_STEPS), *steps(OUTPUTS)} ^ taken
+    assert {step.section for step in others} == {OS_UPGRADE}  # ``make lab`` runs that one.
 
 
 @pytest.mark.parametrize(

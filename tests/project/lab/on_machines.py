@@ -1,0 +1,259 @@
+"""PRODUCTION's cluster under real systemd, and what happens to it later. README.md says how to run this."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import closing, contextmanager
+
+import pytest
+
+from tests.project.guides.machines import ADDRESSES
+from tests.project.guides.pages import CLUSTERING, PRODUCTION, steps
+from tests.project.guides.reader import NODES, OS_UPGRADE, RESTORE, Reader
+from tests.project.lab.counter import count_on
+from tests.project.lab.machines import LAST_COMMIT, Machines
+from tests.project.lab.manual import blocks
+from tests.project.lab.site import wait_until
+
+SET_UP = [*dict.fromkeys(step.section for step in steps(PRODUCTION) if step.section[0].isdigit())]
+LOGIN = "export REDISCLI_AUTH=$(cat ~/kv-password)"
+SCRIPT = "EVAL 'return 6 * 7' 0"
+
+
+class Operator(Reader):
+    """Follows the guides. What the real apt prints is not compared."""
+
+    def take(self, step):
+        if re.search("apt-get|nodes.sh (install|upgrade)", step.commands):
+            self.succeed(step)
+        else:
+            super().take(step)
+
+    def add(self, *names):
+        self.machines.add(*names)
+
+    def on(self, name, commands):
+        return self.machines.check(name, ". ~/kv/env\n" * (name == "admin") + commands)
+
+    def ask(self, name, command):
+        """Send a command to a node directly."""
+        login = "REDISCLI_AUTH=$(cat nodes/password) redis-cli --tls --cacert certs/ca.pem"
+        return self.on("admin", f"{login} -h {ADDRESSES[name]} {command}")
+
+    def primary(self):
+        return next(name for name in NODES if '"role": "PRIMARY"' in self.ask(name, "STATUS"))
+
+    def versions(self):
+        return [json.loads(self.ask(name, "STATUS"))["version"] for name in NODES]
+
+    def unit(self, name, field):
+        return self.on(name, f"systemctl show -P {field} kv-store")
+
+    def await_health(self):
+        def is_healthy():
+            output = self.machines.run("admin", ". ~/kv/env; kv-cluster status --wait")[1]
+            return re.search("Healthy: .* 3 nodes tolerate 1 failure", output)
+
+        wait_until(is_healthy, "the cluster is healthy")
+
+    def start_counter(self):
+        self.on("app", LOGIN)
+        return count_on(self.machines, "app")
+
+
+@contextmanager
+def empty_machines(site):
+    with closing(Machines(site)) as machines:
+        machines.add("admin", *NODES, "app")
+        yield Operator(machines)
+
+
+@contextmanager
+def production(site):
+    """The client counts from the moment at which there is a proxy."""
+    with empty_machines(site) as operator:
+        operator.follow(*SET_UP[:5])
+        counter = operator.start_counter()
+        operator.follow(*SET_UP[5:])
+        counter.finish()
+        yield operator
+
+
+@pytest.fixture
+def operator(shared, machines_site):
+    return shared.get(production, machines_site)
+
+
+@pytest.fixture
+def counter(operator):
+    counter = operator.start_counter()
+    yield counter
+    operator.await_health()
+    counter.finish()
+
+
+def test_production_guide_works_from_top_to_bottom(operator, counter):
+    operator.follow("Renew certificates", "Check the cluster")
+
+
+# ---- The unit ------------------------------------------------------------------------------------
+
+
+def test_sandbox_is_tight_and_allows_scripts_and_saves(operator, counter):
+    """PRODUCTION has made and uploaded a backup in it."""
+    rating = operator.on("kv1", "systemd-analyze security kv-store | tail -n 1")
+
+    assert float(re.search(r": (\d+\.\d)", rating)[1]) <= 2.5, rating
+    for name in NODES:
+        assert operator.ask(name, SCRIPT) == "42"
+        assert operator.ask(name, "SAVE") == "OK"
+
+
+@pytest.mark.parametrize(
+    ("mistake", "error"),
+    [("max-memroy = 1", "max-memroy"), ('acl-file = "/etc/absent.acl"', "absent.acl")],
+    ids=["typo", "missing_file"],
+)
+def test_systemctl_start_fails_for_wrong_settings(operator, counter, mistake, error):
+    operator.on("kv3", f"cp /etc/kv-store.toml ~/good; echo '{mistake}' >> /etc/kv-store.toml")
+
+    assert operator.machines.run("kv3", "systemctl restart kv-store")[0]
+    assert operator.unit("kv3", "ActiveState") == "failed"
+    assert error in operator.on("kv3", "journalctl -u kv-store -t kv-store -p err -n 1")
+
+    operator.on("kv3", "cat ~/good > /etc/kv-store.toml; systemctl start kv-store")
+
+
+def test_status_and_journal_tell_of_a_lost_node(operator, counter):
+    operator.on("kv3", "systemctl stop kv-store")
+
+    def warnings():
+        return operator.on("kv1", "journalctl -q -u kv-store -p warning -o short-iso")
+
+    wait_until(lambda: "Degraded" in operator.unit("kv1", "StatusText"), "the status shows it")
+    wait_until(lambda: "NODE_DOWN" in warnings(), "the journal has a warning")
+
+    assert re.match(r"Ready, as (primary|secondary)\.", operator.unit("kv1", "StatusText"))
+    for line in warnings().splitlines():
+        assert re.match(r"\S+ kv1 (kv-store\[\d+\]: (WARNING|ERROR) |systemd)", line)
+
+    operator.on("kv3", "systemctl start kv-store")
+
+
+# ---- Machines that stop --------------------------------------------------------------------------
+
+
+def test_reboot_of_the_primary_goes_unnoticed(operator, counter):
+    primary = operator.primary()
+
+    operator.machines.reboot(primary)
+
+    assert "stopping" in operator.on(primary, "journalctl -u kv-store -b -1 | tail -n 50")
+
+
+def test_power_cut_of_the_primary_goes_unnoticed(operator, counter):
+    primary = operator.primary()
+
+    operator.machines.cut_power(primary)
+    counter.assert_counts(25)
+    operator.machines.switch_on(primary)
+
+
+def test_power_cut_of_all_nodes_loses_no_write(operator, counter):
+    """The first machine boots without a majority, and its node waits for longer than systemd would."""
+    counter.may_see_errors = True
+
+    operator.machines.cut_power(*NODES)
+    operator.machines.switch_on("kv1")
+
+    def uptime_s():
+        return float(operator.on("kv1", "cat /proc/uptime").split()[0])
+
+    wait_until(lambda: uptime_s() > 130, "systemd's timeout of 90 s has passed")
+
+    assert operator.on("kv1", "systemctl is-active multi-user.target kv-store") == "active\nactive"
+    assert "multi-user.target" not in operator.unit("kv1", "Before")
+    assert operator.unit("kv1", "NRestarts") == "0"
+    assert re.match("Not ready: .*no majority", operator.unit("kv1", "StatusText"))
+
+    operator.machines.switch_on("kv2", "kv3")
+
+
+def test_lost_machine_is_replaced(operator, counter):
+    operator.lose("kv2")
+    operator.follow("One machine is lost", end=1)
+    operator.add("kv2")
+    operator.on("admin", "ssh-keygen -R 10.0.0.2")
+    operator.follow("One machine is lost", first=1)
+
+
+def test_restore_brings_back_the_count_of_the_backup(operator):
+    count = operator.start_counter().finish()
+    operator.on("admin", "rm -f restore.kv; kv-cluster backup restore.kv")
+    saved = int(operator.ask("kv1", "GET counter"))
+    operator.on("app", "redis-cli INCRBY counter 1000")
+
+    operator.follow(RESTORE)
+
+    assert count <= saved == int(operator.on("app", "redis-cli GET counter"))
+    operator.start_counter().finish()
+
+
+# ---- Upgrades ------------------------------------------------------------------------------------
+
+
+def test_debian_goes_from_12_to_13_under_a_node_and_a_proxy(operator):
+    upgrade, repair_node, repair_proxy = (s for s in steps(CLUSTERING) if s.section == OS_UPGRADE)
+    counter, version = operator.start_counter(), "python3 -c 'import sys; print(sys.version)'"
+
+    operator.machines.reboot("kv2", upgrade.commands)
+    operator.succeed(repair_node)
+    operator.await_health()
+    operator.on("admin", "kv-cluster failover 10.0.0.2-6379")
+
+    assert operator.on("kv2", version).startswith("3.13")
+    assert operator.ask("kv2", SCRIPT) == "42"
+    assert operator.unit("kv2", "UnitFileState") == "enabled"
+
+    operator.on("app", "".join(re.findall(r"(?m)^(?:sed|apt-get) .*\n", upgrade.commands)))
+    count = counter.finish()
+    operator.succeed(repair_proxy)
+    operator.machines.reboot("app")
+
+    assert operator.on("app", version).startswith("3.13")
+    assert operator.start_counter().finish() > count
+
+
+def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, machines_site):
+    operator = shared.get(empty_machines, machines_site)
+    page = "docs/CLUSTERING.md"
+    most, last = blocks(page, "Upgrade")
+    (replace_unit,) = re.findall(r"`(cp \S+kv-store.service [^`]+)`", CLUSTERING.read_text())
+    (roll_back,) = blocks(page, "Go back after an upgrade: rollback and downgrade")
+    operator.machines.check("admin", f"git -C ~/kv-store checkout -q {LAST_COMMIT}")
+    operator.follow(*SET_UP[:5])
+    counter, (old, *_) = operator.start_counter(), operator.versions()
+
+    operator.on("admin", f"cd ~/kv-store; git checkout -q main; {most}")
+    new = operator.versions()[0]
+
+    assert operator.versions() == [new, new, old] != [old] * 3
+
+    for name in ("kv1", "kv2"):
+        operator.on(name, replace_unit)
+    operator.on("admin", "cd ~/kv-store; " + re.sub("[0-9a-f]{8}", LAST_COMMIT, roll_back))
+
+    assert operator.versions() == [old] * 3
+    assert operator.unit("kv1", "Type") == "exec"
+    assert operator.ask("kv1", SCRIPT) == "42"
+
+    # The old code sends READY=1 only once it has a cluster, which a restore must not wait for.
+    counter.finish()
+    operator.on("admin", "kv-cluster backup restore.kv")
+    operator.follow(RESTORE, end=3)
+    counter = operator.start_counter()
+    operator.on("admin", f"cd ~/kv-store; {most}{last}")
+
+    assert operator.versions() == [new] * 3
+    counter.finish()
