@@ -540,7 +540,6 @@ class Server:
             self._node.identity.member_id,
         )
         daemon.announce_ready(settings)
-        self._health_checks.status_line.start()
         while (number := signal.sigwait((*STOP_SIGNALS, *OTHER_SIGNALS))) not in STOP_SIGNALS:
             name = signal.Signals(number).name
             log.info(

@@ -94,11 +94,9 @@ stage_code() {  # HOST COMMIT
 }
 
 prepare_code() {  # HOST
-    # A virtual environment loses its packages, pip included, when the system gets a new Python.
     # The node may not write to its code, so without bytecode each start would compile all of it.
     run_on "$1" "
         cd /opt/kv-store
-        if [ -e .venv/bin/pip ] && ! .venv/bin/python -c 'import pip' 2>/dev/null; then python3 -m venv .venv; fi
         .venv/bin/pip install -q -r next/requirements.txt
         .venv/bin/python -m compileall -q next/kvstore next/raft
     "

@@ -19,6 +19,7 @@ from kvstore.client_state.client import local_clients
 from kvstore.connections.client_timeouts import ClientTimeouts
 from kvstore.connections.connection import ClientConnection
 from kvstore.connections.tls_handshakes import TlsHandshakes
+from kvstore.daemon.status_line import StatusLine
 from kvstore.execution.request_cost import COMMAND_S
 from kvstore.health.codes import Code
 from kvstore.overload.saturation import SaturationMonitor, Work
@@ -53,6 +54,7 @@ class ServerCron:
         self._saturation = SaturationMonitor(
             service.node.loop, service.fair_queue, self._current_work
         )
+        self._status_line = StatusLine()
         self._was_halted = False  # Whether the node had a ``halt_reason`` at the last tick.
         # The last time at which this node knew a primary and was able to apply its entries.
         self._had_primary_s = service.clock.now_s()
@@ -124,7 +126,9 @@ class ServerCron:
             self._timeouts.check()
             status = service.node.status()
             service.statistics.recent.probes.read_links_and_cpu(status)
-            check_health(service, status)
+            report = check_health(service, status)
+            if not service.is_stopping:
+                self._status_line.update(report)
 
     def _current_work(self) -> Iterator[Work]:
         """Describe each executing request. Blocked clients, as in BLPOP, are skipped."""

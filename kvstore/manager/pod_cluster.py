@@ -8,7 +8,7 @@ Rule 2: if DNS says that a pod's name is unknown, the pod does not exist. If DNS
 pod may exist.
 
 Rule 3: only the cluster's own DNS zone decides between the two. The pods' names are relative, so
-the resolver also tries them outside the cluster, and a failure there says nothing about the pod.
+the resolver also tries them outside the cluster, and the answer from there says nothing about the pod.
 """
 
 from __future__ import annotations
@@ -67,12 +67,14 @@ def _is_unknown_name(absolute_name: str) -> bool:
 
 def _recheck_dns(node: NodeReport, domain: str | None) -> NodeReport:
     """Correct the report's reason why a pod's name did not resolve. See rule 3."""
-    if node.dns and domain is None:
+    if not node.dns:
+        return node
+    if domain is None:
         return replace(node, dns="fails")
-    is_completable = domain and domain.startswith(".") and node.host.endswith(".svc")
-    if node.dns == "fails" and is_completable and _is_unknown_name(f"{node.host}{domain}."):
-        return replace(node, dns="unknown name")
-    return node
+    if not (domain.startswith(".") and node.host.endswith(".svc")):
+        return node  # The absolute name can't be told.
+    is_unknown = _is_unknown_name(f"{node.host}{domain}.")
+    return replace(node, dns="unknown name" if is_unknown else "fails")
 
 
 class PodCluster(ClusterOperator):

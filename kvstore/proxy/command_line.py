@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.delays import SILENCE_S_MIN
@@ -38,7 +38,6 @@ from kvstore.system.sd_notify import notify
 
 log = logging.getLogger(__name__)
 
-_EXIT_USAGE: Final = 2  # as argparse has it
 SILENCE_TIMEOUT_S: Final = 0.5
 _DESCRIPTION: Final = """\
 Run this beside an application, which then connects to it as to one Redis server. When a node dies,
@@ -71,8 +70,18 @@ def _find_version() -> str:
         return metadata.version("kv-store-redis")
 
 
+class _Parser(argparse.ArgumentParser):
+    """Reports wrong arguments to the journal as one error, without the usage."""
+
+    def error(self, message: str) -> NoReturn:
+        if is_stderr_the_journal():
+            print_fatal_error(f"{self.prog}: error: {message}")
+            self.exit(2)
+        super().error(message)
+
+
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = _Parser(
         prog="kv-proxy",
         description=_DESCRIPTION,
         epilog=_EPILOG,
@@ -182,8 +191,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         cluster, files = _read_cluster(args)
         inherited = inherited_sockets()
     except ValueError as error:
-        if is_stderr_the_journal():
-            return _fail(error, _EXIT_USAGE)
         parser.error(str(error))
     except ListenError as error:
         return _fail(error)
@@ -212,9 +219,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _fail(error: Exception, exit_status: int = 1) -> int:
+def _fail(error: Exception) -> int:
     print_fatal_error(f"kv-proxy: {error}")
-    return exit_status
+    return 1
 
 
 def _place(sock: socket.socket) -> int | Path:

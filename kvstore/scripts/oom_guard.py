@@ -24,6 +24,8 @@ RESERVE_BYTES: Final = 16 << 20
 # The next check comes before a process that grows at this rate could use up the room.
 _GROWTH_BYTES_PER_S: Final = 2 << 30
 _WAIT_S_MIN: Final = 0.002
+# An idle worker does not grow, but the node may come to need the memory that it has kept.
+IDLE_WAIT_S: Final = 1.0
 # The fields of ``memory.stat`` for the memory that the kernel can't reclaim.
 _UNRECLAIMABLE: Final = b"anon shmem sock kernel_stack pagetables slab_unreclaimable".split()
 _FILE_BYTES_MAX: Final = 16384
@@ -42,14 +44,14 @@ class OomGuard:
         """Return the seconds until the next check, or None if the worker must exit now."""
         # Read the limit each time, because Kubernetes can resize a running container.
         if not (limit := _read(self._limit_fd).strip()).isdigit():
-            return 1.0
+            return IDLE_WAIT_S
         stat = dict(line.split() for line in _read(self._stat_fd).splitlines())
         used_bytes = sum(int(stat.get(name, 0)) for name in _UNRECLAIMABLE)
         room_bytes = int(limit) - used_bytes - RESERVE_BYTES
         harmless_bytes = self._first_resident_bytes + RESERVE_BYTES - self._resident_bytes()
         if (allowed_bytes := max(room_bytes, harmless_bytes)) < 0:
             return None
-        return max(allowed_bytes / _GROWTH_BYTES_PER_S, _WAIT_S_MIN)
+        return min(max(allowed_bytes / _GROWTH_BYTES_PER_S, _WAIT_S_MIN), IDLE_WAIT_S)
 
     def _resident_bytes(self) -> int:
         return int(_read(self._statm_fd).split()[1]) * mmap.PAGESIZE

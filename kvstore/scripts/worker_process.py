@@ -25,7 +25,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
-from kvstore.scripts.oom_guard import OomGuard, open_oom_guard
+from kvstore.scripts.oom_guard import IDLE_WAIT_S, OomGuard, open_oom_guard
 from kvstore.scripts.worker_protocol import PipeError, WorkerPipe
 from kvstore.version import VERSION
 
@@ -279,8 +279,12 @@ def main() -> None:
             raise StateConflictError
         return answer
 
+    is_busy = threading.Event()
+
     def begin(step: int) -> None:
         os.write(progress_fd, _STEP.pack(step + 1))
+        if guard is not None and not is_busy.is_set():
+            is_busy.set()
 
     try:
         runner = ScriptRunner(ask, begin, sys.argv[3])
@@ -288,8 +292,9 @@ def main() -> None:
         sys.exit(f"the script worker can't load Lua: {error}")
     # A dead server can't kill a script that loops forever. So this thread exits the worker process
     # when the server's socket closes.
+    guard = open_oom_guard()
     threading.Thread(
-        target=_watch, args=(sock_fd, open_oom_guard()), name="script-watchdog", daemon=True
+        target=_watch, args=(sock_fd, guard, is_busy), name="script-watchdog", daemon=True
     ).start()
     _set_resource_limits()
     while True:
@@ -304,9 +309,11 @@ def main() -> None:
         except StepRefusedError as refusal:
             results = [[b"REFUSED", b"%d" % refusal.step, refusal.error.encode()]]
         pipe.send(now_ms, results)
+        if guard is not None:
+            is_busy.clear()
 
 
-def _watch(sock_fd: int, guard: OomGuard | None) -> None:
+def _watch(sock_fd: int, guard: OomGuard | None, is_busy: threading.Event) -> None:
     """Exit when the server closes the connection or the guard says so, even during a script."""
     watch = select.poll()
     watch.register(sock_fd, select.POLLHUP)
@@ -316,7 +323,7 @@ def _watch(sock_fd: int, guard: OomGuard | None) -> None:
             time.sleep(_POLL_S)
         os._exit(0)
     while (wait_s := guard.check()) is not None and not watch.poll(1000 * wait_s):
-        pass
+        is_busy.wait(IDLE_WAIT_S)
     os._exit(1 if wait_s is None else 0)
 
 

@@ -119,7 +119,7 @@ def health_report(service: Service, status: NodeStatus) -> HealthReport:
     )
 
 
-def check_health(service: Service, status: NodeStatus) -> None:
+def check_health(service: Service, status: NodeStatus) -> HealthReport:
     """Check this node, log new problems, and tell the other nodes. The cron calls this each second."""
     if not is_backup_node(status):
         service.health.backup_duty_since_s = None
@@ -129,6 +129,7 @@ def check_health(service: Service, status: NodeStatus) -> None:
     # A stopping node has disconnected from its peers, and would wrongly report them as down.
     if not service.node.internal.is_stopping:
         service.health.update(report.status, report.own, report.from_primary)
+    return report
 
 
 def _facts(service: Service, status: NodeStatus) -> NodeFacts:

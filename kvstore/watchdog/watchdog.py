@@ -17,7 +17,6 @@
 10. If the nodes' passwords differ, or the users do not match the ACL file, that is reported.
 11. If a member has no Raft connection, it is asked whether it is still loading its data.
 12. If Python or its packages have changed, the node checks again that it has what it needs.
-13. If the node's role or health has changed, systemd gets a new status line.
 
 The checks query other nodes through ``kvstore/bootstrap/admin_client.py``. During a network
 partition each query waits for its timeout, which delays all later checks. So periodic work that
@@ -51,7 +50,6 @@ from kvstore.version import DATABASES_LEVEL
 from kvstore.watchdog.dependency_checks import DependencyChecks
 from kvstore.watchdog.loading_peers import LoadingPeers
 from kvstore.watchdog.password_checks import PasswordChecks
-from kvstore.watchdog.status_line import StatusLine
 from kvstore.watchdog.user_files import UserFiles
 from raft.core.errors import RaftError
 from raft.core.membership import Member
@@ -90,7 +88,6 @@ class HealthChecks:
         self._user_files = user_files
         self._dependency_checks = DependencyChecks(service.settings)
         self._password_checks = PasswordChecks(service, secret.secrets)
-        self.status_line = StatusLine(service)
         self._request_exit = request_exit
         self._stopping = threading.Event()
         self._loading_peers = LoadingPeers(service)
@@ -115,7 +112,6 @@ class HealthChecks:
         while not self._stopping.wait(INTERVAL_S):
             if path := self._files.missing_file():
                 raise DataFilesDeletedError(path)
-            self.status_line.update()
             self._check_databases()
             self._reload_passwords()
             self._password_checks.check()

@@ -246,8 +246,7 @@ DNS_ERRORS = {"unknown": socket.EAI_NONAME, "fails": socket.EAI_AGAIN}
 def run_hook(monkeypatch, tmp_path, capsys):
     """Runs a hook whose pods are "unknown" to DNS or "down", or whose DNS "fails" or is "empty".
 
-    The relative name of a pod that is "gone" fails outside the cluster, while its full name is
-    unknown. That of a pod that is "back" fails too, but its full name resolves.
+    A pair has the states of a pod's relative name and of its absolute name.
     """
     monkeypatch.setattr(hooks, "PodCluster", partial(PodCluster, timeout_s=-1))
     monkeypatch.setenv("POD", "kv-2")
@@ -257,9 +256,8 @@ def run_hook(monkeypatch, tmp_path, capsys):
     def run(hook, states, *variables, has_secret=True):
         def resolve(host, *_, **__):
             state = states[int(host[3])] if host.startswith("kv-") else None
-            if state in ("gone", "back"):
-                is_absolute = host.endswith(".shop.svc.example.org.")
-                state = {"gone": "unknown", "back": None}[state] if is_absolute else "fails"
+            if isinstance(state, tuple):
+                state = state[host.endswith(".shop.svc.example.org.")]
             if "empty" in states or state in DNS_ERRORS:
                 raise socket.gaierror(DNS_ERRORS.get(state, socket.EAI_NONAME), "no address")
             if state == "down":
@@ -286,8 +284,9 @@ def run_hook(monkeypatch, tmp_path, capsys):
         ("before-upgrade", ["fails"] * 3, 1, "can't ask right now"),
         ("before-rollback", ["fails"] * 3, 1, "can't ask right now"),
         ("before-upgrade", ["unknown", "unknown", "fails"], 1, "can't ask right now"),
-        ("before-upgrade", ["gone"] * 3, 0, "no cluster yet"),
-        ("before-upgrade", ["gone", "gone", "back"], 1, "can't ask right now"),
+        ("before-upgrade", [("fails", "unknown")] * 3, 0, "no cluster yet"),
+        ("before-upgrade", [("unknown", "fails")] * 3, 1, "can't ask right now"),
+        ("before-upgrade", ["unknown", "unknown", ("fails", "known")], 1, "can't ask right now"),
         ("before-upgrade", ["empty"] * 3, 1, "can't ask right now"),
         ("before-upgrade", ["down"] * 3, 1, "kubectl delete pods -l app=kv"),
         ("before-upgrade", ["unknown", "unknown", "down"], 1, "No majority"),

@@ -66,12 +66,9 @@ def test_guard_checks_more_often_as_the_room_shrinks(cgroup):
 def test_watchdog_ends_the_worker_when_its_guard_says_so(cgroup, monkeypatch):
     guard, statuses = open_oom_guard(*cgroup()), []
     monkeypatch.setattr(worker_process.os, "_exit", statuses.append)
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        watchdog = threading.Thread(target=worker_process._watch, args=(theirs.fileno(), guard))
-        cgroup(used=500, worker=200)
+    cgroup(used=500, worker=200)
 
-        watchdog.start()
-        watchdog.join(60)
+    with socket.socket() as server:
+        worker_process._watch(server.fileno(), guard, threading.Event())
 
-        assert statuses == [1]
+    assert statuses == [1]

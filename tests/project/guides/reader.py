@@ -38,6 +38,8 @@ LOOKS: Final = re.compile(
 class Reader:
     """Types each step as the page has it, and compares the output. Only the moment of a mistake is replaced."""
 
+    comparable = staticmethod(comparable)
+
     def __init__(self, machines: Machines, guides: Sequence[Path] = PAGES_WITH_STEPS) -> None:
         self.guides = guides
         self.machines = machines
@@ -54,11 +56,11 @@ class Reader:
 
     def take(self, step: Step) -> None:
         deadline = time.monotonic() + SETTLE_TIMEOUT_S * bool(LOOKS.search(step.commands))
-        shown = comparable(step.commands, step.shown)
+        shown = self.comparable(step.commands, step.shown)
         while wrong := [
             (status, output)
             for status, output in self.type(step)
-            if status or comparable(step.commands, output) != shown
+            if status or self.comparable(step.commands, output) != shown
         ]:
             status, output = wrong[0]
             assert time.monotonic() < deadline, (

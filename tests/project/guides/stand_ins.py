@@ -103,7 +103,7 @@ def python3(*arguments: str) -> None:
     if arguments[:2] != ("-m", "venv"):
         os.execv(sys.executable, [sys.executable, *arguments])
     subprocess.run([sys.executable, "-S", *arguments, "--without-pip"], check=True)
-    if not (pip := Path(arguments[-1], "bin/pip")).exists():
+    if not (pip := Path(arguments[2], "bin/pip")).exists():
         pip.symlink_to(PROGRAMS / "stand-ins")
 
 

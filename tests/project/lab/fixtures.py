@@ -87,15 +87,15 @@ def s3(site):
 
 @pytest.fixture(scope="session")
 def machines_site(site, s3):
-    if not site.ssh_config:
-        pytest.skip("the site has no ssh_config")
+    if not site.names_machines("admin", "app", "kv1", "kv2", "kv3"):
+        pytest.skip("the site's ssh_config does not name admin, app and kv1 to kv3")
     return site
 
 
 @pytest.fixture(scope="session")
 def docker_site(lab, site):
-    if not site.ssh_config:
-        pytest.skip("the site has no ssh_config")
+    if not site.names_machines("docker"):
+        pytest.skip("the site's ssh_config does not name the machine docker")
     if lab:
         lab.push_images(with_ours=False)
     return site

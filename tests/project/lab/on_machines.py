@@ -22,7 +22,11 @@ SCRIPT = "EVAL 'return 6 * 7' 0"
 
 
 class Operator(Reader):
-    """Follows the guides. What the real apt prints is not compared."""
+    """Follows the guides. What apt prints is not compared, nor are key counts, which the counter raises."""
+
+    def comparable(self, commands, output):
+        words = " ".join(super().comparable(commands, output))
+        return re.sub(r"(?<=ROLE )\d+|\d+(?= keys)", "COUNT", words)
 
     def take(self, step):
         if re.search("apt-get|nodes.sh (install|upgrade)", step.commands):
@@ -112,8 +116,8 @@ def test_sandbox_is_tight_and_allows_scripts_and_saves(operator, counter):
 
 @pytest.mark.parametrize(
     ("mistake", "error"),
-    [("max-memroy = 1", "max-memroy"), ('acl-file = "/etc/absent.acl"', "absent.acl")],
-    ids=["typo", "missing_file"],
+    [("max-memroy = 1", "max-memroy"), ('unix-socket = "/absent/kv.sock"', "absent")],
+    ids=["typo", "missing_directory"],
 )
 def test_systemctl_start_fails_for_wrong_settings(operator, counter, mistake, error):
     operator.on("kv3", f"cp /etc/kv-store.toml ~/good; echo '{mistake}' >> /etc/kv-store.toml")
@@ -139,6 +143,22 @@ def test_status_and_journal_tell_of_a_lost_node(operator, counter):
         assert re.match(r"\S+ kv1 (kv-store\[\d+\]: (WARNING|ERROR) |systemd)", line)
 
     operator.on("kv3", "systemctl start kv-store")
+
+    assert operator.unit("kv3", "StatusText").startswith("Ready")
+    assert "status=0" in operator.unit("kv3", "ExecStartPost")  # The wait has not timed out.
+
+
+def test_start_may_take_longer_than_any_timeout_of_systemd(operator, counter):
+    """A node with hardly any processor time takes the place of one that loads much data."""
+    limit = "systemctl set-property --runtime kv-store CPUQuota="
+    operator.on("kv3", f"systemctl stop kv-store && {limit}1% && systemctl start kv-store")
+    pid = operator.unit("kv3", "MainPID")
+
+    counter.assert_counts(500)  # 100 s
+
+    assert not operator.unit("kv3", "StatusText").startswith("Ready")
+    assert operator.unit("kv3", "MainPID") == pid != "0"
+    operator.on("kv3", limit)
 
 
 # ---- Machines that stop --------------------------------------------------------------------------
@@ -216,9 +236,11 @@ def test_debian_goes_from_12_to_13_under_a_node_and_a_proxy(operator):
     assert operator.ask("kv2", SCRIPT) == "42"
     assert operator.unit("kv2", "UnitFileState") == "enabled"
 
-    operator.on("app", "".join(re.findall(r"(?m)^(?:sed|apt-get) .*\n", upgrade.commands)))
-    count = counter.finish()
+    operator.on("app", upgrade.commands.split("kv-store\n")[1].replace(" && systemctl reboot", ""))
+    counter.assert_counts()
+    counter.may_see_errors = True  # A restart of the proxy ends its connections.
     operator.succeed(repair_proxy)
+    count = counter.finish()
     operator.machines.reboot("app")
 
     assert operator.on("app", version).startswith("3.13")
@@ -233,6 +255,8 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     (roll_back,) = blocks(page, "Go back after an upgrade: rollback and downgrade")
     operator.machines.check("admin", f"git -C ~/kv-store checkout -q {LAST_COMMIT}")
     operator.follow(*SET_UP[:5])
+    operator.follow(SET_UP[5], end=1)
+    operator.on("admin", "~/kv-store/deploy/nodes.sh configure 10.0.0.1 10.0.0.2 10.0.0.3")
     counter, (old, *_) = operator.start_counter(), operator.versions()
 
     operator.on("admin", f"cd ~/kv-store; git checkout -q main; {most}")
@@ -240,7 +264,8 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
 
     assert operator.versions() == [new, new, old] != [old] * 3
 
-    for name in ("kv1", "kv2"):
+    operator.on("admin", "scp -q ~/kv-store/deploy/kv-store.service 10.0.0.3:/opt/kv-store/deploy/")
+    for name in NODES:  # All get it, so that the backup's node surely runs in the new sandbox.
         operator.on(name, replace_unit)
     operator.on("admin", "cd ~/kv-store; " + re.sub("[0-9a-f]{8}", LAST_COMMIT, roll_back))
 
@@ -251,7 +276,7 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     # The old code sends READY=1 only once it has a cluster, which a restore must not wait for.
     counter.finish()
     operator.on("admin", "kv-cluster backup restore.kv")
-    operator.follow(RESTORE, end=3)
+    operator.follow(RESTORE)
     counter = operator.start_counter()
     operator.on("admin", f"cd ~/kv-store; {most}{last}")
 

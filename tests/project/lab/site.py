@@ -1,12 +1,13 @@
 """A *site* is where the scenarios run: the lab's guests, or machines that a maintainer has named.
 
-The scenarios know nothing else of it than this file offers. They never use the ssh, Docker or
-Kubernetes configuration of whoever runs them.
+The scenarios know nothing else of it than this file offers. They never read the default ssh_config
+or kubeconfig of whoever runs them.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import time
 import tomllib
@@ -29,6 +30,11 @@ class Site:
     kubeconfig: Path | None = None
     # The values that take the place of the examples in the manual's rclone.conf.
     s3: dict[str, str] | None = None
+
+    def names_machines(self, *names):
+        """Whether ``ssh_config`` has a Host line for each. Otherwise ssh would ask DNS for it."""
+        text = self.ssh_config.read_text() if self.ssh_config else ""
+        return {*names} <= {*" ".join(re.findall(r"(?im)^\s*Host\s(.*)", text)).split()}
 
     def fill_in_bucket(self, commands):
         examples = {
