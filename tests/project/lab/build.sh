@@ -154,7 +154,7 @@ micromamba create -q -y -p "$PWD/programs" -c conda-forge \
     kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm docker-compose etcd coredns rclone
 
 echo "Step 2 of 5: packages of Debian 12 and 13, and wheels." >&3
-download_packages bookworm $SYSTEM $OF_THE_MANUAL $CONTAINERS prometheus docker-registry
+download_packages bookworm $SYSTEM $OF_THE_MANUAL $CONTAINERS prometheus redis-server docker-registry
 download_packages trixie $SYSTEM $OF_THE_MANUAL $IMAGE tini redis-server
 dpkg-deb --fsys-tarfile public/pool/bookworm/docker-registry_*.deb | tar -x -C programs --strip-components 2 ./usr/bin
 for python in 3.11 3.13; do

@@ -1,4 +1,4 @@
-"""The client beside each scenario: ``redis-cli`` sends INCR through the proxy, five times a second.
+"""The client beside each scenario: ``redis-cli`` sends INCR through the proxy, twice a second.
 
 Each reply must be the last one plus 1. A lost write would repeat a number, and a doubled one would
 skip a number. The client never sends a request again.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from tests.project.lab.site import say, wait_until
 
-ARGUMENTS = "-r -1 -i 0.2 INCR counter"
+ARGUMENTS = "-r -1 -i 0.5 INCR counter"
 
 
 def check_replies(lines, count):
@@ -39,10 +39,10 @@ class Counter:
         assert self.may_see_errors or not errors, errors
         return count
 
-    def assert_counts(self, more=5):
-        """Nothing has gone wrong so far, and so many more writes succeed."""
-        goal = self.count() + more
-        wait_until(lambda: self.count() >= goal, f"the client has counted to {goal}")
+    def assert_counts(self, for_s=1):
+        """Nothing has gone wrong so far, and the client goes on for at least this long."""
+        goal = self.count() + 2 * for_s
+        wait_until(lambda: self.count() >= goal, f"the client has counted to {goal}", 2 + for_s / 4)
 
     def finish(self):
         """Check and stop the client. Returns a count that was acknowledged."""

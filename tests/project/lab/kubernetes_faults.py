@@ -58,7 +58,7 @@ def test_nodes_serve_and_fail_over_during_a_dns_outage(release):
         )
 
     with dns_outage(release):
-        counter.assert_counts(50)
+        counter.assert_counts(for_s=10)
         count = counter.finish()
         release.shell(f"kubectl exec {primary} -c kv -- sh -c 'kill -9 -1' || true")
 
@@ -80,7 +80,9 @@ def test_needed_pod_keeps_running_during_a_dns_outage(release, counter):
 
         release.shell("kubectl delete pod kv-2 --wait=false")
         refusal = release.upgrade("--set cpu=500m", fails=True)
-        counter.assert_counts(650)  # longer than a pod waits for a cluster that has no majority
+        counter.assert_counts(
+            for_s=130
+        )  # longer than a pod waits for a cluster that has no majority
 
         assert "can't ask right now" in refusal
         assert "can't ask right now" in release.store.log("kv-2")
@@ -99,7 +101,7 @@ def test_pod_of_a_lost_machine_is_replaced_on_another(shared, release):
 
     release.store.site.power("off", machine)
     try:
-        counter.assert_counts(50)
+        counter.assert_counts(for_s=10)
         release.shell(f"kubectl wait --for=condition=Ready=False pod/{lost} {TIMEOUT}")
 
         assert release.uids()[lost] == before

@@ -67,7 +67,7 @@ def test_compose_cluster_survives_a_kill_and_keeps_its_data(docker):
 
     for node in ("kv1", "kv2", "kv3"):
         docker.run(f"{COMPOSE} kill {node}")
-        counter.assert_counts(10)
+        counter.assert_counts(for_s=2)
         docker.run(f"{COMPOSE} start {node}")
         docker.run(f"{COMPOSE} exec -T {node} kv-cluster status --wait --endpoints {node}:6379")
     count = counter.finish()

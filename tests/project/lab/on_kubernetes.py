@@ -47,7 +47,12 @@ def assert_all_kinds_of_clients_write(release):
         set -- $(redis-cli -h {release.host(1)} CLUSTER SLOTS)
         redis-cli -c -h $3 -p $4 SET kind cluster"""
 
-    output = release.shop.shell("kubectl exec -i example -c application -- sh -e", script)
+    execute = "kubectl exec -i example -c application -- sh -e"
+    names = " ".join(map(release.host, range(3)))
+    resolve = f"for name in {names}; do until getent hosts $name; do sleep 2; done; done"
+    release.shop.shell(execute, resolve)  # DNS may still have cached that a new pod is missing.
+
+    output = release.shop.shell(execute, script)
 
     assert output.split() == ["OK"] * 3
 
@@ -85,6 +90,7 @@ def test_node_with_a_lost_volume_is_replaced(release, counter):
     release.shell(operation("volume is lost"))
     wait_until(lambda: release.uids().get("kv-1", before) != before, "there is a new kv-1")
 
+    release.assert_voters()
     assert_all_kinds_of_clients_write(release)
 
 
@@ -131,7 +137,7 @@ def test_rolling_update_waits_while_a_node_is_down(release, counter):
 
         release.shell("kubectl delete pod kv-2 --wait=false")
         wait_until(lambda: "keeps running" in release.store.log("kv-2"), "kv-2 waits")
-        counter.assert_counts(200)  # longer than the default grace period
+        counter.assert_counts(for_s=40)  # longer than the default grace period
 
         assert release.uids() == before
 
@@ -147,7 +153,7 @@ def test_wrong_image_name_stops_at_most_one_node(release, counter):
 
     release.upgrade("--set image=kv-stroe --no-hooks")
     wait_until(lambda: release.images().get("kv-2") == "kv-stroe", "kv-2 is replaced")
-    counter.assert_counts(100)
+    counter.assert_counts(for_s=20)
     good = [each["revision"] for each in revision if each["status"] == "deployed"][-1]
     release.shell(f"helm rollback kv {good}")
     release.await_rollout()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from contextlib import closing, contextmanager
+from functools import partial
 
 import pytest
 
@@ -14,7 +15,7 @@ from tests.project.guides.reader import NODES, OS_UPGRADE, RESTORE, Reader
 from tests.project.lab.counter import count_on
 from tests.project.lab.machines import LAST_COMMIT, Machines
 from tests.project.lab.manual import blocks
-from tests.project.lab.site import wait_until
+from tests.project.lab.site import archive, wait_until, working_tree
 
 SET_UP = [*dict.fromkeys(step.section for step in steps(PRODUCTION) if step.section[0].isdigit())]
 LOGIN = "export REDISCLI_AUTH=$(cat ~/kv-password)"
@@ -154,7 +155,7 @@ def test_start_may_take_longer_than_any_timeout_of_systemd(operator, counter):
     operator.on("kv3", f"systemctl stop kv-store && {limit}1% && systemctl start kv-store")
     pid = operator.unit("kv3", "MainPID")
 
-    counter.assert_counts(500)  # 100 s
+    counter.assert_counts(for_s=100)
 
     assert not operator.unit("kv3", "StatusText").startswith("Ready")
     assert operator.unit("kv3", "MainPID") == pid != "0"
@@ -176,7 +177,7 @@ def test_power_cut_of_the_primary_goes_unnoticed(operator, counter):
     primary = operator.primary()
 
     operator.machines.cut_power(primary)
-    counter.assert_counts(25)
+    counter.assert_counts(for_s=5)
     operator.machines.switch_on(primary)
 
 
@@ -282,3 +283,33 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
 
     assert operator.versions() == [new] * 3
     counter.finish()
+
+
+# ---- In place of Redis ---------------------------------------------------------------------------
+
+
+def test_node_takes_the_place_of_redis_under_debians_unit(shared, machines_site):
+    (override,) = blocks("docs/IN_PLACE_OF_REDIS.md", "Under Debian's unit for Redis")
+    shared.discard()
+    with closing(Machines(machines_site)) as machines:
+        machines.add("kv1")
+        on = partial(machines.check, "kv1")
+        on("apt-get update && apt-get install -y redis-server python3-venv")
+        on("mkdir /opt/kv-store && cd /opt/kv-store && tar -x", archive(working_tree()))
+        on("python3 -m venv .venv && .venv/bin/pip install -r requirements.txt")
+        count = count_on(machines, "kv1").finish()
+
+        directory = "/etc/systemd/system/redis-server.service.d"
+        on(f"install -D /dev/stdin {directory}/override.conf", override.encode())
+        on("systemctl daemon-reload && systemctl restart redis-server")
+
+        assert on("cat /run/redis/redis-server.pid") == on("systemctl show -P MainPID redis-server")
+        assert "node_id" in on("redis-cli STATUS")
+        assert on(f"redis-cli {SCRIPT}; redis-cli SAVE; redis-cli MEMORY PURGE") == "42\nOK\nOK"
+        assert count_on(machines, "kv1").finish() > count
+
+        on("systemctl stop redis-server && redis-check-rdb /var/lib/redis/dump.rdb")
+
+        assert on("systemctl show -P Result redis-server") == "success"
+        assert on("stat -c %a /var/lib/redis/dump.rdb; ls /run/redis 2>/dev/null || true") == "660"
+        assert "Traceback" not in on("cat /var/log/redis/redis-server.log")

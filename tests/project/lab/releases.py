@@ -78,8 +78,9 @@ class Namespace:
                 kubectl logs $pod --all-containers --prefix --tail=100 || true
             done"""
         (self.home.parents[1] / f"{self.name}.log").write_text(self.shell(report))
-        self.shell(f"""kubectl delete statefulsets,jobs --all
-            kubectl delete pods --all --grace-period=1 --wait=false
+        # Once a pod's hook runs, a shorter grace period no longer ends it. So the pods go first.
+        self.shell(f"""kubectl delete services,statefulsets,jobs --all --cascade=orphan
+            kubectl delete pods --all --grace-period=1 {TIMEOUT}
             kubectl delete namespace {self.name} --wait=false""")
 
 
@@ -197,8 +198,8 @@ def not_installed(site):
     try:
         yield Release(store, shop)
     finally:
-        store.delete()
         shop.delete()
+        store.delete()
 
 
 @contextmanager

@@ -67,13 +67,13 @@ def say(text):
     print(time.strftime("%H:%M:%S"), text, flush=True)
 
 
-def wait_until(condition, what):
+def wait_until(condition, what, pause_s=2):
     """Return the condition's first true result."""
     say(f"Waiting until {what}.")
     deadline = time.monotonic() + PATIENCE_S
     while not (result := condition()):
         assert time.monotonic() < deadline, f"waited in vain until {what}"
-        time.sleep(2)
+        time.sleep(pause_s)
     return result
 
 
