@@ -40,12 +40,16 @@ PROGRAMS = {
 }
 # The kernel kills a PID namespace with its first process, which dies with unshare, and so with this program.
 CONFINED = ("setpriv", "--pdeathsig=KILL", "unshare", "--pid", "--kill-child", "--mount-proc")
+# A process in a guest may need a mapping for each of its pages, and is killed without one. This allows 1 GiB.
+MAPPINGS_MIN = 262144
 EXIT_USAGE, EXIT_INTERRUPTED = 2, 130
 
 
 def missing_for_the_lab():
     if sys.platform != "linux" or os.uname().machine != "x86_64" or os.geteuid():
         yield "root on Debian for x86-64"
+    elif int(Path("/proc/sys/vm/max_map_count").read_text()) < MAPPINGS_MIN:
+        yield f"more memory mappings: sysctl vm.max_map_count={MAPPINGS_MIN}"
     if packages := [package for name, package in PROGRAMS.items() if not shutil.which(name)]:
         yield f"more programs: apt-get install {' '.join(packages)}"
     if not shutil.which("micromamba"):

@@ -57,8 +57,8 @@ def count_on(machines, name, client="redis-cli"):
     """Start a client on a machine, under systemd. It connects again if its connection ends."""
     first = int(machines.check(name, f"{client} GET counter") or 0)
     start = f"""rm -f ~/counter.log
-        systemd-run -q --collect -u counter -p StandardOutput=append:/root/counter.log -E REDISCLI_AUTH \\
-            sh -c 'while true; do {client} {ARGUMENTS}; sleep 1; done'"""
+        systemd-run -q --collect -u counter -p StandardOutput=append:/root/counter.log \\
+            ${{REDISCLI_AUTH:+-E REDISCLI_AUTH}} sh -c 'while true; do {client} {ARGUMENTS}; sleep 1; done'"""
     machines.check(name, start)
     return Counter(
         lambda: machines.check(name, "cat ~/counter.log") + "\n",

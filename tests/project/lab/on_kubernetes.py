@@ -205,8 +205,8 @@ def test_uninstallation_ends_and_a_new_installation_has_the_data(release):
     password, count = release.password, release.start_counter().finish()
 
     release.shell("helm uninstall kv")
-    # A hook that took the missing pods for an outage would wait for at least two minutes.
-    release.shell("kubectl wait --for=delete pods -l app=kv --timeout=110s")
+    # This time is that of the DNS cache, not of the guests.
+    release.shell("kubectl wait --for=delete pods -l app=kv --timeout=60s")
     release.install()
 
     assert release.password == password
