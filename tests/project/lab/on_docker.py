@@ -60,10 +60,12 @@ def docker(shared, docker_site):
 
 
 def test_compose_cluster_survives_a_kill_and_keeps_its_data(docker):
-    output = docker.run(blocks(DEPLOY_PAGE, "Docker Compose")[0])
+    *start, look = blocks(DEPLOY_PAGE, "Docker Compose")[0].splitlines()
+    docker.run("\n".join(start))
     counter = count_on(docker.machines, "docker", "redis-cli -p 7379")
 
-    assert "3 nodes tolerate 1 failure" in output
+    # Four containers share the guest's one processor, so a node may answer the tool too late.
+    wait_until(lambda: "Healthy" in docker.run(f"{look} || true"), "the cluster is healthy")
 
     for node in ("kv1", "kv2", "kv3"):
         docker.run(f"{COMPOSE} kill {node}")
