@@ -34,6 +34,8 @@ SUBSTITUTES = {
     "rclone/rclone:1.73.3": f"ADD http://{HOST}/rclone /usr/local/bin/\nRUN chmod 755 /usr/local/bin/*",
     "library/redis:8": """RUN useradd --uid 999 redis && install -d -o redis /data && apt-get update
         RUN apt-get install -y redis-server
+        # The official image has no protected mode.
+        ENTRYPOINT ["sh", "-c", "exec $0 $* --protected-mode no"]
         USER redis
         WORKDIR /data""",
 }
