@@ -277,7 +277,10 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     # The old code sends READY=1 only once it has a cluster, which a restore must not wait for.
     counter.finish()
     operator.on("admin", "kv-cluster backup restore.kv")
-    operator.follow(RESTORE)
+    operator.follow(RESTORE, end=3)
+    wait_until(
+        lambda: "last good backup" in operator.on("admin", "kv-cluster status"), "it uploads"
+    )
     counter = operator.start_counter()
     operator.on("admin", f"cd ~/kv-store; {most}{last}")
 
