@@ -588,9 +588,10 @@ class Server:
 
     def _stop(self) -> None:
         log.info("stopping")
-        notify("STOPPING=1\nSTATUS=Stopping")
+        notify("STOPPING=1")
         service = self._clients.service
         service.is_stopping = True
+        show_status("Stopping")
         service.stopping_nodes.announce()
         if self._abandon_snapshot():
             self._clients.remove_unix_socket()

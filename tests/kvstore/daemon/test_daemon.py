@@ -105,8 +105,10 @@ def test_server_with_port_0_serves_clients_only_on_its_unix_socket(home):
             subprocess.Popen([*SERVER, conf], env=environ, stdout=subprocess.PIPE)
         )
         stack.callback(node.kill)
+        messages = iter(lambda: systemd.recv(4096), None)
+        states = (each for each in messages if not each.startswith(b"STATUS="))
 
-        assert systemd.recv(999).startswith(b"READY=1")
+        assert next(states) == b"READY=1"
         assert node.stdout.readline() == b"Ready to accept connections\n"
         with redis.Redis(unix_socket_path=str(home / "s")) as client:
             assert client.set("k", "v")
@@ -117,5 +119,5 @@ def test_server_with_port_0_serves_clients_only_on_its_unix_socket(home):
         assert [each.ip for each in listening] == ["127.0.0.1"]  # the peer port
 
         node.terminate()
-        assert systemd.recv(999) == b"STOPPING=1"
+        assert next(states) == b"STOPPING=1"
         assert node.wait(WAIT_TIMEOUT_S) == 0

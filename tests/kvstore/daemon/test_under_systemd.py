@@ -99,9 +99,6 @@ def test_journal_gets_priorities_and_no_times_but_a_logfile_stays_as_it_is(syste
     (tmp_path / "redis.conf").write_text("logfile file\n")
 
     with systemd.running(*NODE, "redis.conf", f"--port={port}", "--fsync=no"):
-        while systemd.socket.recv(4096) != b"READY=1":
-            pass
-
         assert systemd.await_line("Ready to") == "<6>INFO main Ready to accept connections"
         assert systemd.await_line("--fsync").startswith("<4>WARNING main ")
         assert re.match(r"\d{4}-\S+ INFO main starting", (tmp_path / "file").read_text())
