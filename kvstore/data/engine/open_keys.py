@@ -20,10 +20,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, Final
-from zlib import crc32
 
 from kvstore.data.engine.execution_context import ExpiryTime
 from kvstore.data.engine.value_types import ValueType, pack_bytes
+from kvstore.data.table.record_hashes import text_hash, version_hash_multiplier
 from kvstore.data.table.records import (
     EXPIRES,
     EXPIRING_HEADER_BYTES,
@@ -50,8 +50,8 @@ class OpenKey:
     """
 
     __slots__ = (
-        "_crc",
         "_data",
+        "_data_hash",
         "_version",
         "_weight",
         "collection",
@@ -84,20 +84,7 @@ class OpenKey:
             self.expiry = unpack_expiring_header(record)[1]
         # The factor by which the key's version is multiplied in the key's checksum (see
         # ``version_hash_multiplier``). The factor is 0 until the first write computes it.
-        self._weight = 0
-
-    def _decode_hash_terms(self, key: bytes) -> None:
-        record = self.record
-        self._weight = weight = crc32(key, len(key)) | 1  # the same as ``version_hash_multiplier``
-        if not record:
-            self._version, self._data, self._crc = 0, b"", 0
-            return
-        if self.expiry:
-            self._version = unpack_expiring_header(record)[2]
-            self._data = record[EXPIRING_HEADER_BYTES:]
-        else:
-            self._version, self._data = unpack_header(record)[1], record[HEADER_BYTES:]
-        self._crc = crc32(self._data, weight)
+        self._weight = self._version = self._data_hash = 0
 
     def rewrite(self, key: bytes, version: int | None, parts: Sequence[bytes] | None = None) -> int:
         """Update this cache entry after a write. Return the change in the database's checksum.
@@ -106,16 +93,22 @@ class OpenKey:
         either argument to leave that property of the key unchanged.
         """
         if not self._weight:
-            self._decode_hash_terms(key)
+            self._weight, old = version_hash_multiplier(key), self.record
+            if self.expiry:
+                self._version = unpack_expiring_header(old)[2]
+            else:
+                self._version = unpack_header(old)[1] if old else 0
+            self._data = old[EXPIRING_HEADER_BYTES if self.expiry else HEADER_BYTES :]
+            self._data_hash = text_hash(self._data, self._weight) if old else 0
         version = version or self._version
         change = (version - self._version) * self._weight
         self._version = version
         if parts is not None:
             self.parts = parts
             self._data = data = pack_bytes(self.kind, parts)
-            crc = crc32(data, self._weight)
-            change += crc - self._crc
-            self._crc = crc
+            data_hash = text_hash(data, self._weight)
+            change += data_hash - self._data_hash
+            self._data_hash = data_hash
         if self.expiry:
             self.record = pack_expiring_header(TEXT | EXPIRES, self.expiry, version) + self._data
         else:
@@ -129,4 +122,4 @@ class OpenKey:
         list in the cache.
         """
         self.record, self.expiry, self.parts = MISSING, None, self.kind.empty
-        self._version = self._crc = 0
+        self._version = self._data_hash = 0

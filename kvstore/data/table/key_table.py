@@ -22,6 +22,7 @@ from zlib import crc32
 
 from kvstore.data.table.expiry_index import ExpiryIndex
 from kvstore.data.table.moved_objects import Originals, in_arenas, move_bytes
+from kvstore.data.table.record_hashes import record_hash
 from kvstore.data.table.records import (
     EMBEDDED_BYTES_MAX,
     EXPIRES,
@@ -305,6 +306,13 @@ class KeyTable:
         if self.count > UNSHARDED_KEYS_MAX and len(self.shards) == 1:
             self._split()
 
+    def count_new_keys(self, names: Sequence[bytes]) -> None:
+        """Call ``count_new_key`` for each of these keys, or do its work faster."""
+        unusual = names if self._scan_order is not None else names[-1:]
+        self.count += len(names) - len(unusual)
+        for key in unusual:
+            self.count_new_key(key)
+
     def pop(self, key: bytes) -> Row:
         """Remove a key, which must exist, and return its (key, version, expiry, value)."""
         record = self.shard_at[crc32(key) >> SHARD_SHIFT].pop(key)
@@ -386,21 +394,18 @@ class KeyTable:
         """
         total = size_bytes = count = text_count = 0
         names, expiries, shard_at = list[bytes](), array("q"), self.shard_at
-        # ``put`` and ``record_hash`` are inlined, because the calls would double a node's start
-        # time.
+        # ``put`` is inlined, because the calls would slow down a node's start.
         for key, version, expiry, value in rows:
-            key_bytes, value_bytes = len(key), len(value)
-            size_bytes += key_bytes + value_bytes
+            size_bytes += len(key) + len(value)
+            total += record_hash(key, value, version, expiry)
             if isinstance(value, str):
                 if value[:2] not in plain_texts:
                     on_text(key, value)
                 text_count += 1
-                kind, data, weight = TEXT, value.encode("latin-1"), crc32(key, key_bytes) | 1
-                total += crc32(data, weight) + version * weight
+                kind, data = TEXT, value.encode("latin-1")
             else:
                 kind, data = STRING, value
-                total += crc32(data, crc32(key, version + key_bytes & 0xFFFFFFFF)) + version
-                if value_bytes > EMBEDDED_BYTES_MAX:
+                if len(value) > EMBEDDED_BYTES_MAX:
                     self._shared[crc32(key) >> SHARD_SHIFT][key] = value
                     kind, data = SHARED, b""
             if expiry:
@@ -417,4 +422,4 @@ class KeyTable:
         if self.count != count:
             raise ValueError("a key has two rows")
         self.expiries.load(expiries, names)
-        return total + sum(expiries), size_bytes
+        return total, size_bytes

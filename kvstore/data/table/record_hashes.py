@@ -9,8 +9,11 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Final
 from zlib import crc32
+
+# The term of ``record_hash`` for a ``str`` value, from its bytes and its key's multiplier.
+text_hash: Final = crc32
 
 RecordHash = Callable[[bytes, bytes | str, int, int], int]  # (key, value, version, expiry) -> hash
 
@@ -23,12 +26,16 @@ def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
     """
     # Collections and very long strings are stored as ``str``. Such a value may be just a pointer to
     # its blocks, and a write to those blocks often leaves the pointer unchanged. The version is
-    # added outside ``crc32``, so that such a write can update the hash without computing the CRC
-    # again.
+    # added outside the CRC, so that such a write need not compute the CRC again.
     if type(value) is str:
         weight = version_hash_multiplier(key)
-        return crc32(value.encode("latin-1"), weight) + version * weight + expires_at
+        return text_hash(value.encode("latin-1"), weight) + version * weight + expires_at
     return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + expires_at
+
+
+def text_hash_change(key: bytes, version_change: int, expiry_change: int) -> int:
+    """Return how ``record_hash`` changes for a key whose ``str`` value stays the same."""
+    return version_change * version_hash_multiplier(key) + expiry_change
 
 
 def version_hash_multiplier(key: bytes) -> int:
