@@ -33,6 +33,7 @@ from kvstore.connections.reserved_connections import ReservedConnection, Reserve
 from kvstore.connections.tls_handshakes import TLS_HANDSHAKE_S, Handshake
 from kvstore.connections.unix_socket import UnixSocketListener
 from kvstore.errors import AccessError
+from kvstore.execution.admission import ScriptAdmission
 from kvstore.execution.timed_out_clients import has_sent_only_a_handshake
 from kvstore.feeds.client_sockets import wait_readable
 from kvstore.protocol import resp
@@ -149,7 +150,7 @@ class TCPServer(LimitedTCPServer):
             self._listen_queues,
             self.reader.handshakes,
         )
-        service.scripts.start(on_fatal, ScriptCaller(service).call)
+        service.scripts.start(on_fatal, ScriptCaller(service).call, ScriptAdmission(service))
         service.cluster_queries.start()
         self.cron.start(on_fatal)
         if self._is_open:

@@ -1,9 +1,18 @@
 """Admission control: decides whether a command may run now, or is rejected or paused. Any thread.
 
-``CONDITIONS`` lists every reason to reject a well-formed command, and ``admit`` checks them all. To
-add a reason, just add an item to that list. The fast paths that skip ``admit`` are built from the
-same list, so they need no change. The commands that a script calls are checked in the script
-worker: see ``kvstore/scripts/runner.py``.
+To add a reason to reject commands, add a ``node_condition(...)`` at the end of ``CONDITIONS``. It
+then holds on every request path, also for the commands that a script calls. The fast paths that
+skip ``admit`` are derived from the same list.
+
+These checks stand elsewhere:
+
+- A script's calls have no client, so a plain ``Condition`` sees only the EVAL. The script worker
+  has its own checks of the ACL, the cluster level and the memory, because Redis gives scripts other
+  errors in another order (``kvstore/scripts/runner.py``).
+- What a subscriber may send, and the redirect to the primary, depend on how the command would be
+  executed. The executor decides both (``kvstore/execution/executor.py``).
+- A limit on which all nodes must agree is checked when the entry is applied
+  (``kvstore/state/store.py``, ``Keyspace.require_memory``).
 
 Admission records nothing, so a command can be checked several times: on arrival, just before it
 executes (permissions and free memory may have changed), and at EXEC. The exception is
@@ -13,7 +22,7 @@ executes (permissions and free memory may have changed), and at EXEC. The except
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache, reduce
+from functools import cache, partial, reduce
 from itertools import repeat
 from operator import attrgetter, call
 from typing import Final, Literal, NamedTuple, TypeGuard
@@ -50,6 +59,7 @@ from kvstore.version import PROGRAM, USERS_LEVEL
 _REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
 
 _Check = Callable[[Client, CommandSpec, Argv], KVError | None]
+_NodeCheck = Callable[[Service, CommandSpec, Argv], KVError | None]
 _ClientTest = Callable[[Client], bool]
 
 
@@ -70,6 +80,27 @@ class Condition(NamedTuple):
     node_passes: Callable[[Service], bool] = lambda _: False
     # A quick test. True means that ``check`` can't fail for this client at the moment.
     client_passes: _ClientTest | None = None
+    # Set if ``check_request`` tests the condition. Otherwise ``check_availability`` does, which
+    # runs again at EXEC.
+    is_about_request: bool = False
+    check_script_call: _NodeCheck | None = None
+
+
+def node_condition(
+    applies_to: Callable[[CommandSpec], bool],
+    check: _NodeCheck,
+    node_passes: Callable[[Service], bool],
+) -> Condition:
+    """Return a condition whose check needs no client, and so covers the calls of scripts too.
+
+    While ``node_passes`` returns False, each such call costs a round trip to the server process.
+    """
+    return Condition(
+        applies_to,
+        lambda client, spec, argv: check(client.service, spec, argv),
+        node_passes,
+        check_script_call=check,
+    )
 
 
 def _check_database_numbers(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
@@ -164,17 +195,19 @@ def _is_write(spec: CommandSpec) -> bool:
     return "write" in spec.flags and "logged" not in spec.flags
 
 
-# These conditions decide whether this client may send this command to this node.
-_REQUEST_CONDITIONS: Final = (
-    Condition(lambda spec: spec.name in COMMANDS_WITH_DATABASE_ARG, _check_database_numbers),
-    Condition(lambda spec: "script" in spec.flags, _check_protocol),
-    Condition(lambda spec: True, _check_acl, client_passes=attrgetter("is_unrestricted")),
-    Condition(lambda spec: True, _check_witness, lambda service: not service.settings.witness),
-    Condition(lambda spec: spec.name.startswith("EVALSHA"), _check_script_evicted),
-)
-# These conditions decide whether the store can execute the command now. A command that MULTI has
-# queued is checked against them again at EXEC.
-_AVAILABILITY_CONDITIONS: Final = (
+_request_condition: Final = partial(Condition, is_about_request=True)
+
+# The client gets the error of the first condition that fails.
+CONDITIONS: Final = (
+    _request_condition(
+        lambda spec: spec.name in COMMANDS_WITH_DATABASE_ARG, _check_database_numbers
+    ),
+    _request_condition(lambda spec: "script" in spec.flags, _check_protocol),
+    _request_condition(lambda spec: True, _check_acl, client_passes=attrgetter("is_unrestricted")),
+    _request_condition(
+        lambda spec: True, _check_witness, lambda service: not service.settings.witness
+    ),
+    _request_condition(lambda spec: spec.name.startswith("EVALSHA"), _check_script_evicted),
     Condition(
         lambda spec: "write" in spec.flags,
         _check_migrated,
@@ -197,9 +230,8 @@ _AVAILABILITY_CONDITIONS: Final = (
     Condition(lambda spec: _is_write(spec) and spec.name in SWAP_COMMANDS, _check_swap_fits_disk),
     Condition(_is_write, _check_write_rejection, lambda service: service.write_rejection() is None),
 )
-# All conditions, in the order in which they are checked. The client gets the error of the first one
-# that fails.
-CONDITIONS: Final = (*_REQUEST_CONDITIONS, *_AVAILABILITY_CONDITIONS)
+_REQUEST_CONDITIONS: Final = [each for each in CONDITIONS if each.is_about_request]
+_AVAILABILITY_CONDITIONS: Final = [each for each in CONDITIONS if not each.is_about_request]
 
 
 # ---- Full admission ----
@@ -281,6 +313,25 @@ def check_queued(client: Client, commands: Sequence[tuple[CommandSpec, Argv]]) -
     added = (argv for argv in argvs if registry.lookup(argv).may_add_data(argv))
     size_bytes = sum(len(arg) for argv in added for arg in argv)
     return rejection if size_bytes and size_bytes > service.reserve.left_bytes(claim) else None
+
+
+_SCRIPT_CONDITIONS: Final = [each for each in CONDITIONS if each.check_script_call]
+
+
+class ScriptAdmission(NamedTuple):
+    """Checks the commands that scripts call against each ``node_condition``."""
+
+    service: Service
+
+    def is_needed(self) -> bool:
+        return not all(each.node_passes(self.service) for each in _SCRIPT_CONDITIONS)
+
+    def check(self, argv: Argv) -> KVError | None:
+        spec = registry.lookup(argv)
+        checks = (each.check_script_call for each in _SCRIPT_CONDITIONS if each.applies_to(spec))
+        return next(
+            filter(None, (check(self.service, spec, argv) for check in checks if check)), None
+        )
 
 
 def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:

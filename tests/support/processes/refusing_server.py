@@ -1,0 +1,24 @@
+"""A node whose ``admission.py`` has got one more condition, by the edit that its docstring describes."""
+
+import sys
+from importlib.util import find_spec, module_from_spec
+from pathlib import Path
+
+SCRIPT = Path(__file__)
+ROW = """    node_condition(
+        _is_write,
+        lambda _, spec, argv: BadRequestError("frozen") if b"frozen:" in b"".join(argv) else None,
+        lambda service: False,
+    ),
+"""
+
+if __name__ == "__main__":
+    sys.path[0] = str(SCRIPT.parents[3])
+    spec = find_spec("kvstore.execution.admission")
+    source = Path(spec.origin).read_text()
+    end = source.index("\n)\n", source.index("\nCONDITIONS: ")) + 1
+    sys.modules[spec.name] = module = module_from_spec(spec)
+    exec(source[:end] + ROW + source[end:], vars(module))
+    from kv_store_server import main
+
+    sys.exit(main())
