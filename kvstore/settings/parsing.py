@@ -283,6 +283,9 @@ def _from_redis_command(
     own, directives = [], []
     if args[:1] == ["-"] or (args[-1:] == ["-"] and not args[-2].startswith("--")):
         args.pop(0 if args[0] == "-" else -1)
+        # Reading another process's pipe would take the directives away from that process.
+        if stdin and not stdin.is_file():
+            raise ConfigError("the node has not read its standard input yet")
         directives = redis_conf.read_file(stdin or redis_conf.kept_stdin(), "standard input")
     if args and not args[0].startswith("-"):
         path = Path(args.pop(0))

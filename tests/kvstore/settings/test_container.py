@@ -316,3 +316,14 @@ def test_container_applies_the_settings_from_a_redis_config_file(tmp_path):
     finally:
         node.popen.kill()
         node.popen.wait()
+
+
+def test_health_check_leaves_piped_settings_to_a_starting_node():
+    reader, writer = os.pipe()
+    os.write(writer, b"requirepass secret\n")
+    os.close(writer)
+
+    with open(reader, "rb") as pipe:
+        with pytest.raises(ConfigError, match="not read"):
+            node_problem(["-"], {}, Path(f"/dev/fd/{reader}"))
+        assert pipe.read() == b"requirepass secret\n"
