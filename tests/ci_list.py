@@ -1,11 +1,11 @@
-"""Which long tests CI runs, under the guarantee that they guard, and which wait for a release.
+"""Lists the long tests that CI runs, grouped by guarantee, and those that run only for a release.
 
 An entry is a folder, module, test or case below ``tests/``. The README states G1 to G10 in full.
 
-Rule 1: the narrowest entry that names a test decides. A test that none names runs in CI, and no
-folder is left to the release, so a new module can't drop out unnoticed.
-Rule 2: a case with the marker ``exhaustive`` always waits for the release. That is how a module
-thins its own matrix: see ``support/sampling.py``.
+Rule 1: the narrowest entry that names a test decides. An unlisted test runs in CI, and no whole
+folder may be release-only, so a new module can't drop out unnoticed.
+Rule 2: a case with the marker ``exhaustive`` is always release-only. That is how a module
+samples its own matrix: see ``support/sampling.py``.
 Rule 3: the fast tests of every module run in CI, with the README's command.
 
 ``conftest.py`` applies the list. ``project/test_ci.py`` checks it, also against the table of mutants.
@@ -17,7 +17,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-# What the README's command and `make proofs` select together.
+# The marker expression for all tests that the README's command or `make proofs` selects.
 CI_MARKERS: Final = "acceptance or not (slow or proof or cluster) or not exhaustive"
 
 IN_CI: Final = {
@@ -244,12 +244,12 @@ BEFORE_A_RELEASE: Final = {
 
 
 def entries(groups: Mapping[str, str]) -> set[str]:
-    """The entries of all groups, as pytest names them."""
+    """Return the entries of all groups as pytest node ids."""
     return {f"tests/{entry}" for group in groups.values() for entry in group.split()}
 
 
 def names_of(node_id: str) -> list[str]:
-    """The names of a case and of its test, class, module and folders, the narrowest first."""
+    """Return the ids of a case and of its test, class, module and folders, narrowest first."""
     test = node_id.partition("[")[0]
     return [node_id, test, *reversed([test[: at.start()] for at in re.finditer("/|::", test)])]
 

@@ -1,4 +1,4 @@
-"""Fixtures for all tests, and a rule for all: no module leaves a process or a thread behind."""
+"""Fixtures and hooks for all tests. A module fails if it leaves a process or a thread running."""
 
 from __future__ import annotations
 
@@ -30,24 +30,23 @@ from tests.support.processes.node_forks import fork_server_pids
 from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.times import TimeRecorder
 
-# Nodes that compile their source at each start would take twice as long.
+# Without cached bytecode, a node would take twice as long to start.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# The README's command installs only what its own tests need. These are proofs.
+# These modules need Django, which the README's test command does not install.
 if find_spec("django") is None:
     collect_ignore = ["kvstore/django/test_tasks.py", "compatibility/libraries/test_python.py"]
 
 FAST_MARKERS = "not (slow or proof or cluster)"
-# How a module begins that has none of the tests of the README's command.
+# Matches a module whose tests are all marked slow, proof or cluster.
 ONLY_PROOFS = re.compile(rb"^pytestmark = \[?\s*pytest\.mark\.(slow|proof|cluster)\b", re.MULTILINE)
 
-# The time for processes to end after a signal. Only a module that leaves one running waits this
-# long.
+# How long the processes of a finished module get to exit before they count as leaked.
 GRACE_S = 60.0
 
-# These modules take minutes, so they begin first: at the end, one would leave a core idle. Those that
-# mostly wait alternate with those that compute.
+# These modules take minutes, so they start first: started last, one would run on while the other
+# cores idle. Modules that mostly wait alternate with modules that use the CPU.
 LONGEST = (
     "tests/project/mutants/test_mutants.py",
     "tests/compatibility/releases/test_examples.py",
@@ -68,10 +67,10 @@ LONGEST = (
 
 
 def _processes(marker: str) -> set[psutil.Process]:
-    """Our running children but the fork servers, and all processes with ``marker`` on their command lines.
+    """Return the running children, except fork servers, and processes with ``marker`` in argv.
 
-    Nodes outlive their manager, so they may not be our children. But they have a data directory in
-    pytest's temporary directory, which is the marker.
+    Nodes outlive their manager, so they may not be our children. But their command lines name a
+    data directory in pytest's temporary directory, which is the marker.
     """
     own = psutil.Process()
     found = set(own.children(recursive=True))
@@ -96,7 +95,7 @@ def _threads() -> set[threading.Thread]:
 def leaves_nothing_running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Fail a module that leaves a process or a non-daemon thread behind.
 
-    Modules, not tests, because the tests of a module may share a cluster and restart its nodes.
+    The check is per module, because its tests may share a cluster and restart the nodes.
     """
     marker = str(tmp_path_factory.getbasetemp()) + os.sep
     processes, threads = _processes(marker), _threads()
@@ -110,25 +109,25 @@ def leaves_nothing_running(tmp_path_factory: pytest.TempPathFactory) -> Iterator
         time.sleep(0.05)
     for one in left:
         if isinstance(one, psutil.Process):
-            one.kill()  # by pid and creation time: psutil checks both
+            one.kill()  # psutil guards against a reused pid
     assert not left, f"left running: {left}"
 
 
 @pytest.fixture(autouse=True)
 def has_no_login() -> Iterator[None]:
-    """The manager's functions remember their login for the whole process."""
+    """Reset the manager's login after the test, because it is global to the process."""
     yield
     use_login(Login())
 
 
-@pytest.hookimpl(tryfirst=True)  # before the plugin of Hypothesis reads its option
+@pytest.hookimpl(tryfirst=True)  # runs before Hypothesis reads its seed option
 def pytest_configure(config: pytest.Config) -> None:
     """Give Hypothesis the seed, and record times if ``KV_TEST_TIMES`` names a file."""
     if hasattr(config.option, "hypothesis_seed"):
         config.option.hypothesis_seed = config.option.hypothesis_seed or str(run_seed())
         settings.register_profile("seeded", settings(), derandomize=False)
         settings.load_profile("seeded")
-    # A pytest that a test starts counts for that test.
+    # If a test starts a nested pytest, its time is recorded as part of that test.
     if (times := os.environ.get("KV_TEST_TIMES")) and "PYTEST_CURRENT_TEST" not in os.environ:
         config.pluginmanager.register(TimeRecorder(Path(times).absolute()))
 
@@ -144,7 +143,7 @@ def pytest_report_header() -> str:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare a run of the fast tests the modules that have none. It may lack their packages, too."""
+    """Skip modules without fast tests in a run of the fast tests: their imports may be missing."""
     only_fast = config.option.markexpr.removeprefix("acceptance or ") == FAST_MARKERS
     if not only_fast or not collection_path.match("test_*.py"):
         return None
@@ -154,7 +153,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Keep the collected tests out of garbage collection, which would take a fifth of the time."""
+    """Suspend garbage collection while pytest collects tests: it would take a fifth of the time."""
     gc.disable()
     try:
         return (yield)
@@ -175,23 +174,23 @@ def pytest_make_collect_report(
 
 
 def _worker_id(config: pytest.Config) -> str:
-    """The name of this process among those of pytest-xdist; "" if it is none of them."""
+    """Return the id of this pytest-xdist worker, or "" if this process is not a worker."""
     return getattr(config, "workerinput", {}).get("workerid", "")
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects
+@pytest.hookimpl(tryfirst=True)  # runs before -m deselects tests by marker
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if _worker_id(config):
         items.sort(key=lambda item: item.path)  # all workers must have the same order
     for item in items:
         if is_left_to_the_release(item.nodeid):
-            item.add_marker(pytest.mark.exhaustive)  # a fast test runs all the same
+            item.add_marker(pytest.mark.exhaustive)  # fast tests run despite this marker
     ranks = {file: rank for rank, file in enumerate(LONGEST)}
     items.sort(key=lambda item: ranks.get(item.nodeid.partition("::")[0], len(ranks)))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """With ``-v``, as in ``make proofs``: the results of each file, and how long it took."""
+    """With ``-v``, print the results and the duration of each test file."""
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     seconds: Counter[str] = Counter()
     for outcome, reports in terminalreporter.stats.items():
@@ -210,13 +209,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture(scope="module", params=[[], ["--pool"]], ids=["unpooled", "pooled"])
 def pool_flags(request: pytest.FixtureRequest) -> list[str]:
-    """Runs a test of ``kv-proxy`` both without and with its pool."""
+    """Run a test of ``kv-proxy`` twice: without and with its connection pool."""
     return request.param
 
 
 @pytest.fixture
 def pauses(monkeypatch: pytest.MonkeyPatch) -> Pauses:
-    """A clock for all clients of this test."""
+    """Give the clients a fake clock that advances only when they sleep."""
     clock = Pauses()
     monkeypatch.setattr(client, "time", clock)
     monkeypatch.setattr(client_nodes, "time", clock)

@@ -35,14 +35,14 @@ def clock() -> SteppedClock:
 
 @pytest.fixture
 def real_time() -> None:
-    """``server`` runs on the machine's clock: for tests of a client's timeouts, or a script worker's."""
+    """Make the ``server`` fixture use the real clock, for tests of client or script timeouts."""
 
 
 @pytest.fixture
 def server(
     node: PromptNode, clock: SteppedClock, tmp_path: Path, request: pytest.FixtureRequest
 ) -> Iterator[TCPServer]:
-    """An in-process server. Its time stands still until the test advances ``clock``."""
+    """Yield an in-process server whose time stands still until the test advances ``clock``."""
     its_clock = REAL_CLOCK if "real_time" in request.fixturenames else clock
     with serving(node, tmp_path, clock=its_clock) as server:
         yield server
@@ -62,7 +62,7 @@ def client(cluster: FakeCluster) -> Iterator[KVStoreClient]:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., SingleNode]]:
-    """Starts nodes in one directory, on a free port unless one is given."""
+    """Yield a function that starts a node in the test's directory, by default on a free port."""
     nodes: list[SingleNode] = []
 
     def start(*flags: str, port: int = 0, **more: Any) -> SingleNode:
@@ -77,7 +77,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., SingleNode]]:
 
 @pytest.fixture
 def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give collections of a few blocks the paged directory that those of millions of elements have."""
+    """Shrink the index pages, so that small collections are paged like very large ones."""
     monkeypatch.setattr("kvstore.data.engine.paged_list._FLAT_PAGES_MAX", 1)
     monkeypatch.setattr(PagedList, "page_items_max", 16)
     monkeypatch.setattr(PagedCounts, "page_items_max", 8)

@@ -1,4 +1,4 @@
-"""A program that this Python can't run says why in one sentence."""
+"""A program that can't run in this Python environment says why in one sentence."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.program import ROOT
 pytestmark = pytest.mark.slow
 
 SCRIPTS: Final = [name for name in PROGRAMS if name.endswith(".py")]
-# The names that programs import from the standard library, and Python 3.10 does not have.
+# Runs a program as if on Python 3.10, by removing the newer names from the standard library.
 OLD_PYTHON: Final = """
 import datetime, enum, runpy, sys, typing
 del datetime.UTC, enum.StrEnum, typing.Self
@@ -28,7 +28,7 @@ sys.version_info = (3, 10, 13, "final", 0)
 sys.argv = [sys.argv[1]]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
-# As the scripts that pip installs, which find other packages before ours.
+# Imports a program as pip's console scripts do, so that other packages can shadow ours.
 INSTALLED: Final = """
 import importlib, sys
 sys.argv = [sys.argv[1]]
@@ -37,7 +37,7 @@ importlib.import_module(sys.argv[0].replace("kv-cluster", "cluster_manager").rep
 
 
 def run(*argv: object, path: Path = ROOT) -> subprocess.CompletedProcess[str]:
-    """A new Python that looks for modules in ``path``, then here."""
+    """Run a new interpreter that searches ``path`` for modules before the repository."""
     return subprocess.run(
         [sys.executable, *map(str, argv)],
         cwd=ROOT,
@@ -50,7 +50,7 @@ def run(*argv: object, path: Path = ROOT) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("name", [*SCRIPTS, "kvstore/__init__.py", "kvstore/startup.py"])
 def test_entry_scripts_parse_with_python_3_8_syntax(name: str) -> None:
-    """A newer statement would end it with a SyntaxError, before the first line runs."""
+    """Newer syntax would raise a SyntaxError before the script can check the Python version."""
     ast.parse((ROOT / name).read_text(), feature_version=(3, 8))
 
 
@@ -77,7 +77,6 @@ def test_every_module_that_users_run_prints_its_version(module: str) -> None:
 
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_programs_find_their_packages_in_python_isolated_mode(script: str, tmp_path: Path) -> None:
-    """As with PYTHONSAFEPATH=1, too."""
     done = subprocess.run(
         [sys.executable, "-I", ROOT / script, "--version"],
         cwd=tmp_path,
@@ -131,7 +130,6 @@ def test_developer_tool_says_how_to_install_a_missing_package(
 
 
 def test_developer_tool_names_a_missing_executable() -> None:
-    """Other files that are missing are a fault of the program."""
     start = "import benchmarks, subprocess; subprocess.run(['no-such-server'])"
     assert run("-c", start).stderr == (
         "-c: this needs the program no-such-server: install it, or add its directory to PATH\n"
@@ -142,7 +140,6 @@ def test_developer_tool_names_a_missing_executable() -> None:
 def test_importing_the_client_fails_clearly_if_another_module_is_named_raft(
     tmp_path: Path,
 ) -> None:
-    """The application sees an ImportError, as for any package."""
     (tmp_path / "raft.py").touch()
     done = run("-c", "from kvstore import KVStoreClient", path=tmp_path)
 
@@ -162,7 +159,6 @@ def test_importing_the_client_fails_clearly_if_another_module_is_named_raft(
 def test_programs_say_how_to_reinstall_a_missing_or_mismatched_raft_package(
     tmp_path: Path, left: str, code: str
 ) -> None:
-    """After durable-raft was uninstalled, or another version of it installed. ``raft`` on PyPI is not ours."""
     for name in ("kvstore", "kv_client.py", "kv_store_server.py"):
         copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
         copy(ROOT / name, tmp_path / name)
@@ -184,7 +180,6 @@ def test_programs_say_how_to_reinstall_a_missing_or_mismatched_raft_package(
 
 
 def test_importing_kvstore_errors_loads_only_a_few_modules() -> None:
-    """Such as a service that turns them into answers of its own."""
     done = run(
         "-c",
         "import importlib.util, sys, typing; before = {*sys.modules}; import kvstore.errors;"

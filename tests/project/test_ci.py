@@ -21,7 +21,7 @@ from tests.project.mutants.table import MUTANTS
 from tests.support.program import ROOT, run_program
 from tests.support.sampling import SEED_FILE, SEED_VARIABLE, run_seed
 
-# It fails if its arguments match $FAILING.
+# A stand-in for Python that fails if its arguments match $FAILING.
 PYTHON: Final = """#!/bin/bash
 case "$*" in
     -c*) echo 99; exit ;;
@@ -47,7 +47,7 @@ STEPS: Final = {
 def run_ci(
     tree: Path, failing: str, command: str = "python3 -m pytest", *args: str
 ) -> tuple[int, str, str]:
-    """The exit status, the output of the steps, and the list of failures."""
+    """Run ``.ci/run``, and return its exit status, the steps' output and the list of failures."""
     if shutil.which("make") is None:
         pytest.skip("make is not installed")
     shutil.copytree(ROOT / ".ci", tree / ".ci")
@@ -121,7 +121,7 @@ def test_property_test_tries_the_same_examples_in_each_run() -> None:
 
 @pytest.fixture(scope="module")
 def names_in_ci() -> set[str]:
-    """The folders, modules, tests and cases of which CI runs anything."""
+    """Return the ids of all cases that CI runs, and of their tests, modules and folders."""
     command = [sys.executable, "-m", "pytest", "-n0", "--co", "-q", "-m", ci_list.CI_MARKERS]
     lines = run_program(command, ROOT, os.environ).splitlines()
     return {name for line in lines if ".py::" in line for name in ci_list.names_of(line)}
@@ -144,7 +144,7 @@ def test_ci_test_list_covers_every_documented_guarantee() -> None:
 
 
 def test_ci_exclusion_list_names_only_existing_modules_and_tests() -> None:
-    """A folder would take its future modules out of CI too."""
+    """Excluding a folder would also exclude the modules that are added to it later."""
     for entry in ci_list.entries(ci_list.BEFORE_A_RELEASE):
         file, _, test = entry.partition("[")[0].partition("::")
         assert (f"def {test}(" if test else "def test_") in (ROOT / file).read_text(), entry

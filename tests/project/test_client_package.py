@@ -26,13 +26,13 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 ENVIRON = {"PIP_NO_INDEX": "1", "PIP_NO_CACHE_DIR": "1"}
 IMPORT = "import kvstore.redis.asyncio as module; print(module.__file__)"
-# redis-py, with what it needs itself.
+# redis-py and its dependencies.
 REDIS_PY = ["redis", *["async-timeout"] * (sys.version_info < (3, 11, 3))]
 
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of the project, since a build leaves files beside its sources."""
+    """Return a copy of the project, because a build leaves files beside its sources."""
     root = copy_program(tmp_path_factory.mktemp("source"))
     names = ("pyproject.toml", "requirements.txt", "LICENSE", "kvstore/py.typed")
     for name in (*names, *manual_files(ROOT)):
@@ -49,7 +49,7 @@ def build(kind: str, project: Path, into: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The client's wheel. Beside it are the only others on offer: those of the installed redis-py."""
+    """Build the client's wheel, next to wheels of the installed redis-py for offline installs."""
     directory = tmp_path_factory.mktemp("wheels")
     for name in REDIS_PY:
         installed = distribution(name)
@@ -106,7 +106,7 @@ print(kvstore.redis.from_url({cluster.url!r}, discover=True).incr("n"))
 def test_proxy_works_when_redis_py_is_not_installed(
     wheel: Path, environment: Environment, cluster: Cluster, tmp_path: Path
 ) -> None:
-    """As the command and as a module. -S leaves out the installed packages."""
+    """The proxy runs as a script and as a module. Python's -S hides the installed packages."""
     shutil.unpack_archive(wheel, tmp_path, "zip")
     python, environ = (environment.python, "-S"), {"PYTHONPATH": str(tmp_path)}
 
@@ -128,7 +128,7 @@ def test_proxy_knows_its_version_without_the_server(
 
 
 def test_proxy_imports_only_the_standard_library_and_packaged_modules(wheel: Path) -> None:
-    """Also inside functions, which one request would not reach."""
+    """This reads the source, to catch imports inside functions that a test run would not reach."""
     with zipfile.ZipFile(wheel) as archive:
         shipped = {
             ".".join(Path(name).with_suffix("").parts[1:]).removesuffix(".__init__"): archive.read(
@@ -160,7 +160,6 @@ def test_proxy_explains_a_conflict_with_an_older_server_package(
 
 
 def test_every_client_module_imports_without_the_server_package(environment: Environment) -> None:
-    """Celery comes from the tests' environment, which is searched last."""
     paths = [path.relative_to(ROOT) for path in ROOT.glob("kvstore/redis/**/*.py")]
     modules = [".".join(path.with_suffix("").parts).removesuffix(".__init__") for path in paths]
 
@@ -175,7 +174,7 @@ assert not {{"raft", "lupa", "psutil", "rich", "prometheus_client"}} & set(sys.m
 def test_client_package_works_when_pip_installs_it_into_a_custom_directory(
     wheel: Path, tmp_path: Path
 ) -> None:
-    """As after ``pip install --target``, where Python reads no ``.pth`` file."""
+    """This simulates ``pip install --target``, where Python reads no ``.pth`` file."""
     for each in wheel.parent.iterdir():
         shutil.unpack_archive(each, tmp_path, "zip")
 
@@ -196,10 +195,11 @@ def test_client_wheel_built_from_the_sdist_has_the_same_files(
 def test_client_and_server_packages_each_survive_uninstalling_the_other(
     source: Path, wheel: Path, environment: Environment, tmp_path: Path
 ) -> None:
-    """This comes after the tests of the script ``kv-proxy``, which pip deletes with either."""
+    """This must run after the tests of ``kv-proxy``: uninstalling either package deletes it."""
     server = build("wheel", source, tmp_path)
     with zipfile.ZipFile(server) as one, zipfile.ZipFile(wheel) as other:
-        assert not {*one.namelist()} & {*other.namelist()}  # so pip deletes none of the other's
+        # pip would delete a shared file with either package.
+        assert not {*one.namelist()} & {*other.namelist()}
 
     environment.pip("install", "--no-deps", "--no-compile", server)
     assert "kv_store_redis" not in environment.run(f"import kvstore.testing; {IMPORT}")

@@ -1,4 +1,4 @@
-"""Messages and ``--help`` lead to pages and sections that are there."""
+"""The manual pages and sections that messages and ``--help`` refer to exist."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.compatibility.releases.examples import git
 from tests.raft.support.released import RELEASED
 from tests.support.program import ROOT, sources
 
-# docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead")
+# Matches docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead").
 PLACE: Final = re.compile(r'(docs/[\w/.-]+\.md)(?: \("([^"]+)"\))?')
-# kv-cluster manual troubleshooting "A node is dead"
+# Matches kv-cluster manual troubleshooting "A node is dead".
 COMMAND: Final = re.compile(r'kv-cluster manual ([a-z_]+) "([^"]+)"')
 
 
 def texts_of_programs() -> list[str]:
-    """Every string in the source code; of an f-string, each part between its fields."""
+    """Return every string literal in the source, including the constant parts of f-strings."""
     return [
         str(node.value)
         for path in sources()
@@ -33,7 +33,6 @@ def texts_of_programs() -> list[str]:
 
 @pytest.mark.slow
 def test_every_manual_section_named_in_a_message_exists():
-    """An operator who follows a message at night must not search in vain."""
     texts = texts_of_programs()
     texts += [path.read_text() for path in (ROOT / "kvstore/http/page").glob("*.js")]
     texts += [text for text in vars(manual_links).values() if isinstance(text, str)]
@@ -54,7 +53,6 @@ def test_every_manual_section_named_in_a_message_exists():
 
 @pytest.mark.slow
 def test_every_log_message_in_the_troubleshooting_guide_exists_in_the_code():
-    """People search the page for the words that they see."""
     page = (ROOT / "docs/TROUBLESHOOTING.md").read_text()
     head = "| the log says | do |\n"
     table = page.split(head)[1].split("\n\n")[0]
@@ -68,7 +66,6 @@ def test_every_log_message_in_the_troubleshooting_guide_exists_in_the_code():
 
 
 def test_every_alert_can_be_looked_up_by_name_in_the_manual(capsys):
-    """An alert is the first that people on call see. They search for its name."""
     shown = {}
     for name in re.findall(r"- alert: (\w+)", (ROOT / "deploy/alerts.yml").read_text()):
         show_manual([name])
@@ -91,7 +88,7 @@ def test_manual_explains_the_fix_for_every_problem_code(capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.11.0", "0.12.0", "0.13.0"])
 def test_manual_links_printed_by_earlier_releases_still_resolve(capsys, version):
-    """To rename such a heading, put ``<a id="its-old-anchor"></a>`` before it."""
+    """To rename a linked heading, put ``<a id="its-old-anchor"></a>`` before it."""
     source = git("show", f"{RELEASED[version].commit}:kvstore/text/manual_links.py")
     links = re.findall(r'_link\("(\w+)", "(.+)"\)', source)
     links += [("TROUBLESHOOTING", each) for each in re.findall(r'_SECTION: Final = "(.+)"', source)]
@@ -125,7 +122,7 @@ def test_manual_page_names_of_earlier_releases_still_resolve(capsys, name: str, 
     assert heading in capsys.readouterr().out.splitlines()[:3]
 
 
-# Common questions and the words of incidents, each with a phrase of the section that answers it.
+# Typical search queries, each with a phrase from the section that answers it.
 ANSWERS: Final = {
     "how much data can it hold": "largest size that was measured",
     "json logs": "--log-format json",

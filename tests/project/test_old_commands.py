@@ -46,7 +46,7 @@ def test_chaos_runner_works_under_its_old_module_name() -> None:
 
 @pytest.mark.proof
 def test_pytest_runs_a_test_by_its_old_path() -> None:
-    """With a worker of pytest-xdist, which reads the arguments by itself."""
+    """The run uses pytest-xdist, because its workers parse the arguments again."""
     command = [sys.executable, "-m", "pytest", "-n1", "-v", "tests/offered/test_levels.py"]
 
     output = run_program(command, ROOT, os.environ)

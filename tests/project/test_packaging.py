@@ -23,7 +23,7 @@ from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-# The page of --http-port, and what tells type checkers that there are types.
+# The files other than Python modules that the package must contain.
 DATA_FILES = (
     "kvstore/scripts/prelude.lua",
     "kvstore/scripts/libraries.lua",
@@ -39,7 +39,7 @@ MANUAL = manual_files(ROOT)
 
 
 class Installation:
-    """The programs that ``pip install`` makes of this tree, and an empty folder to use them from."""
+    """A ``pip install`` of this tree, and an empty folder to run its programs from."""
 
     def __init__(self, directory: Path) -> None:
         source = copy_program(directory / "source")  # a build leaves files beside its sources
@@ -51,7 +51,7 @@ class Installation:
         self.folder.mkdir()
         self.environ = {k: v for k, v in os.environ.items() if not k.startswith(("KV_", "PYTHON"))}
         offline = ("--no-index", "--no-deps", "--no-build-isolation")
-        # By way of the sdist, so that a file that it lacks is missed too.
+        # Install from the sdist, so that the tests notice a file that the sdist lacks.
         build = f"from setuptools import build_meta; build_meta.build_sdist({str(directory)!r})"
         run_program((sys.executable, "-c", build), source, self.environ)
         (sdist,) = directory.glob("*.tar.gz")
@@ -59,7 +59,9 @@ class Installation:
         self.environ["PYTHONPATH"] = str(self.site)
 
     def run(self, *argv: object) -> str:
-        """The command's output. Raises AssertionError if it fails."""
+        """Run a command in the empty folder and return its output. Raise AssertionError if it
+        fails.
+        """
         return run_program(argv, self.folder, self.environ)
 
     def program(self, name: str) -> Path:
@@ -72,7 +74,6 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Installation:
 
 
 def test_package_holds_every_module_and_the_version(installed: Installation) -> None:
-    """A module that pyproject.toml forgets would be missed only by those who install."""
     modules = {path.relative_to(ROOT) for path in sources()} - {Path("test_replication.py")}
     modules |= {Path("kvstore/manual", name) for name in MANUAL if name.endswith(".py")}
     ask = "from importlib.metadata import version; print(version('kv-store-server'))"
@@ -96,7 +97,6 @@ def test_installed_package_contains_the_complete_manual(
 
 
 def test_installed_programs_can_run_a_cluster_in_an_empty_folder(installed: Installation) -> None:
-    """All that the README shows in a clone works in an empty folder."""
     (port, *_) = find_free_ports(3)
     manager = installed.program("kv-cluster")
     python = f"""
@@ -131,7 +131,7 @@ def test_server_and_proxy_need_the_standard_library_only(
     """``pip install --no-deps`` is enough on a machine that only runs a node or a proxy."""
     (port,) = find_free_ports(1)
     flags = ("--primary", f"--port={port}", f"--data-dir={tmp_path / 'node1'}")
-    # -S leaves out the folder of installed packages; ours stands in PYTHONPATH.
+    # -S hides the installed packages. Ours are found through PYTHONPATH.
     command = [sys.executable, "-S", str(installed.program("kv-store-server")), *flags]
 
     with subprocess.Popen(command, env=installed.environ) as server:
@@ -156,7 +156,7 @@ def test_server_and_proxy_need_the_standard_library_only(
 
 
 def test_client_library_needs_only_the_standard_library(installed: Installation) -> None:
-    """``pip install --no-deps`` is enough for an application too. The tools say what they lack."""
+    """The library works after ``pip install --no-deps``, and kv-cluster names what it lacks."""
     installed.run(sys.executable, "-S", "-c", "import kvstore; kvstore.KVStoreClient().close()")
 
     with pytest.raises(AssertionError, match="kv-cluster: this Python has no psutil: pip install"):
@@ -181,7 +181,6 @@ def test_pytest_finds_the_plugin_and_runs_the_example_of_the_guide(
 
 
 def test_raft_library_installs_and_runs_as_a_standalone_package(tmp_path: Path) -> None:
-    """With its licence and its README, and without the store or any other package."""
     source, site = shutil.copytree(ROOT / "raft", tmp_path / "source"), tmp_path / "site"
     offline = ("--no-index", "--no-build-isolation", f"--target={site}")
     run_program((sys.executable, "-m", "pip", "install", *offline, source), tmp_path, os.environ)
@@ -205,7 +204,7 @@ with raft.testing.Cluster(Nothing) as cluster:
 
 
 def answers(client: KVStoreClient) -> bool:
-    """Whether the node serves before the client's time is over."""
+    """Return whether the node answers before the client times out."""
     try:
         return client.exists("city") == 0
     except NoPrimaryError:

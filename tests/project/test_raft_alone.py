@@ -1,4 +1,4 @@
-"""The library's tests pass in a folder that holds nothing but them and the library."""
+"""The Raft library's tests pass in a folder that holds only those tests and the library."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ from tests.support.program import ROOT, run_program
 
 pytestmark = [pytest.mark.slow, pytest.mark.proof]
 
-PASSED_MIN = 600  # so that the proof fails if most tests are skipped, or not found
+PASSED_MIN = 600  # so that the test fails if most Raft tests are skipped or not found
 
 
 def test_fast_raft_tests_pass_without_the_rest_of_the_repository(tmp_path: Path) -> None:
-    """Without the store, this project's settings for pytest, or any plugin but pytest-timeout."""
     for folder in ("raft", "tests/raft"):
         ignore = shutil.ignore_patterns("__pycache__")
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=ignore)

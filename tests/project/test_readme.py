@@ -1,8 +1,8 @@
-"""The README's own commands work, and the pages name the files that there are.
+"""The README's commands work, and the files that the docs refer to exist.
 
 The commands run in a copy of the tree, on free ports, with this Python as ``python3``. The run
-command installs its requirements from the package index, as for any user. ``.ci/run`` runs the test
-command: here it would run itself.
+command installs its requirements from the package index, as for any user. The README's test command
+is left to ``.ci/run``, because here it would run this module again.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ PAGES = sorted(
 
 
 def tracked_files() -> list[str]:
-    """The files of a clone, as paths from its root."""
+    """Return the files that git tracks, relative to the repository's root."""
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True)
     if listed.returncode != 0:
         pytest.skip("not a git checkout: what belongs to the tree is not known")
@@ -51,7 +51,7 @@ def tracked_files() -> list[str]:
 
 
 def block(marker: str, language: str = "bash") -> str:
-    """The code block after ``<!-- command: MARKER -->`` in the README."""
+    """Return the code block after ``<!-- command: MARKER -->`` in the README."""
     found = re.search(
         rf"^<!-- command: {marker} -->\n+```{language}\n(.+?)\n```$",
         README,
@@ -69,18 +69,18 @@ class Reader:
         self.ports = find_free_ports(NODES_DEFAULT)
         own = {name for name in os.environ if name.startswith(("KV_", "PYTHON"))}
         self._environ = {k: v for k, v in os.environ.items() if k not in own | {"VIRTUAL_ENV"}}
-        # python3 is then the Python that runs the tests, whatever else the machine has.
+        # Make python3 resolve to the Python that runs the tests.
         self._environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         for name in tracked_files():
             (home / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, home / name)
 
     def types(self, command: str) -> str:
-        """The output of a shell command, stdout and stderr. AssertionError if it fails."""
+        """Run a shell command and return its output. Raise AssertionError if it fails."""
         return self.runs(["bash", "-euo", "pipefail", "-c", self._on_our_ports(command)])
 
     def runs(self, argv: list[str]) -> str:
-        """The output of a program, without a shell."""
+        """Run a program without a shell, and return its output."""
         return run_program(argv, self.home, self._environ)
 
     def _on_our_ports(self, text: str) -> str:
@@ -91,7 +91,7 @@ class Reader:
 
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[Reader]:
-    """A reader with a fresh copy of the tree. In the end the cluster in it is stopped."""
+    """Yield a reader with a fresh copy of the tree, and stop its cluster afterwards."""
     reader = Reader(tmp_path / "clone")
 
     yield reader
@@ -105,7 +105,6 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 @pytest.mark.cluster
 def test_readme_and_quickstart_commands_work_in_a_fresh_clone(reader: Reader) -> None:
-    """A fresh clone runs, and loses nothing that a reader destroys."""
     started = reader.types(f"{block('run')} --base-port {reader.ports[0]}")
     assert "Cluster started successfully!" in started
     if missing := [name for name in ("redis-cli", "nc") if not shutil.which(name)]:
@@ -125,12 +124,12 @@ def test_readme_and_quickstart_commands_work_in_a_fresh_clone(reader: Reader) ->
 
 
 def quickstart(port: int) -> str:
-    """All that QUICKSTART has a reader type, as one script for a cluster at this port.
+    """Return all commands of QUICKSTART.md as one script, for a cluster at this port.
 
-    The counter of the second terminal runs until the reader kills all nodes.
+    The guide's counter loop runs in the background until the script kills all nodes.
     """
     page = (ROOT / "docs" / "QUICKSTART.md").read_text()
-    # As the page says for a port that is in use.
+    # The guide says to set this variable when the default ports are in use.
     script = ["export KV_ENDPOINTS=127.0.0.1:6379,127.0.0.1:6380,127.0.0.1:6381"]
     for marker, commands in re.findall(
         r"^(?:<!-- ([\w ]+) -->\n)?```bash\n(.+?)\n```$", page, re.MULTILINE | re.DOTALL
@@ -144,7 +143,7 @@ def quickstart(port: int) -> str:
         else:
             script.append(commands)
     text = "\n".join(script)
-    # How far it has counted by then depends on the machine. ``kill -0`` fails if it has died.
+    # Stop the counter once it has counted past ten. ``kill -0`` fails if it has died.
     stop_counter = (
         "until [ $(wc -l < counted) -gt 10 ]; do kill -0 $counter; sleep 0.1; done\n"
         "pkill -P $counter; wait $counter || true\n{}"
@@ -154,7 +153,7 @@ def quickstart(port: int) -> str:
         ("kv-client GET counter", "echo GET counter: $({})"),
         ("restore today.kv", f"{{}} --base-port {port}"),
         ("KVStoreClient()", f'KVStoreClient("127.0.0.1:{port}")'),
-        ("sleep 10", "sleep 1"),  # to see it takes a person longer
+        ("sleep 10", "sleep 1"),  # only a human reader needs the long pause
     ):
         assert shown in text, shown
         text = text.replace(shown, typed.format(shown))
@@ -162,7 +161,7 @@ def quickstart(port: int) -> str:
 
 
 def test_every_test_belongs_to_exactly_one_test_suite() -> None:
-    """Whatever its markers are. ``.ci/run`` runs all but ``make exhaustive``."""
+    """Each combination of markers is selected by the README's command or by one make target."""
     assert block("test").endswith("&& .venv/bin/python -m pytest")
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
     of_readme = settings["addopts"][settings["addopts"].index("-m") + 1]
@@ -182,14 +181,13 @@ def test_every_test_belongs_to_exactly_one_test_suite() -> None:
 
 @pytest.mark.slow
 def test_generated_tables_in_the_docs_are_up_to_date() -> None:
-    """``make tables`` writes them."""
     for name, text in render_tables().items():
         page, content = insert_into_page("table", name, text)
         assert page.read_text() == content, f"{page.name} is old: run `make tables`"
 
 
 def test_benchmark_numbers_in_the_docs_match_the_recorded_results() -> None:
-    """``make tables`` writes them too."""
+    """If this fails, run ``make tables``."""
     for name, text in results.render_tables().items():
         page, content = insert_into_page("results", name, text)
         assert page.read_text() == content, name
@@ -198,7 +196,7 @@ def test_benchmark_numbers_in_the_docs_match_the_recorded_results() -> None:
 
 
 def test_file_manifest_lists_every_top_level_file_and_folder() -> None:
-    """`make tables` writes them."""
+    """If this fails, run ``make tables``."""
     manifest = (ROOT / "docs" / "FILE_MANIFEST.md").read_text()
     rows = re.findall(r"^\| \[`[^`]+`\]\(\.\./(.+?)\) \| \S", manifest, re.MULTILINE)
     tops = {"".join(path.partition("/")[:2]) for path in tracked_files()}
@@ -209,7 +207,6 @@ def test_file_manifest_lists_every_top_level_file_and_folder() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_relative_links_in_the_docs_resolve(page: Path) -> None:
-    """To a file of this tree, and to a heading in it."""
     for target, anchor in re.findall(r"\]\(([^)#\s]*)(?:#([^)\s]+))?\)", page.read_text()):
         if target.startswith(("http://", "https://")):
             continue

@@ -20,8 +20,8 @@ import pytest
 
 from tests.support.program import ROOT, sources
 
-# Imports run downwards only: the programs, the packages of ``kvstore`` in this order, its own modules,
-# ``raft``.
+# The layers, from top to bottom, are the programs, these packages of ``kvstore``, the top-level
+# modules of ``kvstore``, and ``raft``. No module may import from a higher layer.
 PACKAGES: Final = """
     cli testing manager
     http connections execution daemon watchdog bootstrap server_commands client_state service
@@ -30,10 +30,10 @@ PACKAGES: Final = """
     health in_place_of_redis.readers system settings commands data protocol text
 """
 LAYERS: Final = ("programs", *(f"kvstore.{name}" for name in PACKAGES.split()), "kvstore", "raft")
-# These hand on names of the client library, so they are above all.
+# These modules re-export names of the client library, so they belong to the top layer.
 FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 
-# Tools reach nodes only by sockets and signals, as users do. These packages and modules run in both.
+# TOOLS reach nodes only by sockets and signals. SHARED code runs both in tools and in nodes.
 TOOLS: Final = (
     *("kvstore.cli", "kvstore.manager", "kvstore.django", "kvstore.redis", "kvstore.testing"),
     *("kvstore.proxy", "kvstore.failover", "cluster_manager", "example_client"),
@@ -78,10 +78,10 @@ SHARED: Final = (
         "kvstore.data.dump",
         "kvstore.data.rdb.file_format",
         "kvstore.data.rdb.serialization",
-    ),  # for exports of those, and imports from Redis
+    ),  # for exports of backups, and imports from Redis
 )
 
-# Packages and modules whose results depend on their input only. A new module in them is pure by default.
+# Deterministic packages and modules without I/O. A new module in them must be pure too.
 PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
     *("kvstore.state", "raft.core", "raft.apply", "raft.requests"),
@@ -91,14 +91,14 @@ PURE: Final = (
     *("raft.transport.frames", "raft.driver.legacy_chunks"),
 )
 NOT_PURE: Final = (
-    # They keep the state on disk.
+    # These store state on disk.
     *("raft.apply.file_state", "raft.apply.halt_file", "raft.apply.witness"),
-    # They have the threads and locks around the pure code.
+    # These wrap the pure code with threads and locks.
     "kvstore.state.replica_stream",
     *("raft.apply.applier", "raft.requests.pending"),
-    # Tools and nodes share it, so it lies below both.
+    # This does socket I/O, but sits in a low layer because both tools and nodes use it.
     "kvstore.protocol.line_client",
-    # They concern one process: its memory, its durations, and request ids seeded by its boot id.
+    # These track one process: its memory, its timings, and request ids seeded by its boot id.
     *("kvstore.state.memory_budget", "kvstore.state.local.slow_log", "raft.requests.tracker"),
 )
 IMPURE_IMPORTS = {
@@ -108,19 +108,19 @@ IMPURE_IMPORTS = {
     *("datetime", "time", "random", "secrets", "uuid"),
 }
 IMPURE_ALLOWED = {
-    ("kvstore.data.engine.lru_lfu_tracking", "threading"),  # a lock for one node's own records
-    ("kvstore.state.local.local_state", "threading"),  # and one for its subscriptions
+    ("kvstore.data.engine.lru_lfu_tracking", "threading"),  # locks node-local records
+    ("kvstore.state.local.local_state", "threading"),  # locks node-local subscriptions
     ("kvstore.health.node_checks", "datetime"),  # to format a given time
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
     ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
     ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C
-    ("raft.core.consensus", "random"),  # only as a type (see below)
+    ("raft.core.consensus", "random"),  # only for type annotations
     ("kvstore.memory.eviction", "random"),
     ("raft.core.election_timer", "random"),
     ("raft.requests.chunked_writes", "random"),
     ("raft.core.state_machine", "sys"),  # for maxsize
 }
-# ``hash`` of bytes is another number in each process, so nodes would differ.
+# ``hash`` is listed because it differs between processes, which would make nodes diverge.
 IMPURE_CALLS = {"open", "input", "print", "exec", "eval", "__import__", "hash", "id", "new_id"}
 
 SOURCES = list(sources())
@@ -134,7 +134,7 @@ def _name(path: Path) -> str:
 
 
 def _module(path: Path) -> str:
-    """``raft.core.consensus`` for raft/core/consensus.py, ``raft`` for raft/__init__.py."""
+    """Return a file's module name, such as ``raft.core.consensus`` or ``raft``."""
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 
 
@@ -148,7 +148,7 @@ def _tree(path: Path) -> ast.Module:
 
 @cache
 def _imports(path: Path) -> set[str]:
-    """All modules that ``path`` imports, anywhere in the file: ``raft.core.consensus``, ``os``."""
+    """Return the names of all modules that ``path`` imports, anywhere in the file."""
     names: set[str] = set()
     for node in ast.walk(_tree(path)):
         if isinstance(node, ast.Import):
@@ -165,7 +165,7 @@ def _top(names: set[str]) -> set[str]:
 
 
 def _is_in(module: str, packages: Sequence[str]) -> bool:
-    """Whether it is one of these modules, or in one of these packages."""
+    """Return whether ``module`` is one of ``packages`` or lies inside one of them."""
     return any(f"{module}.".startswith(f"{package}.") for package in packages)
 
 
@@ -183,7 +183,6 @@ TEXTS = [*ALL_SOURCES, *PAGES, *SETTINGS]
 
 @pytest.mark.slow
 def test_no_module_imports_from_a_higher_layer() -> None:
-    """No module needs a package above its own."""
     upwards = [
         f"{module} imports {name}"
         for module, path in MODULES.items()
@@ -214,7 +213,6 @@ def test_packages_import_each_other_without_a_cycle() -> None:
 
 @pytest.mark.slow
 def test_client_tools_import_no_server_only_modules() -> None:
-    """The manager and the client reach nodes only as any program can."""
     inside = [
         f"{module} imports {name}"
         for module, path in MODULES.items()
@@ -227,7 +225,7 @@ def test_client_tools_import_no_server_only_modules() -> None:
 
 @pytest.mark.slow
 def test_nodes_import_nothing_of_the_client_library() -> None:
-    """What both need, such as the RDB format, belongs in a package below both."""
+    """Code that nodes and clients both need, such as the RDB format, belongs in a lower layer."""
     for_clients = (*TOOLS, "kvstore.client")
     imported = [
         f"{module} imports {name}"
@@ -240,7 +238,7 @@ def test_nodes_import_nothing_of_the_client_library() -> None:
 
 
 def test_store_uses_raft_only_through_the_raft_node_api() -> None:
-    """What ``RaftNode`` lacks goes into ``raft/internal.py``. Only the log is opened before there is a node."""
+    """If the store needs more than ``RaftNode`` offers, add it to ``raft/internal.py``."""
     store = [path for module, path in MODULES.items() if not _is_in(module, ("raft", *TOOLS))]
     reaches_in = re.compile(r"\.driver\b(?!\.bootstrap import)|\bnode\._[a-z]")
 
@@ -250,10 +248,10 @@ def test_store_uses_raft_only_through_the_raft_node_api() -> None:
 def test_raft_tests_import_nothing_from_kvstore_or_its_tests() -> None:
     """A copy of ``raft/`` and ``tests/raft/`` runs by itself: see ``tests/project/test_raft_alone.py``."""
     allowed = ("raft", "tests.raft", "pytest", "hypothesis", "trustme", *sys.stdlib_module_names)
-    allowed += ("cryptography",)  # it comes with trustme
-    allowed += ("raft_frames",)  # in the text of a program that runs beside version 0.1.0
+    allowed += ("cryptography",)  # a dependency of trustme
+    allowed += ("raft_frames",)  # imported by an embedded script that runs against 0.1.0
     files = sorted(ROOT.glob("tests/raft/**/*.py"))
-    # Not by syntax trees, which take too long for a test that always runs.
+    # Use a regular expression, because parsing all files is too slow for a fast test.
     imported = re.compile(r"^ *(?:from ([\w.]+) import|import ([\w.]+))", re.MULTILINE)
 
     foreign = [
@@ -271,12 +269,12 @@ def test_raft_tests_import_nothing_from_kvstore_or_its_tests() -> None:
 
 # These modules use private members of redis-py and Celery that have the same names as some of ours.
 USES_PRIVATES_OF_LIBRARIES: Final = ("kvstore.redis.celery_tools", "kvstore.redis.prober")
-# These are public in spite of their underscore.
+# These members of named tuples are public despite their underscore.
 NAMED_TUPLE_MEMBERS: Final = {"_asdict", "_fields", "_make", "_replace"}
 
 
 def _private_members(cls: ast.ClassDef) -> set[str]:
-    """The private methods and fields that a class defines itself."""
+    """Return the private methods and fields that a class defines itself."""
     names = {node.name for node in cls.body if hasattr(node, "name")}
     for node in ast.walk(cls):
         match node:
@@ -291,9 +289,9 @@ def _private_members(cls: ast.ClassDef) -> set[str]:
 
 @pytest.mark.slow
 def test_no_class_uses_private_members_of_another() -> None:
-    """A class may use its own and those of its bases, also on other instances.
+    """A class may use its own private members and those of its bases, also on other instances.
 
-    Code outside of classes may use those of the classes in its module. Members are matched by name.
+    Code outside classes may use those of the classes in its module. Members are matched by name.
     """
     members: dict[str, set[str]] = {}
     bases: dict[str, set[str]] = {}
@@ -330,7 +328,7 @@ def test_no_class_uses_private_members_of_another() -> None:
 
 @pytest.mark.slow
 def test_pure_modules_import_no_io_time_or_threading_modules() -> None:
-    """The same input gives the same output on every node, and in every simulated run."""
+    """Pure code must give the same output for the same input, on every node and in simulations."""
     impure = {
         (module, name)
         for module, path in MODULES.items()
@@ -342,9 +340,9 @@ def test_pure_modules_import_no_io_time_or_threading_modules() -> None:
 
 
 def _impurity(node: ast.AST) -> bool:
-    """A builtin that does I/O or answers differently in each process, or a use of global chance.
+    """Return whether ``node`` calls an impure builtin or uses global randomness.
 
-    A module gets its random generator from its caller: ``Random`` may only be a type.
+    A pure module gets its random generator from its caller, so ``Random`` may only be a type.
     """
     if isinstance(node, ast.Call):
         return ast.unparse(node.func) in {*IMPURE_CALLS, "random.Random", "Random"}
@@ -359,7 +357,6 @@ def _impurity(node: ast.AST) -> bool:
 
 @pytest.mark.slow
 def test_pure_modules_call_no_io_or_nondeterministic_builtins() -> None:
-    """Neither builtins nor the random generator that all share."""
     impure = [
         f"{_name(path)}:{getattr(node, 'lineno', 0)}: {ast.unparse(node)}"
         for module, path in MODULES.items()
@@ -372,24 +369,24 @@ def test_pure_modules_call_no_io_or_nondeterministic_builtins() -> None:
 
 # ---- One clock -----------------------------------------------------------------------------------
 
-# The modules of a node that read the machine's monotonic clock themselves.
+# The server modules that may read the real monotonic clock directly.
 READS_REAL_TIME: Final = {
     "raft.util.clock",  # the default of ``Clock``, and ``RealDeadline``
-    "kvstore.system.child_process",  # runs as a supervisor process, with the standard library alone
+    "kvstore.system.child_process",  # runs as a supervisor, with only the standard library
     "kvstore.scripts.runner",  # runs in the script worker, a process without a node
-    "kvstore.scripts.worker_process",  # kills that process once it has used up its processor time
+    "kvstore.scripts.worker_process",  # kills a script worker that exceeds its CPU time
 }
-# Those that name ``REAL_CLOCK``, as the default of a parameter or a field.
+# The modules that may use ``REAL_CLOCK`` as the default of a parameter or a field.
 DEFAULTS_TO_REAL_CLOCK: Final = {
-    *("kvstore.daemon.log_output", "kvstore.persistence.state_db"),  # they come before the node
+    *("kvstore.daemon.log_output", "kvstore.persistence.state_db"),  # set up before the node
     *("kv_store_server", "raft.replica"),  # the two ways to start a node
-    *("raft.transport.listener", "kvstore.connections.listener"),  # released constructors
+    *("raft.transport.listener", "kvstore.connections.listener"),  # public constructors
     *(
         "raft.apply.file_state",
         "kvstore.persistence.state_machine",
-    ),  # they load a state without a node
+    ),  # these can load a state without a node
     "kvstore.state.local.slow_log",  # every store has one, also outside a node
-    "kvstore.system.thread_limit",  # the checks of the host use it before there is a node
+    "kvstore.system.thread_limit",  # the host checks use it before a node exists
 }
 
 
@@ -404,7 +401,7 @@ def _modules_of_a_node_with(pattern: str) -> set[str]:
 
 @pytest.mark.slow
 def test_server_code_reads_time_only_through_the_injected_clock() -> None:
-    """Otherwise a test could only race that timer. See ``raft/util/clock.py``."""
+    """Tests can't control a timer that reads the real clock. See ``raft/util/clock.py``."""
     reads = r"\btime\.(monotonic|perf_counter|thread_time|clock_gettime)|from time import|\bClock\("
 
     assert _modules_of_a_node_with(reads) == READS_REAL_TIME
@@ -415,7 +412,7 @@ def test_server_code_reads_time_only_through_the_injected_clock() -> None:
 
 
 def _lines_with(pattern: re.Pattern[str], texts: Sequence[Path]) -> list[str]:
-    """The lines that match the pattern, each with its file."""
+    """Return the lines that match the pattern, each prefixed with its file."""
     return [
         f"{_name(path)}: {line}"
         for path in texts
@@ -426,7 +423,7 @@ def _lines_with(pattern: re.Pattern[str], texts: Sequence[Path]) -> list[str]:
 
 @pytest.mark.slow
 def test_size_limit_constants_have_unique_names_across_modules() -> None:
-    """Limits that depend on each other are derived from one, as in ``raft/core/limits.py``."""
+    """A limit is defined once, and related limits derive from it, as in ``raft/core/limits.py``."""
     names = Counter(
         name
         for path in SOURCES
@@ -445,22 +442,22 @@ def test_no_module_imports_pickle() -> None:
     assert not _lines_with(unsafe, ALL_SOURCES)
 
 
-# What they read with ``json.loads`` was written by this program, and lies in a file of its own.
+# These modules may call ``json.loads``, because they parse only JSON that this program wrote.
 READS_OWN_JSON: Final = {
     *(
         "raft.storage.wal_format",
         "kvstore.manager.local_node_registry",
         "kvstore.manager.processes",
     ),
-    "kvstore.client.loader",  # its position
+    "kvstore.client.loader",  # its progress file
     "kvstore.in_place_of_redis.known_files",
-    "kvstore.commands.text_protocol",  # the reply of a command of this process
+    "kvstore.commands.text_protocol",  # replies that this process produced
 }
 
 
 @pytest.mark.slow
 def test_untrusted_json_is_parsed_only_by_the_depth_limited_parser() -> None:
-    """Else 20 KB of brackets end the process on Python 3.13."""
+    """With ``json.loads``, 20 KB of nested brackets crash the process on Python 3.13."""
     wrong = [
         f"{_name(path)}:{node.lineno}"
         for module, path in MODULES.items()
@@ -471,7 +468,7 @@ def test_untrusted_json_is_parsed_only_by_the_depth_limited_parser() -> None:
     assert not wrong
 
 
-# These ask first, and do without it.
+# These modules check whether a platform-specific call exists, and have a fallback.
 ASKS_FIRST: Final = {
     "kvstore/system/keepalive.py",
     *(
@@ -486,7 +483,7 @@ ASKS_FIRST: Final = {
 
 @pytest.mark.slow
 def test_platform_specific_calls_appear_only_in_modules_with_a_fallback() -> None:
-    """Those for macOS lack many. Others lack some, as they were built on an old system: conda-forge's."""
+    """Python on macOS lacks many Linux calls, and conda-forge's Linux builds lack some."""
     mac = ast.parse((ROOT / "tests/support/mac/sitecustomize.py").read_text())
     (table,) = (
         node.value
@@ -509,7 +506,7 @@ def test_platform_specific_calls_appear_only_in_modules_with_a_fallback() -> Non
 
 
 def test_only_the_disk_module_calls_fsync() -> None:
-    """There ``os.fsync`` leaves them in the drive's own memory."""
+    """On macOS, a plain ``os.fsync`` leaves the data in the drive's cache."""
     own = _lines_with(re.compile(r"\bos\.f(data)?sync\b"), SOURCES)
 
     assert {line.split(":")[0] for line in own} == {"raft/storage/disk.py"}
@@ -517,7 +514,6 @@ def test_only_the_disk_module_calls_fsync() -> None:
 
 @pytest.mark.slow
 def test_sources_and_docs_contain_no_machine_specific_paths() -> None:
-    """All texts hold on any machine."""
     machine_path = re.compile(r"(?<![\w.~$})-])/(work|root|home|tmp|Users)\b")
 
     assert not _lines_with(
@@ -529,7 +525,7 @@ def test_sources_and_docs_contain_no_machine_specific_paths() -> None:
 
 
 def _thread_names(path: Path) -> set[str]:
-    """The names that ``path`` gives to threads, with ``<>`` for the parts that vary."""
+    """Return the names that ``path`` gives to threads, with ``<>`` for the parts that vary."""
     names: set[str] = set()
     for statement in ast.walk(_tree(path)):
         if not isinstance(statement, ast.Assign | ast.AnnAssign | ast.Expr | ast.Return):
@@ -540,7 +536,7 @@ def _thread_names(path: Path) -> set[str]:
                 assert value is not None, f"{path.name}:{node.lineno}: a thread without a name"
                 if isinstance(value, ast.Constant):
                     names.add(str(value.value).replace("?", "<>"))
-                else:  # the values of a variable are in a table in the same statement
+                else:  # a computed name: collect the string literals that it may come from
                     names |= _literals(statement if isinstance(value, ast.Name) else value)
         if isinstance(statement, ast.Assign) and re.search(
             r"thread(\(\))?\.name = ", ast.unparse(statement)
@@ -550,7 +546,7 @@ def _thread_names(path: Path) -> set[str]:
 
 
 def _literals(node: ast.AST) -> set[str]:
-    """The texts in ``node`` that can be the name of a thread."""
+    """Return the string literals in ``node`` that may be thread names."""
     if isinstance(node, ast.JoinedStr):
         parts = (p.value if isinstance(p, ast.Constant) else "<>" for p in node.values)
         return {"".join(map(str, parts))}
@@ -592,7 +588,6 @@ def test_kvstore_readme_lists_every_package() -> None:
 
 
 def test_architecture_guide_lists_the_packages_in_layer_order() -> None:
-    """In the order in which imports point."""
     guide = (ROOT / "docs" / "ARCHITECTURE_VISUAL_GUIDE.md").read_text()
     picture = guide.partition("\n kvstore/ ")[2].partition("\n\n")[0]
     packages = re.findall(r" (\w+)/", picture)
@@ -602,7 +597,6 @@ def test_architecture_guide_lists_the_packages_in_layer_order() -> None:
 
 @pytest.mark.slow
 def test_testing_guide_names_tests_and_code_that_exist() -> None:
-    """Each test and each name of the code in the guide, and in the list of traps, can be found."""
     pages = ("docs/TESTING_GUIDE.md", "tests/raft/README.md", "CONTRIBUTING.md")
     guide = "\n".join((ROOT / page).read_text() for page in pages)
     files = [*SOURCES, *ROOT.glob("tests/**/*.py")]
@@ -622,7 +616,6 @@ def test_testing_guide_names_tests_and_code_that_exist() -> None:
 
 
 def test_comments_name_modules_that_exist() -> None:
-    """Whoever is sent to another module finds it, also after it has got a new name."""
     paths = "".join(f"/{_name(path)}\n" for path in ALL_SOURCES)
 
     unknown = [
@@ -637,7 +630,7 @@ def test_comments_name_modules_that_exist() -> None:
 
 @cache
 def _definitions(path: Path) -> set[str]:
-    """The names of a module's classes, functions, parameters, variables and attributes."""
+    """Return the names of a module's classes, functions, parameters, variables and attributes."""
     found: set[str] = set()
     for node in ast.walk(_tree(path)):
         match node:
@@ -655,7 +648,7 @@ def _definitions(path: Path) -> set[str]:
 
 @pytest.mark.slow
 def test_class_members_named_in_comments_exist() -> None:
-    """``Class.member`` is defined in a module that has the class, or one of its bases."""
+    """Each ``Class.member`` must be defined in the module of that class or of one of its bases."""
     members: dict[str, set[str]] = {}
     bases: dict[str, set[str]] = {}
     for path in SOURCES:
@@ -675,7 +668,6 @@ def test_class_members_named_in_comments_exist() -> None:
 
 
 def test_file_paths_named_in_the_docs_exist() -> None:
-    """Those of this tree are named by their path from its root."""
     path = re.compile(r"`((?:raft|kvstore|tests|benchmarks|docs|deploy)/[\w/.-]*)`")
     named = {(_name(page), name) for page in PAGES for name in path.findall(page.read_text())}
 

@@ -1,6 +1,6 @@
-"""A real browser for tests of the status page: Chromium without a window, driven through two pipes.
+"""Headless Chromium for tests of the status page, driven through two pipes.
 
-The protocol is that of Chrome's developer tools: https://chromedevtools.github.io/devtools-protocol.
+It speaks the Chrome DevTools Protocol: https://chromedevtools.github.io/devtools-protocol.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ WAIT_TIMEOUT_S: Final = 60.0
 FLAGS: Final = (
     *("--headless=new", "--disable-gpu", "--remote-debugging-pipe", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
-    *(("--no-sandbox",) if os.geteuid() == 0 else ()),  # without it, it does not start as root
+    *(("--no-sandbox",) if os.geteuid() == 0 else ()),  # Chromium needs this to run as root
 )
 
 
 class Browser:
-    """One tab."""
+    """A headless Chromium with one tab."""
 
     def __init__(self) -> None:
         assert CHROMIUM is not None
-        self.questions: list[str] = []  # that pages have asked
+        self.questions: list[str] = []  # the messages of JavaScript dialogs
         self.says_yes = True
         self._directory = tempfile.TemporaryDirectory(
             prefix="kv-browser-", ignore_cleanup_errors=True
         )
         to_read, commands = os.pipe()
         answers, to_write = os.pipe()
-        # The browser reads from file 3 and writes to file 4.
+        # Chromium reads commands from file descriptor 3 and writes replies to descriptor 4.
         start = f'exec "$@" 3<&{to_read} 4>&{to_write}'
         self._process = subprocess.Popen(
             ["bash", "-c", start, "", CHROMIUM, *FLAGS, f"--user-data-dir={self._directory.name}"],
@@ -56,13 +56,13 @@ class Browser:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._commands.close()  # which ends the browser and its helpers
+        self._commands.close()  # Chromium exits when this pipe closes
         self._process.wait(WAIT_TIMEOUT_S)
         self._answers.close()
         self._directory.cleanup()
 
     def call(self, method: str, **params: object) -> dict[str, Any]:
-        """The result of one command of the protocol."""
+        """Send a DevTools command and return its result. Answer any dialog that opens meanwhile."""
         number = self._send(method, params)
         while True:
             message = self._receive()
@@ -91,7 +91,7 @@ class Browser:
         return message
 
     def open(self, url: str) -> None:
-        """Load a page, with its script."""
+        """Open ``url``, and wait until the page has loaded."""
         self.call("Page.navigate", url=url)
         self.wait_for(f"location.href === {json.dumps(url)} && document.readyState === 'complete'")
 
@@ -101,13 +101,13 @@ class Browser:
         self.call("Emulation.setDeviceMetricsOverride", **size)
 
     def run(self, script: str) -> Any:
-        """What an expression of JavaScript comes to."""
+        """Evaluate a JavaScript expression and return its value."""
         found = self.call("Runtime.evaluate", expression=script, returnByValue=True)
         assert "exceptionDetails" not in found, found
         return found["result"].get("value")
 
     def wait_for(self, condition: str) -> None:
-        """Until an expression of JavaScript is true."""
+        """Wait until a JavaScript expression is true."""
         eventually(
             lambda: self.run(f"Boolean({condition})"),
             condition,

@@ -1,4 +1,4 @@
-"""The tasks of a Django project."""
+"""Background tasks for the tests of the Django task backend."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from pathlib import Path
 
 try:
     from django.tasks import TaskContext, task
-except ImportError:  # Django 5.2 has them in the package django-tasks
+except ImportError:  # Django 5.2 needs the package django-tasks
     from django_tasks import TaskContext, task
 
 from kvstore.django.tasks import TaskBackend
 
 
 class ShortLeases(TaskBackend):
-    """For tests that wait until a killed worker's task begins again."""
+    """A backend with short leases, so that a killed worker's task is soon retried."""
 
     lease_s = 3.0
 
 
-# The decorator looks for the backend.
+# The @task decorator reads the backend from the settings.
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.support.django_settings")
 
 
@@ -51,7 +51,7 @@ def count_attempts(context: TaskContext) -> object:
 
 @task(takes_context=True)
 def note(context: TaskContext, file: str, text: str, *, hangs: bool = False) -> None:
-    """Append a line to a file. If it ``hangs``, the first attempt does not end."""
+    """Append a line to a file. With ``hangs``, the first attempt then blocks forever."""
     with Path(file).open("a") as notes:
         notes.write(f"{text} {os.getpid()}\n")
     while hangs and context.attempt == 1:
@@ -59,7 +59,7 @@ def note(context: TaskContext, file: str, text: str, *, hangs: bool = False) -> 
 
 
 def plain() -> None:
-    """Is a function still, because the task has another name."""
+    """Do nothing. This name stays a plain function, because its task is bound to ``misnamed``."""
 
 
 misnamed = task(plain)

@@ -1,4 +1,4 @@
-"""The settings of a Django project. KV_TEST_NODES has the URLs of its store."""
+"""Django settings for the tests. KV_TEST_NODES holds the URLs of the store's nodes."""
 
 from __future__ import annotations
 

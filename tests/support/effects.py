@@ -1,4 +1,4 @@
-"""The commands that Redis replicas are sent for the entries of a store."""
+"""Records the commands that a store would send to Redis replicas as it applies log entries."""
 
 from __future__ import annotations
 
@@ -11,21 +11,19 @@ from kvstore.state.store import KeyValueStore
 
 
 class RecordedEffects(ApplyObserver):
-    """Observes a store, and records the commands for replicas."""
-
     def __init__(self, store: KeyValueStore) -> None:
-        self._database = 0  # that a replica has selected
+        self._database = 0  # the database that a replica would have selected
         self._heard: list[Argv] = []
         self.follow(store)
 
     def follow(self, store: KeyValueStore) -> None:
-        """Go on with this store, which has the same state."""
+        """Observe ``store`` from now on. It must have the same state as the previous store."""
         self._effects = CommandRewriter(store)
         store.local.observers = [self]
         store.update_observers()
 
     def take(self) -> list[Argv]:
-        """The commands since the last call."""
+        """Return the commands recorded since the last call."""
         taken, self._heard = self._heard, []
         return taken
 

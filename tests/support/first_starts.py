@@ -24,7 +24,7 @@ from kvstore.settings.parsing import parse_settings
 
 MISSING = "missing"  # the name of a backup that can't be read
 OLD_CLUSTER = "0" * 16
-ROUND_S = 10.0  # longer than on real nodes, to save steps
+ROUND_S = 10.0  # the pause between bootstrap rounds; longer than on real nodes, to save steps
 
 
 @cache
@@ -34,7 +34,7 @@ def settings_of(host: str, name: str, join: tuple[str, ...], flags: tuple[str, .
 
 
 class Node:
-    """One process. The digest of a backup is its file's name."""
+    """A simulated server process. A backup's file name stands in for its digest."""
 
     def __init__(self, world: World, settings, member_id: str = "") -> None:
         self.world, self.settings = world, settings
@@ -42,16 +42,16 @@ class Node:
         self.member_id, self.boot_id = member_id or world.new_id(), world.new_id()
         self.backup = settings.restore_from and settings.restore_from.name
         self.cluster_id = ""
-        self.reason = ""  # why it waits, or has exited
+        self.reason = ""  # why the node waits, or why it exited
         self.has_exited = False
-        self.silence: Silence | None = None  # what others get while it is paused or cut off
+        self.silence: Silence | None = None  # set while the node is paused or cut off
         self.wakes_s = self.began_s = world.now_s
-        self.met: set[str] = set()  # the member ids of those that it has exchanged a message with
+        self.met: set[str] = set()  # the member ids of the nodes it has talked to
         self.phase = "started"  # then "asked", and for a new cluster "creating" and "created"
         self.steps = self.run()
 
     def run(self):
-        """Yields wherever other nodes may run."""
+        """Run the bootstrap as a generator that yields wherever another node may run."""
         is_missing = self.backup == MISSING
         files = LocalFiles(
             backup="" if is_missing else self.backup or "", backup_error="no file" * is_missing
@@ -111,7 +111,7 @@ class Node:
 
 
 class World:
-    """Nodes on the hosts 10.0.0.N, which are also called hostN. A seed decides who runs next."""
+    """A simulated network of hosts 10.0.0.N (alias hostN). A seed decides which node runs next."""
 
     node_class = Node
 
@@ -120,7 +120,8 @@ class World:
         self.now_s = 0.0
         self.nodes: dict[Address, Node] = {}
         self.creators: list[Node] = []
-        self.backups: dict[str, str | None] = {OLD_CLUSTER: None}  # by cluster id
+        # the backup that each cluster was restored from
+        self.backups: dict[str, str | None] = {OLD_CLUSTER: None}
         self.losses = 0.0  # the share of requests, and of replies, that get lost
 
     def new_id(self) -> str:
@@ -150,7 +151,7 @@ class World:
         return answer
 
     def has_primary(self, cluster_id: str) -> bool:
-        """The old cluster had three voters."""
+        """Return whether the cluster has a quorum. The old one needs two of its three voters."""
         members = [node for node in self.nodes.values() if node.cluster_id == cluster_id]
         return cluster_id != OLD_CLUSTER or len(members) >= 2
 
@@ -158,7 +159,7 @@ class World:
         return [node for node in self.nodes.values() if not (node.cluster_id or node.has_exited)]
 
     def step(self) -> Node | None:
-        """Let one node run, and return it. If all sleep, a second passes instead."""
+        """Run one step of a random node and return the node. If all sleep, advance one second."""
         awake = [n for n in self.waiting() if n.wakes_s <= self.now_s and not n.silence]
         if not awake:
             self.now_s += 1
@@ -169,7 +170,10 @@ class World:
 
 
 def decide(bootstrap: Bootstrap, answers):
-    """Play the rest of a round. Addresses without an answer refuse connections."""
+    """Answer the queries of a bootstrap round, and return the action that follows them.
+
+    An address that is not in ``answers`` refuses the connection.
+    """
     while isinstance(action := bootstrap.next_action(), Ask):
         bootstrap.on_answer(action.address, answers.get(action.address, Silence.REFUSED))
     return action

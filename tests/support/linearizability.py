@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-# Then a search is given up, after about ten seconds and with a few hundred MB.
+# The search gives up after this many steps, which take about ten seconds and a few hundred MB.
 STEPS_MAX: Final = 1_000_000
 
 Value = str | int | None  # None: there is no such key
@@ -40,21 +40,21 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """A client's call and its answer. Times are in seconds, of one clock for all clients."""
+    """A client's call and its answer. Times are in seconds, on one clock for all clients."""
 
     client: int
     kind: Kind
     key: str
     called_at: float
     ended_at: float | None  # None: the outcome is unknown
-    argument: Value = None  # what is written, or compared-and-set
+    argument: Value = None  # the value that a write or compare-and-set stores
     # READ: the value. CAS: was it swapped? DELETE: was there a value? INCREMENT: the new value.
     result: Value = None
     # A compare-and-set compares the value or the version (0: no such key), whichever is given.
     expected: Value = None
     expected_version: int | None = None
-    # The version of the value that was written or read, or that a failed compare-and-set has found.
-    # None if the answer did not tell it.
+    # The version of the value that was written or read, or that a failed compare-and-set found.
+    # None if the answer did not report it.
     version: int | None = None
 
     @property
@@ -87,12 +87,12 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class _Register:
-    """The state of the key at some point of an order, as far as the answers tell it."""
+    """The state of the key after some operations, as far as their answers reveal it."""
 
     value: Value = None
-    version: int | None = 0  # None: no answer has told it yet; 0: there is no such key
-    floor: int = 0  # the highest version that was told so far
-    others: frozenset[int] = frozenset()  # versions that an unknown version is known not to be
+    version: int | None = 0  # None: not reported yet; 0: there is no such key
+    floor: int = 0  # the highest version reported so far
+    others: frozenset[int] = frozenset()  # versions ruled out while ``version`` is unknown
 
     @property
     def exists(self) -> bool:
@@ -103,14 +103,13 @@ class _Model:
     """The effect of each operation on the register."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
-        # All versions of writes that the history tells. They grow, so this is the order of the
-        # writes.
+        # The versions that writes reported. Versions grow, so this is the order of those writes.
         self._reported = sorted(
             o.version for o in operations if o.version is not None and _writes(o) and o.is_known
         )
 
     def step(self, state: _Register, operation: Operation) -> _Register | None:
-        """The state after ``operation``; None if it can't have given its answer in this state."""
+        """Return the state after ``operation``, or None if ``state`` rules out its answer."""
         match operation.kind:
             case Kind.READ:
                 if operation.result != state.value:
@@ -126,7 +125,7 @@ class _Model:
                 raise ValueError(f"no operation of a register: {operation}")
 
     def _seen(self, state: _Register, version: int | None) -> _Register | None:
-        """The state, now that an answer tells its version; None if it can't have that version."""
+        """Return ``state`` with the version that an answer reported, or None if they conflict."""
         if version is None or version == state.version:
             return state
         if state.version is not None or version <= state.floor or version in state.others:
@@ -144,7 +143,7 @@ class _Model:
         return _Register(operation.argument, version, version)
 
     def _skips_one(self, floor: int, version: int) -> bool:
-        """Whether the history has a write between these versions, which would now come too late."""
+        """Return whether some write reported a version above ``floor`` and up to ``version``."""
         return bisect_right(self._reported, version) != bisect_right(self._reported, floor)
 
     def _compared(self, state: _Register, operation: Operation) -> _Register | None:
@@ -154,11 +153,11 @@ class _Model:
             found = self._seen(state, operation.expected_version)
         else:
             found = state if state.value == operation.expected else None
-        # An operation of unknown outcome that does not swap is the same as one that was never done.
+        # A failed compare-and-set of unknown outcome is equivalent to one that never ran.
         return None if found is None else self._written(found, operation)
 
     def _differed(self, state: _Register, operation: Operation) -> _Register | None:
-        """The state after a compare-and-set that found another value or version than expected."""
+        """Return the state after a compare-and-set that found an unexpected value or version."""
         compared = operation.expected_version
         if compared is None:
             differs = state.value != operation.expected
@@ -190,14 +189,14 @@ def _is_read_only(operation: Operation) -> bool:
 
 
 class _Event:
-    """A call or an end, in a linked list from which both can be removed and put back (Lowe)."""
+    """The call or the end of an operation, in a linked list that allows undoing a removal."""
 
     __slots__ = ("after", "before", "bit", "end", "operation")
 
     def __init__(self, operation: Operation, bit: int) -> None:
         self.operation = operation
         self.bit = bit
-        self.end: _Event | None = None  # the end of this call; None if this is an end, or has none
+        self.end: _Event | None = None  # for a call of known outcome, the matching end
         self.before: _Event = self
         self.after: _Event = self
 
@@ -211,7 +210,7 @@ class _Event:
 
 
 def _linked(operations: Sequence[Operation]) -> _Event:
-    """Link the events in a ring, in order of time. Returns its head, which is no event."""
+    """Link the events into a ring in time order, and return the ring's dummy head."""
     timed: list[tuple[float, int, _Event]] = []
     for number, operation in enumerate(operations):
         call = _Event(operation, 1 << number)
@@ -241,7 +240,7 @@ def check_register(operations: Sequence[Operation], steps_max: int = STEPS_MAX) 
     model, head = _Model(asked), _linked(asked)
     todo = sum(o.is_known for o in asked)
     state, done, steps = _Register(), 0, 0
-    taken: list[tuple[_Event, _Register]] = []  # with the state before
+    taken: list[tuple[_Event, _Register]] = []  # each with the state before it
     seen: set[tuple[int, _Register]] = set()
     longest: tuple[int, str] = (-1, "")
     event = head.after
@@ -249,7 +248,7 @@ def check_register(operations: Sequence[Operation], steps_max: int = STEPS_MAX) 
         steps += 1
         if steps > steps_max:
             return Verdict(Outcome.UNDECIDED, steps, f"given up after {steps_max:,} steps")
-        if event.bit:  # a call
+        if event.bit:  # the event is a call
             after = model.step(state, event.operation)
             if after is not None and (done | event.bit, after) not in seen:
                 done |= event.bit
@@ -262,8 +261,7 @@ def check_register(operations: Sequence[Operation], steps_max: int = STEPS_MAX) 
             else:
                 event = event.after
             continue
-        # This is an end, or the end of the list. No operation that was called before it can be the
-        # next one.
+        # Dead end: no pending call can be linearized next. Record how far we got, and backtrack.
         if len(taken) > longest[0]:
             longest = len(taken), _stuck(taken, state, head)
         while taken:
@@ -272,9 +270,8 @@ def check_register(operations: Sequence[Operation], steps_max: int = STEPS_MAX) 
             done ^= event.bit
             todo += event.operation.is_known
             is_unchanged, state = before == state, before
-            # If this operation changed nothing, any order that goes on from here could also have it
-            # here. So there is no need to try another one in its place, and the search goes back
-            # further.
+            # A read-only operation that left the state unchanged does not limit what can follow it.
+            # Trying another operation in its place can't help, so backtrack further.
             if not (is_unchanged and _is_read_only(event.operation)):
                 break
         else:
@@ -295,7 +292,6 @@ def _stuck(taken: Sequence[tuple[_Event, _Register]], state: _Register, head: _E
 
 
 def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
-    """The operations of each key."""
     keys: defaultdict[str, list[Operation]] = defaultdict(list)
     for operation in operations:
         keys[operation.key].append(operation)
@@ -305,7 +301,6 @@ def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
 def check_registers(
     operations: Iterable[Operation], steps_max: int = STEPS_MAX
 ) -> dict[str, Verdict]:
-    """A verdict for each key."""
     return {key: check_register(ops, steps_max) for key, ops in by_key(operations).items()}
 
 
@@ -343,12 +338,12 @@ def check_counter(operations: Sequence[Operation]) -> list[str]:
 
 
 def _number(operation: Operation) -> int:
-    """The value that the operation returned; 0 if there was no counter yet."""
+    """Return the operation's result, or 0 if the counter did not exist yet."""
     return operation.result if isinstance(operation.result, int) else 0
 
 
 def check_bank(reads: Iterable[Sequence[int]], total: int) -> list[str]:
-    """Check the balances of a bank: money only moves between accounts, which are read at once."""
+    """Check atomic reads of all accounts of a bank in which money only moves between accounts."""
     problems = []
     for balances in reads:
         if sum(balances) != total:

@@ -1,7 +1,6 @@
-"""Members' data directories as a cluster has left them, for point-in-time restores.
+"""Writes the data directories of a stopped cluster, for tests of point-in-time restores.
 
-Its history: three entries that every cluster begins with, and then ``SET k n`` as entry n, each
-second.
+The log has three initial entries. After them, entry n is ``SET k n``, one second after the last.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from raft.core.membership import Identity, Member, Membership
 from raft.storage.wal import ReplicationLog
 from tests.support.states import NOW
 
-AHEAD_MS: Final = 5000  # Unix time, of cluster time
+AHEAD_MS: Final = 5000  # how far Unix time is ahead of cluster time
 MEMBERS: Final = tuple(Member(name, name, "h", 1, 2, voter=True) for name in "abc")
 
 
 def second(number: int) -> int:
-    """The timestamp of the write ``SET k number``."""
+    """Return the Unix time, in milliseconds, of the write ``SET k number``."""
     return NOW + 1000 * number + AHEAD_MS
 
 
 def entries(first: int, last: int) -> list[Entry]:
-    """Three entries that every cluster begins with, and then a SET each second."""
+    """Return the log entries from index ``first`` to ``last``, inclusive."""
     beginning = [
         Entry(1, 1, EntryKind.MEMBERSHIP, Membership(MEMBERS).encode()),
         command(2, f"LEVEL {PROGRAM.level} test", 0),
@@ -44,7 +43,7 @@ def command(index: int, line: str, number: int) -> Entry:
 
 
 def write_member(directory: Path, name: str, *parts: Sequence[Entry], cluster: str = "c") -> None:
-    """The data directory of a member. Between two parts its log was reset."""
+    """Write a member's data directory. The log is reset between two ``parts`` of entries."""
     path = directory / name
     with closing(
         ReplicationLog(path, fsync=False, segment_bytes_max=400, keep_dropped=True)

@@ -13,7 +13,7 @@ from typing import Final
 
 TESTS: Final = Path(__file__).resolve().parents[1]
 
-# The module that ``python -m`` used to run, and its present file below ``tests/``.
+# Maps each module name that ``python -m`` used to run to its present file below ``tests/``.
 PROGRAMS: Final = {
     "tests.chaos.__main__": "cluster/chaos/__main__.py",
     "tests.differential.__main__": "compatibility/redis_replies/__main__.py",
@@ -33,7 +33,7 @@ PROGRAMS: Final = {
 }
 _OLD_PACKAGES: Final = {name.rpartition(".")[0] for name in PROGRAMS} - {"tests"}
 
-# The folders and files that pytest used to be given, and their present places. Both are below ``tests/``.
+# Maps old pytest path arguments to the present paths. Both are relative to ``tests/``.
 PATHS: Final = {
     "kvstore/test_keys_of_requests.py": "kvstore/commands/test_key_specs.py",
     "libraries": "compatibility/libraries",
@@ -60,7 +60,7 @@ class OldProgramFinder:
 
 
 def translate_argument(argument: str, directory: Path) -> str:
-    """Return a path argument of pytest, which was started in ``directory``, with its present path."""
+    """Rewrite an old path in a pytest argument, relative to ``directory``, to the present path."""
     file, separator, test = argument.partition("::")
     path = (directory / file).resolve()
     for old, new in PATHS.items():

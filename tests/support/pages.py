@@ -1,4 +1,4 @@
-"""The pages of the docs, as GitHub shows them."""
+"""Finds the link targets of a Markdown page, as GitHub generates them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 
 def anchors(page: str) -> set[str]:
-    """Where a link can lead in a page: its headings, and places that are marked with ``<a id>``."""
+    """Return the anchors of a page: those of its headings, and its ``<a id>`` tags."""
     text = re.sub(r"^```.*?^```$", "", page, flags=re.MULTILINE | re.DOTALL)
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     found = {re.sub(r"[^\w\- ]", "", h).strip().lower().replace(" ", "-") for h in headings}

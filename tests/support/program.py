@@ -1,4 +1,4 @@
-"""The project's own sources: where they are, and copies of them for tests to change."""
+"""Lists the project's source files, and copies them for tests that modify the code."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RUN_TIMEOUT_S: Final = 600
 
 
 def sources(root: Path = ROOT) -> Iterator[Path]:
-    """The programs and the modules of the packages."""
+    """Yield the top-level programs and all modules of the packages."""
     yield from sorted(root.glob("*.py"))
     for package in PACKAGES:
         # `pip install` leaves copies in a folder "build".
@@ -26,7 +26,7 @@ def sources(root: Path = ROOT) -> Iterator[Path]:
 
 
 def run_program(argv: Sequence[object], cwd: Path, environ: Mapping[str, str]) -> str:
-    """The output of a program on both streams. Raises AssertionError if it fails."""
+    """Run a program and return its stdout and stderr. Raise AssertionError if it fails."""
     done = subprocess.run(
         list(map(str, argv)),
         cwd=cwd,
@@ -42,8 +42,8 @@ def run_program(argv: Sequence[object], cwd: Path, environ: Mapping[str, str]) -
 
 
 def copy_program(to: Path, root: Path = ROOT) -> Path:
-    """The programs and packages of ``root``, in a directory that is made if it is missing."""
-    # What is compiled already stays valid, since the copies keep their times.
+    """Copy the programs and packages of ``root`` into ``to``, which is created if necessary."""
+    # The copies keep their modification times, so the cached bytecode stays valid.
     compiled = (Path(cache_from_source(path)) for path in sources(root))
     lua = root.glob("kvstore/scripts/*.lua")
     for path in (*sources(root), *filter(Path.exists, compiled), *lua):

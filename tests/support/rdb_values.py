@@ -1,4 +1,4 @@
-"""Small values in each form that some version of Redis has written."""
+"""Sample values in each RDB encoding that some version of Redis has used."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ _SORTED_SET: Final = SortedSetValue([(b"c", -math.inf), (b"a", 1.5), (b"b", 2.0)
 def _stream(
     seen_ms: int, deleted_id_max: int, entries_added: int, entries_read: int | None
 ) -> RdbValue:
-    """One after XADD k 5-1 f v, XADD k 5-2 f w, XADD k 7-0 g 1 h 2, XDEL k 5-2, and a read of one."""
+    """Return the stream that these commands leave, after a group has read its first entry.
+
+    XADD k 5-1 f v, XADD k 5-2 f w, XADD k 7-0 g 1 h 2, XDEL k 5-2
+    """
     first, last = 5 << 64 | 1, 7 << 64
     pending = [RdbPendingEntry(first, seen_ms, 1, b"c")]
     group = RdbConsumerGroup(b"g", first, entries_read, {b"c": seen_ms}, pending)
@@ -35,7 +38,7 @@ def _stream(
 
 
 def _with_nacked() -> RdbValue:
-    """The same stream after another read, and XNACK k g FATAL IDS 1 7-0."""
+    """Return the stream of ``_stream`` after a second read and XNACK k g FATAL IDS 1 7-0."""
     first, last = 5 << 64 | 1, 7 << 64
     entries = [(first, [b"f", b"v"]), (last, [b"g", b"1", b"h", b"2"])]
     pending = [RdbPendingEntry(first, 1798063735920, 1, b"c"), RdbPendingEntry(last, 0, 2**62, b"")]
@@ -43,9 +46,9 @@ def _with_nacked() -> RdbValue:
     return StreamValue(entries, last, 5 << 64 | 2, 3, [group])
 
 
-# By the number of the type. Redis 6.2 and 7.0 and Valkey 8.1 have written all from 11 on, and Redis 8.8 (1b).
-# Zipmaps are from the format's description, and the others put together by hand, as those of Redis 7.4 (18, 19),
-# 8.6 (1a, of which only the id of a producer is by hand) and 8.10 (1d, 1f).
+# Maps serialized values in hex, whose first byte is the RDB type, to their decoded form. Most come
+# from Redis 6.2, 7.0, 8.8 or Valkey 8.1. The oldest types and those of Redis 7.4 (18, 19) and 8.10
+# (1d, 1f) were assembled from the format, and so was the producer id in Redis 8.6's stream (1a).
 _WRITTEN: Final[dict[str, RdbValue]] = {
     "010201610162": ListValue([b"a", b"b"]),
     "0303016303312e350161ff0162fe": SortedSetValue(

@@ -15,13 +15,14 @@ from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 @contextmanager
 def real_redis(directory: Path, *flags: str, program: str = "redis-server") -> Iterator[int]:
-    """The port of a server that has loaded its data, saves nothing by itself, and ends by SIGKILL.
+    """Start a server without automatic saves, and yield its port once it has loaded its data.
 
-    Its log is ``redis.log`` in the directory. Raises FileNotFoundError where it is not installed.
+    It logs to ``redis.log`` in the directory, and is killed on exit. Raises FileNotFoundError if
+    the program is not installed.
     """
     (port,) = find_free_ports(1)
     own = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", "")
-    path = shutil.which(program) or program  # DEBUG RESTART does not search for it
+    path = shutil.which(program) or program  # DEBUG RESTART does not search PATH
     with (directory / "redis.log").open("wb") as log:
         process = subprocess.Popen([path, *own, *flags], stdout=log, stderr=log)
     try:

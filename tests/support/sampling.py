@@ -1,4 +1,4 @@
-"""The division of long sweeps between ``make proofs`` and ``make exhaustive``, and the tests' seed.
+"""Splits large test matrices between ``make proofs`` and ``make exhaustive``; provides the seed.
 
 Rule: the seed feeds random tests, and never decides which cases run.
 """
@@ -28,20 +28,20 @@ def sample(cases: Iterable[object], every: int, offset: int = 0) -> list[object]
 
 
 def all_pairs(cells: Iterable[Sequence[Hashable]]) -> list[object]:
-    """Return a matrix as pytest parameters. CI gets a cell for each pair of values of two dimensions."""
+    """Return the cells as pytest parameters. CI runs a subset that covers all pairs of values."""
     return _covering([*cells], 2)
 
 
 def each_value(cells: Iterable[Sequence[Hashable]]) -> list[object]:
-    """Return a matrix as pytest parameters. CI gets a cell for each value of each dimension."""
+    """Return the cells as pytest parameters. CI runs a subset that covers each single value."""
     return _covering([*cells], 1)
 
 
 def _covering(cells: Sequence[Sequence[Hashable]], size: int) -> list[object]:
-    """Choose cells greedily until they have each combination of ``size`` values."""
+    """Choose cells greedily until they cover each combination of ``size`` values."""
     combined = [{*combinations(enumerate(cell), size)} for cell in cells]
     missing, chosen = set().union(*combined), set()
-    # In their own order, ties would favour the first values, and the diagonal of the matrix.
+    # Shuffle, or ties would favour the first values and the diagonal of the matrix.
     numbers = random.Random(0).sample(range(len(cells)), len(cells))
     while missing:
         best = max(numbers, key=lambda number: len(combined[number] & missing))
@@ -54,9 +54,9 @@ def _covering(cells: Sequence[Sequence[Hashable]], size: int) -> list[object]:
 
 
 def selected_values(request: pytest.FixtureRequest, parameter: str) -> list[Any]:
-    """The values of a parameter in those tests of the requesting module that this run has selected.
+    """Return the values that ``parameter`` has in the selected tests of the requesting module.
 
-    A fixture that works for all of them at once can then leave out what the sample does.
+    A fixture that prepares all cases at once can then skip the cases that will not run.
     """
     calls = (
         getattr(item, "callspec", None)
@@ -67,5 +67,5 @@ def selected_values(request: pytest.FixtureRequest, parameter: str) -> list[Any]
 
 
 def run_seed() -> int:
-    """The seed of this run of the tests: ``KV_TEST_SEED``, or else the number in ``.ci/seed``."""
+    """Return the seed of this test run: ``KV_TEST_SEED``, or else the number in ``.ci/seed``."""
     return int(os.environ.get(SEED_VARIABLE) or (ROOT / SEED_FILE).read_text())

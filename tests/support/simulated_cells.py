@@ -1,4 +1,4 @@
-"""Runs many cells of a matrix in one simulation, and reports each as a test of its own."""
+"""Runs many cases of a test matrix in one simulation, and reports each as a separate test."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.sampling import SEED_VARIABLE, run_seed
 
 
 def failure_of(check: Callable[[], object]) -> str:
-    """In the simulation: call ``check``, and return its traceback, or "" if it passes."""
+    """Call ``check`` inside the simulation. Return its traceback, or "" if it passes."""
     try:
         check()
     except Exception:  # noqa: BLE001
@@ -20,6 +20,6 @@ def failure_of(check: Callable[[], object]) -> str:
 
 
 def report(failure: str) -> None:
-    """In pytest: fail the test with a result of ``failure_of``, unless that is empty."""
+    """Fail the pytest test with a traceback from ``failure_of``, unless that is empty."""
     if failure:
         pytest.fail(f"{failure}{SEED_VARIABLE}={run_seed()} replays this.", pytrace=False)

@@ -20,14 +20,14 @@ import pytest
 
 from tests.support.program import ROOT
 
-TOOL_ID = 4  # of sys.monitoring: one that is not reserved
+TOOL_ID = 4  # a sys.monitoring tool id that is not reserved
 STALLS_S = (0.015, 0.015, 0.03, 0.03, 0.06, 0.12)
-TOTAL_S_MAX = 2.5  # for each test
+TOTAL_S_MAX = 2.5  # the limit on the total stall time of one test
 TEST_LINE_CHANCE, OTHER_LINE_CHANCE = 0.15, 0.02
 
 
 class Staller:
-    """Stalls the threads of one test. Each line gets one chance, the first time that it runs."""
+    """Stalls the threads of one test at random. A line can stall only the first time it runs."""
 
     def __init__(self, seed: str) -> None:
         self.stalls: list[str] = []
@@ -51,7 +51,7 @@ _threads_before_test: set[threading.Thread] = set()
 
 
 def _has_other_threads() -> bool:
-    """Whether the test or its fixtures have started a thread. Without one there is no race."""
+    """Return whether the test or its fixtures started a thread. Without one there is no race."""
     return not _threads_before_test.issuperset(threading.enumerate())
 
 

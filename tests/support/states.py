@@ -1,4 +1,4 @@
-"""States and their files: a store to write to, what is in it, and flushes to a database."""
+"""Helpers that write to a store, extract its state, and save it to or load it from disk."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ NOW = 1_700_000_000_000
 MEMBERSHIP = b'[{"node_id": "node1"}]'
 TERM = 7
 
-# See ``small_blocks``.
 _SMALL: Final = {
     "INLINE_BYTES_MAX": 40,
     "STRING_BYTES_MAX": 40,
@@ -37,13 +36,13 @@ _SIZED: Final = (
     entries,
 )
 
-# Index, timestamp, hash, and the rows of both tables.
+# The applied index, last timestamp, state hash, key rows and session rows.
 State = tuple[int, int, int, dict[tuple[int, bytes], KeyRow], dict[int, SessionRow]]
 
 
 @contextmanager
 def small_blocks() -> Iterator[None]:
-    """Let a few elements make a collection of many blocks, and a few bytes a long string."""
+    """Shrink the size limits, so that even small values are split into many blocks."""
     with ExitStack() as stack:
         for module in _SIZED:
             for name, size_bytes in _SMALL.items():
@@ -53,41 +52,41 @@ def small_blocks() -> Iterator[None]:
 
 
 def apply_one(store: KeyValueStore, payload: bytes) -> Reply:
-    """Apply the next entry, which holds one command; its reply."""
+    """Apply a one-command payload as the next log entry, and return the reply."""
     ((reply, _),) = store.apply(store.applied_index + 1, payload)
     return reply
 
 
 def write(store: KeyValueStore, *argv: bytes, stamp_ms: int = NOW) -> Reply:
-    """Apply a command as the next entry."""
+    """Apply a command as the next log entry, and return the reply."""
     return apply_one(store, encode_payload(stamp_ms, argv))
 
 
 def read_one(
     store: KeyValueStore, argv: Sequence[bytes], now_ms: int, *, stale: bool = False
 ) -> Reply:
-    """The reply to a read at this time."""
+    """Run a read command at the time ``now_ms``, and return the reply."""
     results: list[Result] = []
     store.read_commands([argv], now_ms, results, stale=stale)
     return results[0][0]
 
 
 def read_made(store: KeyValueStore, argv: Sequence[bytes], now_ms: int) -> Reply:
-    """Like ``read_one``, but also for a lazy reply."""
+    """Like ``read_one``, but evaluate a lazy reply."""
     reply = read_one(store, argv, now_ms)
     return reply.make() if isinstance(reply, LazyReply) else reply
 
 
 def write_lines(store: KeyValueStore, *lines: str) -> None:
-    """Like ``write``, for lines of arguments."""
+    """Apply each line, split at spaces, as a command."""
     for line in lines:
         write(store, *line.encode().split())
 
 
 def write_numbered(store: KeyValueStore, count: int) -> None:
-    """Apply the next entries of a history in which the index says what an entry does.
+    """Apply ``count`` more entries of a fixed history in which the index determines the command.
 
-    The values are long: half a megabyte and more.
+    The values are large: 300 kB or more.
     """
     for _ in range(count):
         index = store.applied_index + 1
@@ -101,7 +100,7 @@ def write_numbered(store: KeyValueStore, count: int) -> None:
 
 
 def state(store: KeyValueStore) -> State:
-    """All that a state on disk must give back."""
+    """Return everything that must survive saving and loading the store."""
     rows = {
         (keys.number, key): row
         for keys in store.databases
@@ -122,7 +121,7 @@ def header_of(store: KeyValueStore) -> StateHeader:
 
 
 def flush(store: KeyValueStore, db: StateDb) -> None:
-    """Save all changes, undisturbed, in as many slices as there are rows."""
+    """Save all changes of the store to ``db``, one row per slice."""
     header, begun = header_of(store), store.begin_flush()
     assert StateHeader.of(begun, TERM, MEMBERSHIP, header.membership_index) == header
     db.save(
@@ -142,16 +141,16 @@ def open_db(directory: Path) -> Iterator[StateDb]:
 
 
 def load(directory: Path) -> KeyValueStore:
-    """The state that a restart finds."""
+    """Load the store from ``directory``, as a restart does."""
     with open_db(directory) as db:
         header, store = db.load()
-        # A new directory has the header of nothing.
+        # A new directory has the default header.
         assert header in (header_of(store), StateHeader())
         return store
 
 
 def copy_directory(directory: Path, to: Path) -> Path:
-    """The files that a process leaves if it is killed now: every byte that it gave to the kernel."""
+    """Copy a directory in use, to get the files that killing its process now would leave."""
     shutil.rmtree(to, ignore_errors=True)
     shutil.copytree(directory, to)
     return to
@@ -165,13 +164,13 @@ def read_all(reader: SnapshotReader, bytes_max: int = 1 << 20) -> bytes:
 
 
 def snapshot(db: StateDb) -> bytes:
-    """The state on disk as the bytes of a snapshot."""
+    """Return the saved state as the bytes of a snapshot."""
     with closing(db.open_snapshot()) as reader:
         return read_all(reader)
 
 
 def write_slice(part: RowSlice, table: dict[Any, Any]) -> None:
-    """Write a slice to its table: keys by database and name, or sessions by id."""
+    """Apply a slice to a dict of key rows by (database, key), or of session rows by id."""
 
     def place(key: object) -> object:
         return (part.database, key) if part.table == Table.KEY else key
@@ -185,7 +184,7 @@ def write_slice(part: RowSlice, table: dict[Any, Any]) -> None:
 
 
 def by_database(rows: Mapping[tuple[int, bytes], KeyRow]) -> dict[int, list[KeyRow]]:
-    """The rows as ``KeyValueStore.load`` wants them."""
+    """Group key rows by database, as ``KeyValueStore.load`` expects them."""
     found: dict[int, list[KeyRow]] = {}
     for (database, _), row in rows.items():
         found.setdefault(database, []).append(row)
@@ -193,7 +192,7 @@ def by_database(rows: Mapping[tuple[int, bytes], KeyRow]) -> dict[int, list[KeyR
 
 
 class Rows:
-    """Tables that slices are written to, as simply as can be."""
+    """An in-memory stand-in for the key and session tables that a flush writes to."""
 
     def __init__(self) -> None:
         self.keys: dict[tuple[int, bytes], KeyRow] = {}
@@ -213,6 +212,5 @@ class Rows:
         return other
 
     def load(self, applied_index: int, last_stamp_ms: int) -> KeyValueStore:
-        """The store that is made of them."""
         rows = by_database(self.keys), self.sessions.values()
         return KeyValueStore.load(applied_index, last_stamp_ms, *rows)

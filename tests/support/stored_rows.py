@@ -14,7 +14,7 @@ from tests.support.states import by_database, write_slice
 
 
 class StoredRows(NamedTuple):
-    """A store's rows as flushes have left them on a disk, and what tells that they are right."""
+    """The rows that a store has flushed to a simulated disk, with its state hash and metadata."""
 
     last_stamp_ms: int = 0
     state_hash: int = 0
@@ -25,7 +25,7 @@ class StoredRows(NamedTuple):
     parts: Sequence[bytes] = ()
 
     def with_slices(self, flush: Flush, slices: Iterable[RowSlice]) -> StoredRows:
-        """These rows after this flush."""
+        """Return a copy of these rows with the slices of ``flush`` applied."""
         keys, sessions = dict(self.keys), dict(self.sessions)
         for part in slices:
             write_slice(part, keys if part.table == Table.KEY else sessions)
@@ -37,7 +37,7 @@ class StoredRows(NamedTuple):
     def load(
         self, applied_index: int, program: type[KeyValueStore] = KeyValueStore
     ) -> KeyValueStore:
-        """The store with these rows, as this program has it."""
+        """Build a store of the class ``program`` from these rows."""
         return program.load(
             applied_index,
             self.last_stamp_ms,
@@ -49,14 +49,12 @@ class StoredRows(NamedTuple):
         )
 
     def encode(self) -> bytes:
-        """As the bytes that travel."""
         keys, sessions = dict(self.keys), [*self.sessions.values()]
         rest = tuple(self.agreement), self.revision, [*self.parts]
         return repr((self.last_stamp_ms, self.state_hash, keys, sessions, *rest)).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> StoredRows:
-        """The inverse of ``encode``."""
         (last_stamp_ms, state_hash, keys, sessions, agreement, revision, parts) = ast.literal_eval(
             data.decode()
         )
@@ -66,7 +64,7 @@ class StoredRows(NamedTuple):
 
 
 def rows_of(state: SimState) -> StoredRows:
-    """The rows of a simulated state. There are none before the first save."""
+    """Return the rows of a simulated node's saved state, which are empty before the first save."""
     if state.content is None:
         return StoredRows()
     assert isinstance(state.content, StoredRows)

@@ -22,7 +22,6 @@ from tests.support.linearizability import (
 
 
 def op(kind: Kind, start: float, end: float | None, argument: Value = None, **more) -> Operation:
-    """An operation on the key k."""
     return Operation(0, kind, "k", start, end, argument, **more)
 
 
@@ -39,7 +38,7 @@ def cas(start: float, end: float | None, old: Value, new: Value, done: bool = Tr
 
 
 def failed_cas(start: float, end: float, compared: int, reported: int | None = None) -> Operation:
-    """A compare-and-set that fails because the version is not ``compared``."""
+    """Return a compare-and-set that fails because the version is not ``compared``."""
     return op(Kind.CAS, start, end, 9, expected_version=compared, result=False, version=reported)
 
 
@@ -141,7 +140,7 @@ def test_linearizability_checker_gives_no_verdict_when_it_runs_out_of_steps() ->
 
 
 def explained_by_some_order(history: Sequence[Operation]) -> bool:
-    """The definition itself: try every order, with every subset of the unknown operations."""
+    """Check linearizability by brute force: try every order and subset of unknown operations."""
     known = [o for o in history if o.is_known]
     unknown = [o for o in history if not o.is_known and o.kind is not Kind.READ]
     for count in range(len(unknown) + 1):
@@ -157,10 +156,10 @@ class Written:
 
     value: Value
     version: int | None = None  # None: not known
-    others: set[int] = field(default_factory=set)  # versions that it can't have
+    others: set[int] = field(default_factory=set)  # versions that are ruled out
 
     def tells(self, version: int | None) -> bool:
-        """Whether it can have this version; if so, it has it from now on."""
+        """Return whether the value can have ``version``, and record it if none was known."""
         if version is not None and self.version is None:
             self.version = version
         return version in (None, self.version)
@@ -182,7 +181,7 @@ def _explains(order: Sequence[Operation]) -> bool:
 
 
 def _explained(one: Operation, states: list[Written]) -> bool:
-    """Whether the last state can have led to this answer. A new state is added after a write."""
+    """Return whether the last state can explain the answer to ``one``. A write appends a state."""
     state, reported = states[-1], one.version if one.is_known else None
     if one.kind is Kind.READ:
         return one.result == state.value and state.tells(reported)
@@ -203,9 +202,10 @@ def _explained(one: Operation, states: list[Written]) -> bool:
 
 @st.composite
 def small_histories(draw: st.DrawFn) -> list[Operation]:
-    """Up to five operations with random answers; about a quarter of the histories are linearizable.
+    """Draw up to five operations with random answers. About a quarter of the draws are
+    linearizable.
 
-    In half of the histories, half of the operations tell versions.
+    In half of the histories, half of the operations report versions.
     """
     history = []
     versions = draw(st.booleans())

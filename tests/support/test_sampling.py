@@ -1,4 +1,4 @@
-"""A thinned matrix keeps all its cells, and those that CI runs cover it."""
+"""Sampling a test matrix keeps all its cases, and the subset for CI covers all values."""
 
 from __future__ import annotations
 

@@ -3,9 +3,9 @@
     KV_TEST_TIMES=times.tsv .ci/run
     python -m tests.support.times times.tsv
 
-Each test appends a line: when it began, its seconds, the processor seconds of pytest and of the processes below
-it, the worker, and the test's name. Fixtures count for the test that sets them up or tears them down. A node
-that outlives the process that started it is not counted.
+Each test appends a line with its start time, its duration, the CPU time of pytest and of its child
+processes, the worker, and the test's name. A fixture is charged to the test that sets it up or
+tears it down. A node that outlives the process that started it is not counted.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ from typing import Final
 import psutil
 import pytest
 
-# Finding the child processes takes longer than most tests. After a shorter test, they count for a later one.
+# Listing the child processes takes longer than most tests. So after a test shorter than this, their
+# CPU time is charged to a later test.
 LONG_TEST_S: Final = 0.2
 
 
 class TimeRecorder:
-    """Appends a line to a file for each test."""
+    """Appends each test's times to a file, one line per test."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -53,7 +54,7 @@ class TimeRecorder:
 
 
 def _children_processor_s() -> float:
-    """The processor time of all processes below this one, running or ended."""
+    """Return the CPU time of all descendant processes, running or ended."""
     own = psutil.Process()
     times = own.cpu_times()
     total = times.children_user + times.children_system
@@ -64,7 +65,7 @@ def _children_processor_s() -> float:
 
 
 def report(path: Path) -> str:
-    """A table of the recorded files and the folders of ``tests``, those with the most seconds first."""
+    """Return a table of the time spent per test file and folder, the slowest first."""
     rows: defaultdict[str, list[float]] = defaultdict(lambda: [0.0] * 4)
     for line in path.read_text().splitlines():
         _, seconds, own, children, _, name = line.split("\t", 5)

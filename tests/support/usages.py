@@ -1,6 +1,6 @@
-"""The requests that HELP teaches: each option of a usage once, with something for each argument.
+"""Generates sample requests from the usage strings of HELP, so that each option appears once.
 
-What stands in ``[...]`` may be left out. Of ``<...>`` one choice has to be there.
+In a usage string, ``[...]`` is optional, and ``<...>`` requires one of its alternatives.
 """
 
 from __future__ import annotations
@@ -10,9 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 _ARGUMENTS: Final = {
-    **dict.fromkeys(
-        ("s", "seconds", "unix-seconds"), "4102444800"
-    ),  # the year 2100, or in 130 years
+    **dict.fromkeys(("s", "seconds", "unix-seconds"), "4102444800"),
     **dict.fromkeys(("ms", "milliseconds", "unix-milliseconds"), "4102444800000"),
     **dict.fromkeys(("key", "pattern"), "k"),
     **dict.fromkeys(("value", "old", "message"), '{"a": 1}'),
@@ -48,11 +46,11 @@ _ARGUMENTS: Final = {
     "command": "get",
     "node-id": "node1",
 }
-_LIMITS: Final = {"min", "max", "start", "stop"}  # of a range, by name: ZRANGE 0 -1 is one by rank
-# Where the usage only says "subcommand", or any word will not do.
+_LIMITS: Final = {"min", "max", "start", "stop"}  # range bounds: "-" in lexicographic ranges
+# Explicit requests for commands whose usage only says "subcommand" or needs specific arguments.
 _SUBCOMMANDS: Final = {
     "ACL": ("ACL WHOAMI", "ACL CAT"),
-    "AUTH": ("AUTH default password",),  # any one will do, as it needs none
+    "AUTH": ("AUTH default password",),  # any password works, because none is set
     "CLIENT": ("CLIENT ID", "CLIENT SETNAME me"),
     "CLUSTER": ("CLUSTER", "CLUSTER INFO"),
     "COMMAND": ("COMMAND", "COMMAND COUNT", "COMMAND DOCS get"),
@@ -79,13 +77,13 @@ _DEPTHS: Final = {"[": 1, "<": 1, "]": -1, ">": -1}
 
 
 def requests(usage: str) -> list[list[str]]:
-    """The arguments of each: ``GETDEL key`` teaches one, ``SET key value [NX|XX]`` three."""
+    """Return the requests for a usage: one for ``GETDEL key``, three for ``SET k v [NX|XX]``."""
     choices = _SUBCOMMANDS.get(usage.split()[0]) or _choices(of_keys(usage, 1))
     return [_filled([arg for arg in choice.split() if arg != "..."]) for choice in choices]
 
 
 def _filled(args: list[str]) -> list[str]:
-    """These arguments with a value for each placeholder."""
+    """Replace each placeholder with a sample value."""
     is_by_name = any("LEX" in arg for arg in args)
     return [
         "-" if is_by_name and arg in _LIMITS else _ARGUMENTS.get(arg, arg.split("|")[0])
@@ -94,7 +92,7 @@ def _filled(args: list[str]) -> list[str]:
 
 
 def least(usage: str) -> str:
-    """The usage without its options, and with the first of each choice."""
+    """Return the usage without optional parts, and with the first of each required choice."""
     while opening := _OPENING.search(usage):
         start = opening.start()
         end = start + closing(usage[start:])
@@ -104,9 +102,9 @@ def least(usage: str) -> str:
 
 
 def of_keys(usage: str, count: int) -> str:
-    """The usage for so many keys, if a request has to say how many, or to give each an id.
+    """Expand the key list of a usage to ``count`` keys, where the request must match that number.
 
-    Fields and ids that have to be counted are one.
+    Counted lists of fields or ids get one element.
     """
     keys = "key " * count
     usage = usage.replace("numkeys key [key ...]", f"{count} {keys}")
@@ -118,7 +116,7 @@ def of_keys(usage: str, count: int) -> str:
 
 
 def _choices(usage: str) -> Iterator[str]:
-    """The usage with one of what stands in brackets, each in turn, and with none."""
+    """Yield one variant of the usage for each alternative in brackets, and one without options."""
     opening = _OPENING.search(usage)
     if not opening:
         yield usage
@@ -136,7 +134,7 @@ def _choices(usage: str) -> Iterator[str]:
 
 
 def closing(text: str) -> int:
-    """Where the bracket closes that opens ``text``."""
+    """Return the index of the bracket that closes the one at the start of ``text``."""
     depth = 0
     for at, char in enumerate(text):
         depth += _DEPTHS.get(char, 0)
@@ -146,7 +144,7 @@ def closing(text: str) -> int:
 
 
 def alternatives(text: str) -> list[str]:
-    """What stands between ``|`` in a bracket."""
+    """Split ``text`` at each ``|`` that is outside nested brackets."""
     found, depth = [""], 0
     for char in text:
         depth += _DEPTHS.get(char, 0)

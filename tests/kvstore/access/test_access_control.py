@@ -1,4 +1,4 @@
-"""Passwords and users on a server in this process, by an unmodified Redis client."""
+"""Passwords, users and TLS on an in-process server, tested with an unmodified Redis client."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def connect_to(server: TCPServer) -> socket.socket:
 
 
 def ann_on(server: TCPServer) -> RawClient:
-    """A connection on which ann has logged in."""
+    """Return a connection that is logged in as ann."""
     client = RawClient(server)
     client.send_lines("AUTH ann pw")
     client.expect("+OK")
@@ -74,7 +74,7 @@ def ann_on(server: TCPServer) -> RawClient:
 
 @pytest.fixture
 def guarded(tmp_path: Path) -> Iterator[TCPServer]:
-    """A server with the password pw."""
+    """Yield a server whose password is "pw"."""
     (tmp_path / "passwords").write_text("pw\n")
     with serving(PromptNode(), tmp_path, f"--password-file={tmp_path}/passwords") as server:
         yield server
@@ -89,7 +89,7 @@ def acl(server: TCPServer, *args: str) -> Any:
 def test_client_is_disconnected_when_a_lagging_node_learns_that_a_password_is_required(
     tmp_path: Path, rules: bytes, has_caught_up: bool
 ) -> None:
-    """One that was there before the password was set stays logged in, as in Redis."""
+    """On a node that had caught up, an existing connection stays logged in, as in Redis."""
     node = PromptNode()
     node.has_caught_up = has_caught_up
     with serving(node, tmp_path) as server, connect_to(server) as sock:
@@ -170,7 +170,7 @@ def test_client_list_escapes_a_user_name_that_is_not_utf_8(
 def test_login_waits_for_the_latest_acl_changes_even_if_the_password_is_wrong(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the response time would reveal which, although guesses are rate-limited."""
+    """Otherwise the response time would reveal a correct guess, despite the rate limit."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
     asked: list[str] = []
 
@@ -188,7 +188,7 @@ def test_login_waits_for_the_latest_acl_changes_even_if_the_password_is_wrong(
 
 
 def _set_ann_at_another_node(server: TCPServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This node learns of the user only at its next linearizable read."""
+    """Make the node learn of the user ann only at its next linearizable read."""
     node = server.service.node
     rules = b"on nopass ~* &* +@all"
 
@@ -224,7 +224,7 @@ def test_acl_user_may_do_exactly_what_its_rules_allow(server: TCPServer):
 def test_error_tells_a_replica_that_syncing_requires_read_access_to_all_keys(
     server: TCPServer,
 ):
-    """Such a request names no key, so an error about a key would be confusing."""
+    """SYNC names no key, so the usual error about a key would be confusing."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~a*", "+@all")
     with pytest.raises(redis.exceptions.NoPermissionError, match="who may read all keys"):
         client(server, "ann", "pw").execute_command("SYNC")  # type: ignore[no-untyped-call]
@@ -272,7 +272,7 @@ def test_user_that_deletes_itself_gets_the_reply_before_being_disconnected(
 def test_acl_rule_is_refused_until_all_members_support_it(
     tmp_path: Path, rules: str, level: int
 ) -> None:
-    """An older node would ignore it, or the selector around it."""
+    """An older node would ignore the rule, or the whole selector that contains it."""
     with serving(PromptNode(), tmp_path) as server:
         agree_on(server.service.store, level - 1)
         with pytest.raises(redis.ResponseError, match="not all members know"):
@@ -326,7 +326,7 @@ def test_acl_log_shows_whether_a_denied_command_was_in_a_transaction(server: TCP
 def test_subscriber_that_loses_its_permission_is_disconnected(
     server: TCPServer, request_: str, rule: str
 ) -> None:
-    """One that may still listen goes on."""
+    """Revoking an unrelated permission, here PING, leaves the subscription open."""
 
     def publish(message: str) -> None:
         client(server).publish("news", message)
@@ -341,7 +341,7 @@ def test_subscriber_that_loses_its_permission_is_disconnected(
     publish("public")
     acl(server, "SETUSER", "ann", rule)
     publish("secret")
-    heard = raw.file.read()  # until the end of the connection
+    heard = raw.file.read()  # reads until the server closes the connection
     assert b"public" in heard
     assert b"secret" not in heard
 
@@ -349,7 +349,6 @@ def test_subscriber_that_loses_its_permission_is_disconnected(
 def test_subscriber_whose_permission_is_revoked_during_subscribe_is_disconnected(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its request was allowed a moment ago."""
     acl(server, "SETUSER", "ann", "on", ">pw", "&news", "+subscribe")
     subscribe = server.service.feeds.pubsub.subscribe
 
@@ -365,7 +364,7 @@ def test_subscriber_whose_permission_is_revoked_during_subscribe_is_disconnected
 
 
 def test_acl_rules_apply_to_fast_path_requests(server: TCPServer) -> None:
-    """Fast-path requests on an idle connection are read by another thread."""
+    """The event loop, not the client's thread, reads fast-path requests on an idle connection."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+get", "+set")
     client = ann_on(server)
     for line in ("GET b", "GET b", "SET b x", "SET b x"):
@@ -410,7 +409,7 @@ def test_script_is_limited_to_its_users_permissions(server: TCPServer):
         ("'publish', 'b', '1'", "false"),
         ("'publish', 'c', '1'", "true"),
         ("'eval', 'return 1', '1', 'b'", "false"),
-        ("'eval'", "Invalid command passed to redis.acl_check_cmd"),  # Redis crashes
+        ("'eval'", "Invalid command passed to redis.acl_check_cmd"),  # Redis crashes on this call
         ("'config', 'get', 'b'", "true"),
         ("'config'", "true"),
         ("'multi'", "true"),
@@ -423,7 +422,7 @@ def test_script_is_limited_to_its_users_permissions(server: TCPServer):
 def test_lua_script_can_check_acl_permissions_as_in_redis(
     server: TCPServer, command: str, answer: str
 ) -> None:
-    """As in Redis 7.0.15."""
+    """The expected answers are those of Redis 7.0.15."""
     pytest.importorskip("lupa")
     acl(server, "SETUSER", "ann", "on", ">pw", "~a*", "+@all", "-get", "&c*")
     ann = client(server, "ann", "pw")
@@ -459,7 +458,7 @@ def test_script_cannot_write_if_its_user_is_deleted_after_the_permission_check(
 def test_script_that_escapes_the_lua_sandbox_cannot_write_forbidden_keys(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node checks again what the process wants to write."""
+    """The node does not trust the script worker, and checks the permissions of its writes again."""
     pytest.importorskip("lupa")
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+set", "+eval")
     ann = client(server, "ann", "pw")
@@ -502,7 +501,7 @@ def test_monitor_hides_passwords(server: TCPServer):
 
 def test_clients_need_a_password_that_is_currently_in_the_password_file(tmp_path: Path):
     passwords = tmp_path / "passwords"
-    # As an editor on Windows may save it.
+    # A byte order mark and CR LF, as an editor on Windows may save the file.
     passwords.write_bytes(b"\xef\xbb\xbfnew \r\nold\r\n  \r\n")
     with serving(PromptNode(), tmp_path, "--password-file", str(passwords)) as server:
         with pytest.raises(redis.AuthenticationError, match="Authentication required"):
@@ -514,7 +513,7 @@ def test_clients_need_a_password_that_is_currently_in_the_password_file(tmp_path
         assert not server.service.access.reload_password_file()
         before = passwords.stat()
         passwords.write_text("newer")
-        os.utime(passwords, ns=(1, before.st_mtime_ns))  # NixOS, OSTree and cp -p keep the time
+        os.utime(passwords, ns=(1, before.st_mtime_ns))  # NixOS, OSTree and cp -p keep the mtime
         assert server.service.access.reload_password_file()
         with pytest.raises(redis.AuthenticationError):
             client(server, password="old").get("k")
@@ -550,7 +549,7 @@ def test_editing_the_default_user_does_not_store_passwords_from_the_password_fil
 def test_password_from_the_password_file_cannot_be_removed_by_a_command(
     guarded: TCPServer, line: list[str]
 ) -> None:
-    """OK would say that the password has ended."""
+    """Replying OK would wrongly suggest that the password no longer works."""
     agree_on(guarded.service.store, PROGRAM.level)
     with pytest.raises(redis.ResponseError, match="remove it there"):
         client(guarded, password="pw").execute_command(*line)
@@ -581,8 +580,6 @@ def test_password_file_reload_during_a_user_lookup_revokes_the_old_password(
 def test_acl_denials_can_be_recorded_from_several_threads_at_once(
     server: TCPServer,
 ) -> None:
-    """The event loop records denials too."""
-
     def refuse(thread: int) -> None:
         for number in range(500):
             error = ForbiddenError("no", "key", f"{thread}:{number}")
@@ -603,7 +600,6 @@ def test_text_protocol_requires_auth_before_get(guarded: TCPServer):
 
 
 def test_large_request_is_accepted_only_after_login(guarded: TCPServer) -> None:
-    """Memory is for those who have logged in."""
     large = encode_request([b"SET", b"k", bytes(20_000)])
     with connect_to(guarded) as sock:
         sock.sendall(large)
@@ -642,7 +638,7 @@ def test_idle_unauthenticated_clients_cannot_lock_out_users(
 def test_connection_limit_holds_while_many_clients_guess_passwords(
     server: TCPServer,
 ) -> None:
-    """Each guess waits for long. Whoever is cut off then must not wait on, and nobody is cut twice."""
+    """A client that is disconnected while its guess is being delayed must release its thread."""
     before = client_threads()
     server.service.apply_settings(replace(server.service.settings, max_clients=5))
     acl(server, "SETUSER", "default", ">pw")
@@ -658,7 +654,7 @@ def test_connection_limit_holds_while_many_clients_guess_passwords(
 
 
 def client_threads() -> set[threading.Thread]:
-    """The client threads of this process, including those that earlier tests have left."""
+    """Return the client threads of this process, including those left by earlier tests."""
     return {thread for thread in threading.enumerate() if thread.name.startswith("client-")}
 
 
@@ -668,7 +664,6 @@ def client_threads() -> set[threading.Thread]:
 def test_request_sent_with_the_end_of_the_tls_handshake_is_answered(
     tmp_path: Path,
 ) -> None:
-    """Clients that have just connected do not wait before they ask."""
     certificates = Certificates(make_certificates(tmp_path))
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = certificates.client_context().wrap_bio(incoming, outgoing)
@@ -696,7 +691,7 @@ def test_request_sent_with_the_end_of_the_tls_handshake_is_answered(
 def test_tls_auth_clients_admits_only_clients_with_a_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such a client may come from another host, without a password."""
+    """A client with a certificate needs no password, even from another host."""
     monkeypatch.setattr("kvstore.access.access_control.is_loopback", lambda host: False)
     files = make_certificates(tmp_path)
     flags = {"cert": files.certificate, "key": files.key, "ca": files.authority}
@@ -786,7 +781,7 @@ SENTINEL_QUERIES = (
 
 
 def first_reply(server: TCPServer, request_: str) -> bytes:
-    """The first line that a new connection gets. ``RawClient`` would expect an answer to its PING before."""
+    """Return the first reply line on a new connection. Unlike ``RawClient``, send no PING first."""
     with connect_to(server) as sock, sock.makefile("rb") as replies:
         sock.sendall(encode_request(request_.encode().split()))
         return replies.readline()
@@ -829,7 +824,6 @@ def test_sentinel_queries_require_a_login_if_the_sentinel_auth_flag_is_set(
 def test_node_without_a_password_denies_remote_sentinel_queries(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node without one serves its own host alone."""
     monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
     for question in SENTINEL_QUERIES:
         assert first_reply(server, question).startswith(b"-DENIED"), question
@@ -849,7 +843,7 @@ def test_oversized_request_before_login_gets_an_error_that_says_to_log_in(
 def test_statistics_use_a_single_counter_for_unknown_commands_before_login(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each name that is kept takes memory, and names cost nothing."""
+    """A counter for each invented name would let an unauthenticated client fill the memory."""
     monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
     service = server.service
     with connect_to(server) as sock, sock.makefile("rb") as replies:
@@ -869,7 +863,7 @@ def test_only_loopback_addresses_are_classified_as_loopback(host: str, expected:
 
 
 def test_repeated_password_guesses_are_rate_limited() -> None:
-    """It does not matter over how many connections they come. Beyond a few none may wait."""
+    """The limit is per address and user. When too many guesses are waiting, more are refused."""
     now_s = 100.0
     guesses, whose = AuthThrottle(Clock(lambda: now_s)), ("10.0.0.1", "ann")
     for number in range(AUTH_FAILURES_FREE):
@@ -881,7 +875,7 @@ def test_repeated_password_guesses_are_rate_limited() -> None:
     assert turns == [0, 1, 2, 3, 4, 5]
     with pytest.raises(WrongPasswordError, match="too many"):
         guesses.reserve_attempt(whose, "one more")
-    # An old password that an application still uses.
+    # Repeating a known wrong password is free: an application may still be using an old one.
     assert guesses.reserve_attempt(whose, "wrong 4") == 0
     assert guesses.reserve_attempt(("10.0.0.2", "ann"), "right") == 0
     assert guesses.reserve_attempt(("10.0.0.1", "bob"), "right") == 0
@@ -892,7 +886,7 @@ def test_repeated_password_guesses_are_rate_limited() -> None:
 def test_login_as_another_user_does_not_reset_the_password_rate_limit(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With a user of its own it could try as often as it liked."""
+    """Otherwise an attacker with a valid account could make unlimited guesses at another."""
     pauses: list[float] = []
 
     def rest(client: Client, duration_s: float) -> bool:
@@ -915,7 +909,7 @@ def test_login_as_another_user_does_not_reset_the_password_rate_limit(
 
 
 def test_guesses_for_unknown_user_names_share_one_rate_limit(server: TCPServer) -> None:
-    """Else they would take memory, or push out the count of a real user."""
+    """Otherwise invented names would fill the memory, or evict the counter of a real user."""
     client = RawClient(server)
     for number in range(AUTH_FAILURES_FREE):
         client.send_lines(f"AUTH user{number} guess")
@@ -926,7 +920,6 @@ def test_guesses_for_unknown_user_names_share_one_rate_limit(server: TCPServer) 
 
 @pytest.mark.slow
 def test_client_that_logs_in_during_an_acl_change_gets_the_new_rules(server: TCPServer):
-    """Whoever logs in just then must not keep the old ones."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
 
     client = RawClient(server)
@@ -983,12 +976,12 @@ def test_diagnostic_commands_reveal_a_key_name_only_to_users_who_may_read_the_ke
     reports = ("MEMORY", "SCAN", 0, 0), ("CLUSTER", "GETKEYSINSLOT", slot, 1), ("TOP",)
     named = ["secret" in str(ann.execute_command(*each)) for each in reports]
 
-    # TOP keeps only the start of a long key, which no pattern but * is sure to cover.
+    # TOP truncates a long key, so it shows one only to users who may read all keys.
     assert named == [is_named, is_named, is_named and (key == "secret" or "%R~*" in rules)]
 
 
 def test_acl_rules_for_new_commands_are_marked_as_unsupported_by_older_releases() -> None:
-    """An older member would drop a whole selector that names it. The count is that of 87558be4."""
+    """Version 0.9.0 (level 10) knows 521 names, and would drop a selector that has any other."""
     levels = [level_of_rule(f"+{name}") for name in command_rules._COVERED]
 
     assert sum(level <= 10 for level in levels) == 521, "add the new name to _TARGET_LEVELS"

@@ -1,4 +1,4 @@
-"""Credentials in a cluster: passwords that differ, an edited ``--acl-file``, and copies in an upgrade."""
+"""Credentials in a cluster: passwords that differ, an edited ``--acl-file``, and upgrades."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def ask(cluster: Cluster, node_id: str, login: str, line: str) -> Any:
 
 
 def await_problems(cluster: Cluster, login: str, code: str, words: str | None) -> None:
-    """Wait until node1 names a problem with this code and these words; with None, no such problem."""
+    """Wait until node1 reports a problem with ``code`` and ``words``, or with None, no such one."""
 
     def texts() -> list[str]:
         status = ask(cluster, "node1", login, "STATUS")
@@ -114,7 +114,7 @@ def test_revoked_password_stays_invalid_after_the_acl_file_is_deleted(
         await_problems(cluster, "admin a", "ACL_FILE", None)
         assert ask(cluster, "node1", "admin a", f"ACL SETUSER {name} resetpass >new") == OK
         path.write_text("wrong\n")
-        await_problems(cluster, "admin a", "ACL_FILE", "line 1")  # so the node has checked again
+        await_problems(cluster, "admin a", "ACL_FILE", "line 1")  # proves that the file was reread
         assert ask(cluster, "node1", "admin a", f"ACL SETUSER {name} resetpass") == OK
 
         assert isinstance(ask(cluster, "node1", f"{name} leaked", "GET k"), KVError)
@@ -182,7 +182,8 @@ def test_leaked_password_can_be_revoked_during_a_rolling_upgrade(
 
         assert ask(cluster, "node1", "kept", "ACL SETUSER default resetpass") == OK
         eventually(lambda: is_refused("leaked"), "no node takes the copy")
-        assert ask(cluster, "node2", "kept", "ACL SETUSER default -keys") == OK  # copies again
+        # While old nodes run, editing the user stores the configured password again.
+        assert ask(cluster, "node2", "kept", "ACL SETUSER default -keys") == OK
         await_problems(cluster, "kept", "PASSWORD_COPIED", "stored password")
 
         cluster.manager.restart(silent)

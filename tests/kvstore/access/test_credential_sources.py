@@ -1,8 +1,8 @@
 """The matrix of password sources: each one followed by each other one, and then a restart.
 
 The first source gives ``default`` the password "old", and the second "new". Between them a command
-changes that user's permissions, which must not take a password from its source. Each cell checks
-who gets in: with the old password, with the new one, and with none.
+changes that user's permissions, which must not store a copy of the configured password. Each cell
+checks whether a client can log in with the old password, with the new one, and with none.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.support.sampling import sample
 
 pytestmark = pytest.mark.proof
 
-OF_THE_NODE = ("flag", "variable", "requirepass")  # never in the replicated users
+OF_THE_NODE = ("flag", "variable", "requirepass")  # node-local, never replicated
 OF_USERS = ("user-line", "acl-file")
 COMMANDS = ("SETUSER", "CONFIG-SET")
 SOURCES = (*OF_THE_NODE, *OF_USERS, *COMMANDS)
@@ -38,7 +38,7 @@ ONLY_IN_REDIS_CONF = ("requirepass", "user-line")
 
 
 class Cell(NamedTuple):
-    style: str  # "redis.conf", or "flags" as a cluster's nodes have
+    style: str  # "redis.conf", or "flags" as for the nodes of a cluster
     first: str
     second: str
 
@@ -80,14 +80,14 @@ def write(node: Node, name: str, *lines: str) -> Path:
 
 
 def ask(node: Node, login: str, line: str) -> Any:
-    """The reply on a new connection, or the first error. ``login`` has AUTH's arguments, if any."""
+    """Log in with AUTH's arguments ``login``, if any. Return the login's error or the reply."""
     with RespConnection(node.address) as client:
         reply = client.ask("AUTH", *login.split()) if login else None
         return reply if isinstance(reply, KVError) else client.ask(*line.split())
 
 
 def kill_and_start(node: Node, *argv: str, **environ: str) -> None:
-    def is_ready() -> bool:  # which needs no login
+    def is_ready() -> bool:
         with closing(HTTPConnection(node.host, HTTP_PORT)) as http:
             http.request("GET", "/readyz")
             return http.getresponse().status == 200
@@ -108,14 +108,14 @@ def restart_with_flags(node: Node, *flags: str, **environ: str) -> None:
 
 
 def restart_with_conf(node: Node, *lines: str, flags: Sequence[str] = (), **environ: str) -> None:
-    """Restart with these lines in a redis.conf. With variables, it starts as the image does."""
+    """Restart with these lines in a redis.conf. With ``environ``, start as in a container."""
     conf = write(node, "redis.conf", f"bind {node.host}", f"dir {node.data_dir}", *lines)
     image = ["--log-level=info", "--container"] if environ else []
     kill_and_start(node, *image, str(conf), *flags, **environ)
 
 
 def restart(node: Node, style: str, source: str, password: str) -> None:
-    """Restart with this source as the only one in the node's settings."""
+    """Restart with ``source`` as the only configured source of a password."""
     line = f"user default on >{password} ~* &* +@all"
     flags, directives, environ = [], [], {}
     if source == "flag":
@@ -146,7 +146,7 @@ def send(node: Node, login: str, source: str, password: str) -> None:
 
 
 def admitted(node: Node) -> set[str]:
-    """The passwords that let a client write; "" stands for none."""
+    """Return the passwords with which a client can write. "" stands for no password."""
     return {each for each in ("old", "new", "") if ask(node, each, "SET k v") == OK}
 
 
@@ -157,21 +157,22 @@ def problem_codes(node: Node, login: str) -> set[str]:
 
 
 def expected(cell: Cell) -> set[str]:
-    """Who gets in once only the second source is left in the settings."""
+    """Return the passwords that should work once only the second source is configured."""
     is_seeded = cell.style == "flags" and cell.first == "acl-file"
-    # Only a command removes what a command has set, or what a cluster was founded with.
+    # A password set by a command, or at the cluster's creation, stays until a command removes it.
     old_is_stored = cell.first == "SETUSER" or is_seeded
-    if cell.second == "CONFIG-SET":  # which is refused, so the first source stays
+    if cell.second == "CONFIG-SET":  # CONFIG SET is refused, so the first source stays
         return {""} if cell.first == "CONFIG-SET" else {"old"}
     if cell.second in OF_THE_NODE:
         return {"old", "new"} if old_is_stored else {"new"}
-    if cell.second == "acl-file" and cell.style == "flags":  # not applied, unless default is open
+    # The ACL file is applied only if the default user has no stored password.
+    if cell.second == "acl-file" and cell.style == "flags":
         return {"old"} if old_is_stored else {"new"}
     return {"new"}
 
 
 def play_first(node: Node, cell: Cell) -> str:
-    """Give the old password, and change the user. Returns the login that works."""
+    """Set the password "old" from the first source, and edit the user. Return the working login."""
     restart(node, cell.style, cell.first, "old")
     send(node, "", cell.first, "old")
     login = "" if cell.first == "CONFIG-SET" else "old"
@@ -184,7 +185,7 @@ def play_second(node: Node, cell: Cell, login: str) -> None:
     send(node, login, cell.second, "new")
     if cell.second in COMMANDS:
         restart(node, cell.style, cell.first, "old")
-    if cell.second == "SETUSER":  # a line that has not changed brings no password back
+    if cell.second == "SETUSER":  # an unchanged config line must not restore its password
         assert admitted(node) == ({"old", "new"} if cell.first in OF_THE_NODE else {"new"})
     if cell.second != "CONFIG-SET":
         restart(node, cell.style, cell.second, "new")
@@ -234,7 +235,8 @@ def test_node_keeps_warning_about_a_password_left_over_from_version_0_9_0(
     node.release = ""
     restart(node, "redis.conf", "requirepass", "new")
     eventually(lambda: "PASSWORD_COPIED" in problem_codes(node, "new"), "the copy is named")
-    assert ask(node, "new", "ACL SETUSER default -keys") == OK  # which decides nothing
+    # This edit leaves the passwords alone, so the warning must stay.
+    assert ask(node, "new", "ACL SETUSER default -keys") == OK
     restart(node, "redis.conf", "requirepass", "new")
     eventually(lambda: "PASSWORD_COPIED" in problem_codes(node, "new"), "it is still named")
 

@@ -1,6 +1,6 @@
-"""Users that are imported by the recipe in the manual have the permissions that they had.
+"""Users imported from Redis by the manual's recipe keep their permissions.
 
-Random users are compared by ACL DRYRUN with each installed Redis or Valkey, and those in OTHER_SERVERS.
+ACL DRYRUN compares random users with each installed Redis or Valkey, and with OTHER_SERVERS.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ pytestmark = [
 ]
 
 USERS: Final = 40
-# The manual lists these as exceptions.
+# The manual documents that the permissions of these commands differ from Redis'.
 EXCEPTIONS: Final = {"wait", "hgetex", "psync", "sync"}
 KEY_PATTERNS: Final = ["a*", "[a-h]*", "?", "*s*", "{*", "*e*", "it's*", '"*', "\\*"]
 CHANNEL_PATTERNS: Final = ["a", "a*", "?", "b*"]
 
 
 def ask(client: redis.Redis, *requests: Sequence[str | bytes]) -> list[Any]:
-    """The replies as they come, without redis-py's conversions."""
+    """Send a pipeline and return the raw replies, without redis-py's conversions."""
     client.response_callbacks.clear()
     pipeline = client.pipeline(transaction=False)
     for request in requests:
@@ -48,7 +48,7 @@ def ask(client: redis.Redis, *requests: Sequence[str | bytes]) -> list[Any]:
 
 
 def command_arities(client: redis.Redis) -> dict[str, int]:
-    """Of all commands and subcommands."""
+    """Return the arity of each command and subcommand."""
     [rows] = ask(client, ["COMMAND"])
     return {each[0].decode().lower(): each[1] for row in rows for each in (row, *row[9])}
 
@@ -64,7 +64,7 @@ def random_rules(rng: random.Random, targets: Sequence[Sequence[str]]) -> list[s
 
 
 def requests_to_try(arities: dict[str, int]) -> Iterator[list[bytes]]:
-    """Valid requests for the commands that both servers have."""
+    """Yield valid requests for the commands that both servers have."""
     writer = HistoryGenerator(1, for_redis=False)
     candidates = [writer.random_args() for _ in range(1000)]
     candidates += [

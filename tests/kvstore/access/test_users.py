@@ -15,7 +15,7 @@ from kvstore.protocol import glob_patterns
 from kvstore.protocol.glob_patterns import Matcher
 from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS
 
-HASH = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4"  # of "pw"
+HASH = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4"
 
 
 def user(rules: str) -> User:
@@ -28,7 +28,7 @@ def denial(who: User, request: str) -> Denial | None:
     return found and Denial(found.reason, found.object)
 
 
-# The texts of Redis 7.0.15 for the same rules, where it knows them.
+# The expected texts are those of Redis 7.0.15, for the rules that it knows.
 @pytest.mark.parametrize(
     ("rules", "text"),
     [
@@ -131,7 +131,7 @@ def test_last_acl_rule_that_covers_a_command_wins(
 @pytest.mark.parametrize("rule", ["~t{}:*", "&t{}:*", "+get|{}", "(~{})", ">{}"])
 def test_acl_parsing_work_is_linear_in_the_number_of_rules(rule: str) -> None:
     def steps(count: int) -> int:
-        """How many lines of Python run."""
+        """Return how many lines of Python run to parse ``count`` rules."""
         rules = [rule.format(number).encode() for number in range(count)]
         lines = 0
 
@@ -168,13 +168,13 @@ def test_old_acl_rule_with_an_empty_subcommand_applies_to_the_whole_command() ->
 
 
 def test_acl_rule_can_restrict_the_select_command_to_one_database():
-    """Redis has that for commands without subcommands, though only to allow."""
+    """Redis can allow, but not deny, a first argument of a command that has no subcommands."""
     ann = user("+@connection -select +select|1")
     assert denial(ann, "SELECT 1") is None
     assert denial(ann, "SELECT 2") == Denial("command", "select")
 
 
-# What Redis 7.0.15 wants for each key of these.
+# The key permissions that Redis 7.0.15 requires for each request.
 @pytest.mark.parametrize(
     ("request_", "rules"),
     [
@@ -221,11 +221,11 @@ def test_commands_that_read_only_metadata_need_either_read_or_write_permission(
     [
         ("GET read", None),
         ("SET write x", None),
-        ("GET write", Denial("key", "write")),  # two selectors are not added up
+        ("GET write", Denial("key", "write")),  # permissions of selectors are not combined
         ("SET write x GET", Denial("key", "write")),
         ("MGET a b", None),
         ("DEL a", Denial("command", "del")),
-        ("MGET read b x", Denial("key", "x")),  # the last one got furthest
+        ("MGET read b x", Denial("key", "x")),  # from the selector that allowed the most keys
         ("PUBLISH a x", Denial("command", "publish")),
     ],
 )
@@ -251,7 +251,7 @@ def test_change_feed_shows_only_keys_that_the_user_may_follow(rules: str, keys: 
 
 
 def test_sorting_by_external_keys_requires_permission_to_read_all_keys():
-    """They follow from the elements, so nobody can tell which they are."""
+    """The external keys depend on the sorted elements, so they can't be checked in advance."""
     ann = user("~a %W~* +@all")
     for request in ("SORT a GET b*", "SORT_RO a BY b*->f"):
         assert denial(ann, request) == Denial("key", request.split()[-1])
@@ -325,7 +325,7 @@ def test_unknown_commands_in_the_rules_of_a_stored_user_are_ignored():
 def test_acl_patterns_are_compiled_only_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """To compile one takes a hundred times as long as to use it."""
+    """Compiling a pattern takes a hundred times as long as matching it."""
     compiled: list[bytes] = []
 
     def compile_glob(pattern: bytes) -> Matcher:
@@ -410,7 +410,7 @@ def test_saved_acl_rules_for_delex_stay_compatible_with_version_0_6(rules: str, 
 
 @pytest.mark.parametrize("rules", ["~k +{}", "~other +get (~k +{})", "(~other +get) (%R~* +{})"])
 def test_user_sees_a_key_in_reports_only_if_allowed_to_read_its_value(rules: str) -> None:
-    """TOP, MEMORY SCAN and CLUSTER GETKEYSINSLOT name only such keys."""
+    """The reports in question are TOP, MEMORY SCAN and CLUSTER GETKEYSINSLOT."""
     users = {spec: user(rules.format(spec.name)) for spec in registry.TABLE}
     reading = {spec for spec, each in users.items() if each.can_read_key(b"k")}
     names = {spec.name for spec in reading}

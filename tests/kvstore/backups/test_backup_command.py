@@ -35,7 +35,7 @@ NEW_UNIX_S = 1577923200
 
 
 class Node:
-    """The backup schedule of node b, whose primary is a."""
+    """The backup schedule of the secondary "b", in a cluster whose primary is "a"."""
 
     def __init__(self, folder: Path, command: str = f"{sys.executable} {{}} secret") -> None:
         flags = ["--backup-every=1h", "--backup-keep=1", f"--backup-to={folder}"]
@@ -49,7 +49,7 @@ class Node:
         self.service.node.status.return_value = status("b", {"a": "up", "b": ""}, name)
 
     def poll(self) -> str:
-        """Let the command run to its end if it is due. Returns the alarms."""
+        """Run the backup command to completion if it is due, and return the alarms."""
         self.schedule.copy_if_due()
         for thread in threading.enumerate():
             if thread.name == "backup-command":
@@ -60,7 +60,7 @@ class Node:
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """Stands in for the command, which succeeds."""
+    """Replace the backup command with a mock that succeeds."""
     mock = Mock(return_value=Outcome(""))
     monkeypatch.setattr(backup_command, "run_supervised", mock)
     return mock
@@ -114,7 +114,7 @@ def test_post_backup_hook_is_retried_after_a_failure(
     assert node.service.backup_state == (3600, "b", None, True)
     assert node.poll() == alarm and run.call_count == 1
 
-    (tmp_path / NEW).touch()  # which does not wait for the retry
+    (tmp_path / NEW).touch()  # a new backup is copied without the retry delay
     assert node.poll() == alarm and run.call_count == 2
     run.return_value = Outcome("")
     node.service.clock.advance(backup_command.RETRY_S)
@@ -139,7 +139,7 @@ def test_failed_backup_hook_is_not_retried_after_another_node_takes_over_backups
 
 @pytest.mark.slow
 def test_slow_post_backup_hook_does_not_block_the_next_backup(tmp_path: Path, run: Mock) -> None:
-    """The new backup is copied next, although its maker has become the primary."""
+    """The hook then runs for the new backup, although this node has become the primary."""
     folder, may_end = tmp_path / "backups", threading.Event()
     folder.mkdir()
     (folder / OLD).touch()

@@ -1,4 +1,4 @@
-"""Only a newer backup displaces backups, and an empty cluster's backup is not the newest."""
+"""Which old backups are deleted to make room on a full disk, and which one counts as the newest."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MEMBER = Member("a", "node1", "host", 1, 2, voter=True)
 
 
 class Node:
-    """Makes one backup a day, and is restarted before each."""
+    """A fake node that makes one backup a day, and restarts before each."""
 
     def __init__(self, directory: Path, db, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder, self.db = directory / "backups", db
@@ -77,16 +77,16 @@ class Node:
         flush(self.store, self.db)
 
     def grow_data(self, factor: float) -> None:
-        """Make the next backup so many times as large as the first."""
+        """Make the next backup ``factor`` times as large as the first."""
         self._size_bytes = int(factor * self._usual_bytes)
 
     def set_shortage(self, lacking: float) -> None:
-        """Let the disk lack so many times the size of the first backup for the next one."""
+        """Make the disk too small for the next backup by ``lacking`` times the usual size."""
         needed_bytes = self._size_bytes + self._reserve_bytes
         self.free_bytes = needed_bytes - int(lacking * self._usual_bytes)
 
     def back_up(self, lacking: float = 0, schedule: BackupSchedule | None = None) -> Path:
-        """Make a backup despite that shortage. With a ``schedule``, the node is not restarted."""
+        """Make a backup after ``set_shortage``. Pass a ``schedule`` to avoid the restart."""
         self.set_shortage(lacking)
         return (schedule or BackupSchedule(self.service)).make_backup()
 
@@ -159,7 +159,7 @@ def test_growth_of_the_data_does_not_excuse_deleting_backups_for_another_program
 
     for _ in range(3):
         node.assert_refused(2.5, schedule)
-    new = node.back_up(1.4, schedule)  # The other program has given its space back.
+    new = node.back_up(1.4, schedule)  # the shortage has eased
 
     assert node.backups() == [*old[2:], new]
 
@@ -191,7 +191,7 @@ def test_overwrites_do_not_count_as_growth_of_the_data_but_new_keys_do(node):
 def test_several_backups_make_room_for_grown_data_only_if_the_disk_stays_full(node):
     old = [node.back_up() for _ in range(5)]
     schedule = BackupSchedule(node.service)
-    node.service.node.status().is_serving = False  # So no alarm has to be worded.
+    node.service.node.status().is_serving = False
     node.grow_data(2)
 
     node.assert_refused(2.5, schedule)
@@ -254,14 +254,14 @@ def test_node_resumes_deleting_old_backups_if_the_data_has_grown(node):
     node.fails = False
     node.grow_data(1.2)
 
-    node.assert_refused(0.9)  # Another program has taken the room.
+    node.assert_refused(0.9)  # another program has used up the space
     new = node.back_up(0.3)
 
     assert node.backups() == [*old[2:], new]
 
 
 def test_crash_while_deleting_old_backups_does_not_block_a_later_larger_backup(node, either_disk):
-    """Version 0.12.0 leaves such a mark, and so does a crash during a displacement."""
+    """Such a crash leaves an empty ``.displaced`` marker file, and so does version 0.12.0."""
     old = [node.back_up() for _ in range(4)]
     (node.folder / "kv-old.displaced").touch()
     node.assert_refused(0.5)

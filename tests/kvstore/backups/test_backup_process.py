@@ -1,4 +1,4 @@
-"""A backup is verified in slices of keys, and a node leaves a scheduled one to a child process."""
+"""Backups are verified a few keys at a time, and scheduled backups are made in a child process."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.states import flush, header_of, open_db, small_blocks, snapsh
 
 @pytest.fixture
 def store(tmp_path: Path) -> KeyValueStore:
-    """A store with blocks, expiries and two databases, saved and backed up in ``tmp_path``."""
+    """Return a store with blocks, expiries and two databases, backed up in ``tmp_path``."""
     store = KeyValueStore()
     with small_blocks(), open_db(tmp_path) as db:
         agree_on(store, PROGRAM.level)
@@ -106,7 +106,7 @@ def test_node_leaves_the_copying_of_keys_for_a_backup_to_a_child_process(
 
             assert not read.called
             assert path.read_bytes() == snapshot(db)
-    assert max(steps) < 100  # a copy takes several steps for each key
+    assert max(steps) < 100  # copying in the node would take several SQLite steps per key
 
 
 @pytest.mark.slow
@@ -140,7 +140,7 @@ def test_node_learns_why_a_backup_failed_in_the_child_process(
 def test_node_kills_its_backup_process_at_shutdown(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last save must not wait for a child that gets no processor."""
+    """The node's final save must not wait for a child process that gets no CPU time."""
     stopping = threading.Event()
 
     def start_frozen(*args: Any, **named: Any) -> subprocess.Popen[bytes]:

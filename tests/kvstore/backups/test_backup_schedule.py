@@ -1,4 +1,4 @@
-"""Backups that happen by themselves: who makes them, when, and how many are kept."""
+"""Scheduled backups: which node makes them, when, and how many are kept."""
 
 from __future__ import annotations
 
@@ -78,7 +78,6 @@ def test_backup_is_due_when_the_newest_one_is_older_than_the_interval(tmp_path: 
 def test_backups_dated_in_the_future_do_not_block_new_backups(
     tmp_path: Path,
 ) -> None:
-    """The wrong ones have later names and dates than any that is made now."""
     folder = tmp_path / "backups"
     folder.mkdir()
     settings = Mock(backup_every_s=3600.0, backup_to=folder, data_dir=tmp_path, backup_keep=2)
@@ -101,12 +100,12 @@ def test_backups_dated_in_the_future_do_not_block_new_backups(
 
     assert set(folder.iterdir()) == {late[1], made}
     assert not schedule.is_due()
-    os.utime(made, (0, 0))  # by a folder whose clock is wrong
+    os.utime(made, (0, 0))  # as on a file server whose clock is wrong
     assert not schedule.is_due()
 
 
 def test_backup_alarm_lasts_until_the_backup_folder_works_again(tmp_path: Path) -> None:
-    """It is on another machine, which does not answer for a while."""
+    """The folder is a network mount whose server is down for a while."""
     folder = Mock(glob=Mock(side_effect=OSError("the host is down")))
     service = Mock(clock=REAL_CLOCK, settings=Mock(backup_every_s=3600.0, backup_to=folder))
     service.node.identity = Identity("c", "a", "a")
@@ -137,14 +136,14 @@ def test_partial_backup_has_a_fixed_name_so_the_next_attempt_overwrites_it(
 def test_clusters_sharing_a_backup_folder_count_and_delete_only_their_own_backups(
     tmp_path: Path,
 ) -> None:
-    """A backup made before names had an owner is known by the members in it, if it can be read."""
+    """Old backup names lack a cluster id, so the members in such a backup decide who owns it."""
     folder = tmp_path / "backups"
     folder.mkdir()
     settings = Mock(backup_every_s=3600.0, backup_to=folder, data_dir=tmp_path, backup_keep=1)
     store = KeyValueStore()
     write_numbered(store, 1)
     with open_db(tmp_path) as db:
-        flush(store, db)  # its members are MEMBERSHIP
+        flush(store, db)
         former = folder / "kv-20260101T000000Z.backup"
         former.write_bytes(snapshot(db))
         unknown = folder / "kv-20250101T000000Z.backup"
@@ -170,7 +169,6 @@ def test_clusters_sharing_a_backup_folder_count_and_delete_only_their_own_backup
 def test_point_in_time_restore_requires_an_archived_log_without_gaps(
     tmp_path: Path,
 ) -> None:
-    """What a node lacks between two segments counts against the older backups."""
     store = KeyValueStore()
     write_numbered(store, 3)
     (tmp_path / "state").mkdir()
@@ -221,7 +219,7 @@ def test_backup_contains_no_trace_of_a_deleted_value(tmp_path: Path) -> None:
     ],
 )
 def test_backup_retention_counts_the_backups_of_all_nodes(own, others, expired) -> None:
-    """Each is from that day of January. The retention period has begun on the fifth."""
+    """Each number is a backup's day in January. The retention period begins on the fifth."""
 
     def known(day: int) -> KnownBackup:
         return KnownBackup(day, f"kv-197001{abs(day):02}T000000Z-c.backup", 0)

@@ -1,4 +1,4 @@
-"""A backup that is brought forward by the rest of a log."""
+"""Replaying Raft log entries on top of a backup."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tests.support.states import (
     write_lines,
 )
 
-LONG = "x" * 5000  # so that the list has blocks
+LONG = "x" * 5000  # long enough that the list is stored in blocks
 
 
 @pytest.fixture
 def store() -> KeyValueStore:
-    """The entries that the survivor has applied."""
+    """Return the store of a surviving node, which has applied three entries."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {PROGRAM.level} test", "INCR counter", f"RPUSH jobs {LONG} a b")
     return store
@@ -36,7 +36,7 @@ def store() -> KeyValueStore:
 
 @pytest.fixture
 def backup(store: KeyValueStore, tmp_path: Path) -> Path:
-    """The same as a file."""
+    """Return a backup file of ``store``."""
     (tmp_path / "state").mkdir()
     with open_db(tmp_path / "state") as db:
         flush(store, db)
@@ -59,7 +59,6 @@ def loaded(backup: Path, tmp_path: Path) -> KeyValueStore:
 
 
 def test_replaying_the_raft_log_brings_a_backup_up_to_date(store, backup, tmp_path):
-    """As a node would have applied them, whatever they are and however they come."""
     new_membership = Entry(6, TERM + 1, EntryKind.MEMBERSHIP, MEMBERSHIP)
     batches = [
         [entry(4, "INCR counter"), entry(5, "LMOVE jobs done LEFT LEFT")],
@@ -76,7 +75,6 @@ def test_replaying_the_raft_log_brings_a_backup_up_to_date(store, backup, tmp_pa
 
 
 def test_replaying_an_empty_log_leaves_a_backup_unchanged(store, backup, tmp_path):
-    """A survivor that had applied everything."""
     apply_log(backup, ())
 
     assert state(loaded(backup, tmp_path)) == state(store)
@@ -89,7 +87,7 @@ def test_replaying_an_empty_log_leaves_a_backup_unchanged(store, backup, tmp_pat
 def test_backup_stays_unchanged_if_the_raft_log_is_overwritten_during_replay(
     backup, tmp_path, second
 ):
-    """A node that found a new primary may replace its entries between two chunks."""
+    """A node that finds a new primary may replace its entries between two chunks of the log."""
     before = backup.read_bytes()
 
     with pytest.raises(ValueError, match=r"the log has changed at entry \d"):

@@ -1,4 +1,4 @@
-"""How long a node keeps its log for restores."""
+"""How long a node keeps its archived log for point-in-time restores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SIZE_BYTES = 1000
 
 
 class RetainingNode:
-    """A node with five kept segments, one for each of the last hours."""
+    """A fake node with five archived log segments, one for each of the last five hours."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -36,12 +36,12 @@ class RetainingNode:
         )
 
     def left(self) -> list[int]:
-        """The segments that are kept."""
+        """Return the numbers of the archived segments that remain."""
         assert len(list(self.directory.glob("*.seg"))) == 1
         return sorted(int(path.name[4:12], 16) for path in self.directory.glob("*.kept"))
 
     def remove_old(self, *backups: tuple[int, int]) -> list[int]:
-        """What is left, with backups of so many entries that are so many hours old."""
+        """Clean up, given backups as (index, age in hours). Return the remaining segments."""
         bases = [KnownBackup(index, "", 1000 * (NOW_S - 3600 * hours)) for index, hours in backups]
         remove_expired_segments(self.service.settings, self.clock, self.service.machine.disk, bases)
         return self.left()
@@ -70,7 +70,7 @@ def test_dead_nodes_old_backup_does_not_prevent_log_cleanup(
 def test_archived_log_segments_older_than_the_retention_time_are_deleted(
     retaining: RetainingNode,
 ) -> None:
-    """But for those that follow the backup with which the oldest restore begins."""
+    """Older segments stay if they follow the backup that the earliest restore starts from."""
     retaining.service.settings.backup_log_s = 5400.0
     assert retaining.remove_old((1, 4), (2, 3), (4, 1)) == [3, 4, 5]
     assert retaining.remove_old() == [4, 5]
@@ -79,7 +79,6 @@ def test_archived_log_segments_older_than_the_retention_time_are_deleted(
 def test_old_log_segments_are_deleted_even_if_one_is_dated_in_the_future(
     retaining: RetainingNode,
 ) -> None:
-    """The first one would keep all that follow."""
     first = min(retaining.directory.glob("*.kept"))
     os.utime(first, (NOW_S + 10**7,) * 2)
     retaining.service.settings.backup_keep = 1
@@ -97,7 +96,6 @@ def test_log_written_after_the_last_backup_never_expires(
 def test_node_with_an_unsynchronized_clock_deletes_no_archived_log(
     retaining: RetainingNode,
 ) -> None:
-    """That clock may be a year ahead."""
     retaining.service.settings.backup_log_s = 1.0
     retaining.clock.is_synchronized = False
     assert retaining.remove_old() == [1, 2, 3, 4, 5]

@@ -54,7 +54,7 @@ def found(
 
 
 def value_at(directories: Path, unix_ms: int) -> object:
-    """What the key held at that time."""
+    """Restore to ``unix_ms``, and return the value of the key k."""
     replay = Replay(*found(directories, unix_ms))
     header, store = replay._base.load()
     replay(header, store)
@@ -64,7 +64,7 @@ def value_at(directories: Path, unix_ms: int) -> object:
 def test_point_in_time_restore_has_exactly_the_writes_up_to_the_target_time(
     tmp_path: Path,
 ) -> None:
-    """The one of that very millisecond is the last."""
+    """A write at exactly the target millisecond is included."""
     for name in "ab":
         write_member(tmp_path, name, entries(1, 30))
 
@@ -79,7 +79,7 @@ def test_point_in_time_restore_has_exactly_the_writes_up_to_the_target_time(
 def test_point_in_time_restore_starts_from_the_newest_backup_before_the_target(
     tmp_path: Path,
 ) -> None:
-    """The newest backup before the target time is used. Other files of that name do not matter."""
+    """An unrelated file that is named like a backup is ignored."""
     for index in (12, 20):
         write_backup(tmp_path, index)
     (tmp_path / "backups" / "kv-1.backup").write_bytes(b"of another program")
@@ -106,7 +106,7 @@ def test_point_in_time_restore_starts_from_the_newest_backup_before_the_target(
 
 
 def test_point_in_time_restore_finds_a_backup_under_any_file_name(tmp_path: Path) -> None:
-    """Other files in its folder are passed over, and so is a pipe, which nobody writes."""
+    """Other files in the folder are skipped, including a named pipe that would block a reader."""
     write_backup(tmp_path, 20)
     backups, directories = tmp_path / "backups", tmp_path / "nodes"
     path = (backups / "kv-20-c.backup").rename(backups / "monday, before the sale.kv")
@@ -132,7 +132,7 @@ def test_point_in_time_restore_finds_a_backup_under_any_file_name(tmp_path: Path
 def test_point_in_time_restore_ignores_a_backup_with_uncommitted_entries(
     tmp_path: Path, last: int
 ) -> None:
-    """It was saved from a single node that the others have gone on without."""
+    """The backup was rescued from a single node whose last entries the other nodes replaced."""
     write_backup(tmp_path, 20)
     backups, directories = tmp_path / "backups", tmp_path / "nodes"
     (backups / "kv-20-c.backup").rename(backups / "rescued.kv")
@@ -148,7 +148,6 @@ def test_point_in_time_restore_ignores_a_backup_with_uncommitted_entries(
 def test_point_in_time_restore_refuses_a_log_gap_before_the_target(
     tmp_path: Path,
 ) -> None:
-    """Nothing is skipped."""
     for name in "ab":
         write_member(tmp_path, name, entries(1, 10), entries(13, 40))
     past = only(tmp_path)
@@ -160,7 +159,7 @@ def test_point_in_time_restore_refuses_a_log_gap_before_the_target(
 def test_point_in_time_restore_does_not_fill_a_log_gap_with_uncommitted_entries(
     tmp_path: Path,
 ) -> None:
-    """A primary that was cut off has entries that were never committed. The others went on without it."""
+    """A partitioned primary has entries for the gap, but the other nodes never committed them."""
     write_member(tmp_path, "a", entries(1, 12), entries(21, 30))
     lost = [
         entry._replace(data=command(entry.index, "SET k lost", 15).data)
@@ -175,7 +174,7 @@ def test_point_in_time_restore_does_not_fill_a_log_gap_with_uncommitted_entries(
 def test_restore_from_a_minority_of_nodes_uses_only_committed_entries(
     tmp_path: Path,
 ) -> None:
-    """They may have later writes, or others in the place of those that this one has."""
+    """The missing nodes may have later writes, or may have replaced this node's last entries."""
     write_member(tmp_path, "a", entries(1, 30))
     with pytest.raises(LogGapError, match="other nodes may have later writes"):
         value_at(tmp_path, second(31))
@@ -221,7 +220,7 @@ def test_refused_point_in_time_restore_suggests_a_time_that_works(
 def test_point_in_time_restore_keeps_the_logs_of_an_old_and_a_new_cluster_apart(
     tmp_path: Path,
 ) -> None:
-    """So one can go back to before a restore."""
+    """This lets an operator go back to a time before an earlier restore."""
     for name in "ab":
         write_member(tmp_path / "before-restore", name, entries(1, 30), cluster="old")
         write_member(tmp_path, name, entries(1, 9), cluster="new")

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.proof
 
 @simulated
 def test_backup_schedule_makes_valid_backups_and_deletes_old_ones() -> None:
-    folder = Disk(add_machine("backups"), LARGE_DISK_BYTES).path  # all nodes have mounted it
+    folder = Disk(add_machine("backups"), LARGE_DISK_BYTES).path  # shared by all nodes
     Cluster.found("--backup-every=1s", "--backup-keep=2", f"--backup-to={folder}")
     seen: set[Path] = set()
 

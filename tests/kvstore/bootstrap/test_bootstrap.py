@@ -1,4 +1,4 @@
-"""The rules by which a node founds, restores, joins, waits or refuses, one case at a time."""
+"""The rules by which a new node creates, restores or joins a cluster, or waits, or refuses to."""
 
 from __future__ import annotations
 
@@ -99,7 +99,6 @@ def test_waiting_node_says_if_other_machines_cannot_reach_it(flags, host, there,
     ],
 )
 def test_node_waits_and_says_why_while_another_node_might_bootstrap(answers, expected, objection):
-    """Each node decides by the same rule, from the answers of all others."""
     action = decide(
         node(f"--bootstrap-expect={expected}" if expected else "--primary", answers), answers
     )
@@ -109,7 +108,7 @@ def test_node_waits_and_says_why_while_another_node_might_bootstrap(answers, exp
 
 
 def test_learner_creates_a_cluster_only_if_it_is_explicitly_started_as_primary():
-    """Machines may share settings with ``bootstrap-expect`` or ``learner``, but --primary is explicit."""
+    """``bootstrap-expect`` may come from shared settings, but --primary is meant for one node."""
     waits = decide(node("--learner --bootstrap-expect=1", [HERE]), {})
 
     assert "a learner does not count for --bootstrap-expect" in waits.reason
@@ -182,7 +181,7 @@ def test_two_restores_of_one_backup_get_different_valid_cluster_ids():
     "answer", [OLD, RESTORED, UnidentifiedNode("", True)], ids=["old", "restored before", "locked"]
 )
 def test_restore_is_refused_if_a_peer_already_belongs_to_a_cluster(answer):
-    """Also if the cluster has no primary now: its nodes may come back."""
+    """This holds even if that cluster has no primary now, because its nodes may come back."""
     for join in ([THERE], [HERE, THERE], []):
         there = THERE if join else Address(HERE.host, 6380)
 
@@ -225,7 +224,7 @@ def test_node_that_is_restoring_a_backup_does_not_join_an_unrelated_cluster():
     ],
 )
 def test_node_waits_a_while_for_a_missing_peer_before_restoring_a_backup(join, waits):
-    """The other machines may be lost."""
+    """The wait is limited, because the other machines may be lost for good."""
     bootstrap, restore = node(ALONE, join, MONDAY), Restore("monday", (THERE,))
 
     assert (next_round(bootstrap, {ALIAS: ME}, elapsed_s=RESTORE_WAIT_S) != restore) == waits
@@ -280,7 +279,7 @@ def test_node_reports_a_configuration_error_if_no_node_has_the_backup_to_restore
 
 
 def test_node_with_a_backup_stops_its_peers_from_creating_an_empty_cluster():
-    """Not even one of 0.8.0, which only asks whether all others have heard it."""
+    """A 0.8.0 peer bootstraps once all others report hearing it, so this node reports nobody."""
     bootstrap = node(EXPECT, files=MONDAY)
 
     assert decide(bootstrap, {THERE: replace(OTHER, node_id="node0")}) == Restore("monday")

@@ -1,4 +1,4 @@
-"""Whatever their flags, start order and pauses, nodes make one cluster, and with the right data."""
+"""Whatever their flags, start order and pauses, new nodes form one cluster with the right data."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ ROLES = {
     "expects+missing": (EXPECT, f"--restore-from={MISSING}"),
     "primary+a": (PRIMARY, "--restore-from=a"),
     "primary+b": (PRIMARY, "--restore-from=b"),
-    "old": (),  # it has the data of an earlier cluster
+    "old": (),  # the node has the data of an earlier cluster
 }
-# When the first node to get there falls silent, and how. REFUSED is a restart with the new data.
+# (phase, how): the first node to reach the phase stops answering. REFUSED simulates a restart.
 PAUSES = (
     None,
     *itertools.product(("asked", "creating", "created"), (Silence.HUNG, Silence.UNREACHABLE)),
     ("created", Silence.REFUSED),
 )
-PAUSE_S = 60  # longer than any node waits for one that it has never heard of
+PAUSE_S = 60  # longer than any node waits for a peer that it has never heard from
 
 
 class Cell(NamedTuple):
     roles: tuple[str, ...]  # in the order of --join
-    order: tuple[int, ...]  # of the starts
-    gap_s: int  # between two starts
+    order: tuple[int, ...]  # the order in which the nodes start
+    gap_s: int  # the time between two starts
     pause: tuple[str, Silence] | None
 
 
@@ -46,7 +46,7 @@ def cells(roles):
 
 
 def play(cell: Cell, world: World) -> None:
-    """The seed decides how the names sort, and whether --join has names or addresses."""
+    """Simulate one cell. The seed picks the nodes' names, and whether --join uses host names."""
     names = world.rng.sample("xyz", 3)
     join = tuple(
         world.rng.choice((("10.0.0.{}",) * 3, ("host{}",) * 3))[n].format(n) for n in range(3)
@@ -73,13 +73,13 @@ def must_form_one_cluster(cell: Cell, world: World) -> bool:
     if "old" in roles or len(backups - {MISSING}) > 1 or backups == {MISSING}:
         return False
     if any(role.startswith("primary+") for role in roles):
-        # It may restore before the others have heard of it. Then a node without the file can't
-        # tell whose cluster that is, and the first in --join refuses it, as it always has.
+        # A --primary node may restore before the others have heard of it. A node without the backup
+        # then can't identify the restored cluster, and the first node in --join refuses it.
         is_first_late = roles[0].startswith("primary+") and (cell.gap_s or cell.pause)
         is_alone = len(world.creators) > 1
         has_grace = not roles[0].startswith("primary+") or cell.order[0] == 0
         return MISSING not in backups and not is_alone and (has_grace or not is_first_late)
-    if "joins+a" in roles:  # it creates no cluster, and is not among those that are expected
+    if "joins+a" in roles:  # such a node creates no cluster and does not count as expected
         return False
     return "joins" not in roles or (
         not any("expects" in role for role in roles) and "primary" in roles
@@ -117,14 +117,14 @@ def test_three_nodes_with_any_mix_of_flags_never_form_two_clusters(roles):
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["expects", "primary", "expects+a", "primary+a"])
 def test_three_nodes_with_the_same_flags_never_form_two_clusters(role):
-    """These rows are the ones that the manual describes, so they are in every run."""
+    """The manual describes these setups, so every test run includes them."""
     test_three_nodes_with_any_mix_of_flags_never_form_two_clusters((role,) * 3)
 
 
 def first_starts_at_random(world: World) -> list:
-    """The settings of two to five nodes.
+    """Return a random style of --join lists, and the settings of two to five nodes.
 
-    --join names all nodes; or one; or of each two nodes, only one names the other.
+    The lists name "all" nodes, or only "one". With "half", one node of each pair names the other.
     """
     rng = world.rng
     hosts = [f"10.0.0.{number}" for number in rng.sample(range(1, 9), rng.randint(2, 5))]
@@ -162,7 +162,7 @@ def test_exactly_one_node_bootstraps_in_any_order_of_events(seeds):
             is_calm = turn > 400
             if late and (is_calm or world.rng.random() < 0.1):
                 world.start(*late.pop())
-            if is_calm:  # the guest has asked, and goes away for good
+            if is_calm:  # the faults end, and the guest node leaves for good
                 world.losses = 0.0
                 for node in world.waiting():
                     node.has_exited = node.settings is guest
@@ -170,7 +170,7 @@ def test_exactly_one_node_bootstraps_in_any_order_of_events(seeds):
                 break
             let_members_call(world)
             node = world.step()
-            # With half lists no node may die: it would forget those that only it was named to.
+            # With "half" lists no node may die: it would forget peers missing from its own list.
             may_die = node and not node.cluster_id and not is_calm and lists != "half"
             if may_die and world.rng.random() < 0.03:
                 node.has_exited = True
@@ -182,7 +182,7 @@ def test_exactly_one_node_bootstraps_in_any_order_of_events(seeds):
 
 
 def let_members_call(world: World) -> None:
-    """Members ask a node that waits to join, if --join names it, because it may not know of them."""
+    """Let members contact the waiting nodes in their --join lists, which may not know of them."""
     for node, member in itertools.product(world.waiting(), world.nodes.values()):
         if member.cluster_id and node.address in member.settings.join:
             node.bootstrap.on_request(member.member_id, member.address)

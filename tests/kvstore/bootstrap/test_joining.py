@@ -1,4 +1,4 @@
-"""What a node reads and asks before it belongs to a cluster. ``test_bootstrap.py`` has the rules."""
+"""The I/O of a node that has yet to join a cluster. ``test_bootstrap.py`` tests its decisions."""
 
 from __future__ import annotations
 
@@ -45,7 +45,6 @@ class Killed(BaseException):
 def test_node_refuses_a_data_directory_that_belongs_to_another_node(
     tmp_path: Path,
 ) -> None:
-    """Any other name is a mistake: the directory is another node's."""
     with closing(ReplicationLog(tmp_path)) as disk:
         before = load_or_create_identity(disk, "10.0.0.8-6379")
         with pytest.raises(JoinError, match="belongs to 10"):
@@ -58,7 +57,7 @@ def test_node_refuses_a_data_directory_that_belongs_to_another_node(
 
 
 def test_member_names_stay_unique_when_a_learner_takes_the_address_of_another_learner() -> None:
-    """``MEMBER REMOVE`` must never hit the wrong one."""
+    """With duplicate names, ``MEMBER REMOVE`` could remove the wrong member."""
     voter = Member("a", "node1", "10.0.0.1", 6379, 16379, voter=True)
     here, there = (
         Member(name, f"{host}-6379", host, 6379, 16379, voter=False, stays_learner=True)
@@ -78,7 +77,7 @@ def test_member_names_stay_unique_when_a_learner_takes_the_address_of_another_le
 
 
 def test_deeply_nested_json_reply_from_a_peer_is_ignored() -> None:
-    """Anybody may have got the address of a node, and the thread that asks must not die of it."""
+    """Any program may be listening at a peer's address, and its reply must not crash the thread."""
     with socket.create_server(("127.0.0.1", 0)) as there:
 
         def answer() -> None:
@@ -95,7 +94,7 @@ def test_deeply_nested_json_reply_from_a_peer_is_ignored() -> None:
 
 
 def test_error_suggests_a_flag_when_an_older_node_cannot_authenticate_a_joining_node() -> None:
-    """A refusal is not silence, after which this node might bootstrap a cluster."""
+    """If the refusal were taken for silence, this node might bootstrap a second cluster."""
     here = "127.0.0.1", 0
     with socket.create_server(here) as clients, socket.create_server(here) as peers:
 
@@ -109,7 +108,7 @@ def test_error_suggests_a_flag_when_an_older_node_cannot_authenticate_a_joining_
                 hello = receive_handshake(sock, HANDSHAKE_TIMEOUT_S)
                 ids = ("0c" * 8, "0b" * 8, hello.sender, "0d" * 8)
                 sock.sendall(encode_handshake(Refused(*ids, "not of that cluster")))
-                sock.recv(100)  # nothing: it would not understand the request
+                sock.recv(100)  # waits for the joining node to hang up
 
         thread = threading.Thread(target=answer)
         thread.start()
@@ -124,7 +123,7 @@ def test_error_suggests_a_flag_when_an_older_node_cannot_authenticate_a_joining_
 
 
 def test_status_of_a_joining_node_reports_its_unusable_certificate() -> None:
-    """Else one only sees that they do not answer."""
+    """Otherwise the operator would only see that the other nodes do not answer."""
     trust = PeerAuth(certificates=Mock(alarm=lambda now_s: "its certificate is for servers only"))
     settings = parse_settings(["--join", "127.0.0.1:1"], {})
     me = Member("m", "node1", "127.0.0.1", 6379, 1, voter=False)
@@ -143,7 +142,6 @@ def test_status_of_a_joining_node_reports_its_unusable_certificate() -> None:
 def test_node_without_tls_is_told_that_the_cluster_uses_tls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Before, the node seemed to wait for a cluster that was not there."""
     reported = {**LOCKED, "message": "this port speaks TLS: use rediss://", "peer_port": 16379}
     monkeypatch.setattr(admin_client, "request_as_client", lambda *_: reported)
     monkeypatch.setattr(admin_client, "send_admin_request", Mock(side_effect=ConnectionResetError))
@@ -177,7 +175,7 @@ def test_bootstrap_reply_from_version_0_9_0_parses_without_the_backup_field():
 
 @pytest.fixture
 def restore(tmp_path, monkeypatch):
-    """A function that gives the decision of a node with a backup, from what client ports answer."""
+    """Return a function that runs a restoring node's bootstrap against fake replies by port."""
 
     def decide(public, *flags, pause=None):
         monkeypatch.setattr(

@@ -1,4 +1,4 @@
-"""A node with a new name or address never serves an empty store beside its data."""
+"""A node whose name or address has changed never starts empty while its old data is nearby."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_renamed_node_with_old_data_prevents_creating_an_empty_cluster() -> None
     waits = node_with("--node-id=new", "--join=127.0.0.1:2,127.0.0.1:3")
 
     assert decide(waits, {OTHER: PEER}).reason.startswith("waiting for")
-    assert not waits.on_request("m2", OTHER).heard  # which the bootstrap node waits for
+    assert not waits.on_request("m2", OTHER).heard  # so the other node can't bootstrap
     assert "data/old" in refusal(node_with("--node-id=new", f"--join={OTHER}"), {OTHER: PEER})
 
 
@@ -214,7 +214,7 @@ def test_startup_errors_explain_how_to_recover_after_all_addresses_change(
     def knows_three_voters(port: int) -> bool:
         try:
             return ask(("127.0.0.1", port), "STATUS").get("voters") == 3
-        except ConnectionError:  # a node that has just joined closes the connections that it had
+        except ConnectionError:  # a node closes its connections when it joins
             return False
 
     ports = find_free_ports(6)
@@ -242,7 +242,7 @@ def test_startup_errors_explain_how_to_recover_after_all_addresses_change(
 def test_foreign_address_does_not_count_as_local_even_if_the_kernel_allows_binding_it(
     own: str, others: tuple[str, ...]
 ) -> None:
-    """In a network namespace of its own. The address is the interface's second, as under keepalived."""
+    """This runs in a network namespace. As with keepalived, the address is a secondary one."""
     first = f"{own}5/64 nodad" if ":" in own else f"{own}5/24"
     setting = f"/proc/sys/net/ipv{6 if ':' in own else 4}/ip_nonlocal_bind"
     setup = (

@@ -60,7 +60,7 @@ def named_by(*args: str) -> NamedCluster:
 
 # ---- No command is built in another way ----
 
-# These texts name a subcommand, but tell nobody to run it on a particular cluster.
+# These files mention subcommands, but do not tell the user to run one on a particular cluster.
 ONLY_MENTION = {
     "kvstore/settings/config.py",  # the help of the settings
     "kvstore/settings/parsing.py",  # the examples in --help
@@ -72,7 +72,7 @@ ONLY_MENTION = {
 
 
 def texts_in(path: Path) -> Iterator[str]:
-    """The string literals of a module, apart from docstrings. An f-string keeps its fields."""
+    """Yield the string literals of a module, except docstrings. An f-string keeps its fields."""
     nodes = [*ast.walk(ast.parse(path.read_text()))]
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     for node in nodes:
@@ -90,7 +90,7 @@ def test_no_message_spells_out_a_command_that_acts_on_a_cluster() -> None:
     for path in SOURCES:
         if (name := str(path.relative_to(ROOT))) not in ONLY_MENTION:
             for text in texts_in(path):
-                if name == "kvstore/health/codes.py":  # ``complete_commands`` finds these.
+                if name == "kvstore/health/codes.py":  # ``complete_commands`` adds their flags
                     text = re.sub(r"`kv-cluster [^`]*`", "", text)
                 if command.search(text) and not text.startswith("Talks to a KV Store"):
                     found.append(f"{name}: {text}")
@@ -105,7 +105,7 @@ def test_every_subcommand_is_suggested_with_the_flags_that_it_has() -> None:
 
 
 def suggested_calls() -> Iterator[tuple[str, str, str]]:
-    """The subcommand, operand and operand flag of each hint in kv-cluster's source."""
+    """Yield the subcommand, operand and operand flag of each hint in kv-cluster's source."""
     for path in SOURCES:
         if path.parent.name in ("manager", "migration", "cli") or path.stem == "cluster_manager":
             for node in ast.walk(ast.parse(path.read_text())):

@@ -1,4 +1,4 @@
-"""The chart's hooks, and a restore with the same flags everywhere. ``make lab`` has them in pods."""
+"""The Helm chart's hooks and restore flags, without Kubernetes. ``make lab`` runs them in pods."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_stop_hook_delays_shutdown_only_while_the_majority_needs_the_node(status
 
 
 def wait_through(statuses, **options):
-    """The seconds that kv-2 waits, one for each status, and what it says."""
+    """Run the preStop hook of kv-2 through ``statuses``. Return its wait time and its messages."""
     now, said = [0.0], []
 
     def sleep(seconds):
@@ -104,7 +104,7 @@ def test_new_pod_beyond_the_replica_count_does_not_join(tmp_path):
 
 
 class Pods:
-    """Nodes with the flags of the chart, as processes."""
+    """Local processes that stand in for pods, started with the chart's flags."""
 
     def __init__(self, stack, directory):
         self._stack, self.directory = stack, directory
@@ -148,7 +148,7 @@ class Pods:
 
 @pytest.fixture(autouse=True)
 def _restore_login(monkeypatch):
-    """The hooks set it for the whole process."""
+    """Restore the login and the secret after the test, because the hooks set them globally."""
     monkeypatch.setattr(node_client, "_secret", None)
     monkeypatch.setattr(node_client, "_login", Login())
 
@@ -181,7 +181,7 @@ def test_pods_that_all_restore_the_same_backup_form_one_cluster(pods, flags):
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_pod_removed_by_scaling_down_rejoins_as_a_new_member_after_scaling_up(pods):
-    """Also: the node is the primary, the user default is off, and the jobs run twice."""
+    """This also covers removing the primary, a disabled default user, and jobs that run twice."""
     *_, last = [pods.start(number) for number in range(4)]
     old_id = pods.await_members(4).member("kv-3").member_id
     data = pods.directory / "kv-3"
@@ -221,7 +221,8 @@ def test_helm_upgrade_is_refused_while_a_node_that_must_stay_is_down(monkeypatch
     cluster = ClusterOperator(timeout_s=-1)
     monkeypatch.setattr(cluster, "status", lambda: replace(status, nodes=(down,)))
 
-    hooks.shrink(cluster, "kv", 5, silent, needs_all=False)  # a rollback may be the cure
+    # a rollback may be what fixes the node, so it is allowed
+    hooks.shrink(cluster, "kv", 5, silent, needs_all=False)
     with pytest.raises(
         ManagerError, match=r"nothing was changed.*kv-0 does not answer.*--no-hooks"
     ):
@@ -244,9 +245,10 @@ DNS_ERRORS = {"unknown": socket.EAI_NONAME, "fails": socket.EAI_AGAIN}
 
 @pytest.fixture
 def run_hook(monkeypatch, tmp_path, capsys):
-    """Runs a hook whose pods are "unknown" to DNS or "down", or whose DNS "fails" or is "empty".
+    """Return a function that runs a hook with a fake DNS and a state for each pod.
 
-    A pair has the states of a pod's relative name and of its absolute name.
+    A pod is "unknown" to DNS or "down", or its DNS "fails" or is "empty". A pair gives separate
+    states for the pod's relative and absolute names.
     """
     monkeypatch.setattr(hooks, "PodCluster", partial(PodCluster, timeout_s=-1))
     monkeypatch.setenv("POD", "kv-2")

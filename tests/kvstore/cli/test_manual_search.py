@@ -1,4 +1,4 @@
-"""``kv-cluster manual`` on a small manual of its own."""
+"""Tests of ``kv-cluster manual`` against a small fake manual."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_documentation_viewer_prints_a_page_without_its_html_anchors(
         ("ssl", "## Lock size"),
         ("logs", "## Lock size"),
         ("zone", "# KV Store"),
-        ("far zones", "# KV Store"),  # an ADR comes last, even with that heading
+        ("far zones", "# KV Store"),  # an ADR ranks last, even if its heading matches
         ("spare", "## Far zones"),
         ("a volume of what size?", "## Disk size"),
         ("old", "## Disk size"),

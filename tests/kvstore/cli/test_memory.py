@@ -34,7 +34,7 @@ def shared_trio() -> Iterator[Cluster]:
 
 @pytest.fixture(autouse=True)
 def own_login(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A URL in --endpoints sets the login of the process."""
+    """Restore the login after the test, because a URL in --endpoints sets it globally."""
     monkeypatch.setattr(node_client, "_login", Login())
 
 

@@ -1,4 +1,4 @@
-"""The console of ``kv-cluster``'s tables."""
+"""The console on which ``kv-cluster`` prints its tables."""
 
 from __future__ import annotations
 

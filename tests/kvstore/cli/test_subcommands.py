@@ -21,7 +21,7 @@ from kvstore.system.host_checks import RECORD_NAME
 
 @pytest.fixture(autouse=True)
 def empty_directory(tmp_path: Path, monkeypatch) -> None:
-    """Where a person runs the tests, there may be a cluster."""
+    """Hide any real cluster of the developer, in the working directory or in KV_ENDPOINTS."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KV_ENDPOINTS", raising=False)
 
@@ -188,14 +188,15 @@ def test_cli_refuses_to_manage_local_nodes_if_the_endpoints_variable_points_else
     assert "add --data-dir data" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
     assert main([*line.split(), "--data-dir", "data"]) == 0
-    assert main([*line.split(), "--base-port", "7000"]) == 0  # then it is the same cluster
+    # now the variable's port is a local one
+    assert main([*line.split(), "--base-port", "7000"]) == 0
 
 
 @pytest.mark.parametrize(("endpoint", "status"), [("127.0.0.1:7001", 10), ("127.0.0.1:8001", 20)])
 def test_cli_manages_nodes_as_local_processes_if_their_addresses_are_local(
     endpoint: str, status: int, monkeypatch
 ) -> None:
-    """Only that restarts nodes in monitor, and moves a removed node's data aside."""
+    """Only local management restarts nodes in ``monitor`` and moves a removed node's data aside."""
     manager = ClusterManager(3, 7000, Path("unused"))
     Path("data").mkdir()
     Path("data", RECORD_NAME).touch()
@@ -243,7 +244,7 @@ def test_every_cli_flag_belongs_to_a_subcommand() -> None:
         ("status --w", "--wait --watch"),
         ("manual quicks", "quickstart"),
         ("completion z", "zsh"),
-        ("backup a", ""),  # then bash offers files
+        ("backup a", ""),  # no candidates, so bash completes file names
         ("stop n", "node1 node2"),
         ("restart --data-dir other n", "north-1"),
         ("stop --data-dir missing n", ""),

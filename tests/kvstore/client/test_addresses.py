@@ -47,7 +47,6 @@ def other() -> Iterator[FakeCluster]:
 def test_client_uses_its_seed_addresses_if_the_advertised_one_is_unreachable(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client finds each primary under an address that it was given, and then always calls there."""
     dialled: Counter[Address] = Counter()
     connect = NodeConnection.__init__
 
@@ -72,7 +71,6 @@ def test_client_uses_its_seed_addresses_if_the_advertised_one_is_unreachable(
 def test_client_error_names_the_unreachable_primary_and_the_node_that_pointed_to_it(
     cluster: FakeCluster, pauses: Pauses
 ) -> None:
-    """It names the node that answers, and the address that this node gives for the primary."""
     cluster.primary = cluster.nodes[1]
     cluster.nodes[2].kill()
     with closed_address() as closed, KVStoreClient(cluster.addresses[:1], timeout_s=5) as client:
@@ -88,7 +86,7 @@ def test_client_error_names_the_unreachable_primary_and_the_node_that_pointed_to
 def test_client_backs_off_when_redirected_to_a_silent_address(
     cluster: FakeCluster,
 ) -> None:
-    """That holds even if it was an earlier call that met the silence."""
+    """The backoff also applies if it was an earlier call that found the address silent."""
     cluster.primary = cluster.nodes[1]
     cluster.nodes[2].kill()
     with deaf_address() as deaf:
@@ -103,7 +101,7 @@ def test_client_backs_off_when_redirected_to_a_silent_address(
 
 
 def test_client_skips_an_unreachable_node_only_temporarily(cluster: FakeCluster) -> None:
-    """It is passed over only for a while, and not at all if there is no other node."""
+    """An unreachable node is not skipped at all if there is no other node."""
     directory = NodeDirectory([Address.parse(text) for text in cluster.addresses[:2]])
     first, second = directory.nodes()
 
@@ -120,7 +118,6 @@ def test_client_skips_an_unreachable_node_only_temporarily(cluster: FakeCluster)
 
 @pytest.mark.filterwarnings("error")
 def test_client_closes_the_connection_to_a_node_that_hangs_at_login() -> None:
-    """Python would warn of each socket that is forgotten."""
     with (
         socket.create_server(("127.0.0.1", 0)) as hanging,
         KVStoreClient(
@@ -163,7 +160,7 @@ def test_client_skips_a_node_that_cannot_process_logins(
 def test_client_skips_a_node_of_another_cluster_at_a_known_address(
     cluster: FakeCluster, other: FakeCluster
 ) -> None:
-    """It would take the write, and nobody would find that write again."""
+    """The foreign node would accept the write, which would then be lost to our cluster."""
     with KVStoreClient(cluster.addresses) as client:
         assert client.incr("n") == 1
         cluster.nodes[0].move_to(other)
@@ -176,7 +173,7 @@ def test_client_skips_a_node_of_another_cluster_at_a_known_address(
 
 
 def rebootstrap(cluster: FakeCluster) -> None:
-    """Another cluster at the same addresses, with no data."""
+    """Replace the cluster with a new, empty one at the same addresses."""
     cluster.cluster_id = "e" * 16
     cluster.store = KeyValueStore()
     for node in cluster.nodes:
@@ -186,7 +183,7 @@ def rebootstrap(cluster: FakeCluster) -> None:
 def test_clients_open_new_sessions_after_the_cluster_is_bootstrapped_again(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each client opens a new session. In the new cluster the old id may belong to somebody else."""
+    """In the new cluster, the old session id may belong to another client."""
     replies: list[object] = []
     answer = cluster.answer
 
@@ -226,7 +223,7 @@ def test_client_accepts_a_new_cluster_id_only_once_most_known_nodes_report_it(
         assert client.incr("n") == 1
         first.hang_up()
         client.execute_many([["INCRBY", "n", 1]] * 3)
-        other.primary = forgotten  # its members are out of date, but nobody asks it for them
+        other.primary = forgotten  # a redirect to the old cluster must not be followed
         with pytest.raises(NoPrimaryError):
             client.incr("n")
         other.primary = second
@@ -237,7 +234,7 @@ def test_client_accepts_a_new_cluster_id_only_once_most_known_nodes_report_it(
 def test_write_outcome_is_unknown_if_the_cluster_is_replaced_before_the_reply(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """The old cluster may have done it. Asking the new one could do it a second time."""
+    """The old cluster may have executed the write, so a retry at the new one could repeat it."""
     client.incr("n")
     cluster.before_loss = lambda: rebootstrap(cluster)
     cluster.faults.append(Fault.DONE_AND_DROPPED)
@@ -251,7 +248,6 @@ def test_write_outcome_is_unknown_if_the_cluster_is_replaced_before_the_reply(
 def test_client_skips_a_node_that_has_joined_no_cluster(
     cluster: FakeCluster, other: FakeCluster
 ) -> None:
-    """It may still join any cluster."""
     other.cluster_id = ""
     with KVStoreClient([*other.addresses, *cluster.addresses]) as client:
         assert client.incr("n") == 1
@@ -260,7 +256,7 @@ def test_client_skips_a_node_that_has_joined_no_cluster(
 
 
 def test_client_error_suggests_that_an_incompatible_server_may_be_plain_redis() -> None:
-    """Its port is the default of both."""
+    """Redis and KV Store have the same default port."""
     with pytest.raises(ConnectionError, match="no node of KV Store, maybe Redis"):
         ClusterView.parse(BadRequestError("wrong number of arguments for 'cluster' command"))
 
@@ -280,7 +276,6 @@ def test_client_leaves_permanent_learners_out_of_its_list_of_nodes() -> None:
 
 @pytest.mark.cluster
 def test_running_clients_keep_working_after_the_cluster_is_restored(tmp_path: Path) -> None:
-    """On real nodes: take a backup, write more, restore the backup."""
     silent: dict[str, Any] = {"report": lambda line: None, "progress": lambda line: None}
     with Cluster(*STEADY_TIMERS) as cluster:
         addresses = [":".join(map(str, cluster.address(node))) for node in cluster.node_ids]
@@ -331,7 +326,7 @@ def test_client_doubles_its_connect_timeout_each_time_all_nodes_fail_to_answer(
 def test_client_waits_longer_for_a_node_that_was_slow_before(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise every call would lose a pass over the nodes."""
+    """Otherwise every call would first time out on each node."""
     waits_s: list[float] = []
     ask = NodeConnection.ask
 

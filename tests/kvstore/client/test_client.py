@@ -46,7 +46,7 @@ from tests.support.states import apply_one
 
 Call = Callable[[KVStoreClient], object]
 
-# By command.
+# Client calls, keyed by the command that they send.
 WRITES: dict[str, Call] = {
     "INCRBY": lambda client: client.incr("n"),
     "DECRBY": lambda client: client.decr("n"),
@@ -72,7 +72,7 @@ READS: dict[str, Call] = {
 
 @pytest.fixture
 def stopped_cluster_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fake cluster's clock stands still, so that TTLs are exact."""
+    """Freeze the fake cluster's clock, so that TTLs are exact."""
     monkeypatch.setattr("tests.support.in_process.fake_cluster._now_ms", lambda: 1_800_000_000_000)
 
 
@@ -86,7 +86,6 @@ def params(calls: dict[str, Call]) -> pytest.MarkDecorator:
 def test_basic_key_methods_of_the_client_behave_like_the_redis_commands(
     client: KVStoreClient,
 ) -> None:
-    """set, get, mget, mset, exists, keys and delete do what Redis' commands of the same names do."""
     assert client.set("a", {"x": [1, None]})
     client.mset({"b": 2, "c": "three"})
 
@@ -104,7 +103,6 @@ def test_basic_key_methods_of_the_client_behave_like_the_redis_commands(
 
 
 def test_client_returns_the_results_of_set_incr_decr_and_append(client: KVStoreClient) -> None:
-    """set returns False if nx found the key, or xx did not; incr, decr and append the result."""
     assert not client.set("k", 1, xx=True)
     assert client.set("k", 2, nx=True)
     assert not client.set("k", 3, nx=True)
@@ -119,7 +117,6 @@ def test_client_returns_the_results_of_set_incr_decr_and_append(client: KVStoreC
 def test_ttl_method_returns_infinity_for_a_key_that_never_expires(
     client: KVStoreClient,
 ) -> None:
-    """ttl returns the seconds left, inf for a key that never expires, None for no key."""
     client.set("k", 1, ttl_s=math.inf)
     assert client.ttl("k") == math.inf
     assert client.expire("k", 100)
@@ -139,7 +136,6 @@ def test_ttl_method_returns_infinity_for_a_key_that_never_expires(
 def test_overwriting_a_key_clears_its_ttl_unless_keep_ttl_is_passed(
     client: KVStoreClient,
 ) -> None:
-    """A session whose expiry is lost would be valid for ever."""
     client.set("session", 1, ttl_s=100)
     assert client.set("session", 2, keep_ttl=True)
     version = cast(Versioned, client.gets("session")).version
@@ -155,7 +151,6 @@ def test_overwriting_a_key_clears_its_ttl_unless_keep_ttl_is_passed(
 def test_cas_with_an_old_version_reports_the_current_one_and_changes_nothing(
     client: KVStoreClient, options: dict[str, Any]
 ) -> None:
-    """The expiry stays as well."""
     assert client.gets("k") is None
     client.set("k", "other", ttl_s=100)
     present = cast(Versioned, client.gets("k"))
@@ -172,7 +167,7 @@ def test_cas_with_an_old_version_reports_the_current_one_and_changes_nothing(
 def test_incr_and_append_methods_apply_a_ttl_only_to_a_new_key(
     client: KVStoreClient,
 ) -> None:
-    """A rate limiter that dies between incr and expire would lock a user out for ever."""
+    """A rate limiter that died between a separate incr and expire would lock a user out forever."""
     assert client.incr("logins", ttl_s=100) == 1
     assert client.incr("logins", 2, ttl_s=500) == 3
     assert client.decr("left", ttl_s=100) == -1
@@ -199,7 +194,7 @@ def test_client_refuses_a_new_ttl_combined_with_keep_ttl(client: KVStoreClient) 
 def test_client_runs_no_command_of_a_transaction_if_multi_is_denied(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A user's rules may forbid MULTI alone. Then the commands behind it would be done one by one."""
+    """If ACL rules deny only MULTI, the commands after it would otherwise run one by one."""
     ask = NodeConnection.ask
 
     def forbid(connection: NodeConnection, argv: list[bytes], deadline: float) -> Reply:
@@ -215,14 +210,14 @@ def test_client_runs_no_command_of_a_transaction_if_multi_is_denied(
 def test_client_sends_no_request_for_an_empty_list_of_keys(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """As after ``delete(*client.keys("old:*"))``."""
+    """Empty lists arise naturally, as in ``delete(*client.keys("old:*"))``."""
     assert (client.delete(), client.exists(), client.mget([])) == (0, 0, [])
     client.mset({})
     assert not cluster.received
 
 
 def test_client_accepts_bytes_and_numbers_as_keys(client: KVStoreClient) -> None:
-    """It can't mean anything else. A key that is no UTF-8 can be listed and read, too."""
+    """A key that is not valid UTF-8 can be listed and read too."""
     client.mset({"a": 1, "7": 2})
     client.execute("SET", b"\xff\x00", "v")
 
@@ -244,7 +239,7 @@ def test_client_accepts_bytes_and_numbers_as_keys(client: KVStoreClient) -> None
         (lambda client: client.append("a", None), "not None "),
         (lambda client: client.execute(["GET", "a"]), "not "),
         (lambda client: client.execute_many(["GET a"]), r'as \["GET", "k"\], not \'GET a\''),
-        # Values that could not come back as they were.
+        # These values would not survive a round trip through JSON.
         (lambda client: client.set("k", math.nan), ""),
         (lambda client: client.set("k", b"bytes"), ""),
         (lambda client: client.set("k", {1, 2}), ""),
@@ -253,7 +248,7 @@ def test_client_accepts_bytes_and_numbers_as_keys(client: KVStoreClient) -> None
 def test_client_refuses_an_argument_of_the_wrong_type_with_advice(
     cluster: FakeCluster, client: KVStoreClient, call: Callable[[Any], object], advice: str
 ) -> None:
-    """Else the text of a list, such as "['a', 'b']", would silently be another key."""
+    """Otherwise a list would silently become a key such as "['a', 'b']"."""
     with pytest.raises((TypeError, ValueError), match=advice or "."):
         call(client)
 
@@ -273,7 +268,6 @@ JSON = st.recursive(
 
 @pytest.mark.proof
 def test_any_json_value_round_trips_with_its_type() -> None:
-    """A value comes back with its type. Text that looks like JSON stays text."""
     with FakeCluster(1) as nodes, KVStoreClient(nodes.addresses) as client:
 
         @settings(deadline=None)
@@ -289,7 +283,6 @@ def test_any_json_value_round_trips_with_its_type() -> None:
 
 
 def test_client_follows_and_remembers_a_redirect(cluster: FakeCluster) -> None:
-    """MOVED names the primary, and from then on the client asks it first."""
     cluster.primary = cluster.nodes[1]
     with KVStoreClient(cluster.addresses[1:2]) as client:
         client.set("k", 1)
@@ -298,14 +291,14 @@ def test_client_follows_and_remembers_a_redirect(cluster: FakeCluster) -> None:
         client.set("k", 3)
 
         assert client.last_node == cluster.addresses[2]
-    # A session is opened and closed, too.
+    # The counts include opening and closing the session.
     assert cluster.received == {"node2": 3, "node3": 3}
 
 
 def test_client_sends_requests_straight_to_the_primary_when_given_a_secondary(
     cluster: FakeCluster,
 ) -> None:
-    """Any node would do it, but the primary is faster."""
+    """A secondary could serve the requests too, but the primary is faster."""
     cluster.primary = cluster.nodes[2]
     with KVStoreClient(cluster.addresses[1:2]) as client:
         client.set("k", 1)
@@ -314,7 +307,6 @@ def test_client_sends_requests_straight_to_the_primary_when_given_a_secondary(
 
 
 def test_client_uses_discovered_members_after_its_seed_node_dies(cluster: FakeCluster) -> None:
-    """One address is enough: the client learns the others from the cluster."""
     with KVStoreClient(cluster.addresses[:1]) as client:
         client.set("k", 1)
         cluster.nodes[0].kill()
@@ -327,7 +319,7 @@ def test_client_uses_discovered_members_after_its_seed_node_dies(cluster: FakeCl
 @pytest.mark.slow
 @pytest.mark.parametrize("is_dead", [True, False], ids=["a dead primary is named", "none is"])
 def test_client_waits_for_a_new_primary(cluster: FakeCluster, is_dead: bool) -> None:
-    """Secondaries may still name the dead primary. They are asked again until they name another."""
+    """Secondaries may still redirect to the dead primary, so the client keeps asking them."""
     if is_dead:
         cluster.nodes[0].kill()
     else:
@@ -344,7 +336,6 @@ def test_client_waits_for_a_new_primary(cluster: FakeCluster, is_dead: bool) -> 
 def test_client_ends_a_redirect_loop_at_the_deadline(
     pauses: Pauses,
 ) -> None:
-    """Pauses slow a redirect loop down, and the deadline ends it."""
     with FakeCluster(1) as one, FakeCluster(1) as other:
         one.primary, other.primary = other.nodes[0], one.nodes[0]
         with (
@@ -358,7 +349,6 @@ def test_client_ends_a_redirect_loop_at_the_deadline(
 
 
 def test_client_error_at_the_deadline_lists_each_nodes_failure(pauses: Pauses) -> None:
-    """The error comes at the deadline, is definite, and says why each node was of no help."""
     with (
         closed_address() as one,
         closed_address() as other,
@@ -376,7 +366,7 @@ def test_client_error_at_the_deadline_lists_each_nodes_failure(pauses: Pauses) -
 def test_client_reports_the_last_error_it_received_when_its_retry_times_out(
     cluster: FakeCluster,
 ) -> None:
-    """A node without a primary holds each request for a while: "no answer" would hide the reason."""
+    """A node without a primary delays its replies, so "no answer" would hide the real reason."""
     cluster.faults.extend([NoPrimaryError("no primary is known"), Fault.DONE_AND_SILENT])
     with KVStoreClient(cluster.addresses[:1], timeout_s=0.5) as client:
         client._idle_timeout_s = 5.0
@@ -390,7 +380,7 @@ def test_client_reports_the_last_error_it_received_when_its_retry_times_out(
 def test_client_skips_an_address_where_no_working_node_answers(
     cluster: FakeCluster, greeting: bytes
 ) -> None:
-    """The kernel accepts connections for a hung process too, so the first request is CLUSTER."""
+    """The kernel accepts connections even for a hung process, so the client probes with CLUSTER."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def speak() -> None:
@@ -401,9 +391,9 @@ def test_client_skips_an_address_where_no_working_node_answers(
         if greeting:
             threading.Thread(target=speak, daemon=True).start()
         host, port = listener.getsockname()
-        # The nodes are asked in turn, so one of the first two calls meets the useless one.
+        # The client rotates through the nodes, so one of these two calls meets the bad address.
         with KVStoreClient([f"{host}:{port}", cluster.addresses[0]], timeout_s=30) as client:
-            client._idle_timeout_s = 0.5  # a third of the time-out takes too long for a test
+            client._idle_timeout_s = 0.5  # the default of 10 s is too long for a test
             assert [client.incr("n"), client.incr("n")] == [1, 2]
 
 
@@ -418,7 +408,7 @@ def test_client_skips_an_address_where_no_working_node_answers(
 def test_write_runs_only_once_when_the_client_retries_after_a_lost_reply(
     cluster: FakeCluster, client: KVStoreClient, command: str, call: Call, fault: Fault
 ) -> None:
-    """A read may be executed twice. A write has a serial, so it executes once (thesis 6.3)."""
+    """A read may run twice, but a write has a serial number and runs once. Source: thesis 6.3."""
     cluster.faults.append(fault)
 
     call(client)
@@ -454,7 +444,7 @@ def test_retried_read_never_sees_a_later_write_from_the_same_pipeline(
 def test_resent_write_gets_the_reply_of_its_first_execution(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """Executing it again would give another reply, because its first effect is now visible."""
+    """Running these writes again would give other replies, because they have changed the data."""
     for _ in range(6):
         cluster.faults.extend([Fault.DONE_AND_DROPPED, None])
 
@@ -462,7 +452,7 @@ def test_resent_write_gets_the_reply_of_its_first_execution(
     assert client.append("log", "entry") == 5
     version = client.cas("k", "a", 0)
     assert client.delete("lock") == 1
-    # What is done together is repeated together.
+    # A write with a TTL is a transaction, which is resent as a whole.
     lasting = client.cas("with expiry", "a", 0, ttl_s=100)
     assert client.incr("n", ttl_s=100) == 1
 
@@ -475,7 +465,7 @@ def test_resent_write_gets_the_reply_of_its_first_execution(
 def test_retried_increment_does_not_recreate_a_counter_that_was_deleted(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """Sent again, the part that gives it a time to live must not create it once more."""
+    """The retry resends the command that sets the TTL, which must not create the key again."""
     cluster.before_loss = lambda: apply_one(cluster.store, encode_payload(1, [b"DEL", b"n"]))
     cluster.faults.append(Fault.DONE_AND_DROPPED)
 
@@ -486,7 +476,7 @@ def test_retried_increment_does_not_recreate_a_counter_that_was_deleted(
 def test_retried_compare_and_set_still_reports_a_version_mismatch(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """The store has kept that answer under the serial. It is about the write, not the last attempt."""
+    """The session has stored the first reply, so the outcome is definite despite the retry."""
     version = client.cas("k", "a", 0)
     cluster.faults.append(Fault.DONE_AND_DROPPED)
 
@@ -499,13 +489,13 @@ def test_retried_compare_and_set_still_reports_a_version_mismatch(
 def test_client_opens_a_new_session_when_the_old_one_is_unusable(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """A write that was certainly not done in the old session can be done in another one."""
+    """A write that certainly did not run in the old session can safely run in a new one."""
     assert client.incr("n") == 1
     end_sessions(cluster)
 
     assert client.incr("n") == 2
     assert len(cluster.store.sessions) == 1
-    # A copy of this process, made in a way that no library sees, has used the session too.
+    # Simulate an undetected copy of this process that has used the same session.
     cluster.faults.append(SerialReusedError("serial 2 stands for another command"))
 
     assert client.incr("n") == 3
@@ -515,7 +505,7 @@ def test_client_opens_a_new_session_when_the_old_one_is_unusable(
 def test_write_outcome_is_unknown_if_the_session_expires_before_the_retry(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """The deduplication record is gone with the session. In a new one the write might run twice."""
+    """The deduplication record expires with the session, so a retry might run the write twice."""
     client.incr("n")
     cluster.before_loss = lambda: end_sessions(cluster)
     cluster.faults.append(Fault.DONE_AND_DROPPED)
@@ -530,7 +520,7 @@ def test_write_outcome_is_unknown_if_the_session_expires_before_the_retry(
 def test_interrupted_write_does_not_block_later_writes_of_the_session(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A serial that nobody waits for any more must not hold up later ones (SERIALS_MAX)."""
+    """Abandoned serial numbers must not count against the session's limit, SERIALS_MAX."""
 
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
@@ -545,7 +535,7 @@ def test_interrupted_write_does_not_block_later_writes_of_the_session(
 
 
 def test_client_session_lasts_from_the_first_write_until_close(cluster: FakeCluster) -> None:
-    """It takes memory on every node. A client that only reads has none."""
+    """A session takes memory on every node, so a client that only reads opens none."""
     with KVStoreClient(cluster.addresses) as client:
         client.get("k")
         assert len(cluster.store.sessions) == 0
@@ -560,8 +550,8 @@ def test_client_session_lasts_from_the_first_write_until_close(cluster: FakeClus
 def test_threads_that_share_a_client_lose_no_write(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They share one session. There are no more connections than threads."""
-    monkeypatch.setattr(client_module, "PROBE_S_MAX", 60.0)  # a timeout would cost a connection
+    """The threads share one session, and open at most one connection each."""
+    monkeypatch.setattr(client_module, "PROBE_S_MAX", 60.0)  # a timeout would add a connection
     with (
         KVStoreClient(cluster.addresses[:1], timeout_s=180) as client,
         ThreadPoolExecutor(8) as pool,
@@ -575,7 +565,6 @@ def test_threads_that_share_a_client_lose_no_write(
 def test_reads_in_a_pipeline_succeed_even_if_its_writes_are_refused(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writes are certainly not done."""
     answer = cluster.answer
 
     def refuse_sessions(node: FakeNode, argv: list[bytes]) -> Reply | Fault:
@@ -589,7 +578,7 @@ def test_reads_in_a_pipeline_succeed_even_if_its_writes_are_refused(
 
 
 def end_sessions(cluster: FakeCluster) -> None:
-    """End all sessions, as an hour without a write does."""
+    """Close all sessions, as if they had expired."""
     for session_id in list(cluster.store.sessions):
         argv = [b"SESSION", b"CLOSE", b"%d" % session_id]
         cluster.store.apply(cluster.store.applied_index + 1, encode_payload(1, argv))
@@ -598,7 +587,7 @@ def end_sessions(cluster: FakeCluster) -> None:
 def test_client_resends_a_request_whose_last_byte_was_never_sent(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was certainly not done, so even a message can be sent again."""
+    """An incomplete request cannot have run, so even PUBLISH is safe to resend."""
     client.ping()
     whole = NodeConnection.send
 
@@ -616,7 +605,6 @@ def test_client_resends_a_request_whose_last_byte_was_never_sent(
 def test_client_does_not_resend_a_message_that_may_already_have_been_published(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The earlier requests may have been sent, and a message must not be published twice."""
     client.ping()
     whole = NodeConnection.send
 
@@ -635,7 +623,7 @@ def test_client_does_not_resend_a_message_that_may_already_have_been_published(
 def test_client_discards_an_idle_connection_that_the_node_has_closed(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """Else the outcome of the first incr after a failover would be unknown for no reason."""
+    """Using the closed connection would give the next write a needlessly unknown outcome."""
     client.incr("n")
     cluster.nodes[0].hang_up()
 
@@ -647,9 +635,8 @@ def test_client_discards_an_idle_connection_that_the_node_has_closed(
 def test_client_retries_a_read_when_the_primary_is_silent(
     cluster: FakeCluster,
 ) -> None:
-    """A request that can be repeated does not spend all its time on one silent node."""
     with KVStoreClient(cluster.addresses[:1], timeout_s=30) as client:
-        client._idle_timeout_s = 0.5  # a third of the time-out takes too long for a test
+        client._idle_timeout_s = 0.5  # the default of 10 s is too long for a test
         client.set("k", 1)
         cluster.faults.append(Fault.DONE_AND_SILENT)
 
@@ -664,7 +651,7 @@ def test_client_retries_a_read_when_the_primary_is_silent(
 def test_timeout_is_a_definite_failure_for_a_read_but_unknown_for_a_write(
     cluster: FakeCluster, command: str, error: type[Exception]
 ) -> None:
-    """After a time-out the outcome of a write is unknown (thesis 6.3)."""
+    """Source: thesis 6.3."""
     cluster.faults.extend([Fault.DONE_AND_SILENT] * 10)
     with KVStoreClient(cluster.addresses[:1], timeout_s=3) as client, pytest.raises(error):
         (WRITES | READS)[command](client)
@@ -676,7 +663,7 @@ def test_timeout_is_a_definite_failure_for_a_read_but_unknown_for_a_write(
 def test_failed_write_has_an_unknown_outcome_if_an_earlier_attempt_may_have_run(
     cluster: FakeCluster, client: KVStoreClient, first: list[Fault], error: type[KVError]
 ) -> None:
-    """A definite error is about the last attempt only. The first one may have been done (G4)."""
+    """A definite error describes only the last attempt, not the earlier ones."""
     cluster.faults.extend([*first, NoSpaceError("the disk is full")])
 
     with pytest.raises(error, match="the disk is full"):
@@ -686,7 +673,7 @@ def test_failed_write_has_an_unknown_outcome_if_an_earlier_attempt_may_have_run(
 def test_write_has_an_unknown_outcome_if_its_retry_cannot_log_in(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """The password was changed just when the answer got lost."""
+    """The password changes just as the first reply is lost."""
     client.incr("n")
     cluster.before_loss = lambda: setattr(cluster, "password", "new")
     cluster.faults.append(Fault.DONE_AND_DROPPED)
@@ -732,7 +719,7 @@ def test_client_does_not_resend_a_blocking_xreadgroup_with_noack(
 def test_client_retries_at_the_same_primary_after_a_busy_error(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """BUSY means "not done", so the same node is asked again, and not the secondaries."""
+    """BUSY guarantees that the request did not run, so it is safe to retry."""
     client.incr("n")
     before = cluster.received.copy()
     cluster.faults.extend([BusyError("the queue is full")] * 2)
@@ -744,7 +731,6 @@ def test_client_retries_at_the_same_primary_after_a_busy_error(
 def test_client_raises_a_busy_error_if_the_primary_stays_busy_until_the_deadline(
     cluster: FakeCluster, pauses: Pauses
 ) -> None:
-    """The deadline does not turn BUSY into another error."""
     cluster.faults.extend([BusyError("the queue is full")] * 100)
     with KVStoreClient(cluster.addresses, timeout_s=5.0) as client, pytest.raises(BusyError):
         client.incr("n")
@@ -753,7 +739,6 @@ def test_client_raises_a_busy_error_if_the_primary_stays_busy_until_the_deadline
 
 
 def test_backoff_doubles_up_to_its_limit_with_jitter() -> None:
-    """Back-off with jitter: many clients do not come back all at once."""
     pauses = list(itertools.islice(client_module._backoff_delays(), 12))
 
     for number, pause_s in enumerate(pauses):
@@ -768,7 +753,7 @@ def test_backoff_doubles_up_to_its_limit_with_jitter() -> None:
 def test_each_request_of_a_batch_runs_once_despite_a_broken_connection(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """One is refused, one done without an answer, one never seen. In the end each is done once."""
+    """One request is refused, one runs but loses its reply, and one never arrives."""
     client.ping()
     cluster.faults.extend([BusyError("wait"), Fault.DONE_AND_DROPPED])
 
@@ -783,7 +768,7 @@ def test_each_request_of_a_batch_runs_once_despite_a_broken_connection(
 def test_pipeline_that_times_out_reports_how_many_requests_were_answered(
     cluster: FakeCluster, pauses: Pauses, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The primary did answer, so it is not to blame. The requests are just too many."""
+    """The error must blame the length of the pipeline, not the primary, which kept answering."""
 
     def served(*_: object) -> None:
         pauses.now_s += 1
@@ -800,7 +785,7 @@ def test_pipeline_that_times_out_reports_how_many_requests_were_answered(
 
 @pytest.mark.slow
 def test_large_batch_does_not_deadlock_on_full_socket_buffers(client: KVStoreClient) -> None:
-    """No socket's buffers hold 16 MiB each way, so replies are read while requests are sent."""
+    """Socket buffers can't hold 16 MiB each way, so the client must read while it sends."""
     for size, count in ((32 * 1024, 512), (3 * client_module.CHUNK_BYTES_MAX, 1)):
         value = "x" * size
 
@@ -815,7 +800,7 @@ def test_large_batch_does_not_deadlock_on_full_socket_buffers(client: KVStoreCli
 def test_client_returns_the_status_of_one_node_or_of_all(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """Any node answers STATUS about itself. A node that does not answer is None."""
+    """The status of a node that does not answer is None."""
     cluster.nodes[2].kill()
     first, second, third = cluster.addresses
 
@@ -833,9 +818,9 @@ def test_client_returns_the_status_of_one_node_or_of_all(
 @pytest.mark.parametrize(
     ("name", "why"),
     [
-        # In a pool, READONLY could make a later get of another thread stale.
+        # On a pooled connection, READONLY could give another thread a stale read.
         *((name, name) for name in ("READONLY", "hello", "QUIT")),
-        # Its answer is a stream, not a reply.
+        # BACKUP answers with a stream of bytes instead of one reply.
         ("BACKUP", "^BACKUP is not supported by this client: .*cluster_manager.py backup"),
     ],
 )
@@ -849,7 +834,7 @@ def test_pooled_client_refuses_commands_that_change_the_state_of_a_connection(
 def test_client_raises_the_error_that_a_node_sent_before_hanging_up(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node hung up while the client was sending. Its earlier replies can still be read."""
+    """The node hangs up while the client is still sending, but its error can still be read."""
     send = NodeConnection.send
 
     def hung_up_on(connection: NodeConnection, data: bytes, deadline: float) -> None:
@@ -857,7 +842,7 @@ def test_client_raises_the_error_that_a_node_sent_before_hanging_up(
             send(connection, data, deadline)
             return
         send(connection, encode_request([b"CAS", b"too", b"few"]), deadline)
-        connection._socket.recv(1, socket.MSG_PEEK)  # the error has arrived
+        connection._socket.recv(1, socket.MSG_PEEK)  # wait until the error has arrived
         raise BrokenPipeError(errno.EPIPE, "Broken pipe")
 
     monkeypatch.setattr(NodeConnection, "send", hung_up_on)
@@ -867,8 +852,8 @@ def test_client_raises_the_error_that_a_node_sent_before_hanging_up(
 
 
 def test_closed_client_raises_an_error_on_use(cluster: FakeCluster) -> None:
-    """No call silently opens new connections after close. A node that is named is still asked."""
-    client = KVStoreClient(",".join(cluster.addresses))  # as on the command lines
+    """A request to an explicitly named node still works after close."""
+    client = KVStoreClient(",".join(cluster.addresses))  # the command-line form
     with client:
         client.set("k", 1)
 
@@ -879,13 +864,12 @@ def test_closed_client_raises_an_error_on_use(cluster: FakeCluster) -> None:
 
 @pytest.mark.parametrize("text", ["", "6379", "localhost:", ":6379", "h:0", "h:65536", "h:x"])
 def test_client_refuses_a_malformed_address(text: str) -> None:
-    """An address is HOST[:PORT]. A mistake shows at once, not at the first call."""
     with pytest.raises(ValueError, match=f"^expected .*, not {text!r}$"):
         KVStoreClient([text])
 
 
 @pytest.mark.parametrize("timeout_s", [0, -1, math.nan, math.inf])
 def test_client_refuses_a_timeout_that_a_socket_cannot_use(timeout_s: float) -> None:
-    """Infinity means "never" for ``ttl_s`` and ``wait_s``, so it will be tried here too."""
+    """Users may try infinity, because it means "never" for ``ttl_s`` and ``wait_s``."""
     with pytest.raises(ValueError, match="timeout_s must be"):
         KVStoreClient(timeout_s=timeout_s)

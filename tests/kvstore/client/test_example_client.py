@@ -1,4 +1,4 @@
-"""The demonstrations, the prompt and the loader, on fake nodes that fail on command."""
+"""kv-client's demos, prompt and file import, against fake nodes that fail on demand."""
 
 from __future__ import annotations
 
@@ -62,7 +62,6 @@ def run(cluster: FakeCluster, *arguments: str) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["basic", "collections", "replication", "json", "concurrent"])
 def test_successful_demo_reports_success_and_leaves_no_keys(cluster, capsys, name: str) -> None:
-    """A demonstration checks what it claims, and removes its keys."""
     agree_on(cluster.store, PROGRAM.level)
 
     assert run(cluster, "--demo", name) == 0
@@ -72,7 +71,6 @@ def test_successful_demo_reports_success_and_leaves_no_keys(cluster, capsys, nam
 
 
 def test_demo_exits_with_1_if_one_of_its_checks_fails(cluster, capsys, monkeypatch) -> None:
-    """The keys are removed all the same."""
     monkeypatch.setattr(KVStoreClient, "exists", lambda client, *keys: len(keys))
 
     assert run(cluster, "--demo", "basic") == 1
@@ -84,7 +82,7 @@ def test_demo_exits_with_1_if_one_of_its_checks_fails(cluster, capsys, monkeypat
 def test_replication_demo_fails_if_the_nodes_hold_different_data(
     cluster: FakeCluster, monkeypatch
 ) -> None:
-    """Nodes with the same applied index must have the same state hash (promise G6)."""
+    """Nodes with the same applied index must have the same state hash."""
     monkeypatch.setattr(example_client, "SETTLE_TIMEOUT_S", 0.1)
     cluster.forged_hash = {"node3": "0" * 16}
 
@@ -96,7 +94,7 @@ def test_replication_demo_fails_if_the_nodes_hold_different_data(
 def test_all_demos_pass_on_a_real_cluster_without_killing_its_nodes(
     tmp_path: Path,
 ) -> None:
-    """The failover demonstration only kills a node of the cluster that it has started itself."""
+    """The failover demo starts a separate cluster, and kills a node only there."""
     manager = ClusterManager(nodes=3, base_port=None, data_dir=tmp_path)
     manager.start()
     try:
@@ -115,7 +113,7 @@ def test_all_demos_pass_on_a_real_cluster_without_killing_its_nodes(
 def test_demo_takes_the_password_from_the_environment(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
-    """Without one, the error says how to give it."""
+    """Without a password, the error says how to provide one."""
     cluster.password = "open sesame"
     assert run(cluster, "--demo", "replication") == 1
     assert "KV_PASSWORD_FILE" in capsys.readouterr().err
@@ -130,13 +128,12 @@ def test_demo_takes_the_password_from_the_environment(
     [
         ("KV_PASSWORD_FILE", "missing.pem", "can't read the password file missing.pem"),
         ("KV_TLS_CA", "missing.pem", "a file for TLS is missing: missing.pem (see KV_TLS_CA"),
-        ("KV_TLS_CA", __file__, "a file for TLS can't be used ("),  # as with one of another user
+        ("KV_TLS_CA", __file__, "a file for TLS can't be used ("),  # the file has no certificate
     ],
 )
 def test_demo_program_reports_which_credentials_file_is_unusable(
     cluster, monkeypatch, capsys, variable: str, file: str, why: str
 ) -> None:
-    """It is our file, and no node's fault."""
     monkeypatch.setenv(variable, file)
     assert run(cluster, "--demo", "basic") == 1
     assert capsys.readouterr().err.startswith(why)
@@ -157,7 +154,7 @@ def test_demo_program_suggests_a_ca_file_if_the_nodes_require_tls(
 def test_interactive_cli_says_why_it_cannot_connect(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
-    """A cluster may well run, and have a certificate that this client does not trust."""
+    """The cluster may be running, but with a certificate that this client does not trust."""
 
     def refuse(*_: object) -> None:
         raise ssl.SSLError(1, "certificate verify failed")
@@ -180,7 +177,7 @@ def test_kv_client_suggests_cacert_for_an_untrusted_certificate(
 
 
 def test_request_to_kill_clients_is_not_resent_after_a_lost_reply(cluster: FakeCluster) -> None:
-    """It would hit the clients that have just reconnected."""
+    """A second CLIENT KILL would hit the clients that have just reconnected."""
     cluster.faults.append(Fault.DONE_AND_DROPPED)
 
     assert main(["--nodes", cluster.addresses[0], "CLIENT", "KILL", "TYPE", "normal"]) == 4
@@ -188,8 +185,6 @@ def test_request_to_kill_clients_is_not_resent_after_a_lost_reply(cluster: FakeC
 
 
 def test_kv_client_exits_with_130_on_ctrl_c(cluster, monkeypatch) -> None:
-    """The exit status is 130 after Ctrl-C."""
-
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -204,7 +199,6 @@ def test_kv_client_exits_with_130_on_ctrl_c(cluster, monkeypatch) -> None:
 def test_kv_client_says_how_to_start_a_cluster_if_none_runs(
     capsys, monkeypatch, arguments: tuple[str, ...]
 ) -> None:
-    """This goes wrong first for everybody, so it has the most helpful message."""
     monkeypatch.setattr(example_client, "CALL_TIMEOUT_S", 0.1)
     monkeypatch.setattr(example_client, "LOAD_TIMEOUT_S", 0.1)
 
@@ -248,7 +242,7 @@ def test_cli_finds_the_local_cluster_if_no_node_is_on_the_default_port(
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(KVStoreClient, "ask", ask)
-    monkeypatch.setattr(node_client, "_login", node_client._login)  # the record sets it
+    monkeypatch.setattr(node_client, "_login", node_client._login)  # restored after the test
     monkeypatch.setenv("KV_ENDPOINTS", DEFAULT_NODES[0] if named_by == "variable" else "")
     DATA_DIR_DEFAULT.mkdir()
     ClusterRecord("id", 7379, {"node1": NodeRecord(7379)}).save(DATA_DIR_DEFAULT / RECORD_NAME)
@@ -283,8 +277,7 @@ def test_cli_finds_the_local_cluster_if_no_node_is_on_the_default_port(
 def test_kv_client_exits_with_2_and_says_why_on_bad_arguments(
     capsys, monkeypatch, arguments: str, message: str
 ) -> None:
-    """The message says what to type, and shows no password."""
-    monkeypatch.delattr(example_client, "KVStoreClient")  # no node is asked
+    monkeypatch.delattr(example_client, "KVStoreClient")  # so that connecting would fail
     with pytest.raises(SystemExit) as exited:
         main(arguments.split())
 
@@ -299,10 +292,10 @@ def test_kv_client_exits_with_2_and_says_why_on_bad_arguments(
 
 @pytest.fixture
 def interact(cluster, capsys, monkeypatch) -> Callable[..., str]:
-    """The output for lines that come from a pipe."""
+    """Return a function that pipes lines into the prompt and returns the output."""
 
     def interact(*lines: str) -> str:
-        text = "\n".join(["\ufeff" + lines[0], *lines[1:], ""])  # as an editor on Windows saves it
+        text = "\n".join(["\ufeff" + lines[0], *lines[1:], ""])  # with a byte order mark
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode()), "utf-8"))
         assert run(cluster, "--demo", "interactive") == 0
         return re.sub(r"\n  \[\S+, [0-9.]+ ms\]\n", "|", capsys.readouterr().out)
@@ -314,14 +307,13 @@ def interact(cluster, capsys, monkeypatch) -> Callable[..., str]:
     ("lines", "reported"),
     [
         (['set doc {"a": 1}', "", "GET doc", "GET nothing"], 'OK|{\n  "a": 1\n}|(nothing)|'),
-        # NX is an option here, and no part of the value.
+        # NX is an option here, not part of the value.
         (["SET lock me NX", "SET lock you NX", "GET lock"], 'OK|(nothing)|"me"|'),
     ],
 )
 def test_prompt_shows_each_reply_with_its_node_and_latency(
     interact, lines: list[str], reported: str
 ) -> None:
-    """With each reply comes the node that gave it, and the milliseconds that it took."""
     assert interact(*lines) == reported
 
 
@@ -369,7 +361,6 @@ def test_piped_commands_run_with_any_line_ends_or_get_an_error(
 
 
 def test_interactive_cli_continues_after_a_failed_request(interact) -> None:
-    """An error is a reply like any other, and ``quit`` ends the prompt."""
     bad = ["NOSUCH x", "SET k", "INCR", 'GET "x', "GET / HTTP/1.1", "*1", "READONLY", "SET k text"]
     out = interact(*bad, "INCR k", "GET k", "quit", "GET k")
 
@@ -378,10 +369,7 @@ def test_interactive_cli_continues_after_a_failed_request(interact) -> None:
 
 
 def test_auth_at_the_prompt_applies_to_every_node(cluster: FakeCluster, capsys) -> None:
-    """A client has many connections, and AUTH is for all of them. A wrong password changes nothing.
-
-    After a failover between two lines, only the name of the node changes.
-    """
+    """AUTH applies to all connections of the client, and a wrong password changes nothing."""
     cluster.password = "open sesame"
 
     def typed() -> Iterator[str]:
@@ -427,7 +415,7 @@ def test_prompt_shows_the_number_of_the_selected_database(
 def test_database_selected_at_the_prompt_stays_selected_after_a_failover(
     cluster: FakeCluster, monkeypatch
 ) -> None:
-    """For one connection only, a failover would silently lead back to database 0."""
+    """If SELECT applied to one connection only, a failover would silently go back to database 0."""
     requests: list[list[bytes]] = []
     answer = cluster.answer
 
@@ -523,7 +511,7 @@ def test_interactive_cli_escapes_control_characters_in_replies(
 def test_file_import_escapes_control_characters_in_the_names_that_it_prints(
     cluster, tmp_path: Path, capsys
 ) -> None:
-    """The name of the file, and that of a key which is left out."""
+    """The output names both the file and a skipped key."""
     dump = tmp_path / f"{CONTROLS}.rdb"
     dump.write_bytes(b"REDIS0011\xfe\x14\x00\x03a\n\x1b\x01x\xff" + bytes(8))
 
@@ -534,18 +522,17 @@ def test_file_import_escapes_control_characters_in_the_names_that_it_prints(
     assert output.replace("\n", "").isprintable()
 
 
-# The client library refuses these, because they concern one connection, and it has many.
+# Commands that are unavailable at the prompt, mostly because they change one connection's state.
 NO_USE = {"HELLO", "READONLY", "READWRITE", "RESET", "BACKUP", "ONCE"}
 NO_USE |= {name for name, row in COMMANDS.items() if "subscribes" in row.flags}
 NO_USE -= {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR"}
 USEFUL = COMMANDS.keys() - NO_USE
 
 
-# A dump can't be typed.
+# RESTORE is left out, because its binary payload can't be typed.
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(USEFUL - {"RESTORE", "RESTORE-ASKING"}))
 def test_every_usage_shown_by_help_parses_as_a_valid_request(name: str) -> None:
-    """Each command that HELP offers works at the prompt, with all its options."""
     usage = help_text(name).splitlines()[0]
 
     assert name in help_text(None).split()
@@ -558,7 +545,6 @@ def test_every_usage_shown_by_help_parses_as_a_valid_request(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["PURGE", "LEVEL", "NOSUCH", *sorted(NO_USE)])
 def test_help_command_explains_that_an_unsupported_command_is_unavailable(name: str) -> None:
-    """HELP leaves out commands that only servers send, and those that make no sense here."""
     assert help_text(name).startswith(
         (f"No command {name}.", f"{name} does not work at this prompt: ")
     )
@@ -581,7 +567,6 @@ def test_help_command_explains_that_an_unsupported_command_is_unavailable(name: 
     ],
 )
 def test_prompt_parses_lines_like_the_text_protocol(line: str, args: list[str]) -> None:
-    """The prompt follows the grammar of the plain-text protocol."""
     assert parse_line(line) == [os.fsencode(arg) for arg in args]
 
 
@@ -590,7 +575,7 @@ def test_prompt_parses_lines_like_the_text_protocol(line: str, args: list[str]) 
     ("text", "args"),
     [
         *((text, [text]) for text in ("hello  world", '{"a": [1,  2]}', "1.10", "I don't know")),
-        # These look only a little like options or quotes.
+        # These values only resemble options or quoted text.
         *((text, [text]) for text in ("call me at 60", "BOX 60", "room 6", 'say "hello', "a b")),
         *((text, [text]) for text in ("'a' or 'b'", "NX", "NX text", '"a" b')),
         ("me NX", ["me", "NX"]),
@@ -611,7 +596,7 @@ def test_prompt_parses_lines_like_the_text_protocol(line: str, args: list[str]) 
 def test_interactive_cli_can_tell_a_value_from_the_options_after_it(
     command: str, text: str, args: list[str]
 ) -> None:
-    """Options may follow one word, one text in quotes, or one JSON value."""
+    """Options are recognized only after one word, one quoted string, or one JSON value."""
     argv = parse_line(f"{command} {text}")
 
     assert [arg.decode() for arg in argv[-len(args) :]] == args
@@ -632,7 +617,7 @@ def test_interactive_cli_can_tell_a_value_from_the_options_after_it(
     ],
 )
 def test_interactive_cli_suggests_quoting_an_ambiguous_value(text: str, why: str) -> None:
-    """A wrong guess would lose a lock, or cut a sentence short. The error ends with the text in quotes."""
+    """A wrong guess could drop the NX of a lock, or truncate a sentence."""
     with pytest.raises(BadRequestError, match=re.escape(why)) as refused:
         parse_line(f"SET k {text}")
 
@@ -656,7 +641,6 @@ def test_key_name_that_looks_like_a_json_object_stays_on_one_line() -> None:
 
 
 def test_interactive_cli_displays_strings_numbers_and_lists_differently() -> None:
-    """Text has quotes, numbers have none, and items of a list have numbers."""
     assert format_reply(b"5") == "5"
     assert format_reply(b'"5"') == '"5"'
     assert format_reply(b"text") == '"text"'
@@ -674,7 +658,7 @@ def test_interactive_cli_displays_strings_numbers_and_lists_differently() -> Non
 
 @pytest.fixture
 def lines_of(tmp_path: Path, monkeypatch) -> Callable[[str], list[str]]:
-    """The lines that the prompt takes from what somebody types. Its history is in ``tmp_path``."""
+    """Return a function that types text at the prompt and returns the lines that it accepts."""
     monkeypatch.setattr(repl, "HISTORY_FILE", tmp_path / "history")
 
     def lines_of(text: str) -> list[str]:
@@ -689,7 +673,7 @@ def lines_of(tmp_path: Path, monkeypatch) -> Callable[[str], list[str]]:
 def test_prompt_history_keeps_commands_but_no_passwords(
     lines_of: Callable[[str], list[str]], tmp_path: Path
 ) -> None:
-    """The next start remembers the lines. Ctrl-C drops an unfinished line, Ctrl-D ends."""
+    r"""In the typed text, \x03 is Ctrl-C, which drops a line, and \x04 is Ctrl-D, which exits."""
     secrets = ["'auth' ann hush", "ACL SETUSER ann >hush"]
 
     typed = lines_of("\n".join(["GET k", "half a line\x03GET m", *secrets, "\x04"]))
@@ -705,7 +689,7 @@ def test_prompt_history_keeps_commands_but_no_passwords(
 def test_prompt_works_without_a_usable_history_file(
     lines_of: Callable[[str], list[str]], tmp_path: Path, monkeypatch, caplog, place: str
 ) -> None:
-    """No such directory, a directory in its place, and no home at all."""
+    """The cases are a missing directory, a directory in place of the file, and no home."""
     path = Path(place) if place.startswith("~") else tmp_path / place
     monkeypatch.setattr(repl, "HISTORY_FILE", path)
 
@@ -717,12 +701,10 @@ def test_prompt_works_without_a_usable_history_file(
 def test_prompt_asks_for_confirmation_before_flushall_and_flushdb(
     lines_of: Callable[[str], list[str]],
 ) -> None:
-    """Lines from a pipe are not questioned: nobody is there to answer."""
     assert lines_of("flushall\nnGET k\nFLUSHDB\ny\x04") == ["GET k", "FLUSHDB"]
 
 
 def test_tab_completion_offers_every_command_and_help_topic() -> None:
-    """Tab offers the commands that HELP offers."""
     offered = completions()
 
     assert offered.keys() == USEFUL | {"help"}
@@ -751,7 +733,7 @@ def value(cluster: FakeCluster, key: str) -> object:
 
 @pytest.fixture
 def load(cluster, tmp_path: Path, capsys) -> Callable[..., str]:
-    """Load a file of these lines. Returns what was said."""
+    """Return a function that imports a file with the given lines and returns the output."""
 
     def load(*lines: object, arguments: Sequence[str] = (), exit_status: int = 0) -> str:
         assert run(cluster, "--load", str(jsonl(tmp_path, *lines)), *arguments) == exit_status
@@ -763,7 +745,6 @@ def load(cluster, tmp_path: Path, capsys) -> Callable[..., str]:
 
 @pytest.mark.slow
 def test_file_import_stores_every_line_of_a_valid_file(cluster, tmp_path: Path, load) -> None:
-    """The last line of output has the count, and no progress file is left."""
     output = load(*pairs(1203))
 
     assert len(cluster.store) == 1203
@@ -773,7 +754,6 @@ def test_file_import_stores_every_line_of_a_valid_file(cluster, tmp_path: Path, 
 
 
 def test_file_import_can_take_each_key_from_a_chosen_json_field(cluster, load) -> None:
-    """Each object is stored under the value of that field."""
     lines = {"id": 7, "name": "Ada"}, "", {"id": "x", "name": "Bob"}
 
     load(*lines, arguments=["--key-field", "id"])
@@ -792,14 +772,13 @@ LINE = f'{{ "value" : {DOCUMENT} , "key": "k", "other": [{DOCUMENT}]}}'
         (LINE, [], DOCUMENT),
         (LINE, ["--key-field", "key"], LINE),
         ('{"key": "k", "value": 19.90}', [], "19.90"),
-        ('{"key": "k", "value": 1e3}', [], "1000.0"),  # alone, 1e3 would be text
+        ('{"key": "k", "value": 1e3}', [], "1000.0"),  # stored verbatim, 1e3 would be text
         ('{"key": "k", "value": ""}', [], ""),
     ],
 )
 def test_loader_stores_json_values_verbatim(
     cluster, load, line: str, arguments: list[str], stored: str
 ) -> None:
-    """The store gets the file's own spelling: long decimals, 10.00, and blanks."""
     load(line, arguments=arguments)
 
     with KVStoreClient(cluster.addresses) as client:
@@ -807,9 +786,7 @@ def test_loader_stores_json_values_verbatim(
 
 
 def test_loader_reports_bad_lines_and_stores_the_others(cluster, load, tmp_path: Path) -> None:
-    """Five bad lines are shown, and a file lists all. Nobody should fix these five and think that
-    was all.
-    """
+    """The output shows five bad lines, and a file lists all of them."""
     bad = ["{", "[1]", '{"key": 1}', '{"key": null, "value": 1}', '{"key": "n", "value": NaN}']
 
     output = load({"key": "a", "value": 1}, *bad, "{", {"key": "b", "value": 2}, exit_status=1)
@@ -827,7 +804,6 @@ def test_loader_reports_bad_lines_and_stores_the_others(cluster, load, tmp_path:
 
 
 def test_file_import_warns_once_about_each_field_that_it_ignores(cluster, load) -> None:
-    """Each field that means nothing is named once. An expiry and a database count."""
     output = load(
         {"key": "a", "value": "x", "text": "y", "version": 5},
         {"key": "b", "value": 1, "base64": "eA==", "version": 5},
@@ -855,7 +831,6 @@ def test_file_import_warns_once_about_each_field_that_it_ignores(cluster, load) 
 def test_file_import_rejects_a_line_with_an_invalid_field(
     cluster, load, fields: dict[str, object], message: str
 ) -> None:
-    """The other lines are stored."""
     assert f"line 1: {message}" in load(fields, *pairs(1), exit_status=1)
     assert len(cluster.store) == 1
 
@@ -936,7 +911,7 @@ def test_importing_a_dump_warns_about_an_aof_in_the_same_directory(
 def test_rdb_import_keeps_earlier_keys_when_it_stops_at_an_unknown_type(
     cluster: FakeCluster, tmp_path: Path, capsys
 ) -> None:
-    """How many came is said, and the same command goes on there: with a newer version, say."""
+    """The output counts the imported keys, and running the command again resumes after them."""
     dump = tmp_path / "dump.rdb"
     dump.write_bytes(b"REDIS0099\xfe\x00\x00\x01k\x01v\x63\x03new\x01v\xff" + bytes(8))
 
@@ -950,7 +925,7 @@ def test_rdb_import_keeps_earlier_keys_when_it_stops_at_an_unknown_type(
 
 
 def test_file_import_falls_back_to_text_for_json_that_contains_nan(cluster, load) -> None:
-    """Exports of earlier versions have such lines."""
+    """Earlier versions exported lines with NaN."""
     output = load(*['{"key": "k", "value": {"a": NaN}}'] * 2)
 
     assert value(cluster, "k") == '{"a": NaN}'
@@ -977,9 +952,9 @@ def test_file_import_uses_a_longer_timeout_for_a_large_value(load, monkeypatch) 
 def test_file_import_stores_a_large_value_in_the_selected_database(
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
-    """As with ``--nodes redis://HOST:PORT/3``. Long lines have a client of their own.
+    """Large values go through a second client, which must use the same database.
 
-    A line that names database 0 gets into that.
+    A line that names its own database overrides the selected one.
     """
     chosen: list[int] = []
     in_database = KVStoreClient.in_database
@@ -997,7 +972,6 @@ def test_file_import_stores_a_large_value_in_the_selected_database(
 
 
 def test_file_import_reports_a_refused_line_and_stores_the_rest(cluster: FakeCluster, load) -> None:
-    """To repeat it would not help, and the other lines are stored."""
     cluster.faults.append(TooLargeError("the request is too large"))
 
     output = load(*pairs(10), exit_status=1)
@@ -1010,8 +984,8 @@ def test_file_import_reports_a_refused_line_and_stores_the_rest(cluster: FakeClu
 def test_interrupted_jsonl_import_resumes_after_the_last_stored_line(
     cluster: FakeCluster, tmp_path: Path, load
 ) -> None:
-    """Stored lines are not sent again, but they count."""
-    value(cluster, "warm up")  # so that the load meets the next faults
+    """The stored lines are not sent again, but they are included in the final count."""
+    value(cluster, "warm up")
     cluster.faults.extend([*[None] * 500, NoSpaceError("the disk is full")])
 
     output = load(*pairs(1200), exit_status=1)
@@ -1029,7 +1003,7 @@ def test_interrupted_jsonl_import_resumes_after_the_last_stored_line(
 def test_loader_stores_nothing_if_it_cannot_write_its_progress_file(
     cluster, tmp_path: Path, load
 ) -> None:
-    """As in a folder of somebody else. Otherwise the same command could not go on."""
+    """Without a progress file, an interrupted import could not be resumed."""
     (tmp_path / "data.jsonl.progress.tmp").mkdir()
 
     assert "data.jsonl.progress can't be written" in load(*pairs(1), exit_status=1)
@@ -1039,7 +1013,7 @@ def test_loader_stores_nothing_if_it_cannot_write_its_progress_file(
 def test_resumed_import_does_not_put_keys_into_the_wrong_database(
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
-    """Its other keys must not get into database 0."""
+    """The dump's keys are in database 20, which does not exist. None may land in database 0."""
     monkeypatch.setattr("kvstore.client.loader.LOAD_BATCH_LINES_MAX", 1)
     dump = tmp_path / "dump.rdb"
     dump.write_bytes(
@@ -1062,7 +1036,6 @@ def test_resumed_import_does_not_put_keys_into_the_wrong_database(
 def test_file_import_tells_the_user_to_delete_a_damaged_progress_file(
     tmp_path: Path, load, progress: str
 ) -> None:
-    """The loader does not guess what was stored."""
     (tmp_path / "data.jsonl.progress").write_text(progress)
 
     assert "data.jsonl.progress is damaged: delete it" in load(*pairs(1), exit_status=1)
@@ -1072,7 +1045,7 @@ def test_file_import_tells_the_user_to_delete_a_damaged_progress_file(
 def test_file_import_starts_over_if_the_file_or_the_cluster_has_changed(
     cluster, tmp_path: Path, load, differs: str
 ) -> None:
-    """Lines of the same length as those of yesterday prove nothing. Older programs kept no digest."""
+    """A matching length proves nothing, so a progress file without a digest is not trusted."""
     begun = b"".join(jsonl(tmp_path, *pairs(9)).read_bytes().splitlines(True)[:3])
     loaded = begun.replace(b"k0", b"x0") if differs == "file" else begun
     digest = "" if differs == "digest" else blake2b(loaded, digest_size=16).hexdigest()
@@ -1086,8 +1059,8 @@ def test_file_import_starts_over_if_the_file_or_the_cluster_has_changed(
 
 
 def test_file_import_keeps_the_last_value_of_a_duplicate_key(cluster: FakeCluster, load) -> None:
-    """The requests of a batch may be done in any order, so no batch has a key twice."""
-    # The first SET is refused for a moment. In a batch with the others it would be stored last.
+    """The requests of a batch may run in any order, so no batch may contain a key twice."""
+    # The first SET is refused once. In a batch with the others, its retry would win.
     cluster.faults.append(BusyError("the queue is full"))
 
     load(*({"key": "k", "value": number} for number in range(5)))

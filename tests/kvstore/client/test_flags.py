@@ -1,4 +1,4 @@
-"""The flags of kv-client: those of redis-cli, and what earlier versions accepted."""
+"""The flags of kv-client: those shared with redis-cli, and those that earlier versions accepted."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_non_utf8_password_in_a_url_is_sent_unchanged() -> None:
     [
         *((line, True) for line in ("-a pw", "-u redis://:pw@h", "-u redis://pw@h")),
         *((line, False) for line in ("", "-u redis://h", "-a pw --no-auth-warning")),
-        ("--nodes redis://:pw@h", False),  # scripts of earlier versions get no new output
+        ("--nodes redis://:pw@h", False),  # no warning, so that old scripts get no new output
     ],
 )
 def test_password_on_the_command_line_gets_a_warning(line: str, warns: bool, capsys) -> None:

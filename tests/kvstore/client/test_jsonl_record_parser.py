@@ -34,7 +34,7 @@ def parse(fields: str) -> ParsedLine:
         ('"expires_ms": 4000000000000.75, "database": 0', LATER_MS, 0),
         ('"expires_ms": null, "database": ""', 0, None),
         ('"expiresMs": 4000000000000, "Database": 2', LATER_MS, 2),
-        ('"ttl": 60, "db": 2', 0, None),  # these may be the user's own data
+        ('"ttl": 60, "db": 2', 0, None),  # ignored: these fields may be the user's own data
     ],
 )
 def test_jsonl_import_accepts_several_formats_for_expiry_and_database(

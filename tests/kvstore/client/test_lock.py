@@ -1,4 +1,4 @@
-"""Locks of the client library: who has them, how they are lost, and what they leave behind."""
+"""The client library's locks: acquiring, renewing, losing and releasing them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.program import ROOT
 
 @pytest.fixture
 def quick_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lock of 30 s is renewed each 10 ms."""
+    """Make a lock with a TTL of 30 s renew itself every 10 ms."""
     monkeypatch.setattr(lock_module, "RENEWALS_PER_TTL", 3000)
 
 
@@ -68,7 +68,7 @@ def test_lock_waiter_polls_with_increasing_backoff(
 
 @pytest.mark.slow
 def test_lock_gives_mutual_exclusion_to_threads_that_share_a_client(client: KVStoreClient) -> None:
-    """Each of them reads, and writes what it has read plus one. The numbers only grow."""
+    """The threads increment with a separate get and set, so any overlap would lose an update."""
     client.set("count", 0)
     fences: list[int] = []
 
@@ -107,7 +107,7 @@ def test_lock_is_released_when_the_code_holding_it_raises_an_exception(
 
 @pytest.mark.usefixtures("quick_renewals")
 def test_lock_renewal_keeps_the_fencing_token(client: KVStoreClient) -> None:
-    """A renewal gives the key another version. The next holder's number is higher than that too."""
+    """A renewal changes the key's version, and the next holder's token is higher than that too."""
     with client.lock("report") as lock:
         fence = lock.fence
 
@@ -127,7 +127,7 @@ def test_lock_renewal_keeps_the_fencing_token(client: KVStoreClient) -> None:
 
 @pytest.mark.usefixtures("quick_renewals")
 def test_lock_holder_notices_that_another_holder_has_taken_over(client: KVStoreClient) -> None:
-    """The end of its block does not release the other's lock."""
+    """Leaving the first holder's block must not release the second holder's lock."""
     with ExitStack() as others:
         with pytest.raises(LockLostError, match="'report'"), client.lock("report") as lock:
             client.delete("report")
@@ -150,7 +150,6 @@ def test_releasing_a_lock_raises_an_error_if_its_key_was_deleted(
 def test_lock_survives_failed_renewals_and_a_failover(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """Answers get lost, and the primary changes."""
     with client.lock("report") as lock:
         cluster.faults += [Fault.DROPPED, Fault.DONE_AND_DROPPED, NoPrimaryError()]
         cluster.primary = cluster.nodes[1]
@@ -164,7 +163,7 @@ def test_lock_survives_failed_renewals_and_a_failover(
 def test_lock_is_lost_permanently_once_its_ttl_passes_without_renewal(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The holder was paused. It knows this without a node, even if the key still exists."""
+    """A holder that was paused detects the loss by its own clock, even if the key still exists."""
     now_ms = 0.0
     monkeypatch.setattr(lock_module, "steady_ms", lambda: now_ms)
     with pytest.raises(LockLostError), client.lock("report", ttl_s=3600) as lock:
@@ -181,7 +180,7 @@ def test_lock_is_lost_permanently_once_its_ttl_passes_without_renewal(
 
 @pytest.mark.usefixtures("pauses")
 def test_lock_release_does_not_raise_if_there_is_no_primary(cluster: FakeCluster) -> None:
-    """The lock was held while the work was done. It expires later."""
+    """The work was done under the lock, so a failed release is harmless: the key expires later."""
     with KVStoreClient(cluster.addresses) as client, client.lock("report"):
         cluster.primary = None
 
@@ -191,9 +190,8 @@ def test_lock_release_does_not_raise_if_there_is_no_primary(cluster: FakeCluster
 # ---- Processes ---------------------------------------------------------------------------------
 
 
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # the test is about it
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # forks on purpose
 def test_forked_child_does_not_release_its_parents_lock(client: KVStoreClient) -> None:
-    """A child that leaves the block, as by ``sys.exit``, does not release the lock of its parent."""
     parent = os.getpid()
     status = 1
     try:

@@ -1,4 +1,4 @@
-"""URLs that name a node, and may hold a password."""
+"""Parsing node URLs, which may contain a user and a password."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_endpoint_url_sets_user_password_database_and_tls() -> None:
 
 
 def test_user_from_a_url_is_combined_with_a_separately_given_password() -> None:
-    """As from REDISCLI_AUTH: other users of the machine can read a command line."""
+    """A password in a URL is visible to other local users, so it may come from REDISCLI_AUTH."""
     _, login = parse_endpoints(["redis://ann@host"], Login(password="s3cret"))
 
     assert login.words == [b"AUTH", b"ann", b"s3cret"]
@@ -45,7 +45,6 @@ def test_user_from_a_url_is_combined_with_a_separately_given_password() -> None:
     ],
 )
 def test_error_for_an_invalid_url_does_not_show_the_password(url: str) -> None:
-    """Errors end up in logs."""
     with pytest.raises(ValueError, match="expected") as caught:
         parse_endpoints([url], Login())
     assert "s3cret" not in "".join(traceback.format_exception(caught.value))
@@ -88,6 +87,6 @@ def test_malformed_list_of_node_addresses_is_rejected(text: str, message: str) -
 
 
 def test_client_connection_sets_tcp_nodelay() -> None:
-    """Else a request that is sent in several parts takes 40 ms."""
+    """Without TCP_NODELAY, a request that is sent in several parts is delayed by 40 ms."""
     with listen("127.0.0.1", 0) as there, Login().connect(there.getsockname(), 5) as sock:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

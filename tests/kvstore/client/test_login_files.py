@@ -1,4 +1,4 @@
-"""The files that a client logs in with: if one can't be used, the error names it and the cause."""
+"""If a client can't use its password or TLS file, the error names the file and the cause."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.errors import AccessError
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 def test_password_file_that_is_not_utf8_is_rejected(tmp_path: Path, encoding: str) -> None:
-    """Without a byte order mark it is valid UTF-8, but no password that anybody could type."""
+    """UTF-16 without a byte order mark decodes as UTF-8, but to a password that nobody can type."""
     path = tmp_path / "password"
     path.write_text("open-sesame\n", encoding=encoding)
 

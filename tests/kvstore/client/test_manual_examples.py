@@ -39,7 +39,7 @@ def test_examples_in_the_python_client_manual_pass_as_doctests(
 
 
 def test_every_public_name_of_the_python_client_is_in_a_docstring() -> None:
-    """A class has its own docstring. Other names appear in those of the client or its login."""
+    """A class needs its own docstring. Other names must appear in those of the client or login."""
     named = {name: each for name, each in vars(errors).items() if inspect.isclass(each)}
     named |= {name: getattr(each, name) for each in (client, lock, login) for name in each.__all__}
     names = {name for name, each in named.items() if not (inspect.isclass(each) and each.__doc__)}
@@ -58,7 +58,6 @@ def test_every_client_method_is_in_the_manual_and_has_a_docstring() -> None:
 
 
 def test_every_error_code_is_documented() -> None:
-    """In Redis' protocol, and in plain text."""
     section = COMMANDS.partition("\n## Errors\n")[2].partition("\n## ")[0]
     named = vars(errors).values()
     kinds = [each for each in named if inspect.isclass(each) and issubclass(each, errors.KVError)]
@@ -68,7 +67,6 @@ def test_every_error_code_is_documented() -> None:
 
 
 def test_every_field_of_the_status_reply_is_documented(node: PromptNode, server: TCPServer) -> None:
-    """Those of the members too."""
     member = Member("m", "node2", "h", 1, 2, voter=True)
     seen = MemberStatus(member, False, None, None, "up", None, None, None)
     alone = node.status()

@@ -1,4 +1,4 @@
-"""Our clients accept a CA without a key usage, as nodes do. Python 3.13's default context refuses it."""
+"""Our clients accept a CA without the key usage extension, which Python 3.13 refuses by default."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def context_of_redis(authority, **options):
 
 @pytest.fixture
 def authority(tmp_path, monkeypatch):
-    """A CA's file. The default context is as strict as that of Python 3.13."""
+    """Return a CA file, and make the default SSL context as strict as that of Python 3.13."""
     create = ssl.create_default_context
 
     def create_strict(**options):

@@ -1,4 +1,4 @@
-"""The client with forks, signals and other processes: nothing is mixed up, and nothing leaks."""
+"""The client across forks and signals: no reply goes to the wrong caller, and nothing leaks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TIMEOUT_S = 60.0
 
 
 def forked(work: Callable[[], object]) -> Callable[[], None]:
-    """Do ``work`` in a forked child. Call the result to wait for its end."""
+    """Run ``work`` in a forked child, and return a function that waits for the child."""
     child = FORK.Process(target=work)
     child.start()
 
@@ -47,11 +47,11 @@ def forked(work: Callable[[], object]) -> Callable[[], None]:
     return wait
 
 
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # the test is about it
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # forks on purpose
 def test_closing_a_client_in_a_forked_child_leaves_the_parent_connected(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """The child closes only its copies. It sends nothing, and does not shut the socket down."""
+    """The child must close only its own descriptors, without sending anything or a shutdown()."""
     assert client.incr("n") == 1
     sessions = list(cluster.store.sessions)
 
@@ -66,7 +66,7 @@ def test_closing_a_client_in_a_forked_child_leaves_the_parent_connected(
 def test_client_works_in_a_child_forked_while_other_threads_were_using_it(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """A lock that is copied while another thread holds it is never released."""
+    """A lock that another thread holds during the fork is never released in the child."""
     enough = threading.Event()
 
     def write() -> int:
@@ -96,7 +96,7 @@ def test_client_works_in_a_child_forked_while_other_threads_were_using_it(
 
 
 class Interrupted(BaseException):
-    """As KeyboardInterrupt, but raised by these tests only."""
+    """Stands in for KeyboardInterrupt in these tests."""
 
 
 def interrupt() -> None:
@@ -104,7 +104,7 @@ def interrupt() -> None:
 
 
 def interrupt_at(step: int, work: Callable[[], object], handler: Callable[[], object]) -> bool:
-    """Call ``handler`` before bytecode ``step`` of ``work``; returns False if ``work`` has fewer.
+    """Call ``handler`` before bytecode ``step`` of ``work``. Return False if ``work`` is shorter.
 
     A bytecode counts once per call site of its function.
     """
@@ -132,7 +132,7 @@ def interrupt_at(step: int, work: Callable[[], object], handler: Callable[[], ob
         return trace
 
     def run() -> None:
-        gc.disable()  # it may collect clients of other tests, whose finalizers swallow an interrupt
+        gc.disable()  # finalizers of other tests' clients would swallow the interrupt
         sys.settrace(trace)
         try:
             work()
@@ -143,16 +143,16 @@ def interrupt_at(step: int, work: Callable[[], object], handler: Callable[[], ob
             sys.settrace(None)
             gc.enable()
 
-    # A trace function can raise where no signal handler can: at the end of an except block, which
-    # then stays the context of all later errors of the thread. So it gets one of its own.
+    # Use a separate thread: a trace function, unlike a signal handler, can raise at the end of an
+    # except block, which leaves that exception as the context of the thread's later errors.
     with ThreadPoolExecutor(1) as thread:
         thread.submit(run).result()
     return left <= 0
 
 
-# If the interrupt comes at just that moment, only the end of its frame closes a socket.
+# An interrupt just after a socket is created leaves it to be closed by its finalizer.
 may_forget_a_socket = pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
-# With 5, hardly a statement is left out.
+# Interrupt at every nth bytecode. A stride of 5 hits nearly every statement.
 strides = pytest.mark.parametrize(
     "stride", [pytest.param(97, marks=pytest.mark.slow), pytest.param(5, marks=pytest.mark.proof)]
 )
@@ -164,7 +164,7 @@ strides = pytest.mark.parametrize(
 def test_interrupt_at_any_point_of_a_client_write_leaks_nothing(
     cluster: FakeCluster, stride: int, is_new: bool
 ) -> None:
-    """No serial and no connection leaks, and the next request does not get a wrong answer."""
+    """No serial number or connection may leak, and the next request must get the right reply."""
     client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
     total = client.incr("n")
     for step in count(1, stride):
@@ -192,7 +192,6 @@ def test_interrupt_at_any_point_of_a_client_write_leaks_nothing(
 def test_client_can_be_closed_again_if_closing_was_interrupted(
     cluster: FakeCluster, stride: int
 ) -> None:
-    """After that call nothing is open."""
     for step in count(1, stride):
         client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
         client.incr("n")
@@ -211,7 +210,7 @@ def test_client_can_be_closed_again_if_closing_was_interrupted(
 def test_signal_handler_can_use_the_client_whose_call_it_interrupted(
     cluster: FakeCluster,
 ) -> None:
-    """With a lock, the handler would wait for ever for the call that it interrupts."""
+    """If the client took a lock, the handler would deadlock with the call that it interrupts."""
     client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
     for calls in count(1):
         client.close()
@@ -234,7 +233,7 @@ def test_signal_handler_can_use_the_client_whose_call_it_interrupted(
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
 def test_client_never_marks_another_threads_pending_write_as_finished() -> None:
-    """The cluster refuses a serial whose answer was reported as received."""
+    """The cluster would refuse a write whose serial number was already marked as finished."""
     session = SessionHandle(1)
     reported: list[int] = []
 
@@ -280,7 +279,6 @@ ERRORS: list[KVError] = [
 def test_client_errors_survive_copying_and_pickling(
     error: KVError, again: Callable[[KVError], KVError]
 ) -> None:
-    """It keeps its class, its text and its attributes."""
     error.add_note("seen by a worker")
 
     found = again(error)
@@ -296,7 +294,6 @@ def test_client_errors_survive_copying_and_pickling(
 def test_unclosed_client_causes_no_resource_warning(
     cluster: FakeCluster,
 ) -> None:
-    """``python -X dev`` would name each socket that is forgotten."""
     program = (
         "import os, sys; from kvstore.client import KVStoreClient;"
         "kv = KVStoreClient(sys.argv[1]); kv.set('k', 1);"

@@ -1,4 +1,4 @@
-"""Stored hashes, lists and sets do what Python's own do."""
+"""The wrappers for stored hashes, lists and sets behave like Python's dict, list and set."""
 
 from __future__ import annotations
 

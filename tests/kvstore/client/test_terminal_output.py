@@ -9,8 +9,6 @@ from kvstore.client.terminal_output import safe_console, safe_printer
 
 
 class ClosedTerminal(io.StringIO):
-    """A terminal that is gone."""
-
     def write(self, text: str) -> int:
         raise OSError(errno.EIO, "Input/output error")
 

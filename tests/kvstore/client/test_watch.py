@@ -1,4 +1,4 @@
-"""``KVStoreClient.watch`` and server-sent events, at real nodes."""
+"""The change feed on real nodes, through ``KVStoreClient.watch`` and server-sent events."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def shared_trio() -> Iterator[Cluster]:
 
 
 def count_up(kv: KVStoreClient, key: str, stop: threading.Event) -> None:
-    """Each value is written once, so a change that is missing or comes twice shows."""
+    """Increment ``key`` until stopped, so that a missing or duplicated change is easy to detect."""
     while not stop.is_set():
         kv.incr(key)
 
 
 def collect(kv: KVStoreClient, changes: Changes, heard: list[Change], restart_every: int) -> None:
-    """Collect all changes until the end. After a restart, resume from the saved revision."""
+    """Collect changes up to the key n:end. Reopen the feed every ``restart_every`` changes."""
     while True:
         for change in changes:
             heard.append(change)
@@ -57,7 +57,7 @@ def test_change_feed_delivers_each_change_once_and_in_order_while_nodes_are_kill
     stop = threading.Event()
     names = [f"n:{number}" for number in range(KEYS)]
     with trio.client() as kv:
-        heard: dict[int, list[Change]] = {10**9: [], 50: []}  # by restart interval
+        heard: dict[int, list[Change]] = {10**9: [], 50: []}  # keyed by ``restart_every``
         watchers = [
             threading.Thread(target=collect, args=(kv, kv.watch("n:*"), its, restart_every))
             for restart_every, its in heard.items()
@@ -88,13 +88,13 @@ def test_change_feed_delivers_each_change_once_and_in_order_while_nodes_are_kill
 def test_change_feed_resumes_at_a_node_that_still_has_the_missed_changes(
     trio: Cluster,
 ) -> None:
-    """A node that was started just now knows nothing of before its last save."""
+    """A node that has just restarted has no changes from before its last save."""
     with trio.client() as kv:
         changes = kv.watch("f")
         changes.close()
         kv.set("f", 1)
         forgetful = trio.secondaries()[0]
-        connection, answer = stream(trio, forgetful, "/backup")  # which saves the state
+        connection, answer = stream(trio, forgetful, "/backup")  # a backup saves the state
         assert answer.read()
         connection.close()
         trio.kill(forgetful)
@@ -113,7 +113,6 @@ def test_change_feed_resumes_at_a_node_that_still_has_the_missed_changes(
 def test_change_feed_can_list_existing_keys_and_then_every_change(
     trio: Cluster,
 ) -> None:
-    """Each key comes as it was first, and from then on each change."""
     stop = threading.Event()
     with trio.client() as kv:
         kv.mset({f"s:{number}": 0 for number in range(3000)})
@@ -129,7 +128,7 @@ def test_change_feed_can_list_existing_keys_and_then_every_change(
 
 
 def test_change_feed_rejects_a_string_as_its_start_position() -> None:
-    """As it comes from a file."""
+    """A position that was read from a file is easily passed as a string by mistake."""
     with KVStoreClient("127.0.0.1:1") as kv, pytest.raises(TypeError, match=r"not '1766'"):
         kv.watch("*", since=cast("int", "1766"))
 
@@ -160,7 +159,7 @@ def stream(
 
 
 def events(answer: HTTPResponse, count: int) -> tuple[list[dict[str, object]], str]:
-    """The data of the next events, and the last id, as a browser would keep them."""
+    """Read ``count`` server-sent events, and return their data and the last event id."""
     found: list[dict[str, object]] = []
     last_id = ""
     while len(found) < count:

@@ -1,4 +1,4 @@
-"""A client's states, and the barriers that its commands pass on a thread and on the event loop."""
+"""A connection's state changes, and its waits for the node to catch up on a thread or the loop."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""A popped element that a batch session keeps, in case its client dies, counts against the limit."""
+"""A popped element that is kept in case its client dies counts against the memory limit."""
 
 from __future__ import annotations
 

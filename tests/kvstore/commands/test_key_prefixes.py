@@ -1,4 +1,4 @@
-"""Which prefix a key has in the memory report, and which prefixes get a row."""
+"""How the memory report groups keys by prefix, and which prefixes get their own row."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A request touches only the keys that it names: ACLs, caches and scripts rely on that.
 
-Keys, groups and members have the names of options here, which must not be taken for options.
+The keys, groups and members here are named like options, to catch a parser that confuses them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.compatibility.redis_replies.histories import HistoryGenerator
 from tests.compatibility.redis_replies.servers import Connection, redis_server
 from tests.support.states import NOW, read_one
 
-# What stands for the keys, members and groups of ``Writer``.
+# Replaces the keys, members and groups of ``HistoryGenerator`` with names of options.
 _RENAMED: Final = dict(
     zip(
         b"list {list} set {set} hash zset {zset} places {places} stream {stream} pf {pf} a b g x y".split(),
@@ -40,15 +40,15 @@ _RENAMED: Final = dict(
         strict=True,
     )
 )
-# They are about whole databases, which their categories say.
+# These commands act on whole databases, and name no keys.
 _ABOUT_ALL: Final = {"KEYS", "SCAN", "RANDOMKEY", "DBSIZE", "FLUSHALL", "FLUSHDB", "SWAPDB"}
-# To Redis too, these only read: what a group was given, the count that PFCOUNT keeps, and the form that
-# PFDEBUG TODENSE gives to a value, are no data.
+# These commands change a key's bookkeeping (a group's deliveries, a cached count, an encoding), but
+# need only read permission, as in Redis.
 _KEEPS_NOTES: Final = {"XREADGROUP", "PFCOUNT", "PFDEBUG"}
 
 
 class RecordingDict(dict[bytes, bytes]):
-    """The keys of a database, recording which are read and which are changed."""
+    """A database's key dict that records which keys are read and which are changed."""
 
     def __init__(self) -> None:
         self.seen: set[bytes] = set()
@@ -81,7 +81,7 @@ def _recording_store() -> tuple[KeyValueStore, list[RecordingDict]]:
 
 
 def _user(names: Iterable[bytes], read_only: bytes | None = None) -> User:
-    """One who may use these keys and no others, and just read one of them."""
+    """Return a user who may read and write only ``names``, and may only read ``read_only``."""
     patterns = (
         ("R" if name == read_only else "RW", re.sub(rb"([][*?\\])", rb"\\\1", name))
         for name in names
@@ -90,7 +90,7 @@ def _user(names: Iterable[bytes], read_only: bytes | None = None) -> User:
 
 
 def _requests(seed: int) -> Iterator[tuple[CommandSpec, Argv]]:
-    """Good requests of all commands on keys."""
+    """Yield random valid requests for the commands that act on keys."""
     writer = HistoryGenerator(seed, for_redis=False)
     while True:
         argv = [_RENAMED.get(arg, arg) for arg in writer.random_args()]
@@ -124,7 +124,8 @@ def test_every_command_accesses_only_the_keys_in_its_key_spec(seed: int, count: 
     for spec, argv in islice(_requests(seed), count):
         names = registry.keys_of(spec, argv)
         if _user(names).denial(spec, argv) is not None:
-            assert spec.name in {"SORT", "SORT_RO"}, argv  # by patterns, it would read others
+            # their BY and GET patterns read other keys
+            assert spec.name in {"SORT", "SORT_RO"}, argv
             continue
         seen = _touched(store, notes, spec, argv)
         changed = set().union(*(each.changed for each in notes))
@@ -143,7 +144,7 @@ def test_server_finds_the_same_keys_in_a_command_as_redis_does(
     requests = [
         [b"COMMAND", b"GETKEYS", *argv]
         for spec, argv in islice(_requests(7), 5000)
-        if argv != [b"PFMERGE", argv[1]]  # Redis does it, but finds no key in it
+        if argv != [b"PFMERGE", argv[1]]  # Redis runs this, but reports no key for it
     ]
     with redis_server(tmp_path) as address, Connection(address, 2) as redis:
         theirs = redis.ask(b"".join(map(encode_request, requests)), len(requests))

@@ -1,4 +1,4 @@
-"""keyspace_hits and keyspace_misses: which keys count as looked up. The figures are those of Redis 7.0.15."""
+"""keyspace_hits and keyspace_misses count the same lookups as in Redis 7.0.15."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.version import PROGRAM
 from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import NOW, read_made, read_one, write, write_lines
 
-# What there is, for the requests below. There is no key "no".
+# The data for the requests below. The key "no" does not exist.
 SETUP = (
     *("SET s 12345", "SET t 9 EX 1000", "HSET h f 1 g 2", "RPUSH l 1 2", "SADD e 1 2"),
     *("ZADD z 1 1 2 2", "XADD x 1-1 a b", "GEOADD geo 13.3 38.1 p", "PFADD pf 1"),
@@ -106,7 +106,7 @@ def test_write_counts_a_keyspace_hit_or_miss_only_if_it_returns_the_old_value(
 
 
 def test_hmget_with_very_many_fields_counts_as_one_keyspace_hit(store: KeyValueStore) -> None:
-    """So it is with all that takes long, and others are served meanwhile."""
+    """Such a long read runs on a snapshot, which must not count the lookup a second time."""
     read_made(store, [b"HMGET", b"h", *[b"f"] * READ_ARGS_MAX], NOW)
     assert (store.context.local.hits, store.context.local.misses) == (1, 0)
 

@@ -1,4 +1,4 @@
-"""A node looks a command up and parses it once, and gets what the other nodes get from the log."""
+"""A node parses a command only once, with the same result as nodes that parse it from the log."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WRITE = "MSETEX 1 k v EX 100"
 
 @pytest.fixture
 def parses(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """Called once each time that WRITE is parsed."""
+    """Return a spy that is called each time the command ``WRITE`` is parsed."""
     monkeypatch.setattr(strings, "split_options", spy := Mock(wraps=strings.split_options))
     return spy
 
@@ -129,7 +129,7 @@ def test_reusing_a_parsed_command_gives_the_same_result_as_parsing_it_again(coun
 def test_pipelined_command_is_refused_if_older_members_do_not_know_its_option(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """An older member would halt at its entry."""
+    """An older member would halt when it applied the command's log entry."""
     newer = b"SET a 2 IFEQ 1 XX".split()
     agree_on(node.store, registry.required_cluster_level(newer) - 1)
     with connect(server) as client, client.makefile("rb") as replies:

@@ -36,7 +36,7 @@ def to_argv(line: str) -> list[bytes]:
 
 
 def refusal(line: str) -> str:
-    """The objection of ``check`` to a request; empty if it has none."""
+    """Return the error message of ``validate`` for a request, or "" if the request is valid."""
     try:
         validate(to_argv(line))
     except BadRequestError as error:
@@ -48,13 +48,12 @@ def refusal(line: str) -> str:
 
 
 def test_arity_and_keys_of_each_command_match_its_usage_string() -> None:
-    """A spec's arity and keys are those that its usage shows."""
     for name, command in COMMANDS.items():
         required = least(command.usage).split()
 
         assert command.name == name == name.upper() == required[0]
         assert abs(command.arity) == len(required), command.usage
-        # QUIT ignores arguments, as in Redis, and CLUSTER says what is wrong with them.
+        # QUIT ignores arguments, as in Redis, and CLUSTER checks its own arguments.
         if name not in {"QUIT", "CLUSTER"}:
             assert (command.arity < 0) == ("[" in command.usage), command.usage
         tokens = re.sub(r"[\[\]]", " ", command.usage).split()
@@ -75,13 +74,12 @@ def test_every_keyspace_command_is_flagged_either_read_or_write() -> None:
 
 
 def test_every_command_is_available_once_all_members_run_the_current_version() -> None:
-    """Such a command would be proposed before all members know it."""
     for command in COMMANDS.values():
         assert command.level <= PROGRAM.level, command.name
 
 
 def test_command_syntax_shown_by_help_parses_correctly_as_plain_text() -> None:
-    """Requests as HELP teaches them for lines arrive as they are meant: ``v NX`` is a value there."""
+    """In plain text, SET's value is the rest of the line, so ``v NX`` is a single value."""
     rows = help_entries("lines")
 
     assert rows.keys() == {name for name, row in COMMANDS.items() if "resp" not in row.flags}
@@ -109,7 +107,7 @@ def test_command_syntax_shown_by_help_parses_correctly_as_plain_text() -> None:
     ],
 )
 def test_unknown_command_and_arity_errors_match_redis(argv: list[bytes], text: str) -> None:
-    """Clients show these texts, and some look into them."""
+    """Client libraries show these messages, and some parse them."""
     with pytest.raises(BadRequestError) as caught:
         lookup(argv)
 
@@ -126,7 +124,7 @@ def test_unknown_command_error_truncates_huge_arguments() -> None:
 
 
 def test_internal_purge_command_is_unknown_to_clients() -> None:
-    """A client can't purge: PURGE trusts the expiries that it names."""
+    """PURGE trusts the expiry times in its arguments, so clients must not be able to send it."""
     assert b"PURGE" in INTERNAL
     assert refusal("PURGE k 1").startswith("unknown command 'PURGE'")
 
@@ -152,7 +150,6 @@ def test_internal_purge_command_is_unknown_to_clients() -> None:
     ],
 )
 def test_only_writes_that_always_reply_ok_may_be_acknowledged_early(line: str, acks: bool) -> None:
-    """Only a write that answers OK whatever there is may be answered before it is applied."""
     assert can_ack_before_apply(to_argv(line)) is acks
 
 
@@ -161,7 +158,6 @@ def test_only_writes_that_always_reply_ok_may_be_acknowledged_early(line: str, a
 
 @given(st.integers(INT64_MIN, INT64_MAX))
 def test_parse_int_accepts_every_canonical_64_bit_integer(number: int) -> None:
-    """Every signed 64-bit integer has exactly one spelling."""
     assert parse_int(str(number).encode()) == number
 
 
@@ -171,7 +167,7 @@ def test_parse_int_accepts_every_canonical_64_bit_integer(number: int) -> None:
      str(2**63), str(-(2**63) - 1), "9" * 5000],
 )  # fmt: skip
 def test_parse_int_rejects_non_canonical_and_out_of_range_numbers(text: str) -> None:
-    """Python's int() would take some of these."""
+    """Python's int() would accept some of these."""
     with pytest.raises(BadRequestError, match="value is not an integer"):
         parse_int(text.encode())
 
@@ -198,7 +194,7 @@ NOT_AN_INTEGER = "value is not an integer or out of range"
     ],
 )
 def test_invalid_arguments_are_rejected_before_they_reach_the_log(line: str, text: str) -> None:
-    """What Redis says of its own commands is in ``tests/compatibility/redis_replies``."""
+    """``tests/compatibility/redis_replies`` checks the errors of commands that Redis has too."""
     assert refusal(line) == text
 
 
@@ -240,12 +236,10 @@ NOT_IN_ORDER = "serials begin with 1, and the first unanswered is not after its 
 def test_malformed_request_in_a_client_session_is_rejected_before_replication(
     line: str, text: str
 ) -> None:
-    """Neither its own faults nor those of the command in it become an entry."""
     assert refusal(line) == text
 
 
 def test_parser_extracts_the_actual_command_from_a_request_with_a_session_id() -> None:
-    """This is the command that decides what a request does to the data."""
     assert unwrap_session(to_argv("session do 1 2 1 set k v")) == to_argv("set k v")
     for line in ("set k v", "session open", "mset a 1 b 2 c 3"):
         assert unwrap_session(to_argv(line)) == to_argv(line)
@@ -263,7 +257,7 @@ def test_parser_extracts_the_actual_command_from_a_request_with_a_session_id() -
     ],
 )
 def test_write_to_a_key_longer_than_64_kib_is_rejected(line: str) -> None:
-    """KEYS compares a pattern with all of a key, and no other thread runs meanwhile."""
+    """KEYS matches its pattern against a whole key while no other thread runs."""
     longest = "k" * KEY_BYTES_MAX
 
     assert refusal(line.format(longest)) == ""
@@ -272,7 +266,6 @@ def test_write_to_a_key_longer_than_64_kib_is_rejected(line: str) -> None:
 
 
 def test_key_length_limit_applies_only_to_keys_that_are_written() -> None:
-    """The limit is not for values; and to read a key that can't be there does no harm."""
     longer = "k" * (KEY_BYTES_MAX + 1)
 
     for line in ("SET k {}", "MSET a {} b {}", "GET {}", "MGET a {}"):
@@ -305,7 +298,6 @@ def test_hash_slot_uses_the_whole_key_if_the_hash_tag_is_empty_or_unclosed() -> 
 
 
 def test_dumped_string_can_be_restored_during_a_rolling_upgrade() -> None:
-    """It works during an upgrade, as it did before there were collections."""
     string, members = encode_dump(b"x"), b"\x02\x01\x01a" + bytes(10)
 
     levels = [required_cluster_level([b"RESTORE", b"k", b"0", dump]) for dump in (string, members)]

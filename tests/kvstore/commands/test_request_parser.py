@@ -28,7 +28,7 @@ def split_into_chunks(data: bytes, size: int) -> Iterator[bytes]:
 
 
 def parse(chunks: Iterable[bytes], request_bytes_max: int = MEBIBYTE) -> tuple[list[object], bool]:
-    """The parsed ``chunks``: the items, with errors as (type, text), and whether it broke."""
+    """Return the parsed items, with errors as (type, text), and whether the parser gave up."""
     parser = RequestParser(request_bytes_max)
     items: list[object] = []
     for chunk in chunks:
@@ -74,7 +74,6 @@ def parse_step_by_step(
     ],
 )
 def test_resp_parser_returns_binary_arguments_unchanged(argv: list[bytes]) -> None:
-    """Arguments are any bytes of any length."""
     data = PING + encode_request(argv) + PING
 
     assert outcome(data) == ([[b"PING"], argv, [b"PING"]], False)
@@ -97,7 +96,7 @@ def test_resp_parser_returns_binary_arguments_unchanged(argv: list[bytes]) -> No
 def test_resp_parser_accepts_inline_and_empty_requests_like_redis(
     data: bytes, items: list[object]
 ) -> None:
-    """Redis takes inline and empty requests, and does not check the end of a bulk (seen on 7.0.15)."""
+    """Redis 7.0.15 also does not check the CR LF at the end of a bulk string."""
     assert outcome(PING + data + PING) == ([[b"PING"], *items, [b"PING"]], False)
 
 
@@ -129,7 +128,7 @@ def test_resp_parser_accepts_inline_and_empty_requests_like_redis(
 def test_resp_parser_stops_at_malformed_input_with_the_same_error_as_redis(
     data: bytes, text: str
 ) -> None:
-    """The error is the last item. The requests before it are answered, and the rest is not read."""
+    """The requests before the error are still returned, and the input after it is ignored."""
     fault = ("ProtocolError", f"Protocol error: {text}")
 
     assert outcome(PING + data + PING) == ([[b"PING"], fault], True)
@@ -145,7 +144,6 @@ def test_resp_parser_stops_at_malformed_input_with_the_same_error_as_redis(
     ],
 )
 def test_resp_parser_rejects_a_line_longer_than_64_kib(data: bytes, text: str) -> None:
-    """64 KiB without the end of a line can't be a header, whatever follows."""
     fault = ("ProtocolError", f"Protocol error: {text}")
 
     assert outcome(PING + data) == outcome(PING + data + b"\r\n") == ([[b"PING"], fault], True)
@@ -158,7 +156,7 @@ def test_resp_parser_rejects_a_line_longer_than_64_kib(data: bytes, text: str) -
 def test_http_request_on_the_client_port_closes_the_connection_without_a_reply(
     line: bytes, start: bytes
 ) -> None:
-    """A web page can make a browser send such requests. They must not write."""
+    """A malicious web page can make a browser send HTTP requests whose body holds commands."""
     assert outcome(start + line + b"SET k v\r\n") == ([[b"PING"]], True)
 
 
@@ -190,7 +188,6 @@ def test_resp_parser_enforces_the_request_size_limit_to_the_byte() -> None:
 def test_resp_parser_allocates_no_memory_for_a_huge_announced_length(
     claim: bytes, request_bytes_max: int
 ) -> None:
-    """Memory follows the bytes that came, not those that were announced."""
     tracemalloc.start()
     try:
         parse([claim], request_bytes_max)
@@ -202,18 +199,18 @@ def test_resp_parser_allocates_no_memory_for_a_huge_announced_length(
 
 
 def test_resp_parser_rejects_too_many_arguments_from_the_header_alone() -> None:
-    """Tiny arguments take far more memory than bytes, so their number has a limit too."""
+    """Tiny arguments take far more memory than their bytes, so their number is limited too."""
     assert outcome(b"*100000\r\n", 1000) == (
         [("TooLargeError", "a request may have 1055 arguments at most")],
         True,
     )
-    assert outcome(b"*1048577\r\n", 64 * MEBIBYTE) == ([], False)  # Redis takes this one
+    assert outcome(b"*1048577\r\n", 64 * MEBIBYTE) == ([], False)  # Redis accepts this count too
 
 
 def is_linear(work: Callable[[int], object], amount: int) -> bool:
-    """Whether a sixteenth of the amount takes about a sixteenth of the time, on any machine.
+    """Return whether the time of ``work`` grows about linearly from ``amount / 16`` to ``amount``.
 
-    Work that grows with the square would take 256 times as long.
+    Quadratic work would take 256 times as long.
     """
 
     def shortest_s(amount: int) -> float:
@@ -228,8 +225,6 @@ def is_linear(work: Callable[[int], object], amount: int) -> bool:
 
 @pytest.mark.slow
 def test_parsing_a_large_value_in_tiny_chunks_takes_linear_time() -> None:
-    """A value in 16,000 chunks is not copied 16,000 times, nor is a line."""
-
     def send(size: int) -> None:
         value = b"v" * size
         resp = parse(split_into_chunks(encode_request([b"SET", b"k", value]), 64), 8 * MEBIBYTE)
@@ -241,7 +236,7 @@ def test_parsing_a_large_value_in_tiny_chunks_takes_linear_time() -> None:
 
 @pytest.mark.slow
 def test_parsing_a_long_pipeline_takes_linear_time() -> None:
-    """No request causes the rest to be copied or split again, even if the fast path refuses it."""
+    """No request may copy or rescan the rest of the buffer, even if the fast path declines it."""
     odd = b"*2\r\n$4\r\nECHO\r\n$2\r\n\r\n\r\n"
 
     def send(count: int) -> None:
@@ -257,7 +252,7 @@ def test_parsing_a_long_pipeline_takes_linear_time() -> None:
     [
         (b"get a", [[b"get", b"a"]]),
         (b"GET a\nSTATUS", [[b"GET", b"a"], [b"STATUS"]]),
-        (b"PING", [[b"PING"]]),  # its protocol was not known yet
+        (b"PING", [[b"PING"]]),  # too short to have decided the protocol
         (b"GET a\n", [[b"GET", b"a"]]),
         (b"*1\r\n$4\r\nPIN", []),
         (b"", []),
@@ -284,7 +279,7 @@ def test_parser_accepts_a_last_plain_text_request_without_a_newline(
 def test_plain_text_write_without_a_final_newline_is_refused_at_eof(
     before: bytes, line: bytes
 ) -> None:
-    """What was sent may have been ``SET balance 1000000``."""
+    """The line may be truncated: the sender may have meant ``SET balance 1000000``."""
     parser = RequestParser(MEBIBYTE)
     parser.feed(before + line)
     parser.take()
@@ -296,7 +291,6 @@ def test_plain_text_write_without_a_final_newline_is_refused_at_eof(
 
 
 def test_request_parser_discards_all_input_after_a_protocol_error() -> None:
-    """After a fatal fault the sender's bytes are dropped, so that they can't fill the memory."""
     parser = RequestParser(MEBIBYTE)
     parser.feed(b"*x\r\n")
 
@@ -322,7 +316,6 @@ STREAMS = st.lists(TOKENS | st.binary(max_size=8), max_size=20).map(b"".join)
 def test_request_parser_result_does_not_depend_on_chunk_boundaries(
     data: bytes, sizes: list[int], request_bytes_max: int
 ) -> None:
-    """The result depends neither on where the network splits the bytes nor on the fast path."""
     chunks = []
     rest = data
     for size in sizes:
@@ -341,7 +334,6 @@ def test_request_parser_result_does_not_depend_on_chunk_boundaries(
 def test_request_round_trips_through_the_resp_encoder_and_parser(
     requests: list[list[bytes]],
 ) -> None:
-    """Our server reads what our client sends."""
     data = b"".join(map(encode_request, requests))
 
     assert parse([data]) == (requests, False)
@@ -390,13 +382,13 @@ def test_request_round_trips_through_the_resp_encoder_and_parser(
 def test_plain_text_protocol_takes_the_rest_of_the_line_as_the_value(
     line: bytes, argv: list[bytes], ending: bytes
 ) -> None:
-    """SET and CAS take the rest of the line; a key in double quotes may hold blanks."""
+    """This applies to SET and CAS. A key in double quotes may contain spaces."""
     assert outcome(b"PING\n" + line + ending) == ([[b"PING"], argv], False)
 
 
 @pytest.mark.parametrize("arg", [b"[1 ", b"[1]x ", b'{"', b'["\\"] ', b"[1] "])
 def test_parsing_a_plain_text_line_full_of_brackets_takes_linear_time(arg: bytes) -> None:
-    """Text that only begins like JSON is searched once, not again at each bracket."""
+    """Text that only begins like JSON must be scanned once, not again at each bracket."""
     line = b"MGET " + arg * (LINE_BYTES_MAX // len(arg) - 2) + b"\n"
     began_s = time.process_time()
 
@@ -406,13 +398,11 @@ def test_parsing_a_plain_text_line_full_of_brackets_takes_linear_time(arg: bytes
 
 
 def test_plain_text_parser_ignores_blank_lines() -> None:
-    """Pressing Enter in ``nc`` does nothing."""
     assert outcome(b"\n  \r\n\t\nPING\n\n") == ([[b"PING"]], False)
 
 
 @pytest.mark.parametrize("line", [b'SET "k v', b'GET "k"v', b'"', b'CAS "k\\" 1 v'])
 def test_plain_text_parser_continues_after_a_line_with_unbalanced_quotes(line: bytes) -> None:
-    """A typing mistake does not cost the connection."""
     items, broken = outcome(b"PING\n" + line + b"\nPING\n")
 
     assert items[::2] == [[b"PING"], [b"PING"]]
@@ -421,7 +411,6 @@ def test_plain_text_parser_continues_after_a_line_with_unbalanced_quotes(line: b
 
 
 def test_connection_that_begins_in_plain_text_never_switches_to_resp() -> None:
-    """A connection speaks one protocol: a later ``*`` is an ordinary argument."""
     parser = RequestParser(MEBIBYTE)
     parser.feed(b"PING\n*1\r\n")
 
@@ -466,7 +455,6 @@ def test_inline_ping_ending_in_crlf_is_treated_as_redis_protocol(
 
 
 def test_unterminated_auth_line_is_rejected_at_the_request_size_limit() -> None:
-    """An unauthenticated client can't fill the memory with it."""
     data = b"AUTH " + b"x" * 3000
     fault = ("TooLargeError", "the request is larger than 2000 bytes")
 
@@ -475,7 +463,6 @@ def test_unterminated_auth_line_is_rejected_at_the_request_size_limit() -> None:
 
 
 def test_plain_text_line_may_exceed_64_kib_only_for_the_set_and_cas_commands() -> None:
-    """Only SET and CAS may be longer, up to the limit of a request. Others end the connection."""
     value = b"v" * (LINE_BYTES_MAX + 100)
 
     assert parse([b"cas k 0 " + value + b"\n"]) == ([[b"cas", b"k", b"0", value]], False)
@@ -496,7 +483,6 @@ def test_plain_text_line_may_exceed_64_kib_only_for_the_set_and_cas_commands() -
 
 @pytest.mark.parametrize("ending", [b"", b"\n", b"x" * LINE_BYTES_MAX])
 def test_oversized_set_command_is_rejected_in_the_plain_text_protocol(ending: bytes) -> None:
-    """A line that never ends is cut off as soon as it is too long, newline or not."""
     data = b"SET k " + b"v" * LINE_BYTES_MAX + b"v" * 100 + ending
     fault = ("TooLargeError", f"the request is larger than {LINE_BYTES_MAX + 50} bytes")
 

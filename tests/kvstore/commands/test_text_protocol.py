@@ -45,11 +45,11 @@ from tests.kvstore.protocol.test_json_values import NUMBER_TEXTS
 def test_plain_text_reply_encodes_a_value_as_json_with_base64_for_binary_data(
     reply: Reply, shown: str
 ) -> None:
-    """An object that has only "base64" always means bytes that are not UTF-8."""
+    """A JSON object whose only field is "base64" always stands for bytes that are not UTF-8."""
     assert value_to_json(reply) == shown
 
 
-# Documents as a program or a person may write them: odd numbers, blanks, keys that occur twice.
+# JSON documents in any spelling: unusual numbers, extra spaces and duplicate keys.
 DOCUMENTS = st.recursive(
     NUMBER_TEXTS.filter(lambda text: math.isfinite(float(text))) | st.text().map(json.dumps),
     lambda part: (
@@ -64,7 +64,7 @@ DOCUMENTS = st.recursive(
 @pytest.mark.proof
 @given(DOCUMENTS)
 def test_plain_text_reply_preserves_stored_json_except_for_line_breaks(document: str) -> None:
-    """Only its line breaks become blanks. They are never within a string."""
+    """Line breaks become spaces, which is safe because a JSON string can't contain a raw one."""
     line = encode_line({"value": value_to_json(document.encode())})
 
     shown = document.replace("\r", " ").replace("\n", " ")
@@ -72,7 +72,7 @@ def test_plain_text_reply_preserves_stored_json_except_for_line_breaks(document:
 
 
 def test_plain_text_reply_shows_very_large_json_as_a_string() -> None:
-    """While Python reads a large document as JSON, no other thread of the node runs."""
+    """Parsing a large JSON document would hold the GIL and stall the node's other threads."""
     digits = JSON_BYTES_MAX // 2
     document, larger = b"[%b]" % (b" " * (JSON_BYTES_MAX - 2)), b'"%b"' % (b"1" * digits)
 
@@ -87,14 +87,12 @@ def test_plain_text_reply_shows_very_large_json_as_a_string() -> None:
 
 
 def test_numeric_key_stays_a_string_in_a_json_reply() -> None:
-    """Keys are names: the key ``1`` is not a number."""
     assert [key_to_json(key) for key in (b"1", b"a b", b"\xff")] == ["1", "a b", {"base64": "/w=="}]
 
 
 @pytest.mark.slow
 @given(st.dictionaries(st.text(), st.binary(max_size=20) | st.text(), max_size=4))
 def test_plain_text_reply_is_always_one_line_of_valid_json(values: dict[str, bytes | str]) -> None:
-    """Whatever is in the values, the reply is one line that any JSON reader takes."""
     fields = {
         name: value_to_json(value) if isinstance(value, bytes) else value
         for name, value in values.items()

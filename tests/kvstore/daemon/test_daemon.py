@@ -1,4 +1,4 @@
-"""Directives whose effect start scripts, service managers and local clients rely on, in real processes."""
+"""Real servers with the redis.conf directives that init scripts and service managers rely on."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SERVER = [sys.executable, str(ROOT / "kv_store_server.py")]
 
 @pytest.fixture
 def home():
-    with TemporaryDirectory() as name:  # short enough for a socket's path
+    with TemporaryDirectory() as name:  # tmp_path can be too long for a Unix socket's path
         yield Path(name)
 
 
@@ -116,7 +116,7 @@ def test_server_with_port_0_serves_clients_only_on_its_unix_socket(home):
         eventually(lambda: not node_problem([str(conf)], {}), "it is healthy")
         sockets = psutil.Process(node.pid).net_connections("tcp")
         listening = [each.laddr for each in sockets if each.status == psutil.CONN_LISTEN]
-        assert [each.ip for each in listening] == ["127.0.0.1"]  # the peer port
+        assert [each.ip for each in listening] == ["127.0.0.1"]  # only the peer port
 
         node.terminate()
         assert next(states) == b"STOPPING=1"

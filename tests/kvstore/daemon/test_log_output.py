@@ -1,4 +1,4 @@
-"""The log of a node: how its lines look, and that no thread waits if nobody reads them."""
+"""A node's log: the format of its lines, and that no thread blocks if nobody reads them."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def test_log_timestamps_include_the_utc_offset(log_format: str) -> None:
     shown = json.loads(line)["time"] if log_format == "json" else line.split()[0]
     time = datetime.fromisoformat(shown)
     assert time.utcoffset() == datetime.now(UTC).astimezone().utcoffset()
-    assert abs(time.timestamp() - record.created) < 0.0011  # it ends at the millisecond
+    assert abs(time.timestamp() - record.created) < 0.0011  # the log truncates to milliseconds
 
 
 class Pipe:
-    """A pipe that stands for stderr. It is read only when a test reads it."""
+    """A pipe that stands in for stderr, and is drained only when a test reads it."""
 
     def __init__(self) -> None:
         self.reader, self.writer = os.pipe()
@@ -54,7 +54,7 @@ class Pipe:
         os.set_blocking(self.writer, True)
 
     def read(self) -> str:
-        """All that is there now."""
+        """Return everything that is in the pipe now, without blocking."""
         os.set_blocking(self.reader, False)
         text = b""
         with suppress(BlockingIOError):
@@ -67,7 +67,7 @@ class Pipe:
 def pipe() -> Iterator[Pipe]:
     pipe = Pipe()
     yield pipe
-    pipe.read()  # a thread that waits to write goes on
+    pipe.read()  # unblocks a thread that is waiting to write
     os.close(pipe.reader)
     os.close(pipe.writer)
 
@@ -81,7 +81,7 @@ def queue(pipe: Pipe) -> LogQueue:
 
 @pytest.fixture
 def logger(queue: LogQueue) -> Iterator[logging.Logger]:
-    """Logs to the pipe through the queue."""
+    """Yield a logger that writes to the pipe through the queue."""
     logger = logging.getLogger("a test of the queue")
     logger.addHandler(queue)
     yield logger
@@ -91,7 +91,6 @@ def logger(queue: LogQueue) -> Iterator[logging.Logger]:
 def test_queued_log_line_keeps_its_thread_name_arguments_and_traceback(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
-    """The line has the name of the caller's thread, the arguments as they were, and the traceback."""
     argument = ["as it was"]
     try:
         raise ValueError("a bug")
@@ -117,7 +116,7 @@ def test_queued_log_line_keeps_its_thread_name_arguments_and_traceback(
 def test_client_supplied_user_name_cannot_forge_log_lines(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger, name: str, shown: str
 ) -> None:
-    """Programs that read the log block addresses that they find in it."""
+    """Tools such as fail2ban ban the addresses that they find in the log."""
     logger.warning("%d %% wrong user=%s from=%s: %s", 1, name, "10.0.0.1:1", "a\nb c")
     queue.flush()
 
@@ -129,8 +128,8 @@ def test_client_supplied_user_name_cannot_forge_log_lines(
 def test_logging_to_a_full_pipe_drops_and_counts_lines_instead_of_blocking(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
-    """The timer of Raft logs too: it must never wait for a disk or a reader."""
-    queue.filters.clear()  # many kinds of lines together could fill the queue
+    """Raft's timer thread logs too, and must never wait for a disk or a reader."""
+    queue.filters.clear()  # without the rate limit, one message can fill the queue
     pipe.fill()
     logger.warning("number 0")
     eventually(queue._records.empty, "stderr-writer has taken it, and waits for the pipe")
@@ -166,7 +165,7 @@ def test_repeated_log_line_is_rate_limited(
 def test_flushing_log_messages_times_out_if_the_output_pipe_is_full(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
-    """Else a process that should end would not."""
+    """Without the timeout, a process could hang forever at exit."""
     pipe.fill()
     logger.warning("the last words")
     began_s = time.monotonic()
@@ -178,7 +177,7 @@ def test_flushing_log_messages_times_out_if_the_output_pipe_is_full(
 
 @pytest.fixture
 def unread(pipe: Pipe, tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
-    """Starts servers whose stderr is a pipe that nobody reads."""
+    """Yield a function that starts a server whose stderr is a pipe that nobody reads."""
     processes: list[subprocess.Popen[bytes]] = []
 
     def start(port: int, *more: str) -> subprocess.Popen[bytes]:
@@ -199,7 +198,6 @@ def unread(pipe: Pipe, tmp_path: Path) -> Iterator[Callable[..., subprocess.Pope
 def test_server_runs_and_exits_cleanly_when_nobody_reads_its_stderr(
     pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]]
 ) -> None:
-    """The program that starts a node may keep its stderr and never read it."""
     pipe.fill()
     (port,) = find_free_ports(1)
     process = unread(port)
@@ -216,7 +214,6 @@ def test_server_runs_and_exits_cleanly_when_nobody_reads_its_stderr(
 def test_server_logs_a_fatal_error_before_exiting_unless_stderr_is_full(
     pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]], tmp_path: Path, is_full: bool
 ) -> None:
-    """The last message says what to do."""
     (port,) = find_free_ports(1)
     process = unread(port)
     eventually(lambda: _says_ok(port, "SET k v"), "it serves")

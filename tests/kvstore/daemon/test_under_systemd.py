@@ -1,4 +1,4 @@
-"""What a node and the proxy tell systemd and its journal. ``make lab`` has them under the real one."""
+"""What nodes and the proxy send to a fake systemd and journal. ``make lab`` uses the real ones."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NODE, PROXY = (SERVER_SCRIPT,), ("-m", "kvstore.proxy")
 
 
 class Systemd:
-    """A socket for notifications, and a file in place of the journal."""
+    """A fake systemd: a socket for notifications, and a file in place of the journal."""
 
     def __init__(self, directory):
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -49,7 +49,7 @@ class Systemd:
             process.wait()
 
     def await_status(self, pattern):
-        """Returns the status lines before the one that matches."""
+        """Wait for a status line that matches ``pattern``, and return the lines before it."""
         seen = []
         while not (seen and re.match(pattern, seen[-1])):
             seen += re.findall("(?m)^STATUS=(.*)", self.socket.recv(4096).decode())

@@ -1,4 +1,4 @@
-"""Django's tasks with this store, and with Redis, behind them."""
+"""The Django task backend, tested against this store and against Redis."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from tests.support.django_jobs import (
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import ROOT
 
-pytestmark = pytest.mark.proof  # it needs packages that the README's command does not install
+pytestmark = pytest.mark.proof  # needs packages that the README's command does not install
 
 django.setup()
 
@@ -69,7 +69,7 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 
 @pytest.fixture
 def store(url: str) -> Iterator[redis.Redis]:
-    """The store itself, empty, and behind the tasks."""
+    """Yield a direct connection to the emptied store that backs the tasks."""
     with settings(url), redis.Redis.from_url(url, decode_responses=True) as store:
         store.flushall()
         yield store
@@ -82,20 +82,20 @@ def backend(store: redis.Redis) -> TaskBackend:
 
 
 def work(backend: TaskBackend, worker_id: str = "worker-1") -> None:
-    """Do all tasks that may begin."""
+    """Run all tasks that are due."""
     while backend.run_next(QUEUES, worker_id):
         pass
 
 
 def take(backend: TaskBackend, worker_id: str) -> ClaimedTask:
-    """Begin the next task, as a worker that then dies, or is slow."""
+    """Claim the next task without running it, like a worker that dies or stalls."""
     taken = backend._claim(QUEUES, worker_id)
     assert taken
     return taken
 
 
 def make_due(store: redis.Redis) -> None:
-    """Make all tasks due: their run_after times and their lease expiries."""
+    """Make all delayed tasks due, and expire all leases."""
     for queue in QUEUES:
         later = f"django-tasks:default:later:{queue}"
         for task_id in store.zrange(later, 0, -1):
@@ -127,7 +127,7 @@ def test_async_django_task_can_be_enqueued_run_and_queried(backend: TaskBackend)
 
 
 def test_failed_django_task_records_its_exception(backend: TaskBackend) -> None:
-    """It is not tried again. What JSON can't hold is an error too."""
+    """A failed task is not retried. A result that JSON can't encode also counts as a failure."""
     results = [divide.enqueue(0), make_object.enqueue()]
 
     work(backend)
@@ -142,7 +142,7 @@ def test_failed_django_task_records_its_exception(backend: TaskBackend) -> None:
 
 
 def test_django_tasks_run_by_priority_and_then_by_age(backend: TaskBackend) -> None:
-    """Over all queues of the worker."""
+    """The order holds across all queues of the worker."""
     tasks = [*(add.using(priority=priority) for priority in (0, -100, 7)), greet, add]
     results = [task.enqueue(*([] if task.func is add.func else ["Ada"])) for task in tasks]
 
@@ -157,7 +157,6 @@ def test_django_tasks_run_by_priority_and_then_by_age(backend: TaskBackend) -> N
 def test_delayed_django_task_does_not_run_before_it_is_due(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
-    """A time in the past causes no wait."""
     now = datetime.now(UTC)
     late, soon = (add.using(run_after=now + timedelta(days=days)).enqueue(1) for days in (1, -1))
     work(backend)
@@ -179,7 +178,7 @@ def test_django_worker_takes_tasks_only_from_its_own_queues(backend: TaskBackend
 def test_worker_is_woken_when_a_django_task_is_enqueued(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
-    """While all workers are busy, only one call to wake remains."""
+    """While no worker is waiting, at most one wake-up token accumulates."""
     wake = "django-tasks:default:wake:default"
     for _ in range(3):
         add.enqueue()
@@ -191,7 +190,7 @@ def test_worker_is_woken_when_a_django_task_is_enqueued(
 
 
 def test_django_task_result_expires_after_a_day(backend: TaskBackend, store: redis.Redis) -> None:
-    """A task that waits is kept without end."""
+    """A task that has not run yet never expires."""
     key = f"django-tasks:default:task:{add.enqueue().id}"
     assert store.ttl(key) == -1
 
@@ -211,7 +210,6 @@ def test_looking_up_an_unknown_django_task_raises_an_error(backend: TaskBackend)
 def test_django_task_of_a_dead_worker_is_retried_after_its_lease_expires(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
-    """When the lease has ended, and not before."""
     result = count_attempts.enqueue()
     take(backend, "dead")
     assert not backend.run_next(QUEUES, "worker-1")
@@ -228,7 +226,6 @@ def test_django_task_of_a_dead_worker_is_retried_after_its_lease_expires(
 def test_django_task_lease_is_renewed_while_the_task_runs(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
-    """It then lasts as long as at first."""
     add.enqueue()
     taken = take(backend, "worker-1")
     make_due(store)
@@ -244,7 +241,7 @@ def test_django_task_lease_is_renewed_while_the_task_runs(
 def test_first_result_wins_when_two_workers_finish_the_same_django_task(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
-    """The first one was believed dead, and was only slow."""
+    """The first worker was presumed dead, but was only slow."""
     result = count_attempts.enqueue()
     slow = take(backend, "slow")
     make_due(store)
@@ -262,7 +259,7 @@ def test_first_result_wins_when_two_workers_finish_the_same_django_task(
 def test_django_task_is_not_run_again_if_a_slow_worker_finishes_it_late(
     backend: TaskBackend, store: redis.Redis
 ) -> None:
-    """Its lease has ended, and the task waits for a worker again."""
+    """The slow worker's lease has expired, and the task is back in the queue."""
     add.enqueue()
     slow = take(backend, "slow")
     make_due(store)
@@ -281,7 +278,7 @@ def test_django_task_is_not_run_again_if_a_slow_worker_finishes_it_late(
 def test_django_task_is_enqueued_once_despite_a_lost_reply(
     backend: TaskBackend, error: redis.RedisError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Even if the first request is only done after a worker has done the task."""
+    """This holds even if a delayed copy of the request arrives after the task has run."""
     evaluate = redis.Redis.eval
     requests: list[tuple[Any, ...]] = []
 
@@ -303,7 +300,7 @@ def test_django_task_is_enqueued_once_despite_a_lost_reply(
 
 def test_django_backend_skips_a_dead_node(store: redis.Redis, url: str) -> None:
     with closing(socket.socket()) as dead:
-        dead.bind(("127.0.0.1", 0))  # and does not listen
+        dead.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
         port = dead.getsockname()[1]
         with settings(f"redis://127.0.0.1:{port}", url):
             result = add.enqueue(1)
@@ -312,7 +309,7 @@ def test_django_backend_skips_a_dead_node(store: redis.Redis, url: str) -> None:
 
 @contextmanager
 def refusing_node(error: str) -> Iterator[str]:
-    """The URL of a server that lets clients connect, and answers their requests with this error."""
+    """Yield the URL of a fake server that accepts clients and answers requests with ``error``."""
     replies = {b"HELLO": "%1\r\n+proto\r\n:3", b"CLIENT": "+OK", b"MULTI": "+OK"}
     replies[b"EXEC"] = "-EXECABORT Transaction discarded because of previous errors."
 
@@ -351,7 +348,7 @@ def refusing_node(error: str) -> Iterator[str]:
 def test_django_backend_tries_the_next_node_after_an_unavailability_error(
     store: redis.Redis, url: str, error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every request begins at that node, the transaction that stores the outcome too."""
+    """Every request tries the refusing node first, including the one that stores the result."""
     monkeypatch.setattr(tasks, "_PAUSE_S", 0)
     with refusing_node(error) as refusing, settings(refusing, url):
         nodes = tasks._nodes(refusing, url)
@@ -397,7 +394,7 @@ def test_django_backend_does_not_retry_a_wrong_password(
 
 
 def test_django_task_that_workers_cannot_import_is_refused_at_enqueue(backend: TaskBackend) -> None:
-    """Its name leads to the function itself."""
+    """The task's import path leads to the plain function, not to the task object."""
     with pytest.raises(ValueError, match="plain is no task"):
         misnamed.enqueue()
 
@@ -405,7 +402,7 @@ def test_django_task_that_workers_cannot_import_is_refused_at_enqueue(backend: T
 def test_django_task_unknown_to_the_worker_fails_with_import_error(
     backend: TaskBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after a deployment that has removed it."""
+    """This happens after a deployment that removed the task."""
     result = add.enqueue()
     with monkeypatch.context() as older:
         older.delattr(django_jobs, "add")
@@ -427,7 +424,7 @@ def test_django_system_check_reports_missing_or_invalid_node_urls(
 
 
 def test_django_system_check_connects_to_no_node() -> None:
-    """It runs before each command, also where there is no store."""
+    """System checks run before each management command, even where no store is available."""
     with socket.create_server(("127.0.0.1", 0)) as node:
         with settings(f"redis://:password@127.0.0.1:{node.getsockname()[1]}/2"):
             call_command("check")
@@ -464,7 +461,7 @@ def test_django_worker_exits_on_sigterm_while_no_node_answers(
 
 @contextmanager
 def worker(nodes: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
-    """``manage.py kv_worker``, as an operator starts it."""
+    """Run ``manage.py kv_worker`` in a subprocess."""
     command = [sys.executable, "-m", "django", "kv_worker", "--pythonpath", str(ROOT)]
     settings = {"DJANGO_SETTINGS_MODULE": "tests.support.django_settings"}
     environ = {**os.environ, **settings, "KV_TEST_NODES": " ".join(nodes)}
@@ -478,12 +475,11 @@ def worker(nodes: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
 @pytest.mark.cluster
 @pytest.mark.proof
 def test_all_django_tasks_finish_after_the_primary_and_a_worker_are_killed(tmp_path: Path) -> None:
-    """The workers know all nodes, and one of them begins with the primary."""
     notes = tmp_path / "notes"
     notes.touch()
 
     def noted(text: str) -> list[int]:
-        """The processes that have written this."""
+        """Return the pids of the workers that have written ``text``."""
         lines = [line.split() for line in notes.read_text().splitlines()]
         return [int(pid) for noted_text, pid in lines if noted_text == text]
 
@@ -522,7 +518,7 @@ def _is_done(result: Any) -> bool:
 def test_pip_extra_for_django_includes_the_tasks_package_on_every_python_version(
     python: str,
 ) -> None:
-    """Django 6 has them itself, but pip can't ask for Django's version."""
+    """Django 6 includes the tasks framework, but a pip marker can't test Django's version."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = map(Requirement, project["optional-dependencies"]["django"])
     here = {"python_version": python, "python_full_version": f"{python}.1"}
@@ -533,7 +529,7 @@ def test_pip_extra_for_django_includes_the_tasks_package_on_every_python_version
 
 @pytest.mark.slow
 def test_django_worker_says_what_to_install_if_the_tasks_package_is_missing() -> None:
-    """A subprocess, because this one has them."""
+    """This runs in a subprocess, because the test process has already imported the package."""
     program = """
 import sys
 import django

@@ -1,4 +1,4 @@
-"""The table of ``benchmarks/applications.py``: what it makes of the times of each round."""
+"""How ``benchmarks/applications.py`` turns the times of its rounds into a table."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from benchmarks.harness.doc_tables import applications_table
 
 
 def _cells(seconds: dict[str, list[float | None]]) -> list[str]:
-    """What the table says of one job."""
+    """Return the cells of the table row for a job with these times."""
     row = applications_table({"runs": [{"job": "add", "seconds": seconds}]}).splitlines()[-1]
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 
 def test_benchmark_table_shows_the_median_time_and_its_ratio_to_redis() -> None:
-    """In the second round the machine was slow: that changes no ratio."""
+    """The second round is five times slower for both servers, which must not change the ratio."""
     seconds: dict[str, list[float | None]] = {"redis": [1, 5, 1.2], "primary": [2, 10, 2.4]}
 
     assert _cells(seconds) == ["add", "1.20 s", "2.40 s (2.00)"]

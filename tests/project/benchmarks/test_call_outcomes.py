@@ -1,4 +1,4 @@
-"""``benchmarks/harness/call_outcomes.py``: what follows from the calls of a program."""
+"""How ``benchmarks/harness/call_outcomes.py`` derives downtime and lost writes from calls."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ def calls(*lines: str) -> list[Call]:
 
 
 def test_failover_benchmark_measures_the_wait_from_a_failed_call_to_the_next_success() -> None:
-    """A caller waits from its first try until an answer that is no error."""
     reported = calls("10 11 k:0:0 Error: gone away", "11.5 12 k:0:1 ", "12.5 13 k:0:2 ")
 
     first, second = impact_per_round(reported, ROUNDS, {"k:0:1": 1, "k:0:2": 1}, end_s=13)
@@ -29,7 +28,7 @@ def test_failover_benchmark_measures_the_wait_from_a_failed_call_to_the_next_suc
 
 
 def test_failover_benchmark_counts_a_missing_acknowledged_increment_as_lost() -> None:
-    """An error promises nothing, so only the second key is missed."""
+    """The first call failed, so only the second key counts as lost."""
     reported = calls("20 21 k:0:0 Error: gone away", "21 22 k:0:1 ")
 
     _, second = impact_per_round(reported, ROUNDS, {}, end_s=22)
@@ -47,7 +46,6 @@ def test_failover_benchmark_does_not_count_idle_time_as_downtime() -> None:
 
 
 def test_failover_benchmark_counts_a_double_increment_as_a_duplicate() -> None:
-    """Whatever the program was told."""
     reported = calls("10 11 k:0:0 Error: gone away", "12 13 k:0:1 ")
 
     first, _ = impact_per_round(reported, ROUNDS, {"k:0:0": 2, "k:0:1": 2}, end_s=13)
@@ -56,7 +54,7 @@ def test_failover_benchmark_counts_a_double_increment_as_a_duplicate() -> None:
 
 
 def test_failover_benchmark_counts_downtime_until_the_end_if_a_client_never_recovers() -> None:
-    """Its calls fail, or the last one never ends. The other callers of the program don't matter."""
+    """Client 0 fails once and never succeeds again. Successes of other clients don't count."""
     reported = calls(
         "10 11 k:0:0 Error: gone away", "19 20 k:1:0 ", "20.5 21 k:2:0 ", "28 29 k:2:1 "
     )

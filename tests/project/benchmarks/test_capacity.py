@@ -1,4 +1,4 @@
-"""The estimate of capacity: its command line, its arithmetic, and the tables about latency."""
+"""The capacity estimator: its command line, its arithmetic, and the latency tables."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PAGE = (ROOT / "docs/MACHINES.md").read_text()
 
 
 def costs(unpipelined_us: float) -> Figures:
-    """All commands are alike, except for three long ones."""
+    """Return fake measurements in which all commands cost the same, except three slow ones."""
     row = {"usec_per_call": 1, "redis": 5, "kv": 40, "kv_unpipelined": unpipelined_us}
     rows = {load.title: row for load in LOADS}
     for title, kv_us in (("INFO", 40), ("wide: LRANGE 100", 200), ("wide: XRANGE 100", 900)):
@@ -80,7 +80,7 @@ def test_capacity_estimator_rejects_invalid_input(
 def test_capacity_estimate_charges_more_for_commands_that_are_slow_in_redis(
     name, row, added_us
 ) -> None:
-    """Its own work is the time in Redis, multiplied by the median factor of long commands."""
+    """The extra cost is the command's time in Redis times our median slowdown on slow commands."""
     figures = costs(100)
     figures["rows"][row] = {**figures["rows"][row], "kv_unpipelined": 7}
 

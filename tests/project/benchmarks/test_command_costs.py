@@ -1,4 +1,4 @@
-"""``benchmarks/command_costs.py``: what its requests read, and what its tables say."""
+"""Tests of the workloads and the result tables of ``benchmarks/command_costs.py``."""
 
 from __future__ import annotations
 

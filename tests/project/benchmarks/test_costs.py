@@ -22,7 +22,7 @@ from benchmarks.record_jobs import JOBS, WARM_UP_JOBS, cut_recording
 
 @pytest.mark.slow
 def test_in_process_benchmark_runs_against_the_current_source() -> None:
-    """It uses the store's and the script worker's own interfaces, and checks every reply."""
+    """The benchmark calls internal interfaces, so a refactoring can break it."""
     run_work(ROOT, in_process_work.OPERATIONS)
 
 
@@ -72,7 +72,7 @@ def test_benchmark_rejects_an_unknown_git_revision(tmp_path: Path) -> None:
 
 
 def test_bytecode_counter_covers_all_threads(tmp_path: Path) -> None:
-    """Each turn of an empty loop takes three: FOR_ITER, STORE_FAST and JUMP_BACKWARD."""
+    """An iteration of an empty loop is three bytecodes: FOR_ITER, STORE_FAST and JUMP_BACKWARD."""
     program = (
         "import pathlib, sys, threading\n"
         "(path,) = pathlib.Path(sys.argv[1]).iterdir()\n"

@@ -1,4 +1,4 @@
-"""The edits that switch the timing heuristics off still fit the source."""
+"""The patches with which a benchmark disables timing heuristics still apply to the source."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``benchmarks/library_defaults.py``: how it counts, what it skips, and what its tables say."""
+"""Tests of the error counts, skipped libraries and tables of ``benchmarks/library_defaults.py``."""
 
 from __future__ import annotations
 

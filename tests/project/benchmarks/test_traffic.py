@@ -1,4 +1,4 @@
-"""``benchmarks/traffic.py``: its load generator, its checks, and what its tables claim."""
+"""Tests of the load generator, the result checks and the tables of ``benchmarks/traffic.py``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files of deploy/: each passes its own validator, and fits the program."""
+"""Each file in deploy/ passes its validator, and matches the programs' flags and ports."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_each_deployment_file_passes_validation(command: str):
     "files", [[UNIT], [PROXY_UNIT], [PROXY_UNIT, PROXY_SOCKET]], ids=lambda files: files[-1].name
 )
 def test_systemd_units_pass_systemd_analyze_verify(tmp_path: Path, files: list[Path]):
-    """Only the paths are changed to those of this machine."""
+    """The installation paths in the units are replaced with paths that exist on this machine."""
     for file in files:
         unit = file.read_text().replace("/opt/kv-proxy/bin/kv-proxy", sys.executable)
         unit = unit.replace("/opt/kv-store/.venv/bin/python", sys.executable)
@@ -87,7 +87,6 @@ def test_systemd_units_pass_systemd_analyze_verify(tmp_path: Path, files: list[P
 
 
 def test_systemd_does_not_restart_a_node_after_a_permanent_failure():
-    """The unit lists the exit statuses after which a start does not help."""
     unit = ConfigParser(strict=False)
     unit.read(UNIT)
 
@@ -99,7 +98,7 @@ def test_systemd_does_not_restart_a_node_after_a_permanent_failure():
 
 
 def test_systemd_unit_of_the_server_works_with_the_config_in_the_production_guide(tmp_path: Path):
-    """This machine is the first of the three."""
+    """The loopback address stands in for the first of the guide's three machines."""
     page = (ROOT / "docs/PRODUCTION.md").read_text()
     (toml,) = re.findall(r"^host = .+?(?=^END)", page, re.MULTILINE | re.DOTALL)
     (flags,) = re.findall(r"^ExecStart=\S+ \S+ (.+)$", UNIT.read_text(), re.MULTILINE)
@@ -144,21 +143,19 @@ def test_systemd_unit_of_the_proxy_works_with_the_config_in_the_production_guide
     assert args.unix_socket.parent == Path("/run", service["RuntimeDirectory"])
     address, path = re.findall(r"^ListenStream=(.+)", PROXY_SOCKET.read_text(), re.MULTILINE)
     assert address == f"{args.host}:{args.port or DEFAULT_PORT}"
-    assert not Path(path).is_relative_to(args.unix_socket.parent)  # a stop would remove it
+    # systemd deletes that directory when the service stops.
+    assert not Path(path).is_relative_to(args.unix_socket.parent)
 
 
 @pytest.mark.cluster
 @needs("logrotate")
 def test_node_keeps_logging_to_the_same_file_after_logrotate(tmp_path: Path):
-    """The node goes on at the beginning of the empty file, and no line is lost.
-
-    Many systems let new directories be written by their group.
-    """
+    """Rotation must work in a group-writable directory, which many systems create by default."""
     with Cluster(*SHORT_TIMERS, nodes=1) as cluster:
         node = cluster.node("node1")
         node.home.chmod(0o775)
         if os.geteuid() == 0:
-            os.chown(node.home, -1, 1)  # a group of users
+            os.chown(node.home, -1, 1)  # any group other than root's
         config = tmp_path / LOGROTATE.name
         text = LOGROTATE.read_text().replace("/opt/kv-store/data", str(node.home))
         config.write_text(text.replace("su kv-store kv-store", f"su {os.geteuid()} {os.getegid()}"))
@@ -171,9 +168,9 @@ def test_node_keeps_logging_to_the_same_file_after_logrotate(tmp_path: Path):
         cluster.manager.stop(lambda _: None)
 
         assert node.log.with_name("node1.log.1").read_text().startswith(before)
-        # A periodic task may log before the stop does.
         after = node.log.read_text()
-        assert re.match(r"\d{4}-\d\d-\d\dT", after)  # and not a hole of zeros
+        # The file must begin with a log line, not with a hole of zero bytes.
+        assert re.match(r"\d{4}-\d\d-\d\dT", after)
         assert "stopping" in after
         assert before.splitlines()[0] not in after
 
@@ -200,7 +197,7 @@ def test_dockerfile_copies_every_file_that_pip_install_needs():
 
 
 def flags_here(file: str, host: str, addresses: Mapping[str, str], directory: Path) -> list[str]:
-    """The flags of a container's node, with the addresses and paths of this machine."""
+    """Return the flags of a node in a deployment file, with local addresses and paths."""
     text = (DEPLOY / file).read_text().replace("$(POD)", host.partition(".")[0])
     text = text.replace(".$(NAMESPACE).svc", "")
     for name, address in addresses.items():
@@ -227,7 +224,7 @@ def is_ready(http_port: int) -> bool:
 def test_nodes_start_with_the_flags_from_the_docker_compose_and_kubernetes_files(
     file: str, hosts: list[str], tmp_path: Path
 ):
-    """Docker and Kubernetes are not there, but the same processes with the same flags."""
+    """The nodes run as local processes, without Docker or Kubernetes."""
     ports = find_free_ports(6)
     addresses = {host: f"127.0.0.1:{port}" for host, port in zip(hosts, ports[:3], strict=True)}
     for name in ("cluster-secret", "password"):

@@ -1,4 +1,4 @@
-"""The Helm chart, without a control plane. ``make lab`` installs it in one."""
+"""Tests of the rendered Helm chart. ``make lab`` installs the chart in a real Kubernetes."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def helm(*args, values, chart=CHART):
 
 
 def render(values, *flags, chart=CHART):
-    """The objects, by kind and name."""
+    """Render the chart, and return its Kubernetes objects by kind and name."""
     return dict(_render(json.dumps(values), flags, chart))
 
 
@@ -83,7 +83,7 @@ def _render(values, flags, chart):
 
 
 def parent_chart(directory, *aliases):
-    """A chart that depends on ours under these names."""
+    """Create a chart that depends on ours once for each alias."""
     shutil.copytree(CHART, directory / "charts/kv-store")
     needs = [
         {"name": "kv-store", "version": "*", "alias": each, "condition": f"{each}.enabled"}

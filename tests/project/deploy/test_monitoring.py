@@ -22,7 +22,7 @@ STATES = ROOT / "tests/project/deploy/alert_states.yml"
 
 
 def test_alert_rules_cover_nodes_that_send_no_metrics() -> None:
-    """Whatever else is compared with a figure that nobody sends any more is never true."""
+    """A rule that compares a missing metric never fires, so some rules must detect its absence."""
     rules = re.findall(r"expr: (.+)", RULES.read_text())
 
     assert "absent(kv_up)" in rules
@@ -30,7 +30,7 @@ def test_alert_rules_cover_nodes_that_send_no_metrics() -> None:
 
 
 def test_every_alert_has_a_promtool_test_case() -> None:
-    """Where Prometheus' promtool is installed, it tries them."""
+    """If promtool is installed, this also runs the test cases."""
     names = set(re.findall(r"alert: (\w+)", RULES.read_text()))
     fired = set(re.findall(r"alertname: (\w+)\n +exp_alerts:", STATES.read_text()))
     assert names == fired
@@ -45,7 +45,7 @@ def test_alerts_and_dashboards_use_only_metrics_that_nodes_export() -> None:
 
 
 def test_grafana_panels_have_no_hard_coded_time_ranges() -> None:
-    """By default it asks once a minute, and then no rate can be told from the last minute."""
+    """Prometheus scrapes once a minute by default, so a rate over a fixed minute would be empty."""
     assert set(re.findall(r"\[([^\]\s]+)\]", PANELS.read_text())) == {"$__rate_interval"}
 
 
@@ -60,7 +60,7 @@ def test_grafana_panels_have_no_hard_coded_time_ranges() -> None:
 def test_metrics_endpoint_explains_a_missing_or_broken_prometheus_client(
     installed: ModuleType | None, why: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """None: Python finds no such package."""
+    """None in ``sys.modules`` makes the import fail as if the package were not installed."""
     monkeypatch.setitem(sys.modules, "prometheus_client", installed)
     with http_port(tmp_path) as port:
         status, text = fetch(f"http://127.0.0.1:{port.server_address[1]}/metrics")

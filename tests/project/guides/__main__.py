@@ -1,7 +1,7 @@
-"""Write the real output into the guides and outputs.md: ``python -m tests.project.guides [STORY ...]``, as root.
+"""Records real output in the guides and outputs.md.
 
-Only output that differs by more than ids, times and figures is rewritten. Read the diff: a wrong
-output is recorded as faithfully as a right one.
+Run ``python -m tests.project.guides [STORY ...]`` as root. Only output that differs by more than
+ids, times and figures is rewritten. Read the diff, because wrong output is recorded too.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tests.project.guides.machines import Machines
 from tests.project.guides.pages import MOMENT, Step, comparable, record
 from tests.project.guides.reader import LOOKS, STORIES, Reader, follow_backups_page
 
-SETTLE_S: Final = 15  # for an election timeout, or a first backup and its upload
+SETTLE_S: Final = 15  # long enough for an election, or for a first backup and its upload
 
 
 class Recorder(Reader):

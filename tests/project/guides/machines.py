@@ -70,7 +70,7 @@ if [ -e python/base/lib/libpython3.so ]; then ldconfig -r . /python/base/lib; fi
 mkdir old && pivot_root . old && umount -l /old && rmdir /old
 exec /usr/local/sbin/stand-ins {name}
 """
-# A shell keeps its variables and its working directory from one block of commands to the next.
+# Saves and restores shell variables and the working directory between blocks of commands.
 SHELL_PRELUDE: Final = """
 if [ -e /run/shell ]; then . /run/shell; else cd; fi
 trap '{ export -p; declare -p HOME $(compgen -v | grep "^[a-z]"); echo "cd $PWD"; } > /run/shell' EXIT
@@ -78,10 +78,10 @@ trap '{ export -p; declare -p HOME $(compgen -v | grep "^[a-z]"); echo "cd $PWD"
 
 
 class Machines:
-    """The network, and the machines on it by name."""
+    """A set of named test machines on one private network."""
 
     def __init__(self, directory: Path) -> None:
-        """Skips the test if this user can't make namespaces, or a tool is missing."""
+        """Skip the test if this user can't create namespaces, or a tool is missing."""
         if missing := [name for name in TOOLS if not shutil.which(name)]:
             pytest.skip(f"not installed: {', '.join(missing)}")
         self._directory = directory
@@ -90,7 +90,7 @@ class Machines:
         self._cables = 0
 
     def add(self, name: str) -> None:
-        """Switch on an empty machine. That of the administrator has a clone, ``~/kv-store``."""
+        """Boot an empty machine. The administrator's machine gets a clone in ``~/kv-store``."""
         boot = _BOOT.format(
             name=name,
             python=_PYTHON,
@@ -112,7 +112,8 @@ class Machines:
         address = ADDRESSES[name]
         self._cables += 1
         cable = f"cable{self._cables}"
-        # A successor has the same hardware address, so nobody waits for an ARP entry to expire.
+        # A replacement machine gets the same MAC address, so nobody waits for ARP entries to
+        # expire.
         card = f"eth0 address 02:00:00:00:00:{int(address.split('.')[-1]):02x}"
         subprocess.run(
             ["nsenter", f"--target={self._switch.pid}", "--net", "ip", "-batch", "-"],
@@ -125,7 +126,7 @@ class Machines:
         self.check(name, f"ip address add {address}/24 dev eth0 && {up}")
 
     def pid(self, name: str) -> int:
-        """Process 1 of a machine, as this machine numbers it."""
+        """Return the host's pid for the init process of a machine."""
         return psutil.Process(self._machines[name].pid).children()[0].pid
 
     def run(self, name: str, commands: str, stdin: bytes = b"") -> tuple[int, str]:
@@ -142,7 +143,7 @@ class Machines:
         return done.returncode, done.stdout.decode()
 
     def check(self, name: str, commands: str, stdin: bytes = b"") -> str:
-        """The output of commands that have to succeed."""
+        """Run commands that must succeed, and return their output."""
         status, output = self.run(name, commands, stdin)
         assert status == 0, f"on {name}: {commands}\n{output}\n{self.logs()}"
         return output
@@ -153,14 +154,14 @@ class Machines:
             self.check(name, "trap - EXIT && rm -f /run/shell")
 
     def logs(self) -> str:
-        """The last lines of each machine's journal, to explain a failure."""
+        """Return the last lines of each machine's service logs, to explain a failure."""
         tail = "tail -n 15 /run/units/*.log 2>/dev/null"
         return "".join(f"--- {name}\n{self.run(name, tail)[1]}" for name in self._machines)
 
     def destroy(self, name: str) -> None:
-        """The machine goes silent, and its disk is lost. It closes no connection."""
+        """Unplug and kill a machine, so that its disk is lost and peers see no connection close."""
         self.check(name, "ip link delete eth0")
-        # The kernel ends all processes of a namespace with its process 1.
+        # Killing the init process of a PID namespace kills all its processes.
         psutil.Process(self.pid(name)).kill()
         self._machines.pop(name).communicate()
 
@@ -172,7 +173,7 @@ class Machines:
 
 
 def _start(command: list[str], directory: Path) -> subprocess.Popen[str]:
-    """A process that holds namespaces until its standard input is closed."""
+    """Start a process that keeps namespaces alive until its standard input is closed."""
     process = subprocess.Popen(
         command,
         cwd=directory,
@@ -192,7 +193,7 @@ def _start(command: list[str], directory: Path) -> subprocess.Popen[str]:
 
 @cache
 def _checkout() -> bytes:
-    """A tar file of what a user needs from a clone, with bytecode, which saves seconds at each start."""
+    """Return a tar archive of the project's source, with bytecode to speed up each start."""
     paths = [ROOT / "pyproject.toml", ROOT / "requirements.txt", *ROOT.glob("*.py")]
     for name in (*PACKAGES, "deploy", "packaging"):
         paths += (p for p in (ROOT / name).rglob("*") if p.is_file() and p.suffix != ".pyc")
@@ -212,7 +213,7 @@ def _checkout() -> bytes:
 
 
 def _bytecode(source: Path) -> bytes:
-    """A .pyc file that is valid whatever time a copy of the source has. Source: PEP 552."""
+    """Return a .pyc file that does not depend on the source's mtime. Source: PEP 552."""
     cached, stat = Path(cache_from_source(str(source))), source.stat()
     fresh = MAGIC_NUMBER + struct.pack("<3I", 0, int(stat.st_mtime), stat.st_size)
     if not (cached.exists() and cached.read_bytes().startswith(fresh)):

@@ -1,6 +1,6 @@
-"""The steps of a guide: blocks of commands, the machines on which they run, and the output that the page shows.
+"""Parses a guide into steps: a block of commands, the machines to run it on, and its output.
 
-A ``bash`` block begins with a comment such as ``# On kv1, kv2 and kv3:``. Those of BACKUPS have
+A ``bash`` block begins with a comment such as ``# On kv1, kv2 and kv3:``. Blocks in BACKUPS.md have
 none, and run on ``admin``. On other pages, a block without that comment is not a step.
 A ``text`` block that follows it directly is what each of these machines prints. Without one, they
 print what ``outputs.md`` has for that step, or else nothing.
@@ -20,7 +20,8 @@ PRODUCTION: Final = ROOT / "docs/PRODUCTION.md"
 DISASTER_RECOVERY: Final = ROOT / "docs/DISASTER_RECOVERY.md"
 BACKUPS: Final = ROOT / "docs/BACKUPS.md"
 CLUSTERING: Final = ROOT / "docs/CLUSTERING.md"
-GUIDES: Final = PRODUCTION, DISASTER_RECOVERY, BACKUPS  # all their code blocks are steps or output
+# in these pages, every code block is a step or its output
+GUIDES: Final = PRODUCTION, DISASTER_RECOVERY, BACKUPS
 PAGES_WITH_STEPS: Final = *GUIDES, CLUSTERING
 OUTPUTS: Final = ROOT / "tests/project/guides/outputs.md"
 MOMENT: Final = re.compile(r"--at '\d{4}-[^']+'")
@@ -34,11 +35,12 @@ _VARYING: Final = {
     r"\d{4}-\d\d-\d\d( \d\d:[\d:.+]+\d)?|\d{8}T\d{6}Z|@\[[\d.]+\]": "TIME",
     r"\b[0-9a-f]{16}\b": "ID",
     r"\b(\d+[hms])+\b": "DURATION",
-    r" for DURATION:": ":",  # a problem's age, if a node knows it
+    r" for DURATION:": ":",  # a problem's age is not always known
     r"\b(entry|pid) \d+": r"\1 NUMBER",
-    r"(PRIMARY|SECONDARY)( \d+){4}|CANDIDATE( \d+){3}": "ROLE",  # with term, commit, applied and lag
+    # The role is followed by the term, commit index, applied index and lag.
+    r"(PRIMARY|SECONDARY)( \d+){4}|CANDIDATE( \d+){3}": "ROLE",
     r"\S+ is primary": "NODE is primary",
-    r"\bnode\d\b": "NODE",  # a restart on one machine takes the primary last
+    r"\bnode\d\b": "NODE",  # the restart order depends on which node is primary
     r"does not answer [\d.]+-6379": "does not answer NODE",
     r"timed out|[Nn]o route to host": "SILENCE",
 }
@@ -48,7 +50,7 @@ _VARYING: Final = {
 class Step:
     page: Path
     section: str  # the nearest heading above it
-    number: int  # among the steps of its page
+    number: int  # its position among the steps of its page
     machines: tuple[str, ...]
     commands: str
     shown: str
@@ -71,7 +73,10 @@ def steps(page: Path) -> list[Step]:
 
 
 def steps_with_outputs(guides: Sequence[Path]) -> list[Step]:
-    """The steps of the guides, each replaced by its copy in OUTPUTS, and then the test's own sections."""
+    """Return the steps of the guides, followed by the sections that exist only in outputs.md.
+
+    A step that outputs.md repeats is taken from there, with its expected output.
+    """
 
     def key(step: Step) -> tuple[str, str]:
         return step.section, MOMENT.sub("", step.commands)
@@ -83,7 +88,7 @@ def steps_with_outputs(guides: Sequence[Path]) -> list[Step]:
 
 
 def record(step: Step, commands: str, output: str) -> None:
-    """Write a step into its page, as it was typed and with its output."""
+    """Rewrite a step in its page with the commands that were run and their output."""
     text = step.page.read_text()
     match = [each for each in _HEADING_OR_STEP.finditer(text) if _is_step(step.page, each)][
         step.number
@@ -94,19 +99,20 @@ def record(step: Step, commands: str, output: str) -> None:
 
 
 def comparable(commands: str, output: str) -> list[str]:
-    """The words of an output, without those that differ from run to run. Counts of keys and nodes stay."""
+    """Split an output into words, masking what varies between runs, such as ids and times."""
     if "kv-cluster top" in commands:
-        # Its tables list whatever traffic there was. The verdict and the nodes are compared.
+        # The tables depend on the traffic, so compare only the health summary and the node names.
         verdict, found, tables = output.partition("In the last")
         rows = re.findall(
             r"^(?:node \(\*primary\).*|[\d.]+-6379(?=\*? +\d+/))", tables, re.MULTILINE
         )
         output = "\n".join((verdict, found, *rows))
     if "status --wait" in commands or "Healthy:" not in output:
-        # ``--wait`` may return before the first backup, and a lost node may have been the one that made them.
+        # Drop lines about backups: ``--wait`` may return before the first backup, and a lost node
+        # may have been the one that made the backups.
         output = re.sub(r"^.*(good backup|can be restored).*\n", "", output, flags=re.MULTILINE)
     if "nodes.sh" in commands:
-        # What the script is doing, or still waits for. ``test_nodes_script.py`` checks these lines.
+        # Drop the script's progress lines, which ``test_nodes_script.py`` checks.
         progress = "Copying|Fetching|Installing|Restarting|Still waiting:|Verifying|Waiting until"
         output = re.sub(rf"^(?:{progress}) .*\n", "", output, flags=re.MULTILINE)
     output = " ".join(output.split())

@@ -1,4 +1,4 @@
-"""A reader who follows the guides on test machines, and the disasters that happen to them."""
+"""A simulated operator who follows the guides on test machines, and the failure scenarios."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ NODES: Final = ("kv1", "kv2", "kv3")
 RESTORE: Final = "Restore a backup on the three nodes"
 OS_UPGRADE: Final = "Upgrade the operating system"
 SETTLE_TIMEOUT_S: Final = 120.0
-# These only look, and a reader who is too early looks again. All other steps get one attempt.
+# Read-only commands, which are retried until their output matches. Other steps get one attempt.
 LOOKS: Final = re.compile(
     r"^(kv-cluster (status|top)|rclone lsf|promtool|.* look\.kv)", re.MULTILINE
 )
 
 
 class Reader:
-    """Types each step as the page has it, and compares the output. Only the moment of a mistake is replaced."""
+    """Runs each step of the guides as printed, except for ``--at`` times, and checks its output."""
 
     comparable = staticmethod(comparable)
 
     def __init__(self, machines: Machines, guides: Sequence[Path] = PAGES_WITH_STEPS) -> None:
         self.guides = guides
         self.machines = machines
-        self.moment = ""  # the ``--at`` that a tool has advised
+        self.moment = ""  # the ``--at`` flag that an earlier step's output suggested
 
     def follow(self, *sections: str, first: int = 0, end: int | None = None) -> None:
         """Run the steps of these sections, or a slice of each section's steps."""
@@ -70,14 +70,14 @@ class Reader:
             time.sleep(0.3)
 
     def succeed(self, step: Step) -> None:
-        """Type a step once, without comparing its output."""
+        """Run a step once and require it to succeed, without comparing its output."""
         for status, output in self.type(step):
             assert status == 0 and "Stopped at" not in output, (
                 f"{step.section}:\n{step.commands}\n{output}\n{self.machines.logs()}"
             )
 
     def type(self, step: Step) -> list[tuple[int, str]]:
-        """The exit status and the output on each of the step's machines."""
+        """Run a step on each of its machines, and return the exit statuses and outputs."""
         commands = MOMENT.sub(self.moment, step.commands)
         with ThreadPoolExecutor() as pool:
             results = list(pool.map(lambda name: self.machines.run(name, commands), step.machines))
@@ -107,14 +107,14 @@ class Reader:
             self.machines.add(name)
 
     def lose(self, *names: str) -> None:
-        """Destroy machines. The reader comes to the others in new shells."""
+        """Destroy machines, and start new shells on the remaining ones."""
         for name in names:
             self.machines.destroy(name)
         self.machines.log_out()
 
 
 class RepeatingReader(Reader):
-    """Interrupts each block halfway, and then pastes it twice. Only looks must print what the page shows."""
+    """Runs the first half of each step, then all of it twice. Checks output of read-only steps."""
 
     def take(self, step: Step) -> None:
         if step.shown and LOOKS.search(step.commands):
@@ -127,7 +127,7 @@ class RepeatingReader(Reader):
 
 
 class ReleasedReader(Reader):
-    """Follows the guides of a release. Messages may have changed since, so most steps only have to succeed."""
+    """Follows an older release's guides. Messages have changed, so most steps need only succeed."""
 
     def take(self, step: Step) -> None:
         if step.page == OUTPUTS or re.search(
@@ -139,7 +139,7 @@ class ReleasedReader(Reader):
 
 
 def _is_complete(commands: str) -> bool:
-    """Whether the shell would not wait for more lines."""
+    """Return whether the shell can parse ``commands`` without further lines."""
     done = subprocess.run(["bash", "-n"], input=commands, text=True, capture_output=True)
     return not done.stderr
 
@@ -204,7 +204,7 @@ def _all_but_the_bucket(reader: Reader) -> None:
 
 
 def _flushall(reader: Reader) -> None:
-    # The page shows a search that finds the mistake at once, so no backup may come after it.
+    # The guide's output assumes that no backup is made after the FLUSHALL.
     reader.wait_until_no_backup_is_due()
     reader.machines.check("app", "redis-cli FLUSHALL && redis-cli SET demo:3 Edsger")
     reader.machines.log_out()
@@ -223,13 +223,13 @@ def _five_machines(reader: Reader) -> None:
     reader.machines.log_out()
     reader.add("kv4", "kv5")
     reader.follow("Add machines: grow from three to five", "All five addresses are known")
-    # The remaining majority needs both new nodes.
+    # Without kv1 and kv2, a majority needs both new nodes.
     reader.lose("kv1", "kv2")
     reader.follow("Two of five machines are lost")
 
 
 def follow_backups_page(reader: Reader) -> None:
-    """Follow BACKUPS with a cluster on one machine, and do what its text says between the blocks."""
+    """Follow BACKUPS.md on one machine, including the actions that only its prose describes."""
     reader.add("admin", "s3")
     reader.follow("1. Install the tools")
     on_admin = partial(reader.machines.check, "admin")
@@ -241,13 +241,13 @@ def follow_backups_page(reader: Reader) -> None:
     reader.follow("Off-site backups in an S3 bucket", "Verify a backup, and test a restore")
     on_admin("kv-cluster stop --data-dir rehearsal && kv-cluster stop")
     reader.follow("Restore a backup")
-    # A restored cluster can go back only to moments after its own first backup.
+    # A restored cluster can be restored again only to times after its own first backup.
     on_admin("until kv-cluster status | grep 'can be restored'; do sleep 0.3; done")
     on_admin("redis-cli FLUSHALL")
     reader.follow("Point-in-time recovery")
 
 
-# What can happen after ``set_up_production``, with the reader's way back.
+# The scenarios that can follow ``set_up_production``, most of them a failure and its recovery.
 STORIES: Final[dict[str, Callable[[Reader], None]]] = {
     story.__name__.removeprefix("_"): story
     for story in (

@@ -1,7 +1,7 @@
-"""Process 1 of a test machine, and stand-ins for the programs that can't run on it.
+"""The init process of a test machine, and stand-ins for the programs that can't run on it.
 
-``tests/project/guides/machines.py`` installs this file as one program, and the name under which it is called
-chooses its part. It imports nothing of ours. Arguments that a stand-in does not know make it fail.
+``tests/project/guides/machines.py`` installs this file as one program which, like BusyBox, acts on
+the name that it is called by. It imports nothing of ours. Unknown arguments make a stand-in fail.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final
 
 SSH_PORT: Final = 22
 PROGRAMS: Final = Path("/usr/local/sbin")
-SITE_PACKAGES: Final = Path("/python/packages")  # those of the tests' Python
+SITE_PACKAGES: Final = Path("/python/packages")  # the packages of the Python that runs the tests
 UNITS: Final = Path("/run/units")  # each running service's pid, and its log
 
 
@@ -48,7 +48,7 @@ def init(name: str) -> None:
 
 
 def _on(host: str, command: str, stdin: bytes = b"") -> bytes:
-    """The output of a command on another machine. Exits with its status if it fails."""
+    """Run a command on another machine and return its output. Exit with its status if it fails."""
     with socket.create_connection((host.removeprefix("root@"), SSH_PORT)) as connection:
         connection.sendall(command.encode() + b"\0" + stdin)
         connection.shutdown(socket.SHUT_WR)
@@ -99,7 +99,7 @@ def apt_get(*arguments: str) -> None:
 
 
 def python3(*arguments: str) -> None:
-    """The real Python, but a virtual environment gets the stand-in for pip."""
+    """Run the real Python, but give a new virtual environment the stand-in for pip."""
     if arguments[:2] != ("-m", "venv"):
         os.execv(sys.executable, [sys.executable, *arguments])
     subprocess.run([sys.executable, "-S", *arguments, "--without-pip"], check=True)
@@ -139,7 +139,7 @@ def pip(*arguments: str) -> None:
 
 
 def _settings(path: str) -> list[tuple[str, str]]:
-    """The assignments of a unit file or an environment file."""
+    """Return the key-value pairs of a unit file or an environment file."""
     lines = Path(path).read_text().splitlines()
     return [line.partition("=")[::2] for line in lines if "=" in line and line[0] != "#"]
 
@@ -218,7 +218,7 @@ def _start(service: str) -> None:
 
 
 def _listen(socket_unit: str) -> list[int]:
-    """Open the sockets of a unit, if it is installed. They get the numbers 3, 4 and so on."""
+    """Open the sockets of a socket unit, if it is installed, as file descriptors 3, 4 and so on."""
     listeners = []
     for key, address in _settings(socket_unit) if Path(socket_unit).exists() else ():
         if key == "ListenStream" and address.startswith("/"):
@@ -246,7 +246,7 @@ def journalctl(*arguments: str) -> None:
 
 
 def rclone(*arguments: str) -> None:
-    """A bucket is a directory on the machine that the configuration names as its endpoint."""
+    """Imitate rclone. A bucket is a directory on the machine that is the configured endpoint."""
     import configparser
 
     configuration = configparser.ConfigParser()
@@ -267,7 +267,7 @@ def rclone(*arguments: str) -> None:
         case ["lsf", (host, bucket)]:
             sys.stdout.buffer.write(_on(host, f"ls {bucket}"))
         case ["copy", ("", file), (host, bucket)]:
-            # An object appears whole, or not at all.
+            # Upload atomically, as S3 does.
             upload = f"cat > /srv/$$ && mv /srv/$$ {bucket}/{Path(file).name}"
             _on(host, upload, Path(file).read_bytes())
         case ["copy", (host, bucket), ("", directory), ("", "--max-age"), ("", hours)]:
@@ -284,7 +284,7 @@ def rclone(*arguments: str) -> None:
 
 
 def promtool(*arguments: str) -> None:
-    """Answer a query for one metric by scraping now, with the configuration of the last reload."""
+    """Answer a query for one metric by scraping now, with Prometheus' last loaded configuration."""
     import base64
     import ssl
     from urllib.request import Request, urlopen

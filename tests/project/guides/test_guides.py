@@ -4,8 +4,8 @@ Every block runs on the machines that it names, with the default timers, and mus
 or ``outputs.md`` shows, apart from ids, times, figures and which node is primary.
 ``python -m tests.project.guides`` rewrites that output after a message has changed.
 
-The nodes, the proxy, kv-cluster, redis-cli, git, TLS, users and file permissions are real. ``make lab`` has the
-real programs for which these are stand-ins:
+The nodes, the proxy, kv-cluster, redis-cli, git, TLS, users and file permissions are real. The
+following programs are stand-ins here, and real in ``make lab``:
 
 - ``systemctl`` and ``journalctl`` read the installed unit files. They apply ExecStart, the user, the
   environment file, state and runtime directories, sockets, ProtectSystem and ProtectHome. They restart
@@ -85,7 +85,7 @@ def test_guide_steps_still_work_if_interrupted_and_repeated(reader: Reader, stor
 def test_commands_in_the_guides_of_release_0_11_0_still_work(
     reader: Reader, tmp_path: Path, story: str
 ):
-    """Their shell blocks did what deploy/nodes.sh does, and operators may have kept them."""
+    """Those guides predate deploy/nodes.sh, and operators may have kept their shell commands."""
     guides = [tmp_path / page.name for page in GUIDES]
     for page in guides:
         page.write_text(git("show", f"{RELEASED['0.11.0'].commit}:docs/{page.name}"))
@@ -112,7 +112,7 @@ def test_every_guide_step_is_run_by_a_test_scenario(monkeypatch: pytest.MonkeyPa
         story(Reader(Mock()))
 
     others = {*steps_with_outputs(PAGES_WITH_STEPS), *steps(OUTPUTS)} ^ taken
-    assert {step.section for step in others} == {OS_UPGRADE}  # ``make lab`` runs that one.
+    assert {step.section for step in others} == {OS_UPGRADE}  # ``make lab`` runs that section
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from tests.support.program import ROOT
 
 pytestmark = pytest.mark.slow
 
-# It logs each call, and fails if the call contains $FAILING. A backup's content is its last entry.
+# The stub logs each call, and fails if it contains $FAILING. A fake backup holds its last index.
 STUB = """#!/bin/bash
 call="${0##*/} $*"
 echo "$call" >> calls
@@ -163,7 +163,7 @@ def test_deploy_script_says_which_node_it_is_waiting_for(admin: Path, command: s
 def test_nodes_sh_keeps_waiting_while_a_node_makes_loading_progress(admin: Path):
     (admin / "loading").write_text(
         "100"
-    )  # The load takes this many rounds, and a stuck node gets 60.
+    )  # Loading takes 100 polls. Without progress, the script gives up after 60.
 
     done = run(admin, "configure one", failing="--wait --timeout")
 

@@ -42,11 +42,11 @@ from tests.support.states import apply_one, read_one
 
 
 class Fault(Enum):
-    """The fate of a request that is not simply done and answered."""
+    """A failure that a test injects into one request."""
 
-    DROPPED = auto()  # the connection is closed, nothing is done
-    DONE_AND_DROPPED = auto()  # it is done, and the connection closed without an answer
-    DONE_AND_SILENT = auto()  # it is done, and no answer ever comes
+    DROPPED = auto()  # the connection closes before the request is executed
+    DONE_AND_DROPPED = auto()  # the request is executed, then the connection closes
+    DONE_AND_SILENT = auto()  # the request is executed, but no reply ever comes
 
 
 class FakeNode:
@@ -57,14 +57,13 @@ class FakeNode:
         self._cluster = cluster
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.host, self.port = self._listener.getsockname()
-        # The address that the cluster tells others. If it differs from the real one, that stands
-        # for NAT.
+        # The address that the cluster announces. A test changes it to simulate NAT.
         self.advertised: tuple[str, int] = (self.host, self.port)
         self._lock = threading.Lock()
         self._connections: list[socket.socket] = []
         self.accepted = 0
         if not IS_LINUX:
-            self._listener.settimeout(0.01)  # as in ``raft/transport/listener.py``
+            self._listener.settimeout(0.01)  # only on Linux does shutdown() wake accept()
         self._acceptor = threading.Thread(target=self._accept, name=f"fake-{node_id}", daemon=True)
         self._acceptor.start()
 
@@ -73,7 +72,7 @@ class FakeNode:
         return f"{self.host}:{self.port}"
 
     def kill(self) -> None:
-        """Close everything, as the kernel does for a process that dies."""
+        """Close all sockets, as the kernel does when a process dies."""
         # A thread in accept() keeps the socket alive; shutdown wakes it.
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
@@ -82,7 +81,7 @@ class FakeNode:
         self.hang_up()
 
     def hang_up(self) -> None:
-        """Close all connections, as a node that steps down."""
+        """Close all client connections, as a real node does when it steps down."""
         with self._lock:
             connections, self._connections = self._connections, []
         for connection in connections:
@@ -90,7 +89,7 @@ class FakeNode:
                 connection.shutdown(socket.SHUT_RDWR)
 
     def move_to(self, cluster: FakeCluster) -> None:
-        """Give this node's address to another cluster, while its own cluster still names it."""
+        """Serve another cluster at this address, while the old cluster still lists the address."""
         self._cluster = cluster
         cluster.nodes.append(self)
         self.hang_up()
@@ -111,7 +110,7 @@ class FakeNode:
     def _serve(self, connection: socket.socket) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         parser = RequestParser(64 * 1024 * 1024)
-        queue: list[list[bytes]] | None = None  # since MULTI
+        queue: list[list[bytes]] | None = None  # the commands queued since MULTI
         is_known = not self._cluster.password
         with connection, suppress(OSError):
             while data := connection.recv(65536):
@@ -147,23 +146,23 @@ def _place(node: FakeNode) -> dict[str, object]:
 
 
 class FakeCluster:
-    """Nodes that share one store. ``primary`` answers for it; None: no node does."""
+    """Fake nodes that share one store. Only ``primary``, which may be None, serves data."""
 
     def __init__(self, count: int = 3, *, cluster_id: str = "c" * 16) -> None:
         self.cluster_id = cluster_id
-        # Guards the fields below, and makes each request one step.
+        # Guards the fields below, and makes each request atomic.
         self._lock = threading.Lock()
         self.store = KeyValueStore()
         self._session_ids = counted(1)
-        # For each data request to the primary, except SESSION OPEN and CLOSE.
+        # Each data request to the primary, except SESSION commands, consumes one item.
         self.faults: deque[Fault | KVError | None] = deque()
-        # Called when an answer is about to get lost, after the request was done.
+        # Called after a request is executed and before DONE_AND_DROPPED loses its reply.
         self.before_loss: Callable[[], object] = lambda: None
-        self.done: Counter[str] = Counter()  # the same by command; a repeated request counts once
-        self.received: Counter[str] = Counter()  # data requests by node id
-        self.password = ""  # that connections need from now on
-        self.forged_hash: dict[str, str] = {}  # by node id: what STATUS says instead
-        # First: a node answers at once, and an earlier test's client may know its port.
+        self.done: Counter[str] = Counter()  # executions per command, without deduplicated retries
+        self.received: Counter[str] = Counter()  # the number of data requests per node id
+        self.password = ""  # if set, new connections must authenticate with it
+        self.forged_hash: dict[str, str] = {}  # a false state hash for STATUS, per node id
+        # Set before any node listens, because an earlier test's client may connect at once.
         self.nodes: list[FakeNode] = []
         self.primary: FakeNode | None = None
         self.nodes += [FakeNode(self, f"node{number}") for number in range(1, count + 1)]
@@ -186,7 +185,7 @@ class FakeCluster:
         return [node.address for node in self.nodes]
 
     def answer(self, node: FakeNode, argv: list[bytes]) -> Reply | Fault:
-        """The reply of ``node``, or the fault that happens instead."""
+        """Return the reply of ``node``, or the fault that happens instead."""
         match argv:
             case [b"CLUSTER"] | [b"STATUS"]:
                 return json.dumps(self._status(node)).encode()
@@ -227,12 +226,12 @@ class FakeCluster:
                 self.done[command] += 1
             return reply
         self.done[command] += 1
-        if "read" not in flags:  # PUBLISH, EVAL: no data is behind them here
+        if "read" not in flags:  # PUBLISH and EVAL are only counted
             return 0
         try:
             return read_one(self.store, argv, _now_ms())
         except ExpiredKeysError:
-            self._apply(purge_request(()))  # the log has the time now
+            self._apply(purge_request(()))  # advances the store's time to now
             return read_one(self.store, argv, 0)
 
     def _apply(self, argv: Sequence[bytes]) -> Reply:
@@ -253,7 +252,7 @@ class FakeCluster:
 
 
 class Pauses:
-    """A clock for clients. It moves only while they pause, however busy the machine is."""
+    """A fake clock for clients that advances only when they sleep."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -267,10 +266,10 @@ class Pauses:
 
 @contextmanager
 def deaf_address() -> Iterator[tuple[str, int]]:
-    """Where no connection attempt is answered, as behind a firewall that drops all packets."""
+    """Yield an address where connection attempts time out, as if a firewall dropped them."""
     with ExitStack() as sockets:
         listener = sockets.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
-        while True:  # when its queue is full, the kernel ignores further attempts
+        while True:  # fill the accept queue, so that the kernel ignores further attempts
             waiting = sockets.enter_context(socket.socket())
             waiting.settimeout(0.05)
             try:
@@ -282,7 +281,7 @@ def deaf_address() -> Iterator[tuple[str, int]]:
 
 @contextmanager
 def closed_address() -> Iterator[str]:
-    """Where nobody listens. Meanwhile no other program can take the port."""
+    """Yield an address that refuses connections. The port stays bound, so nobody else takes it."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         yield "{}:{}".format(*bound.getsockname())

@@ -41,23 +41,24 @@ from tests.support.processes.cluster import ANSWER_S, RespConnection, eventually
 T = TypeVar("T")
 
 NODES_MAX: Final = 4
-ELECTION_S: Final = 0.5  # then the timeouts pass once more
+ELECTION_S: Final = 0.5  # how long ``settle`` waits for an election before it forces another
 _FLAGS: Final = (
     *("--fsync=no", "--early-failover=no"),
     *("--heartbeat-interval=0.1", "--election-timeout=200-201"),
 )
 
 
-# Each trial starts a process, and this machine stays the same for all tests.
+# Cached, because each dependency check starts a process and always has the same result.
 _try_once: Final = cache(dependency_checks.try_dependencies)
 
 
 class Client(RespConnection):
-    """A Redis client for which a closed connection is an error like any other."""
+    """A Redis client that returns ``ClosedError`` as the reply when the connection closes."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         super().__init__(address)
-        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or others overtake it
+        # Without TCP_NODELAY, a later request on another connection could arrive first.
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._replies = self.replies()
 
     def send_all(self, *requests: Sequence[str | bytes]) -> None:
@@ -70,7 +71,7 @@ class Client(RespConnection):
         self.send_all(argv)
 
     def read(self) -> Any:
-        """The next reply or push message. Fails if the node stays silent."""
+        """Return the next reply or push message. Fail if the node stays silent."""
         try:
             return next(self._replies)
         except (StopIteration, ConnectionError):
@@ -87,7 +88,7 @@ class Client(RespConnection):
         return [self.read() for _ in requests]
 
     def call(self, *argv: str | bytes) -> Any:
-        """Like ``ask``, but raises an error."""
+        """Like ``ask``, but raise an error reply as an exception."""
         reply: Reply = self.ask(*argv)
         if isinstance(reply, KVError):
             raise reply
@@ -99,12 +100,12 @@ class ClosedError(KVError):
 
 
 class _Inbox:
-    """Stands before a node's inbox, and holds back the messages that can't arrive now."""
+    """Wraps a node's Raft message handler, to delay or drop messages as the test directs."""
 
     def __init__(self, handler: PeerHandler, cluster: LocalCluster) -> None:
         self._handler = handler
         self._cluster = cluster
-        self.held: list[Message] = []  # owner: raft-loop
+        self.held: list[Message] = []  # used only on the raft-loop thread
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._handler, name)
@@ -121,7 +122,7 @@ class _Inbox:
 
 
 class _Server(kv_store_server.Server):
-    """A server that ends only itself, never the process."""
+    """A server that records a fatal error instead of exiting the test's process."""
 
     def __init__(self, node: Node) -> None:
         self._owner = node
@@ -146,7 +147,7 @@ class _Server(kv_store_server.Server):
 
 
 class _MainThread(threading.Thread):
-    """Runs a server as ``main`` does. Its events stand for the signals."""
+    """Runs a server as ``main`` does, with events in place of signals."""
 
     def __init__(self, server: _Server) -> None:
         super().__init__(target=server.run, name="main", daemon=True)
@@ -162,7 +163,7 @@ def _sigwait(signals: object) -> int:
 
 
 class Node:
-    """One member: its flags and directory, and its server while that runs."""
+    """A cluster member: its flags, its directory and, while it runs, its server."""
 
     def __init__(self, cluster: LocalCluster, number: int, flags: Sequence[str]) -> None:
         self.cluster = cluster
@@ -193,39 +194,40 @@ class Node:
         self.is_running = True
 
     def stop(self) -> None:
-        """As SIGTERM: it hands over the leadership, and saves its state."""
+        """Stop as on SIGTERM: hand over the leadership and save the state."""
         self.is_running = False
         self._main.must_stop.set()
         self._main.join(ANSWER_S)
         assert not self._main.is_alive(), f"{self} does not stop"
 
     def crash(self) -> None:
-        """As SIGKILL: it tells its peers nothing, and saves nothing."""
+        """Stop as on SIGKILL: tell the peers nothing and save nothing."""
         self.raft.abort()
         self.raft.transfer_leadership = lambda target: None
         service = self.server._service
         for client in list(service.clients.values()):
-            # It may yet answer a proxy, which would not resume what was closed on purpose.
+            # The dying node may still answer a proxy, and a proxy does not resume a connection that
+            # was closed on purpose.
             client.socket.disconnect("it has crashed", on_purpose=False)
         self.server._clients.await_clients = service.pop_acks.drain = lambda: None
         self.stop()
 
     def connect(self) -> Client:
-        """A connection, which is closed with the cluster."""
+        """Open a connection that is closed together with the cluster."""
         return self.cluster.closing.enter_context(Client(self.address))
 
     def ask(self, *argv: str | bytes) -> Any:
-        """The reply on a new connection; errors are returned."""
+        """Send a request on a new connection. Return its reply, even if that is an error."""
         with Client(self.address) as client:
             return client.ask(*argv)
 
     def call(self, *argv: str | bytes) -> Any:
-        """The reply on a new connection; errors are raised."""
+        """Send a request on a new connection. Return its reply, or raise it if it is an error."""
         with Client(self.address) as client:
             return client.call(*argv)
 
     def status(self) -> dict[str, Any]:
-        """Its STATUS; empty if it has just closed its clients' connections."""
+        """Return the node's STATUS, or an empty dict if the node closes the connection."""
         reply = self.ask("STATUS")
         return json.loads(reply) if isinstance(reply, bytes) else {}
 
@@ -237,7 +239,7 @@ class Node:
         """Let an election timeout pass: a follower forgets its leader, and a lone leader resigns."""
         driver = self.raft.driver
         with driver.core_lock:
-            driver.core.may_campaign &= campaigns  # until the next tick of its own timer
+            driver.core.may_campaign &= campaigns  # the node's own timer resets this flag
             was_leader = driver.core.role is Role.LEADER
             for _ in range(driver.core.config.election_ticks_max * (1 + was_leader)):
                 driver.core.tick()
@@ -252,8 +254,8 @@ class Node:
             return raft.propose([raft.driver.machine.stamp(raft.stamp_ms())]).last_index
 
         def is_compacted() -> bool:
-            # Followers may commit entries before this node writes them, and then it may write them
-            # into one segment. So each attempt begins another.
+            # Followers may commit entries before this node writes them, so the entries may end up
+            # in one segment. Each attempt therefore appends an entry to begin a new segment.
             last_index = append()
             raft.save_state()
             raft.driver.compact_log(last_index)
@@ -266,7 +268,7 @@ class Node:
 
     @contextmanager
     def misapplying(self, right: bytes, wrong: bytes) -> Iterator[None]:
-        """Let it apply other bytes than the log has, as with bad memory."""
+        """Replace ``right`` with ``wrong`` in the entries that this node applies, like bad RAM."""
         machine = self.raft.driver.machine
         apply = machine.apply
         with patch.object(
@@ -289,9 +291,9 @@ class LocalCluster:
         self.secret_file.write_text("the secret of the nodes of this test")
         self._flags = flags
         self.nodes: list[Node] = []
-        self.crashes: list[BaseException] = []  # what would have ended a process
-        self.cut_off = ""  # the id of the member that hears nobody, and that nobody hears
-        self.lost_messages: tuple[type, ...] = ()  # the kinds that never arrive
+        self.crashes: list[BaseException] = []  # errors that would have ended a real process
+        self.cut_off = ""  # the member id of the partitioned node, if any
+        self.lost_messages: tuple[type, ...] = ()  # message types that are dropped
 
     def add_node(self, *flags: str) -> Node:
         """Start one more node, and wait until it is ready. It votes, unless it has ``--learner``."""
@@ -303,17 +305,15 @@ class LocalCluster:
 
     @property
     def reachable(self) -> list[Node]:
-        """The nodes that run, and are not cut off."""
         running = (node for node in self.nodes if node.is_running)
         return [node for node in running if node.raft.identity.member_id != self.cut_off]
 
     @property
     def serving(self) -> list[Node]:
-        """The reachable nodes that have not halted."""
         return [node for node in self.reachable if not node.raft.halt_reason]
 
     def settle(self) -> Node:
-        """Wait until the serving nodes are ready and follow one primary, and return that."""
+        """Wait until the serving nodes are ready and follow one primary. Return the primary."""
         election_s = time.monotonic() + ELECTION_S / 10
 
         def primary() -> Node | None:
@@ -344,7 +344,7 @@ class LocalCluster:
         )
 
     def eventually(self, condition: Callable[[], T | None], what: str) -> T:
-        """As the function of this name. A failure also shows the status of each node."""
+        """Wait for ``condition``. A failure shows the status of each node."""
 
         def describe() -> str:
             return "\n".join(map(str, [*self.crashes, *(n.status() for n in self.reachable)]))
@@ -353,7 +353,7 @@ class LocalCluster:
 
     @contextmanager
     def partition(self, node: Node, *, loses_entries: bool = False) -> Iterator[None]:
-        """Cut a node off for a while. With ``loses_entries`` it must ask for the entries again."""
+        """Isolate a node during the block. ``loses_entries`` drops its delayed AppendEntries."""
         self.cut_off = node.raft.identity.member_id
         yield
 
@@ -369,7 +369,7 @@ class LocalCluster:
         self.eventually(lambda: not self.cut_off, "the partition heals")
 
     def crash_all(self) -> None:
-        """Crash the nodes that run, at one moment."""
+        """Crash all running nodes at the same moment."""
         running = [node for node in self.nodes if node.is_running]
         for node in running:
             node.raft.abort()
@@ -379,7 +379,7 @@ class LocalCluster:
 
 @contextmanager
 def local_cluster(directory: Path, *flags: str, nodes: int = 3) -> Iterator[LocalCluster]:
-    """A cluster whose first node is the primary. Fails in the end if a thread of a node has died."""
+    """Yield a cluster led by its first node. Fail on exit if a node had a fatal error."""
     signals = SimpleNamespace(sigwait=_sigwait, sigpending=set)
     with ExitStack() as stack:
         stack.enter_context(patch.object(kv_store_server, "signal", signals))

@@ -1,4 +1,4 @@
-"""A server in this process on a node that needs no cluster: for tests of what clients see."""
+"""An in-process server whose Raft node commits at once, for tests of what clients see."""
 
 from __future__ import annotations
 
@@ -64,30 +64,30 @@ class PromptInternalApi(InternalApi):
 
 
 class PromptNode(RaftNode):
-    """A real node that never starts. It commits and applies at once what it is given.
+    """A Raft node without peers that commits and applies each proposal immediately.
 
-    So it has all that a node has, and mypy compares what it does in another way. ``serving`` gives
-    it its parts.
+    It subclasses the real node so that mypy checks the overrides. ``serving`` initializes it.
     """
 
-    clock = REAL_CLOCK  # until it has its parts
+    clock = REAL_CLOCK  # used until ``assemble`` runs
     is_leader = has_leader = True
     has_caught_up = True
 
     def __init__(self) -> None:
         self.machine: StoreMachine
-        self.entries: list[bytes] = []  # in the log
-        self.refusals = 0  # of the next proposals that come for several clients
-        self.read_errors: list[NoLeaderError] = []  # for the next rounds of reads
-        self.loses_leadership = False  # after a proposal, before it is committed
-        self.disk_hangs = False  # proposals wait until ``may_go_on``, then their outcome is unknown
-        self.hangs = threading.Event()  # one waits, or did
+        self.entries: list[bytes] = []  # the payloads that a real node would have in its log
+        self.refusals = 0  # this many calls of ``propose_later`` will raise NoLeaderError
+        self.read_errors: list[NoLeaderError] = []  # each fails one call of ``read_later``
+        self.loses_leadership = False  # if set, proposals are logged but never committed
+        # If set, proposals wait for ``may_go_on`` and then fail with an unknown outcome.
+        self.disk_hangs = False
+        self.hangs = threading.Event()  # set once a proposal hangs
         self._applying = threading.Lock()
         self.may_go_on = threading.Event()
         self._soon = deque[Callable[[], object]]()
 
     def assemble(self, disk: ReplicationLog, machine: StoreMachine, listener: PeerListener) -> None:
-        """Give it the parts of a node."""
+        """Run the real node's constructor with these components, and start the event loop."""
         super().__init__(
             NodeConfig(),
             Identity("c", "m", "node1"),
@@ -110,7 +110,7 @@ class PromptNode(RaftNode):
         return self.machine.store
 
     def limit_log_cache(self, bytes_max: int) -> None:
-        """It has no log."""
+        """Do nothing, because this node has no log cache."""
 
     def propose_later(
         self, commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
@@ -128,7 +128,7 @@ class PromptNode(RaftNode):
             pending.error = OutcomeUnknownError("leadership was lost")
         else:
             self._apply(commands, pending)
-        if self._soon:  # these calls come before the answer
+        if self._soon:  # callbacks that are already queued must run before the reply
             self.call_soon(pending.finish)
         else:
             pending.finish()
@@ -141,7 +141,7 @@ class PromptNode(RaftNode):
     def run_iteration(self) -> None:
         while self._soon:
             self._soon[0]()
-            self._soon.popleft()  # not before: it shows that a call is in progress
+            self._soon.popleft()  # only now, so that other threads see that a call is in progress
         self.loop.run_steps()
         if self._soon:
             self.loop.schedule_iteration()
@@ -177,7 +177,7 @@ class PromptNode(RaftNode):
             for payload in payloads:
                 entry = Entry(self.store.applied_index + 1, 1, EntryKind.COMMAND, payload)
                 while not (results := self.machine.apply([entry])):
-                    pass  # it took long, and goes on
+                    pass  # a long entry takes several calls to apply
                 pending.results += results
             pending.commands, pending.last_index = payloads, self.store.applied_index
 
@@ -208,17 +208,15 @@ class PromptNode(RaftNode):
     def read_barrier(
         self, *, forward_to_leader: bool = False, needs_timestamp: bool = False
     ) -> PendingRequest:
-        """The store may be read at once."""
         if needs_timestamp:
             self.propose([encode_payload(self.stamp_ms(), purge_request(()))])
         return self._pending(0)
 
     def wait_for_leader(self, timeout_s: float) -> Member | None:
-        """There is none, or this node would have answered."""
         return None
 
     def check_leading(self) -> None:
-        """It leads."""
+        """Do nothing: the check always passes."""
 
     def status(self) -> NodeStatus:
         role = Role.LEADER if self.is_leader else Role.FOLLOWER
@@ -231,10 +229,10 @@ class PromptNode(RaftNode):
 def serving(
     node: PromptNode, directory: Path, *flags: str, clock: Clock | None = None
 ) -> Iterator[TCPServer]:
-    """A server on this node, started with ``flags``. In the end, none of its threads may have failed.
+    """Yield a server on ``node``, started with ``flags``. Fail on exit if a thread has failed.
 
-    The default ``clock`` is a ``SteppedClock`` of its own. With such a clock the periodic tasks run
-    only in its ``advance``, on the caller's thread, followed by an iteration of the event loop.
+    The default ``clock`` is a new ``SteppedClock``. With such a clock the periodic tasks run only
+    in its ``advance``, on the caller's thread, followed by an iteration of the event loop.
     """
     clock = clock or SteppedClock()
     failures: list[BaseException] = []
@@ -269,16 +267,16 @@ def agree_on(store: KeyValueStore, level: int) -> None:
 
 
 def forward_scripts_to_itself(server: TCPServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let scripts take the path of a secondary's, with this node as their primary too."""
+    """Make this node forward its scripts as a secondary does, with itself as the primary."""
     service = server.service
     itself = Member(service.node.identity.member_id, "node1", "127.0.0.1", 1, 2, voter=True)
     monkeypatch.setattr(PromptNode, "membership", Membership((itself,)))
-    monkeypatch.setattr(service.node._core, "term", 1)  # that of its entries
+    monkeypatch.setattr(service.node._core, "term", 1)  # the term of all its entries
     monkeypatch.setattr(service, "_route_scripts", service.forwarded_scripts.forward)
 
 
 def connect(server: TCPServer) -> socket.socket:
-    """A connection that has chosen RESP: its next requests may take the fast path."""
+    """Connect and send a PING in RESP, so that the next requests may take the fast path."""
     client = socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
     client.sendall(encode_request([b"PING"]))
     assert client.recv(100) == b"+PONG\r\n"
@@ -286,7 +284,7 @@ def connect(server: TCPServer) -> socket.socket:
 
 
 def client_of(server: TCPServer) -> redis.Redis:
-    """A client of redis-py that sends nothing twice."""
+    """Return a redis-py client that never retries."""
     _, port = server.socket.getsockname()
     return redis.Redis(
         port=port, decode_responses=True, socket_timeout=WAIT_TIMEOUT_S, retry=Retry(NoBackoff(), 0)
@@ -294,13 +292,12 @@ def client_of(server: TCPServer) -> redis.Redis:
 
 
 def blocked(server: TCPServer) -> int:
-    """The number of clients in the wait queues."""
     return len(queued_clients(server))
 
 
 def queued_clients(server: TCPServer) -> set[BlockedClient]:
-    """The clients in the wait queues, without those whose keys have yet to be checked."""
-    # Copies, as other threads change them meanwhile.
+    """Return the blocked clients in the wait queues. A client joins after its keys are checked."""
+    # Iterate over copies, because other threads change these collections.
     databases = [*server.service.blocked_clients._queues.values()]
     queues = [
         queue for each in databases for key in [*each.by_key.values()] for queue in [*key.values()]
@@ -323,15 +320,15 @@ class RawClient:
         self.sock.sendall(b"".join(encode_request(line.encode().split()) for line in lines))
 
     def has_reply(self) -> bool:
-        """Whether bytes have arrived that ``file`` has yet to fetch."""
+        """Return whether the socket has unread bytes. Bytes buffered in ``file`` do not count."""
         poll = select.poll()
         poll.register(self.sock, select.POLLIN)
         return bool(poll.poll(0))
 
     def expect(self, wanted: str) -> None:
-        """The next bytes are these; a blank stands for CR LF."""
+        """Assert that the next bytes are ``wanted``, in which a space stands for CR LF."""
         data = wanted.replace(" ", "\r\n").encode() + b"\r\n"
-        # Line by line, or a shorter reply would fail only at the socket's timeout.
+        # Compare line by line, or a shorter reply would fail only at the socket's timeout.
         for line in data.splitlines(keepends=True):
             found = self.file.read(len(line))
             assert found == line, f"{found!r}, not {line!r} of {wanted!r}"

@@ -13,12 +13,11 @@ from tests.support.states import read_one
 
 
 def command(*argv: str) -> bytes:
-    """The payload of a command's log entry."""
     return encode_payload(1, [arg.encode() for arg in argv])
 
 
 class StoreServer(BaseServer):
-    """What ``kv_store_server.Server`` wires, without the clients."""
+    """The store and its Raft node, wired as in ``kv_store_server.Server`` but without clients."""
 
     def load_machine(self, directory: Path) -> StoreMachine:
         self.state = StateDb(directory)
@@ -31,18 +30,16 @@ class StoreServer(BaseServer):
             self.state.close()
 
     def set(self, key: str, value: str) -> int:
-        """Write through this node; the index."""
+        """Write through this node, and return the log index of the write."""
         done = self.node.propose([command("SET", key, value)])
         assert [reply for results in done.results for reply, _ in results] == ["OK"]
         return done.last_index
 
     def holds(self, key: str) -> Reply:
-        """The content of its store, as it stands."""
+        """Read ``key`` from this node's store, without a read barrier."""
         with self.machine.lock:
             return read_one(self.machine.store, [b"GET", key.encode()], 1)
 
 
 class StoreTrio(BaseTrio[StoreServer]):
-    """Voters that hold a store."""
-
     server_type = StoreServer

@@ -2,9 +2,9 @@
 
     PYTHONPATH=tests/support/mac python cluster_manager.py --action start
 
-Python runs this file at each start, and so does every process that it starts. It hides the names that
-Python lacks there ("Availability" in its documentation), and refuses, ignores or renames what macOS' kernel
-does (its headers, and bsd/ in xnu). What it can't show is in docs/TESTING_GUIDE.md.
+Python runs this file at startup, also in child processes. It deletes the names that Python lacks on
+macOS ("Availability" in Python's documentation), and makes system calls behave as they do there
+(see macOS' headers, and bsd/ in xnu). docs/TESTING_GUIDE.md lists what it can't imitate.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import termios
 import time
 from typing import Any
 
-# What this file needs itself, and what the modules below are about to lose.
+# Save the Linux constants that this file needs, before they are deleted below.
 POLLRDHUP, TCP_INFO, TCP_KEEPIDLE = select.POLLRDHUP, socket.TCP_INFO, socket.TCP_KEEPIDLE
 TCP_USER_TIMEOUT = getattr(socket, "TCP_USER_TIMEOUT", 18)
 
@@ -49,21 +49,21 @@ for module, names in MISSING.items():
     for name in names.split():
         if hasattr(module, name):
             delattr(module, name)
-if hasattr(os, "process_cpu_count"):  # it asks sched_getaffinity on Linux
+if hasattr(os, "process_cpu_count"):  # on Linux it calls sched_getaffinity, now deleted
     os.process_cpu_count = os.cpu_count
 selectors.DefaultSelector = selectors.PollSelector  # type: ignore[assignment, misc]
 
 # ---- Sockets -----------------------------------------------------------------------------------
 
-TCP_KEEPALIVE, TCP_RXT_CONNDROPTIME, TCP_CONNECTION_INFO = 0x10, 0x80, 0x106  # of netinet/tcp.h
-STATES = {1: 4, 4: 6, 5: 9, 6: 10, 7: 0, 8: 5, 9: 8, 10: 1, 11: 7}  # Linux' numbers, and macOS'
+TCP_KEEPALIVE, TCP_RXT_CONNDROPTIME, TCP_CONNECTION_INFO = 0x10, 0x80, 0x106  # from netinet/tcp.h
+STATES = {1: 4, 4: 6, 5: 9, 6: 10, 7: 0, 8: 5, 9: 8, 10: 1, 11: 7}  # TCP states, Linux to macOS
 
 _ioctl = fcntl.ioctl
 Native: Any = socket.socket.__base__
 
 
 def send(self: Any, data: Any, flags: int = 0) -> int:
-    """MSG_DONTWAIT means nothing when something is sent."""
+    """Ignore MSG_DONTWAIT, as macOS does when sending."""
     count: int = Native.send(self, data, flags & ~socket.MSG_DONTWAIT)
     return count
 
@@ -87,14 +87,14 @@ def setsockopt(self: Any, level: int, option: int, value: Any, *size: int) -> No
 
 
 def shutdown(self: Any, how: int) -> None:
-    """Does not end a call of ``accept``."""
+    """Fail on a listening socket, as on macOS, where ``shutdown`` does not wake ``accept``."""
     if Native.getsockopt(self, socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
         raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN))
     Native.shutdown(self, how)
 
 
 def ioctl(fd: Any, request: int, *rest: Any) -> Any:
-    if request == termios.TIOCOUTQ:  # only terminals have it
+    if request == termios.TIOCOUTQ:  # macOS supports it only on terminals
         raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
     return _ioctl(fd, request, *rest)
 
@@ -105,7 +105,7 @@ fcntl.ioctl = ioctl
 
 
 class Poll:
-    """POLLHUP comes as soon as the other side sends no more, and only if something is asked for."""
+    """macOS' poll: POLLHUP comes on a half-close, and only if some event is requested."""
 
     native = staticmethod(select.poll)
 
@@ -190,7 +190,7 @@ def exists(self: pathlib.Path, **named: Any) -> bool:
 
 
 def sendfile(out_fd: int, in_fd: int, offset: int, count: int) -> int:
-    """Sends to sockets only."""
+    """Accept only a socket as the destination, as macOS does."""
     socket.socket(fileno=os.dup(out_fd)).close()  # raises OSError for a file
     return _sendfile(out_fd, in_fd, offset, count)
 
@@ -202,7 +202,7 @@ def setrlimit(which: int, limits: tuple[int, int], /) -> None:
 
 
 def getrusage(who: int, /) -> resource.struct_rusage:
-    """``ru_maxrss`` is in bytes."""
+    """Report ``ru_maxrss`` in bytes, as macOS does."""
     usage = _getrusage(who)
     return resource.struct_rusage((*usage[:2], usage.ru_maxrss << 10, *usage[3:]))
 

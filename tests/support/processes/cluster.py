@@ -40,19 +40,19 @@ from tests.raft.support.waits import eventually as eventually
 from tests.support.processes.node_forks import spawn_node
 
 T = TypeVar("T")
-# A reply of the plain-text protocol, as a test reads it.
+# A parsed JSON reply of the plain-text protocol.
 Answer = dict[str, Any]
 
 ANSWER_S: Final = 30.0
-# A client leaves a node that is silent for a third of this.
+# The clients' timeout. A client tries another node after a third of this time without a reply.
 CLIENT_S: Final = 30.0
-# For tests that are not about elections: a node may stall for seconds on a busy machine, and stays
-# the primary. One that is killed is replaced at once all the same.
+# For tests that are not about elections: the primary keeps its role even if a busy machine stalls
+# it for seconds. A killed primary is still replaced at once.
 STEADY_TIMERS: Final = (
     *("--heartbeat-interval", "0.2", "--election-timeout", "4-5"),
     *("--early-failover", "no"),
 )
-# For tests that wait for a timeout. A busy machine may cause further elections, which they must bear.
+# For tests that wait for an election timeout. They must tolerate extra elections under load.
 SHORT_TIMERS: Final = ("--heartbeat-interval", "0.2", "--election-timeout", "1.0-1.6")
 # No election timeout passes while a test waits. Early failover still replaces a silent primary.
 ENDLESS_TIMERS: Final = ("--heartbeat-interval", "0.2", "--election-timeout", "600-900")
@@ -61,7 +61,7 @@ NO_ELECTIONS: Final = (*ENDLESS_TIMERS, "--early-failover", "no")
 
 
 def _is_suspended(pid: int) -> bool:
-    """Whether each thread of a process has stopped: on a busy machine some work on for a moment."""
+    """Return whether all threads of a process have stopped, which can lag behind SIGSTOP."""
     try:
         stats = [file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/stat")]
     except (FileNotFoundError, ProcessLookupError):
@@ -87,7 +87,7 @@ class _Connection:
 
 
 class LineConnection(_Connection):
-    """Speaks the plain-text protocol, as a person with ``nc``."""
+    """A connection that speaks the plain-text protocol, as a person with ``nc`` does."""
 
     def __init__(self, address: tuple[str, int], timeout_s: float = ANSWER_S) -> None:
         super().__init__(address, timeout_s)
@@ -98,7 +98,7 @@ class LineConnection(_Connection):
         self.sock.sendall("".join(f"{line}\n" for line in lines).encode())
 
     def answer(self) -> Answer | None:
-        """The next answer; None if the connection ended instead."""
+        """Return the next answer, or None if the connection has closed."""
         try:
             line = self._lines.readline()
         except ConnectionError:
@@ -109,7 +109,7 @@ class LineConnection(_Connection):
         return answer
 
     def ask(self, line: str) -> Answer:
-        """The answer to one line. Raises ConnectionError if the node closed the connection."""
+        """Send a line and return its answer. Raise ConnectionError if the connection closes."""
         self.send(line)
         answer = self.answer()
         if answer is None:
@@ -134,13 +134,13 @@ class RespConnection(_Connection):
         self.sock.sendall(encode_request(args))
 
     def replies(self) -> Iterator[Reply]:
-        """The replies as they come, until the node closes the connection."""
+        """Yield replies until the node closes the connection."""
         while data := self.sock.recv(65536):
             self._parser.feed(data)
             yield from self._parser.take()
 
     def ask(self, *argv: str | bytes) -> Reply:
-        """The reply to one request; errors are returned."""
+        """Send a request and return its reply, even if that is an error."""
         self.send(*argv)
         for reply in self.replies():
             return reply
@@ -148,7 +148,7 @@ class RespConnection(_Connection):
 
 
 def ask(address: tuple[str, int], line: str, timeout_s: float = ANSWER_S) -> Answer:
-    """One node's answer to one line, on a connection of its own."""
+    """Send a plain-text command on a new connection, and return the answer."""
     with LineConnection(address, timeout_s) as connection:
         return connection.ask(line)
 
@@ -157,9 +157,9 @@ def ask(address: tuple[str, int], line: str, timeout_s: float = ANSWER_S) -> Ans
 
 
 class Process:
-    """``kv_store_server.py`` with these flags; its output goes to a file.
+    """A ``kv_store_server.py`` process whose output goes to a file.
 
-    ``through`` is a command before it, such as ``unshare``.
+    ``through`` is a wrapper command to run it with, such as ``unshare``.
     """
 
     def __init__(
@@ -181,28 +181,27 @@ class Process:
         return self._output.read_text()
 
     def await_output(self, text: str) -> None:
-        """Wait until it has said ``text``."""
         eventually(lambda: text in self.output, f"it says {text!r}", explain=lambda: self.output)
 
     def exit_status(self, within_s: float = WAIT_TIMEOUT_S) -> int:
-        """Wait until it ends by itself; returns its exit status."""
+        """Wait until the process exits, and return its exit status."""
         return self.popen.wait(within_s)
 
 
 class SingleNode(Process):
-    """A server that is its own cluster, or waits for others if it bootstraps none."""
+    """A server process that founds a one-node cluster, unless ``founds`` is false."""
 
     def __init__(
         self, directory: Path, port: int, *flags: str, founds: bool = True, **more: Any
     ) -> None:
         self.directory = directory / "data" / "node1"
         self.address = ("127.0.0.1", port)
-        # Its own address is in --join, so that it does not find a cluster on the default ports.
+        # With its own address in --join, the node does not look for a cluster on the default ports.
         own = (f"--port={port}", f"--join=127.0.0.1:{port}", *SHORT_TIMERS)
         super().__init__(directory, *own, *(["--primary"] if founds else []), *flags, **more)
 
     def serves(self) -> None:
-        """Wait until it takes writes."""
+        """Wait until the node is the primary, and check that it accepts a write."""
         self.await_output("role=LEADER")
         self.await_output("serving")
         assert ask(self.address, "SET k 1")["status"] == "OK"
@@ -220,7 +219,7 @@ class SingleNode(Process):
 
 
 class Cluster:
-    """Nodes that are all voters when the ``with`` block begins."""
+    """A cluster of server processes. All nodes are voters when the ``with`` block begins."""
 
     def __init__(
         self,
@@ -230,9 +229,9 @@ class Cluster:
         server_script: Path = SERVER_SCRIPT,
         forks: bool = True,
     ) -> None:
-        """With ``witness`` the last node is one.
+        """With ``witness``, the last node is a witness.
 
-        Tests of the start itself, or of a node's memory, turn off ``forks``: see ``node_forks.py``.
+        Tests of startup or of a node's memory turn off ``forks``: see ``node_forks.py``.
         """
         self.directory = Path(tempfile.mkdtemp(prefix="kv-cluster-"))
         self.manager = ClusterManager(
@@ -275,7 +274,7 @@ class Cluster:
         self.manager.start(report=lambda line: None)
 
     def kill(self, *node_ids: str) -> None:
-        """SIGKILL, as ``kill -9``."""
+        """Kill the nodes with SIGKILL."""
         for node_id in node_ids:
             self._suspended.discard(node_id)
             self.manager.kill_node(node_id)
@@ -287,15 +286,15 @@ class Cluster:
                 self.kill(node_id)
 
     def leave_alone(self, node_id: str) -> None:
-        """Kill the others, the primary last, so that this one does not lead for a moment.
+        """Kill all other nodes, the primary last, so that ``node_id`` can't win an election.
 
-        A node that ceases to lead closes its clients' connections.
+        If it won, it would soon step down again and close its clients' connections.
         """
         primary = self.primary()
         self.kill(*self.others(node_id, primary), primary)
 
     def start(self, *node_ids: str) -> None:
-        """Start nodes that do not run. Does not wait for them."""
+        """Start stopped nodes, without waiting for them to be ready."""
         for node_id in node_ids:
             self.manager.start_node(node_id)
 
@@ -304,7 +303,7 @@ class Cluster:
         self.manager.server_script = server_script
 
     def suspend(self, *node_ids: str) -> None:
-        """SIGSTOP: the process hangs, with its connections open, when this returns."""
+        """Send SIGSTOP, and wait until the nodes have stopped. Their connections stay open."""
         for node_id in node_ids:
             self._suspended.add(node_id)
             self.manager.suspend(node_id)
@@ -314,7 +313,6 @@ class Cluster:
             eventually(partial(_is_suspended, process.pid), f"{node_id} stands still")
 
     def resume(self, *node_ids: str) -> None:
-        """SIGCONT."""
         for node_id in node_ids:
             self._suspended.discard(node_id)
             self.manager.resume(node_id)
@@ -332,34 +330,31 @@ class Cluster:
         return self.manager.node(node_id).address
 
     def process(self, node_id: str) -> psutil.Process | None:
-        """The node's process; None if it does not run, so that ``start`` may be called."""
+        """Return the node's process, or None if the node is not running."""
         return self.manager._processes.find(self.node(node_id))
 
     def client(self, timeout_s: float = CLIENT_S) -> KVStoreClient:
-        """A client that knows all nodes and rides out failovers."""
+        """Return a client that knows all nodes and retries through failovers."""
         return KVStoreClient(map(str, self.manager.addresses), timeout_s=timeout_s)
 
     def ask(self, node_id: str, line: str) -> Answer:
-        """One node's answer to one line."""
         return ask(self.address(node_id), line)
 
     def resp(self, node_id: str) -> RespConnection:
-        """A connection to one node."""
         return RespConnection(self.address(node_id))
 
     def status(self, node_id: str) -> Answer | None:
-        """The node's STATUS; None if it does not answer soon."""
+        """Return the node's STATUS, or None if it does not answer within two seconds."""
         try:
             return ask(self.address(node_id), "STATUS", timeout_s=2.0)
         except OSError:
             return None
 
     def others(self, *node_ids: str) -> list[str]:
-        """All nodes but these."""
         return [node_id for node_id in self.node_ids if node_id not in node_ids]
 
     def primary(self, among: Sequence[str] = (), within_s: float = WAIT_TIMEOUT_S) -> str:
-        """Wait until one of ``among`` (default: any node) says that it is the primary, and answers a read."""
+        """Wait for a primary that serves reads, optionally one of ``among``. Return its id."""
 
         def leads() -> str | None:
             for node_id in among or self.node_ids:
@@ -371,14 +366,13 @@ class Cluster:
         return self.eventually(leads, "one node is primary", within_s)
 
     def _answers(self, node_id: str) -> bool:
-        # A primary that was cut off does not know it until it asks the others, as a read does.
+        # A deposed primary may not know it yet. A read makes it confirm its leadership.
         try:
             return bool(self.ask(node_id, "GET is-there-a-primary")["status"] == "NOT_FOUND")
         except OSError:
             return False
 
     def secondaries(self) -> list[str]:
-        """All nodes but the primary."""
         return self.others(self.primary())
 
     def await_in_sync(
@@ -400,11 +394,11 @@ class Cluster:
     def eventually(
         self, condition: Callable[[], T | None], what: str, within_s: float = WAIT_TIMEOUT_S
     ) -> T:
-        """As the function of this name. A failure also shows the last lines of the nodes' logs."""
+        """Wait for ``condition``. A failure shows the last lines of the nodes' logs."""
         return eventually(condition, what, within_s, self.describe)
 
     def describe(self) -> str:
-        """The last lines of each node's log."""
+        """Return the last lines of each node's log."""
         parts = []
         for node in self.manager.nodes:
             lines = node.log.read_text(errors="replace").splitlines() if node.log.exists() else []
@@ -419,7 +413,7 @@ class TermWatch:
         self._cluster = cluster
         self._stop = threading.Event()
         self.terms: dict[str, list[int]] = {node_id: [] for node_id in cluster.node_ids}
-        self.primaries: dict[int, dict[str, float]] = {}  # by term: the node, and when it led first
+        self.primaries: dict[int, dict[str, float]] = {}  # term -> node id -> first seen as primary
         # One thread for each node, because one node may hang.
         self._threads = [
             threading.Thread(target=self._watch, args=(node_id,), name=f"watch-{node_id}")
@@ -437,12 +431,12 @@ class TermWatch:
                 seen.setdefault(node_id, time.monotonic())
 
     def problems(self) -> list[str]:
-        """The terms with two primaries: Raft allows one."""
+        """Describe each term that had more than one primary, which Raft forbids."""
         twice = {term: seen for term, seen in self.primaries.items() if len(seen) > 1}
         return [f"term {term} had the primaries {sorted(seen)}" for term, seen in twice.items()]
 
     def await_primary(self) -> str:
-        """Wait until a primary and its term are recorded; returns its name."""
+        """Wait until the current primary's term is recorded, and return the primary's id."""
         node_id = self._cluster.primary()
         term = self._cluster.ask(node_id, "STATUS")["term"]
         self._cluster.eventually(lambda: term in self.primaries, f"term {term} is noted")

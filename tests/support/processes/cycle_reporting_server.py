@@ -1,7 +1,7 @@
-"""The server without automatic garbage collection, which reports the reference cycles that it leaves.
+"""Runs the server with automatic garbage collection off, to report its reference cycles.
 
-On ``SIGNAL`` it collects them, and prints a line: ``PREFIX`` and a JSON object. That has the size of
-the strings that they held, and their objects by type.
+On ``SIGNAL`` it collects the cycles and prints ``PREFIX`` followed by a JSON object, which has the
+total size of the strings that they held and the number of objects of each type.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 
 PREFIX: Final = "cyclic garbage: "
 SCRIPT: Final = Path(__file__).resolve()
-SIGNAL: Final = signal.SIGURG  # the server has no use for it
+SIGNAL: Final = signal.SIGURG  # the server does not use this signal
 
 
 def collect_garbage() -> dict[str, object]:
@@ -41,7 +41,7 @@ def report_on_signal() -> None:
 
 if __name__ == "__main__":
     gc.disable()
-    # A thread inherits the mask, and this one must not take the server's signals.
+    # Start the reporter thread with all signals blocked, so it can't take the server's signals.
     unchanged = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     threading.Thread(target=report_on_signal, name="garbage-reporter", daemon=True).start()
     signal.pthread_sigmask(signal.SIG_SETMASK, {*unchanged, SIGNAL})

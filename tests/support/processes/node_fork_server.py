@@ -19,22 +19,22 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-# What the server makes up while it is imported, and so a fork has to make up anew.
+# Values that the server generates at import time, and that each fork must generate again.
 OF_ONE_PROCESS: Final = {("kvstore.server_commands.info", "_RUN_ID"): lambda: secrets.token_hex(20)}
 
 
 def main() -> None:
     script = sys.argv[0] = sys.argv[1]
-    sys.path.insert(0, os.path.dirname(script))  # as for any script
+    sys.path.insert(0, os.path.dirname(script))  # as Python does when it runs a script
     code = compile(Path(script).read_bytes(), script, "exec", dont_inherit=True)
     __import__(Path(script).stem)
-    gc.freeze()  # or the collector of each fork would copy all pages
+    gc.freeze()  # otherwise garbage collection in each fork would copy all memory pages
     if serve():
         exec(code, {"__name__": "__main__", "__file__": script})
 
 
 def serve() -> bool:
-    """Answer requests. Returns True in each fork, and False here when the input has ended."""
+    """Answer requests. Return True in each fork, and False in the parent when the input ends."""
     exit_statuses: dict[int, int] = {}
     while line := sys.stdin.readline().strip():
         match json.loads(line):
@@ -48,7 +48,7 @@ def serve() -> bool:
                     if (pid := os.fork()) == 0:
                         become_node(command, environ, output.fileno())
                         return True
-                exit_statuses.pop(pid, None)  # of an earlier process with this pid
+                exit_statuses.pop(pid, None)  # forget an earlier process that had this pid
     return False
 
 
@@ -57,7 +57,7 @@ def reply(value: int | None) -> None:
 
 
 def become_node(command: Sequence[str], environ: Mapping[str, str], output: int) -> None:
-    """Make this fork what the manager would have started, and only then tell its pid."""
+    """Set up this fork like a node that the manager started, and only then report its pid."""
     os.setsid()
     set_command_line(command)
     sys.argv = [*command[1:]]
@@ -74,7 +74,7 @@ def become_node(command: Sequence[str], environ: Mapping[str, str], output: int)
 
 
 def set_command_line(command: Sequence[str]) -> None:
-    """Overwrite the one that the kernel shows. Its length is fixed, so blanks fill up the first word.
+    """Overwrite the command line in /proc. Its length is fixed, so spaces pad the first word.
 
     Source: proc(5), fields 48 and 49 of stat.
     """

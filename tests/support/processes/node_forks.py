@@ -1,10 +1,10 @@
-"""Starts nodes as forks of a process that has imported the server, which is most of a start.
+"""Starts nodes as forks of a process that has already imported the server, to save startup time.
 
-Rule 1: only today's server is forked. Another program gets a new Python, and so does a node whose
-test has set one of ``_STARTUP_VARIABLES``, or whose system lacks Linux' ``/proc``.
+Rule 1: only the current server is forked. Other programs get a new Python, and so does a node
+whose test has set one of ``_STARTUP_VARIABLES``, or whose system lacks Linux' ``/proc``.
 Rule 2: each node id has its own fork server. The nodes of a cluster then hash strings differently,
-so a result that depends on the order of a set still splits their states.
-Rule 3: a fork has a node's command line, by which the manager knows it.
+so a result that depends on the order of a set still makes their states diverge.
+Rule 3: a fork has a node's command line, by which the manager recognizes it.
 
 The fork server is ``node_fork_server.py``.
 """
@@ -29,7 +29,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 
 COMMAND_BYTES_MAX: Final = 2000
 _PROGRAM: Final = Path(__file__).with_name("node_fork_server.py")
-# The prefixes of what Python, the loader, C's library and the server read while they start.
+# Prefixes of the environment variables that Python, ld.so, libc and the server read at startup.
 _STARTUP_VARIABLES: Final = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "KV_")
 
 
@@ -49,7 +49,7 @@ class _ForkServer:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self.process = subprocess.Popen(
-            # The blanks make room for the command lines of its forks.
+            # The spaces reserve room for the forks to write their own command lines.
             [sys.executable, "-P", _PROGRAM, SERVER_SCRIPT, " " * COMMAND_BYTES_MAX],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -71,7 +71,7 @@ class _ForkServer:
 
 
 class ForkedNode(psutil.Process):
-    """What the manager needs of a ``psutil.Popen``."""
+    """A forked node, with the part of the ``psutil.Popen`` interface that the manager uses."""
 
     def __init__(self, server: _ForkServer, pid: int) -> None:
         super().__init__(pid)
@@ -79,13 +79,13 @@ class ForkedNode(psutil.Process):
         self._exit_status: int | None = None
 
     def poll(self) -> int | None:
-        """The exit status; None while it runs."""
+        """Return the exit status, or None while the node runs."""
         if self._exit_status is None:
             self._exit_status = self._server.call("poll", self.pid)
         return self._exit_status
 
     def wait(self, timeout: float | None = None) -> int:
-        """The exit status. psutil would wait for ever, since only the fork server can reap it."""
+        """Poll for the exit status. psutil would hang, as only the fork server reaps the node."""
         began_s = time.monotonic()
         while (status := self.poll()) is None:
             if timeout is not None and time.monotonic() - began_s >= timeout:
@@ -94,17 +94,17 @@ class ForkedNode(psutil.Process):
         return status
 
 
-_servers: Final[dict[str, _ForkServer]] = {}  # by the flag with the node's id
+_servers: Final[dict[str, _ForkServer]] = {}  # keyed by the command-line flag with the node's id
 _servers_lock: Final = threading.Lock()
 
 
 def fork_server_pids() -> set[int]:
-    """The fork servers of this process. They run until it exits."""
+    """Return the pids of the fork servers, which run until this process exits."""
     return {server.process.pid for server in list(_servers.values())}
 
 
 def spawn_node(command: Sequence[str], **options: Any) -> ForkedNode | psutil.Popen:
-    """A ``spawn`` for ``ClusterManager``."""
+    """Start a node for ``ClusterManager``: as a fork if possible, else as a new process."""
     can_fork = (
         [*command[:2]] == [sys.executable, str(SERVER_SCRIPT)]
         and _startup_variables(options["env"]) == _AT_FIRST

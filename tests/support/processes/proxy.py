@@ -17,15 +17,15 @@ from kvstore.settings.address import Address
 from tests.support.processes.cluster import ANSWER_S, eventually
 from tests.support.program import ROOT
 
-# On a slow machine, only the tests of silence may take a node for silent.
+# Long timeouts, so that the proxy does not give up on a node just because the machine is slow.
 PATIENT = ("--silence-timeout=20", "--failover-timeout=60")
 
 
 class ProxyProcess:
-    """Listens once it is entered. Leaving fails if it has logged an error. Later flags win."""
+    """A ``kv-proxy`` that runs during a ``with`` block. The block fails if it logs an error."""
 
     def __init__(self, nodes: Iterable[object], *flags: str, **popen_options: object) -> None:
-        """Each of ``nodes`` prints as HOST:PORT."""
+        """Each of ``nodes`` must print as HOST:PORT. ``flags`` override the default flags."""
         self.port, self.http_port = find_free_ports(2)
         self.address = Address("127.0.0.1", self.port)
         self._popen_options = popen_options
@@ -63,7 +63,7 @@ class ProxyProcess:
         return Path(self._log.name).read_text()
 
     def get(self, path: str) -> tuple[int, str]:
-        """The status and body of a page of its HTTP port."""
+        """Fetch ``path`` from the proxy's HTTP port, and return the status code and the body."""
         connection = http.client.HTTPConnection("127.0.0.1", self.http_port, timeout=ANSWER_S)
         try:
             connection.request("GET", path)
@@ -73,11 +73,11 @@ class ProxyProcess:
             connection.close()
 
     def metric(self, name: str) -> int:
-        """The value of ``kv_proxy_NAME``."""
+        """Return the value of the metric ``kv_proxy_<name>``."""
         lines = self.get("/metrics")[1].splitlines()
         return int(next(each for each in lines if each.startswith(f"kv_proxy_{name} ")).split()[1])
 
     def terminate(self) -> None:
-        """Send SIGTERM, and wait until it has stopped accepting."""
+        """Send SIGTERM, and wait until the proxy logs that it is stopping."""
         self.process.send_signal(signal.SIGTERM)
         eventually(lambda: "stopping" in self.log(), "the proxy stops", ANSWER_S)

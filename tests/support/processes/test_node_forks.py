@@ -1,4 +1,4 @@
-"""A forked node can't be told from one that was started anew."""
+"""A forked node behaves like a node that was started as a new process."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_node_forked_by_the_harness_restarts_like_a_normal_process() -> None:
     with Cluster(*SHORT_TIMERS, nodes=2) as cluster:
         processes = [cluster.process(node_id) for node_id in cluster.node_ids]
         parents = {process.ppid() for process in processes}
-        assert len(parents & fork_server_pids()) == 2  # each hashes strings in its own way
+        assert len(parents & fork_server_pids()) == 2  # so the nodes have different hash seeds
         assert processes[1].cmdline()[1:3] == [str(SERVER_SCRIPT), "--node-id=node2"]
         forked = processes[1]
         assert isinstance(forked, ForkedNode)

@@ -1,6 +1,6 @@
-"""Makes a process see a kernel that offers little. Python runs it if its folder is in PYTHONPATH.
+"""Simulates a kernel that lacks optional system calls. Put this folder in PYTHONPATH to use it.
 
-With KV_TEST_KERNEL=refusing, optional calls fail. With ``short``, they answer with nothing.
+With KV_TEST_KERNEL=refusing, optional calls fail. With ``short``, they return empty results.
 """
 
 import ctypes
@@ -30,7 +30,7 @@ def getsockopt(self, level, option, *size, real=socket.socket.getsockopt):
 
 
 def setsockopt(self, *args, real=socket.socket.setsockopt):
-    """asyncio can't do without the options that it sets itself."""
+    """Refuse all socket options except those that asyncio sets, which it can't work without."""
     is_asyncio = sys._getframe(1).f_globals["__name__"].startswith("asyncio.")
     return real(self, *args) if is_asyncio else refuse()
 
