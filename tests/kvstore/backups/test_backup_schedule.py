@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -22,7 +22,15 @@ from raft.core.membership import Identity, Member
 from raft.core.messages import FIRST_VERSION
 from raft.status import MemberStatus, NodeStatus
 from raft.util.clock import REAL_CLOCK
-from tests.support.states import NOW, flush, open_db, snapshot, write, write_numbered
+from tests.support.states import (
+    NOW,
+    copy_directory,
+    flush,
+    open_db,
+    snapshot,
+    write,
+    write_numbered,
+)
 
 
 def mock_service(**members) -> Mock:
@@ -118,18 +126,28 @@ def test_backup_alarm_lasts_until_the_backup_folder_works_again(tmp_path: Path) 
     service.health.set_alarm.assert_called_with(Code.BACKUP_FAILS, "")
 
 
-def test_partial_backup_has_a_fixed_name_so_the_next_attempt_overwrites_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    back_up = Mock(side_effect=OSError)
-    monkeypatch.setattr(backup_schedule, "back_up_in_child", back_up)
-    settings = Mock(backup_to=tmp_path, data_dir=tmp_path, backup_keep=1)
-    machine = Mock(disk=DataDisk(tmp_path, lambda measured: measured))
-    service = mock_service(settings=settings, machine=machine)
-    service.node.identity = Identity("c", "a", "node1")
-    with pytest.raises(OSError):
-        BackupSchedule(service).make_backup()
-    assert back_up.call_args.args[0] == tmp_path / "kv-a.partial"
+def test_next_backup_replaces_the_partial_file_that_a_crash_has_left(tmp_path: Path) -> None:
+    def make_backup(folder: Path) -> Path:
+        settings = Mock(backup_to=folder, data_dir=tmp_path, backup_keep=1)
+        node = Mock(identity=Identity("c", "a", "node1"))
+        machine = Mock(pause_saves=db.pause_saves, disk=db.disk)
+        service = mock_service(settings=settings, node=node, machine=machine)
+        return BackupSchedule(service).make_backup()
+
+    def crash(path: Path, *_: object, **__: object) -> None:
+        """Copy the folder as a crash leaves it, before the error handling can clean it up."""
+        path.write_bytes(b"half a backup")
+        copy_directory(path.parent, tmp_path / "crashed")
+        raise OSError
+
+    with open_db(tmp_path) as db:
+        flush(KeyValueStore(), db)
+        with patch.object(backup_schedule, "back_up_in_child", crash), pytest.raises(OSError):
+            make_backup(tmp_path / "backups")
+
+        made = make_backup(tmp_path / "crashed")
+
+    assert [*(tmp_path / "crashed").iterdir()] == [made]
 
 
 @pytest.mark.slow
