@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from kvstore.client import JSONValue, KVStoreClient, Versioned
 from kvstore.client import client as client_module
+from kvstore.client.login import Login
 from kvstore.client.pool import NodeConnection, NodeDirectory
 from kvstore.errors import (
     AccessError,
@@ -621,14 +622,23 @@ def test_client_does_not_resend_a_message_that_may_already_have_been_published(
 
 
 def test_client_discards_an_idle_connection_that_the_node_has_closed(
-    cluster: FakeCluster, client: KVStoreClient
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Using the closed connection would give the next write a needlessly unknown outcome."""
-    client.incr("n")
-    cluster.nodes[0].hang_up()
+    """PUBLISH is never resent, so it would fail on the closed connection. INCR would be retried."""
+    sockets: list[socket.socket] = []
+    connect = Login.connect
 
-    assert client.incr("n") == 2
-    assert cluster.nodes[0].accepted == 2
+    def recording(*args: Any) -> socket.socket:
+        sockets.append(connect(*args))
+        return sockets[-1]
+
+    monkeypatch.setattr(Login, "connect", recording)
+    with KVStoreClient(cluster.addresses[:1]) as client:
+        client.ping()
+        cluster.nodes[0].hang_up()
+        assert sockets[-1].recv(1) == b""  # wait until the EOF has arrived
+
+        assert client.execute("PUBLISH", "c", "m") == 0
 
 
 @pytest.mark.slow
