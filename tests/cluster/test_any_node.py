@@ -14,7 +14,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def test_client_can_read_and_write_at_any_node(trio: Cluster) -> None:
-    """What one has written, the next one reads at once, wherever it is."""
     with ExitStack() as stack:
         clients = [stack.enter_context(trio.resp(node_id)) for node_id in trio.node_ids]
         for count, client in enumerate(clients * 3, 1):
@@ -38,7 +37,6 @@ def test_exec_at_a_secondary_aborts_if_a_watched_key_changed(
 
 
 def test_key_set_at_a_secondary_expires_after_its_ttl(trio: Cluster) -> None:
-    """The primary says what time it is, however long nobody has written."""
     with trio.resp(trio.secondaries()[0]) as client:
         client.ask("SET", "k", "v", "PX", "100000")
         assert 90_000 < int(str(client.ask("PTTL", "k"))) <= 100_000
@@ -52,7 +50,7 @@ def test_client_pause_at_one_node_blocks_writes_at_other_nodes(trio: Cluster) ->
         operator.ask("CLIENT", "PAUSE", "100000", "WRITE")
 
         def is_held() -> bool:
-            writer.send("INCR", "held")  # the first ones may come before the news
+            writer.send("INCR", "held")  # Early writes may run before this node knows of the pause.
             return " flags=b " in str(reader.ask("CLIENT", "LIST"))
 
         trio.eventually(is_held, "its writes wait")
@@ -123,7 +121,6 @@ def test_secondary_does_not_resend_a_script_that_returns_its_own_noscript_error(
 
 
 def test_secondary_refuses_reads_and_writes_in_the_text_protocol(trio: Cluster) -> None:
-    """As the user wanted it: only the primary answers."""
     for node_id in trio.secondaries():
         for line in ("SET k v", "GET k"):
             assert trio.ask(node_id, line)["code"] == "NOT_PRIMARY"
@@ -132,7 +129,7 @@ def test_secondary_refuses_reads_and_writes_in_the_text_protocol(trio: Cluster) 
 def test_write_waiting_for_a_hung_primary_is_dropped_if_the_client_disconnects(
     trio: Cluster,
 ) -> None:
-    """It has asked again meanwhile, or will."""
+    """The client may retry elsewhere, so running the abandoned write could apply it twice."""
     primary = trio.primary()
     there = trio.others(primary)[0]
     trio.suspend(primary)

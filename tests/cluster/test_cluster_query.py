@@ -1,4 +1,4 @@
-"""Cluster queries on real nodes, with a node that hangs or runs an older version."""
+"""Queries that ask all nodes, such as PUBSUB NUMSUB, when one node hangs or is an old version."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def test_cluster_wide_queries_skip_a_hung_node_after_the_first_timeout() -> None
         began_s = time.monotonic()
         for _ in range(100):
             assert _counts(asking[0]) == [2, 2]
-        assert time.monotonic() - began_s < 100  # a second per query would take 200
+        assert time.monotonic() - began_s < 100  # 200 timeouts of 1 s would take twice as long.
 
         cluster.resume(hung)
         cluster.eventually(lambda: _counts(asking[0]) == [3, 3], "it is asked again")
 
 
 def test_cluster_wide_query_skips_nodes_of_version_0_5_0(tmp_path: Path) -> None:
-    """That version exits on messages that it does not know."""
+    """Version 0.5.0 exits when it gets a peer message that it does not know."""
     older = older_program(tmp_path, "0.5.0")
     with Cluster(*ENDLESS_TIMERS, server_script=older) as cluster, ExitStack() as stack:
         cluster.run_program(SERVER_SCRIPT)

@@ -1,4 +1,4 @@
-"""Nodes whose wall clocks are wrong, jump, and come back: what expires, and when."""
+"""Key expiry when the nodes' wall clocks are wrong or jump."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def set_clocks(nodes: Iterable[Node], ahead_s: float) -> None:
 
 
 def restart_all(cluster: Cluster, ahead_s: float) -> None:
-    """Kill all nodes, and start them with clocks that are so far ahead."""
+    """Kill all nodes, and start them with wall clocks that are ``ahead_s`` seconds fast."""
     for node in cluster.nodes:
         node.kill()
     set_clocks(cluster.nodes, ahead_s)
@@ -35,7 +35,7 @@ def restart_all(cluster: Cluster, ahead_s: float) -> None:
 @pytest.mark.parametrize("who", ["the primary", "all"])
 @simulated
 def test_key_expires_on_time_after_a_wall_clock_was_briefly_ahead(who: str) -> None:
-    """One write in the future, as after a wrong NTP answer, must not stop cluster time."""
+    """A write made while the clock is ahead, as after a bad NTP reply, must not freeze TTLs."""
     cluster = Cluster.found(*SHORT_TIMERS)
     primary = cluster.primary()
     nodes = [primary] if who == "the primary" else cluster.nodes
@@ -57,7 +57,7 @@ def test_key_expires_on_time_after_a_wall_clock_was_briefly_ahead(who: str) -> N
 
 @simulated
 def test_key_keeps_its_ttl_after_the_death_of_a_primary_whose_clock_was_ahead() -> None:
-    """The next primary goes on from cluster time, not from its own wall clock."""
+    """The new primary continues from the replicated cluster time, not from its own wall clock."""
     cluster = Cluster.found(*SHORT_TIMERS)
     primary = cluster.primary()
     set_clocks([primary], 60)
@@ -71,7 +71,6 @@ def test_key_keeps_its_ttl_after_the_death_of_a_primary_whose_clock_was_ahead() 
 
 @simulated
 def test_ttls_keep_running_while_all_nodes_are_down() -> None:
-    """An hour passes while nothing runs: what had less is gone."""
     cluster = Cluster.found(*SHORT_TIMERS)
     assert cluster.primary().call("SET", "short", "v", "EX", 1800) == "OK"
     assert cluster.primary().call("SET", "long", "v", "EX", 7200) == "OK"

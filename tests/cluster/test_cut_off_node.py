@@ -1,4 +1,4 @@
-"""A node that has lost the others lets its waiting clients go in time, although its packets get no answer."""
+"""A node that has silently lost contact with the cluster tells its waiting clients in time."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def test_deposed_primary_with_a_hung_disk_invalidates_client_side_caches() -> No
     cache.pipeline([("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("GET", "price")])
 
     node.disk.is_stuck = True
-    for number in range(30):  # The node can't store the new term, so it follows no primary.
+    # With its disk stuck, the node can't save the new term or follow the new primary.
+    for number in range(30):
         writer.call("SET", "other", number)
         time.sleep(0.2)
     writer.call("SET", "price", 2)

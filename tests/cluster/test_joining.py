@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
 class Nodes:
-    """Nodes on this host. Each has its own directory, and all have the same --join."""
+    """Node processes on this host, each with its own data directory."""
 
     def __init__(self, directory: Path, count: int = 3) -> None:
         self.directory = directory
@@ -39,7 +39,7 @@ class Nodes:
     def start(
         self, number: int, *flags: str, join: Sequence[int] | None = None, host: str = "127.0.0.1"
     ) -> Process:
-        """Start node 1, 2, ...; ``join`` has the numbers of the nodes that --join names."""
+        """Start node ``number``, counted from 1. --join lists the nodes in ``join``, or all."""
         named = range(1, len(self.ports) + 1) if join is None else join
         addresses = ",".join(f"{host}:{self.ports[other - 1]}" for other in named)
         self.processes[number] = Process(
@@ -63,7 +63,7 @@ class Nodes:
         process.wait()
 
     def ask(self, number: int, line: str) -> dict[str, Any]:
-        """The node's answer; {} if there is none."""
+        """Return the node's reply, or {} if it can't be reached."""
         try:
             return ask(("127.0.0.1", self.ports[number - 1]), line)
         except OSError:
@@ -76,12 +76,12 @@ class Nodes:
         return str(self.status(number).get("trouble") or "")
 
     def eventually(self, condition: Callable[[], object], what: str) -> None:
-        """As the function of this name. A failure also shows the output of the nodes."""
+        """Wait until the condition holds. On a timeout, show the nodes' output."""
         running = self.processes.values()
         eventually(condition, what, explain=lambda: "\n".join(each.output for each in running))
 
     def await_one_cluster(self, voters: int = 3) -> str:
-        """Wait until all running nodes are voters of one cluster; returns its id."""
+        """Wait until all running nodes are voters of one cluster, and return its id."""
 
         def is_one() -> bool:
             found = [self.status(number) for number in self.processes]
@@ -110,7 +110,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 def test_new_node_does_not_join_a_cluster_through_an_unauthenticated_peer(
     nodes: Nodes,
 ) -> None:
-    """The peer has no secret, and answers on the client port, as versions before 0.4.0 did."""
+    """The fake peer lacks the cluster secret and answers on its client port, like 0.3 and older."""
 
     class UnauthenticatedPeer(socketserver.StreamRequestHandler):
         def handle(self) -> None:
@@ -137,7 +137,7 @@ def test_new_node_does_not_join_a_cluster_through_an_unauthenticated_peer(
 def test_nodes_form_one_cluster_once_the_expected_number_of_nodes_has_started(
     nodes: Nodes,
 ) -> None:
-    """The nodes start at any time, and one restarts meanwhile. Later a new node joins with the same flags."""
+    """One node restarts before the cluster forms. Later a wiped node rejoins with the same flags."""
     flags = ("--bootstrap-expect", "3")
     nodes.start(3, *flags)
     nodes.start(1, *flags)
@@ -160,7 +160,7 @@ def test_nodes_form_one_cluster_once_the_expected_number_of_nodes_has_started(
 def test_nodes_with_the_bootstrap_expect_flag_form_a_cluster_through_one_seed_node(
     nodes: Nodes,
 ) -> None:
-    """It finds them even after it has lost its disk: no node is named to it, but the members name it."""
+    """The seed node rejoins even after losing its disk, although its --join lists only itself."""
     for number in (1, 2, 3):
         nodes.start(number, "--bootstrap-expect", "3", join=[1])
     cluster_id = nodes.await_one_cluster()
@@ -175,9 +175,9 @@ def test_nodes_with_the_bootstrap_expect_flag_form_a_cluster_through_one_seed_no
 def test_primary_with_an_unmounted_disk_bootstraps_no_second_cluster(
     nodes: Nodes,
 ) -> None:
-    """That looks like a first start, and the other nodes may only be down.
+    """An empty data directory looks like a first start, but the other nodes may just be down.
 
-    Nor do three nodes bootstrap three clusters if all of them are started with --primary.
+    The setup also checks that three nodes that all start with --primary form only one cluster.
     """
     for number in (1, 2, 3):
         nodes.start(number, "--primary")
@@ -197,7 +197,6 @@ def test_primary_with_an_unmounted_disk_bootstraps_no_second_cluster(
 def test_node_refuses_writes_if_two_clusters_were_created_by_mistake(
     nodes: Nodes,
 ) -> None:
-    """Two clusters were bootstrapped by mistake. A node whose --join names the other says what to do."""
     nodes.start(1, "--primary", join=[1])
     nodes.start(2, "--primary", join=[2])
     for number in (1, 2):
@@ -225,7 +224,7 @@ EXPECT = "--bootstrap-expect=3"
 
 @pytest.fixture(scope="module")
 def backups(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The flag for each of two backups, by the value of their key ``day``."""
+    """Return the --restore-from flags of two backups, keyed by each one's value of ``day``."""
     directory, flags = tmp_path_factory.mktemp("backups"), {}
     with Cluster(*SHORT_TIMERS, nodes=1) as cluster:
         for day in ("monday", "tuesday"):
@@ -246,7 +245,7 @@ def day_in(nodes: Nodes) -> object:
 def test_restore_needs_the_backup_file_on_only_one_node(
     nodes: Nodes, backups: dict[str, str]
 ) -> None:
-    """Later that node loses its disk, and joins again with the same flags."""
+    """The node with the file is later wiped, and must rejoin without restoring again."""
     for number in (1, 2, 3):
         flag = backups["monday"] if number == 2 else "--restore-from=missing"
         nodes.start(number, EXPECT, flag, host="localhost")
@@ -276,7 +275,7 @@ def test_restore_is_refused_if_the_nodes_have_different_backups(
 
 
 def test_restore_waits_until_the_old_cluster_is_gone(nodes: Nodes, backups: dict[str, str]) -> None:
-    """The operator goes from machine to machine. The first node must not take the old data again."""
+    """Nodes are wiped one at a time. The first must not rejoin the old cluster and copy its data."""
     for number in (1, 2, 3):
         nodes.start(number, EXPECT)
     old_id = nodes.await_one_cluster()
@@ -298,7 +297,7 @@ def test_restore_waits_until_the_old_cluster_is_gone(nodes: Nodes, backups: dict
 def test_unreachable_new_node_reports_the_problem_and_joins_once_it_is_fixed(
     nodes: Nodes,
 ) -> None:
-    """Else it would be a member that never hears from a primary, and would not say why."""
+    """If the node were admitted, it would be a member that never hears from the primary."""
     nodes.start(1, "--primary", join=[1])
     nobody = str(find_free_ports(1)[0])
     text = f"node2 can't be reached by its peers at 127.0.0.1:{nobody} (Connection refused)"
@@ -315,7 +314,7 @@ def test_unreachable_new_node_reports_the_problem_and_joins_once_it_is_fixed(
 def test_member_restarted_with_a_wrong_address_raises_an_alarm_until_fixed(
     nodes: Nodes,
 ) -> None:
-    """For instance, after a reboot somebody forgets --host."""
+    """This happens, for example, if an operator forgets --host after a reboot."""
     for number in (1, 2, 3):
         nodes.start(number, "--primary")
     nodes.await_one_cluster()
@@ -334,7 +333,7 @@ def test_member_restarted_with_a_wrong_address_raises_an_alarm_until_fixed(
 def test_node_joins_again_if_the_cluster_forgot_its_unfinished_join(
     nodes: Nodes,
 ) -> None:
-    """Version 0.1.0 lets a node in at an address where nobody reaches it, and drops it after a minute."""
+    """Version 0.1.0 admits an unreachable node, and drops it a minute later without telling it."""
     nodes.start(1, "--primary", join=[1])
     nodes.eventually(lambda: nodes.status(1).get("serving"), "it serves")
     disk = ReplicationLog(nodes.directory / "node2")

@@ -1,4 +1,4 @@
-"""Large values over slow links, on real processes: the service goes on for everybody else."""
+"""Replicating large values over slow links does not stall other clients. The nodes are real."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-# It takes each link twice the longest election timeout.
+# Sending this value over a SLOW link takes twice the maximum election timeout.
 VALUE_BYTES = 12 << 20
 SLOW = LinkConditions(bytes_per_s=1.5 * (1 << 20))
 TIMEOUT_S = 300.0
@@ -49,9 +49,9 @@ def slow_cluster(network: Network) -> Iterator[ChaosCluster]:
 def test_replicating_a_large_value_over_slow_links_does_not_block_other_clients(
     network: Network, slow_cluster: ChaosCluster, at: str
 ) -> None:
-    """If only complete entries counted as contact, the followers would depose leader after leader.
+    """Followers must count a partly received entry as contact, or they would depose the leader.
 
-    A small write's wait is measured in the bytes that are replicated meanwhile, not in seconds.
+    A small write's delay is measured in bytes replicated meanwhile, so machine speed is irrelevant.
     """
     cluster = slow_cluster
     with TermWatch(cluster) as watch, ThreadPoolExecutor(1) as pool:
@@ -84,7 +84,7 @@ def test_replicating_a_large_value_over_slow_links_does_not_block_other_clients(
 def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
     tmp_path: Path, version: str
 ) -> None:
-    """An older primary sends legacy chunks, a new one whole entries, and finally chunks."""
+    """An old primary sends legacy chunks. A new one sends whole entries until all are upgraded."""
     network = Network(1)
     cluster = ChaosCluster(
         network, *TIMERS, nodes=3, server_script=older_program(tmp_path, version)
@@ -105,7 +105,8 @@ def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
         network.change(permutations(cluster.node_ids, 2), SLOW)
         assert cluster.primary() == first
         write("pieces", first)
-        network.heal()  # these links pass frames only as a whole
+        # The proxy forwards only whole frames, so one huge frame would stall a slow link.
+        network.heal()
         cluster.ask(first, "FAILOVER")
         write("whole", cluster.primary([second, third]))
         cluster.kill(first)
@@ -121,7 +122,7 @@ def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
 
 
 def test_large_value_can_be_written_in_a_pipeline_transaction_or_script() -> None:
-    """At the primary and at a secondary; beside other clients' writes, which a script has to bear."""
+    """Another client keeps writing meanwhile, which must not starve the script."""
     value = bytes(range(256)) * (3 << 12)
     script = "return redis.call('SET', KEYS[1], ARGV[1])"
     with Cluster(*TIMERS) as cluster, ThreadPoolExecutor(1) as pool:

@@ -1,4 +1,4 @@
-"""With leases, a new primary answers nothing until the old one's lease has ended."""
+"""With lease reads, a new primary serves no client until the old primary's lease has expired."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
 class Application:
-    """Counts by a plain client that has one address and tries nothing twice."""
+    """Increments a counter in a loop, with a redis-py client that has one address and no retries."""
 
     def __init__(self, port: int, key: str) -> None:
         self.key = key
@@ -44,7 +44,7 @@ class Application:
 
 
 def await_progress(cluster: Cluster, applications: Sequence[Application]) -> None:
-    """Wait until each application has incremented its counter or failed."""
+    """Wait until each application has made five more increments, or has failed."""
     goals = [program.count + 5 for program in applications]
 
     def is_there() -> bool:
@@ -55,7 +55,6 @@ def await_progress(cluster: Cluster, applications: Sequence[Application]) -> Non
 
 
 def test_clients_connected_to_a_learner_see_no_error_when_the_primary_is_killed() -> None:
-    """Each call is done once, and what one learner has answered, the other one shows."""
     with Cluster(*STEADY_TIMERS) as cluster:
         voters = cluster.node_ids
         learners = ["beside1", "beside2"]
@@ -86,7 +85,7 @@ def test_clients_connected_to_a_learner_see_no_error_when_the_primary_is_killed(
 def test_clients_of_surviving_nodes_see_no_error_in_a_cluster_with_a_witness(
     role: str,
 ) -> None:
-    """There are twelve at each. Those whose own node dies lose no call that was answered."""
+    """The clients of the killed node may see an error, but must lose no acknowledged increment."""
     with Cluster(witness=True) as cluster:
         primary = cluster.primary()
         secondary, witness = cluster.others(primary)

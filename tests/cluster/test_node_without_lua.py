@@ -1,4 +1,4 @@
-"""A node without Lua is named, and leads only while no other can. These tests run on the simulator."""
+"""A node without Lua is reported in the status, and leads only while no other node can."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def list_problems(node: Node) -> list[tuple[str, list[str]]]:
 
 
 def force_election_of(bare: Node, other: Node) -> None:
-    """Leave ``bare`` with a longer log than ``other``, and kill the primary."""
+    """Make ``bare`` win an election: give it a longer log than ``other``, and kill the primary."""
     primary = bare.cluster.primary()
     other.stop()
     primary.call("SET", "newer", 1)
@@ -104,7 +104,7 @@ def test_node_without_lua_leads_while_no_other_can_and_says_why_scripts_fail() -
     for node in bare:
         set_lua(node, False)
 
-    # The stop takes a while, because the node waits for this proxy to move its subscriber.
+    # A frozen proxy slows the shutdown, because the node waits for it to move its subscriber.
     proxy = cluster.start_proxy(own_program().machine, endpoints=f"{first.host}:{first.port}")
     client = eventually(lambda: Connection(PROXY_ADDRESS, NO_LOGIN, 5), "the proxy listens")
     client.call("SUBSCRIBE", "news")
@@ -172,7 +172,7 @@ def test_cluster_with_loaded_scripts_is_not_healthy_once_its_last_node_has_lost_
 
 @simulated
 def test_lua_that_a_running_primary_has_lost_is_noticed_at_the_first_script() -> None:
-    """No file of the installation has changed, as when a library of the system is gone."""
+    """No installed file changes here, as when a system library has been removed."""
     cluster = Cluster.found()
     first = cluster.primary()
     first.machine.has_lua = False
@@ -199,7 +199,7 @@ def test_only_node_with_lua_can_be_removed() -> None:
 
 @simulated
 def test_lack_is_forgotten_when_the_node_comes_back_and_says_nothing() -> None:
-    """So it does after a rollback to a version that reports no dependencies."""
+    """A node that was rolled back to an older version no longer reports whether it has Lua."""
     cluster = Cluster.found()
     first, node = cluster.primary(), cluster.secondaries()[0]
     set_lua(node, False)

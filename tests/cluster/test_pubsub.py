@@ -16,7 +16,7 @@ MESSAGES = 300
 
 
 def test_subscribers_at_all_nodes_get_published_messages_in_order() -> None:
-    """Cluster clients listen at any node that they know. One that is alone sends them away."""
+    """Also checks that a node disconnects its subscribers when it loses the majority."""
     with Cluster(3, args=STEADY_TIMERS) as cluster, ExitStack() as stack:
         primary = cluster.primary()
         listeners = {node: stack.enter_context(connect(node)) for node in cluster.nodes}
@@ -48,7 +48,7 @@ def test_subscribers_at_all_nodes_get_published_messages_in_order() -> None:
 
 
 def test_subscribers_are_told_the_new_primary_after_the_old_primary_is_killed() -> None:
-    """JedisSentinelPool, Lettuce and others go on only then."""
+    """JedisSentinelPool, Lettuce and other Sentinel clients wait for this message to reconnect."""
     with (
         Cluster(args=[*NO_ELECTIONS, "--service-name=accounts"]) as cluster,
         ExitStack() as stack,
@@ -80,7 +80,7 @@ def connect(node: Node) -> RespConnection:
 
 
 def is_disconnected(listener: RespConnection) -> bool:
-    """Wait for the end of the connection."""
+    """Wait for the next event, and return whether it is the end of the connection."""
     try:
         return next(listener.replies(), None) is None
     except ConnectionError:

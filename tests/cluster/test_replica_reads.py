@@ -1,4 +1,4 @@
-"""Reads from a secondary, on connections that have said READONLY: fresh, or stale if that is chosen."""
+"""Reads at a secondary on READONLY connections: linearizable by default, or stale if configured."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ def reader(node: Node) -> RespConnection:
 
 @simulated
 def test_readonly_lets_one_connection_read_at_a_secondary_until_readwrite() -> None:
-    """READONLY is for reads only, and for one connection only."""
     trio = Cluster.found(*SHORT_TIMERS, "--secondaries=refuse")
     primary = trio.primary()
     ask(primary.address, "SET k ok")
@@ -50,7 +49,6 @@ def test_blocked_xread_on_a_readonly_connection_gets_a_new_entry() -> None:
 
 @simulated
 def test_secondary_shows_a_write_as_soon_as_it_is_acknowledged() -> None:
-    """Reads are as fresh as on the primary, a failover included."""
     trio = Cluster.found(*SHORT_TIMERS)
     for _ in range(2):
         primary = trio.primary()
@@ -68,7 +66,7 @@ def test_secondary_shows_a_write_as_soon_as_it_is_acknowledged() -> None:
 
 @simulated
 def test_key_seen_as_expired_at_a_secondary_is_expired_at_every_node() -> None:
-    """A secondary may say so only when no later primary can show the key again (promise G5)."""
+    """A secondary may report a key as expired only when no later primary can return it again."""
     trio = Cluster.found(*SHORT_TIMERS)
     primary = trio.primary()
     first, second = trio.others(primary)
@@ -82,7 +80,6 @@ def test_key_seen_as_expired_at_a_secondary_is_expired_at_every_node() -> None:
 
 @simulated
 def test_secondary_without_a_majority_refuses_linearizable_reads() -> None:
-    """Nobody can say whether what it has is the latest."""
     trio = Cluster.found(*SHORT_TIMERS)
     alone = trio.secondaries()[0]
     trio.leave_alone(alone)
@@ -95,7 +92,7 @@ def test_secondary_without_a_majority_refuses_linearizable_reads() -> None:
 
 @simulated
 def test_isolated_secondary_does_not_return_expired_keys_in_stale_reads() -> None:
-    """Nobody can delete what has expired. It is not shown, and does not hide the rest."""
+    """Without a majority the node can't delete expired keys, so it must hide them."""
     trio = Cluster.found(*SHORT_TIMERS, "--replica-reads=stale")
     with RespConnection(trio.primary().address) as writer:
         assert writer.ask("SET", "keep", "1") == "OK"

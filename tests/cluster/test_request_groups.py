@@ -15,7 +15,7 @@ from kvstore.protocol.resp import encode_request
 from tests.support.processes.cluster import STEADY_TIMERS, Cluster, RespConnection
 
 PUSH: Final = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
-# Each pushes one more number.
+# Different ways to push the number {n} onto a list.
 FORMS: Final = (
     ["RPUSH {key} {n}"],
     ["EVAL {push} 1 {key} {n}"],
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
 class Pusher:
-    """A client of one node that sends pipelines without a pause, while the context lasts."""
+    """A client that sends pipelines to one node nonstop during a ``with`` block."""
 
     def __init__(self, cluster: Cluster, node_id: str) -> None:
         self._cluster, self._node_id = cluster, node_id

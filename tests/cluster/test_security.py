@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 @pytest.fixture
 def flags(tmp_path: Path) -> tuple[str, ...]:
-    """For nodes with a password and TLS."""
+    """Return the server flags that enable a password and TLS."""
     files = make_certificates(tmp_path)
     (tmp_path / "passwords").write_text("open sesame\n")
     return (
@@ -65,7 +65,7 @@ def test_clients_and_tools_work_through_a_failover_with_a_password_and_tls(
             cluster.kill(primary)
             assert client.incr("k") == 2
             cluster.heal()
-            manager.add("node4", learner=False, report=lambda _: None)  # joins without a password
+            manager.add("node4", learner=False, report=lambda _: None)  # Joining needs no password.
             assert client.incr("k") == 3
 
 
@@ -113,14 +113,14 @@ def test_node_with_a_different_cluster_secret_cannot_join(tmp_path: Path) -> Non
 def test_rolling_restart_can_change_the_password(
     tmp_path: Path,
 ) -> None:
-    """Until the last one has restarted, some have the old password and some the new one."""
+    """Meanwhile the manager needs the old password for some nodes, and the new for others."""
     for name in ("old", "new"):
         (tmp_path / name).write_text(f"the {name} password\n")
     with Cluster(*STEADY_TIMERS, f"--password-file={tmp_path / 'old'}") as cluster:
         flags = [f"--password-file={tmp_path / 'new'}"]
         manager = type(cluster.manager)(None, None, cluster.manager.data_dir, flags)
         manager.restart(lambda _: None)
-        # With these timers, a slow machine may have an election at any moment.
+        # Poll, because with these timers a slow machine may start an election at any moment.
         cluster.eventually(lambda: manager.status().failures_tolerated == 1, "all three are back")
 
 
@@ -128,9 +128,9 @@ def test_rolling_restart_can_change_the_password(
 def test_peer_port_ignores_a_vote_request_from_an_unauthenticated_peer(
     has_crashed: bool,
 ) -> None:
-    """Whoever knows all ids, but not the secret, could otherwise depose the primary.
+    """Otherwise anyone who knows the member ids could depose the primary without the secret.
 
-    A node that has just started has not applied its log yet, and must know all the same.
+    A restarted node must require authentication even before it has applied its log.
     """
     with Cluster(*STEADY_TIMERS) as cluster:
         target, other = cluster.secondaries()
@@ -145,10 +145,11 @@ def test_peer_port_ignores_a_vote_request_from_an_unauthenticated_peer(
         ids = (reported["cluster_id"], them["member_id"], reported["member_id"], new_id())
         hello = Hello(*ids, lease_reads=False, node_id=other)
         address = ("127.0.0.1", cluster.node(target).peer_port)
-        for number in ("", "ab" * 16):  # an old version, and a peer that forges its authentication
+        # Pose as an old version, and then as a peer with a forged proof.
+        for number in ("", "ab" * 16):
             with (
                 closing(socket.create_connection(address)) as sock,
-                suppress(ConnectionError),  # it may hang up at any moment
+                suppress(ConnectionError),  # The node may close the connection at any point.
             ):
                 sock.settimeout(30.0)
                 sock.sendall(encode_handshake(replace(hello, nonce=number)))

@@ -1,6 +1,6 @@
-"""Sessions as clients see them: both protocols, third-party libraries, killed nodes.
+"""Sessions, which make retried writes run only once, as clients see them on real nodes.
 
-What the state machine does with them is in ``tests/kvstore/state/test_sessions.py``.
+``tests/kvstore/state/test_sessions.py`` tests them in the state machine.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 @pytest.fixture(scope="module")
 def single() -> Iterator[Cluster]:
-    """One node that leads itself."""
     with Cluster(*SHORT_TIMERS, nodes=1) as cluster:
         yield cluster
 
@@ -27,10 +26,9 @@ def single() -> Iterator[Cluster]:
 def test_write_retried_over_the_text_protocol_gets_the_original_reply(
     single: Cluster,
 ) -> None:
-    """A person with ``nc`` sees the fields of the command itself, as they were the first time."""
     with LineConnection(single.address("node1")) as connection:
         session = connection.ask("SESSION OPEN")["session"]
-        assert session < 2**53  # more would come back changed from a client in JavaScript
+        assert session < 2**53  # JavaScript clients would round a larger id.
 
         first = connection.ask(f'SESSION DO {session} 1 1 SET k {{"a":  "b c"}}')
         assert connection.ask("GET k") == first | {"value": {"a": "b c"}}
@@ -48,7 +46,7 @@ def test_write_retried_over_the_text_protocol_gets_the_original_reply(
 
 
 def test_client_can_open_a_session_and_delete_keys_when_memory_is_full() -> None:
-    """The command that the session runs decides what the write may do."""
+    """The memory limit applies to the command inside SESSION DO, not to SESSION itself."""
     with (
         Cluster("--max-memory", "20kb", nodes=1) as cluster,
         LineConnection(cluster.address("node1")) as connection,
@@ -68,7 +66,6 @@ def test_client_can_open_a_session_and_delete_keys_when_memory_is_full() -> None
 def test_session_write_retried_at_a_new_primary_gets_the_original_reply(
     trio: Cluster,
 ) -> None:
-    """Every node knows what was done, not just the one that did it."""
     old = trio.primary()
     others = trio.others(old)
     with trio.resp(others[0]) as connection:
@@ -90,7 +87,7 @@ def test_session_write_retried_at_a_new_primary_gets_the_original_reply(
         assert trio.ask(new, request) == answers[request]
 
     trio.heal()
-    trio.kill(*trio.node_ids)  # what is known comes from the disks
+    trio.kill(*trio.node_ids)  # The sessions must also survive a full restart.
     trio.heal()
     for request in requests:
         assert trio.ask(trio.primary(), request) == answers[request]
@@ -101,7 +98,7 @@ def test_session_write_retried_at_a_new_primary_gets_the_original_reply(
 def test_increments_with_a_ttl_run_exactly_once_across_a_failover(
     trio: Cluster,
 ) -> None:
-    """The client sends these as transactions in its session, first to a node that does not lead."""
+    """The client sends a write with a TTL as a transaction inside its session."""
     old = trio.primary()
     with trio.client() as client, client.in_database(3) as other:
         version = other.cas("session", {"user": 1}, 0, ttl_s=1000)

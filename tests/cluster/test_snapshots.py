@@ -21,17 +21,16 @@ def is_compacted(cluster: Cluster, node_id: str) -> bool:
     directory: Path = cluster.node(node_id).directory
     log_bytes = 0
     for path in directory.glob("log-*.seg"):
-        with contextlib.suppress(FileNotFoundError):  # dropped since it was listed
+        with contextlib.suppress(FileNotFoundError):  # Compaction may delete the file meanwhile.
             log_bytes += path.stat().st_size
     status = cluster.status(node_id)
     return log_bytes < 2 * 1024**2 and status is not None and status["first_index"] > 1
 
 
 def test_all_keys_survive_a_restart_after_log_compaction() -> None:
-    """And a restart of all finds every key, from the state and the log's tail."""
     with Cluster(*STEADY_TIMERS, "--max-log", "1MiB") as cluster:
         with cluster.resp(cluster.primary()) as connection:
-            for first in range(0, 10_000, 100):  # 5 MiB of log
+            for first in range(0, 10_000, 100):  # Write 5 MiB in total.
                 pairs = [(f"key:{i}", f"{VALUE}{i}") for i in range(first, first + 100)]
                 assert connection.ask("MSET", *chain.from_iterable(pairs)) == "OK"
         for node_id in cluster.node_ids:
@@ -43,7 +42,7 @@ def test_all_keys_survive_a_restart_after_log_compaction() -> None:
         cluster.kill(*cluster.node_ids)
         cluster.start(*cluster.node_ids)
 
-        primary = cluster.primary()  # it has applied all that was committed
+        primary = cluster.primary()  # This waits until the primary has applied its log.
         after = cluster.await_in_sync()
         assert (after["keys"], after["state_hash"]) == (before["keys"], before["state_hash"])
         assert cluster.ask(primary, "GET key:9999")["value"] == f"{VALUE}9999"

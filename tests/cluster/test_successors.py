@@ -1,4 +1,4 @@
-"""A primary hands its role only to a node that answers, and the nodes log that. These run on the simulator."""
+"""A primary transfers leadership only to a node that responds, and the nodes log their roles."""
 
 from __future__ import annotations
 

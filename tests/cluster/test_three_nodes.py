@@ -1,4 +1,4 @@
-"""Three nodes as their clients see them: a time without a primary, expiry, and redirects if set."""
+"""What the clients of a three-node cluster see of redirects, elections and expiry."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 def test_moved_error_from_a_secondary_names_the_slot_and_the_primary(
     refusing_trio: Cluster,
 ) -> None:
-    """Redis' cluster clients need the slot. That of ``foo`` is 12182, by Redis' own documentation."""
+    """The Redis documentation gives 12182 as the slot of ``foo``."""
     primary = refusing_trio.primary()
     host, port = refusing_trio.address(primary)
     secondary = refusing_trio.address(refusing_trio.others(primary)[0])
@@ -40,7 +40,7 @@ def test_moved_error_from_a_secondary_names_the_slot_and_the_primary(
 def test_primary_closes_its_client_connections_when_it_steps_down(
     refusing_trio: Cluster,
 ) -> None:
-    """So clients look for the new primary. A write that waits first gets UNKNOWN (promise G4)."""
+    """Closing makes clients look for the new primary. A pending write first gets UNKNOWN."""
     primary = refusing_trio.primary()
     with refusing_trio.resp(primary) as idle, refusing_trio.resp(primary) as writer:
         assert idle.ask("SET", "k", "before") == "OK"
@@ -56,10 +56,7 @@ def test_primary_closes_its_client_connections_when_it_steps_down(
 def test_long_pipeline_fails_quickly_when_there_is_no_primary(
     refusing_trio: Cluster,
 ) -> None:
-    """For 1 to 2 s. Then it gets CLUSTERDOWN, after which clients try again by themselves.
-
-    If each change between reads and writes were held, a thousand would take half an hour.
-    """
+    """The pipeline waits 1 to 2 s for a primary in total, and not once for each command."""
     alone = refusing_trio.others(refusing_trio.primary())[0]
     refusing_trio.leave_alone(alone)
     refusing_trio.eventually(
@@ -74,7 +71,7 @@ def test_long_pipeline_fails_quickly_when_there_is_no_primary(
         replies = list(itertools.islice(connection.replies(), 2 * int(WAIT_TIMEOUT_S)))
 
     assert all(isinstance(reply, NoPrimaryError) for reply in replies)
-    # One second for each change would be twice as long.
+    # Waiting one second per command would take twice WAIT_TIMEOUT_S.
     assert 1.0 < time.monotonic() - began_s < WAIT_TIMEOUT_S
 
 
@@ -86,7 +83,6 @@ def _has_no_primary(cluster: Cluster, node_id: str) -> bool:
 def test_command_sent_during_an_election_waits_for_the_new_primary(
     trio: Cluster,
 ) -> None:
-    """So a client that asks a secondary sees a failover as a pause, not as an error."""
     old = trio.primary()
     secondary = trio.others(old)[0]
     with trio.resp(secondary) as connection:
@@ -110,7 +106,7 @@ def _follows(cluster: Cluster, node_id: str, primary: str) -> bool:
 def test_expired_key_stays_deleted_after_a_failover_and_a_restart(
     trio: Cluster,
 ) -> None:
-    """It stays gone through a failover and a restart of all nodes (promise G5), and never goes early."""
+    """The failover must not make the key expire early, either."""
     others = trio.await_in_sync()["keys"]
     with trio.client() as client:
         expires_s = time.monotonic() + 2.0
@@ -138,5 +134,5 @@ def test_expired_key_stays_deleted_after_a_failover_and_a_restart(
 
 
 def _key_counts(cluster: Cluster) -> set[int]:
-    """How many keys the nodes hold, with those that have expired and are only hidden."""
+    """Return the nodes' key counts, which include expired keys that are not yet deleted."""
     return {cluster.ask(node_id, "STATUS")["keys"] for node_id in cluster.node_ids}

@@ -21,12 +21,12 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 KEYS: Final = [b"k%d" % number for number in range(8)]
 ROUNDS: Final = 4
-WRITES: Final = 100  # of each writer in each round
-PADDING: Final = b"." * 100_000  # makes some replies so long that they are sent in chunks
+WRITES: Final = 100  # The number of writes per writer and round.
+PADDING: Final = b"." * 100_000  # Makes some replies so long that they are sent in chunks.
 
 
 class PushParser(ReplyParser):
-    """Gives pushes among the replies, as lists."""
+    """A reply parser that returns RESP3 push messages as ordinary lists."""
 
     def _close_aggregate(self, replies: list[Reply]) -> None:
         if self._open[-1].kind == ord(">"):
@@ -42,7 +42,7 @@ class CachingReader:
         self._sock = connection.sock
         self._parser = PushParser()
         self._random = random
-        # What is to be done with each reply to come.
+        # One callback for each outstanding reply, in order.
         self._awaited: deque[Callable[[Reply], None]] = deque()
         self.invalidations = 0
         self.ask("HELLO 3", "CLIENT TRACKING ON")
@@ -54,12 +54,12 @@ class CachingReader:
         self._take_replies()
 
     def get(self, key: bytes) -> None:
-        """Read a key, and keep it."""
+        """Read a key into the cache."""
         self._sock.sendall(self._get([key]))
         self._take_replies()
 
     def read_for_a_while(self, is_over: Callable[[], bool]) -> None:
-        """Ask in pipelines of all kinds."""
+        """Send random pipelines of reads, transactions, scripts and writes until ``is_over()``."""
         while not is_over():
             requests = b""
             for _ in range(self._random.randint(1, 8)):
@@ -75,7 +75,7 @@ class CachingReader:
             self._take()
 
     def catch_up(self) -> CachingReader:
-        """Take what has come."""
+        """Process the messages that have already arrived, without blocking."""
         while select.select([self._sock], [], [], 0)[0]:
             self._take()
         return self
@@ -108,7 +108,7 @@ class CachingReader:
         return encode_request([b"MGET", *keys])
 
     def _transact(self, keys: Sequence[bytes]) -> bytes:
-        """With a write, so that the log answers."""
+        """Read the keys in a transaction whose INCR makes the reads go through the Raft log."""
         self._awaited += [self._skip] * (len(keys) + 2)
         self._awaited.append(partial(self._keep, keys))
         requests = [[b"MULTI"], [b"INCR", b"n"], *([b"GET", key] for key in keys), [b"EXEC"]]
@@ -145,10 +145,10 @@ class Readers:
 
     def __init__(self, readers: Sequence[CachingReader], asked: RespConnection) -> None:
         self.all = readers
-        self._asked = asked  # for what the store has
+        self._asked = asked  # Used to read the current values.
 
     def read_while(self, writes: Sequence[Future[None]], threads: ThreadPoolExecutor) -> None:
-        """Read until all of this is written."""
+        """Keep all readers reading until the writes have finished."""
         reads = [
             threads.submit(reader.read_for_a_while, lambda: all(write.done() for write in writes))
             for reader in self.all
@@ -157,7 +157,7 @@ class Readers:
             each.result()
 
     def old_values(self) -> list[tuple[bytes, Reply]]:
-        """What somebody has in its cache, and the store has not."""
+        """Return the cached (key, value) pairs that differ from the store's current values."""
         for reader in self.all:
             reader.catch_up()
         values = self._asked.ask("MGET", *KEYS)
@@ -172,7 +172,6 @@ class Readers:
 
 
 def test_client_side_caches_keep_no_stale_value_across_a_failover() -> None:
-    """The primary is killed in the middle of the third round. The readers notice nothing."""
     random = Random(2511)
     with Cluster(*STEADY_TIMERS) as cluster, ExitStack() as stack, ThreadPoolExecutor(8) as threads:
         first = cluster.primary()
@@ -193,7 +192,6 @@ def test_client_side_caches_keep_no_stale_value_across_a_failover() -> None:
 
 
 def test_noloop_option_hides_a_clients_own_writes_at_a_secondary(trio: Cluster) -> None:
-    """A NOLOOP client keeps what it has written, and is notified of others' writes."""
     primary = trio.primary()
     with trio.resp(primary) as writer, trio.resp(trio.others(primary)[0]) as connection:
         reader = CachingReader(connection, Random(1))
@@ -207,7 +205,7 @@ def test_noloop_option_hides_a_clients_own_writes_at_a_secondary(trio: Cluster) 
 
 
 def test_node_without_a_majority_invalidates_all_client_side_caches(trio: Cluster) -> None:
-    """The others could have a primary that this node can't reach. The connection stays open."""
+    """The other nodes may have a new primary whose writes this node would never hear of."""
     alone = trio.secondaries()[0]
     with trio.resp(alone) as connection:
         reader = CachingReader(connection, Random(1))

@@ -23,19 +23,19 @@ from tests.support.processes.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster
 from tests.support.processes.older_server import older_program
 from tests.support.program import copy_program
 
-LONG = "long " * 20_000  # which older versions keep whole
-VOTE_S = 60.0  # a newcomer needs two seconds for it
+LONG = "long " * 20_000  # Older versions store a value this long in one piece.
+VOTE_S = 60.0  # A timeout. A new node normally gets its vote in two seconds.
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
 def timers_of(version: str) -> tuple[str, ...]:
-    """Steady timers, unless the release is too old to know all their flags."""
+    """Return STEADY_TIMERS, or SHORT_TIMERS for a release that lacks some of their flags."""
     return STEADY_TIMERS if RELEASED[version].level >= RELEASED["0.7.0"].level else SHORT_TIMERS
 
 
 def newer_version(directory: Path) -> Path:
-    """A server that knows one more write command, APPENDIX."""
+    """Build a copy of the server that has one more write command, APPENDIX. Return its path."""
     copy_program(directory)
     level = PROGRAM.level + 1
     edits = {
@@ -73,11 +73,11 @@ def level(cluster: Cluster, node_id: str) -> object:
 
 
 def test_newer_primary_refuses_a_new_command_until_all_members_support_it(tmp_path: Path) -> None:
-    """And when all know it, it works; and a node that goes back does no harm, and says what it needs."""
+    """The command works once all nodes are upgraded. A node downgraded after that halts safely."""
     newer = newer_version(tmp_path / "newer")
     with Cluster(*STEADY_TIMERS) as cluster:
         restart(cluster, "node3", newer)
-        with cluster.resp("node3") as client:  # it serves as before, though it does not lead
+        with cluster.resp("node3") as client:  # The upgraded node serves clients as a secondary.
             assert client.ask("SET", "k", "0") == OK
             assert client.ask("EVAL", "return redis.call('GET', KEYS[1])", "1", "k") == b"0"
         cluster.ask(cluster.primary(), "FAILOVER TO node3")
@@ -99,7 +99,7 @@ def test_newer_primary_refuses_a_new_command_until_all_members_support_it(tmp_pa
             assert client.ask("APPENDIX", "k", "b") == 2
         cluster.await_in_sync()
 
-        # Back to the older version: it holds the log for the others, and does not guess.
+        # A downgraded node still stores the log for the others, but stops applying it.
         older, third = cluster.secondaries()
         cluster.run_program(SERVER_SCRIPT)
         cluster.kill(older)
@@ -115,9 +115,9 @@ def test_newer_primary_refuses_a_new_command_until_all_members_support_it(tmp_pa
             with suppress(ConnectionError), cluster.resp(older) as client:
                 client.ask("READONLY")
                 return client.ask("GET", "k")
-            return None  # it closes its connections when it halts
+            return None  # The node closes its connections when it halts.
 
-        # Not what it was long ago.
+        # The halted node must redirect the read, not return its stale value.
         assert isinstance(cluster.eventually(read, "it answers"), NotPrimaryError)
         cluster.kill(third)
         with cluster.resp(cluster.primary()) as client:
@@ -131,14 +131,14 @@ def test_newer_primary_refuses_a_new_command_until_all_members_support_it(tmp_pa
 
 
 class Writers:
-    """Clients that write without a pause, each to a key of its own, while the context lasts."""
+    """Clients that each write their own key nonstop during a ``with`` block."""
 
-    COUNT = 8  # so that an entry of the log gets several of their writes
+    COUNT = 8  # Enough writers that one log entry batches several writes.
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._are_done = threading.Event()
-        self._last = [0] * self.COUNT  # acknowledged
+        self._last = [0] * self.COUNT  # Each writer's last acknowledged value.
 
     def __enter__(self) -> Self:
         self._are_done.clear()
@@ -159,12 +159,12 @@ class Writers:
             value = self._last[number]
             while not self._are_done.is_set():
                 value += 1
-                with suppress(OutcomeUnknownError):  # the sessions of 0.1.0 end with the upgrade
+                with suppress(OutcomeUnknownError):  # Sessions of 0.1.0 end at the upgrade.
                     client.set(f"writer {number}", value)
                     self._last[number] = value
 
     def await_more(self) -> None:
-        """Wait until each of them has had another answer."""
+        """Wait until each writer has had one more write acknowledged."""
         before = [*self._last]
         self._cluster.eventually(
             lambda: all(new > old for new, old in zip(self._last, before, strict=True)),
@@ -172,7 +172,7 @@ class Writers:
         )
 
     def check(self) -> None:
-        """What was acknowledged is there, or what was written after it."""
+        """Assert that each key holds its last acknowledged value, or a later one."""
         with self._cluster.client() as client:
             for number, value in enumerate(self._last):
                 found = client.get(f"writer {number}")
@@ -184,7 +184,7 @@ class Writers:
 def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
     tmp_path: Path, version: str
 ) -> None:
-    """The cluster serves throughout, with both versions in both roles; no write is lost."""
+    """The cluster keeps serving throughout, and loses no acknowledged write."""
     older = older_program(tmp_path / "older", version)
     with Cluster(*timers_of(version), server_script=older) as cluster:
         writers = Writers(cluster)
@@ -214,7 +214,8 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
         writers.check()
 
         back = cluster.secondaries()[0]
-        if RELEASED[version].level == PROGRAM.level:  # so a node can still go back
+        # With the same feature level, a node can be downgraded.
+        if RELEASED[version].level == PROGRAM.level:
             restart(cluster, back, older)
             with writers:
                 writers.await_more()
@@ -223,7 +224,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             assert cluster.ask(back, "STATUS")["version"] == version
             with cluster.resp(back) as connection:
                 assert connection.ask("GET", "long") == f"{LONG}end".encode()
-        elif version != "0.1.0":  # which can't say it
+        elif version != "0.1.0":  # 0.1.0 can't report which version it needs.
             cluster.run_program(older)
             cluster.kill(back)
             cluster.start(back)
@@ -237,7 +238,6 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
 def test_pipelined_scripts_and_transactions_work_in_a_mixed_version_cluster(
     tmp_path: Path, version: str
 ) -> None:
-    """Whichever version leads, and whichever gets the requests."""
     increment = "EVAL", "return redis.call('INCR', KEYS[1])", "1", "n"
     transaction = ("MULTI",), ("INCR", "n"), increment, ("EXEC",)
     requests = ("INCR", "n"), increment, increment, *transaction, ("GET", "n")
@@ -262,7 +262,7 @@ def test_pipelined_scripts_and_transactions_work_in_a_mixed_version_cluster(
         check(cluster)
         for node_id in cluster.node_ids:
             restart(cluster, node_id, SERVER_SCRIPT)
-            for leader in ("node1", "node3"):  # the first and the last one with the new version
+            for leader in ("node1", "node3"):  # node1 is upgraded first, and node3 last.
                 if cluster.primary() != leader:
                     cluster.ask(cluster.primary(), f"FAILOVER TO {leader}")
                 assert cluster.primary([leader]) == leader
@@ -279,7 +279,7 @@ def test_pipelined_scripts_and_transactions_work_in_a_mixed_version_cluster(
 def test_wiped_node_becomes_a_voter_again_under_a_primary_of_an_older_version(
     tmp_path: Path, version: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the upgrade could not go on: with two voters, none may be stopped."""
+    """Otherwise the upgrade would be stuck: with only two voters, neither can be restarted."""
     older = older_program(tmp_path / "older", version)
     with Cluster(*timers_of(version), server_script=older) as cluster:
         primary = cluster.primary()
@@ -293,7 +293,7 @@ def test_wiped_node_becomes_a_voter_again_under_a_primary_of_an_older_version(
 
         former_id, _ = member()
         cluster.run_program(SERVER_SCRIPT)
-        monkeypatch.setenv("KV_ACCESS_OPTIONAL", "true")  # 0.1.0 can't prove who it is
+        monkeypatch.setenv("KV_ACCESS_OPTIONAL", "true")  # 0.1.0 can't authenticate to its peers.
         cluster.kill(lost)
         shutil.rmtree(cluster.node(lost).directory)
         cluster.start(lost)
@@ -313,14 +313,14 @@ def test_wiped_node_becomes_a_voter_again_under_a_primary_of_an_older_version(
             assert client.get("k") == "while-it-leads"
 
 
-# Each creates a key. They take different request paths: alone, pipelined, from a script.
+# Each of these commands creates a collection key.
 COLLECTIONS = ("HSET h a 1", "RPUSH l a b", "SADD s a", "ZADD z 1 a", "XADD x * a 1")
 SCRIPT = "return redis.call('SADD', 'from-script', 'a')"
 
 
 @pytest.mark.exhaustive
 def test_collection_commands_are_refused_until_all_members_support_them(tmp_path: Path) -> None:
-    """By a primary that could do them, because its log has to fit the others."""
+    """Even an upgraded primary refuses them, because older nodes must be able to apply its log."""
     older = older_program(tmp_path / "older", "0.4.0")
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
         restart(cluster, "node3", SERVER_SCRIPT)
@@ -351,7 +351,7 @@ def test_collection_commands_are_refused_until_all_members_support_them(tmp_path
         cluster.await_in_sync()
 
 
-# Each needs level 8. The last one is a read, which enters the log within a transaction.
+# These commands need feature level 8. The last is a read, which is logged only inside MULTI.
 LEVEL_8 = (
     *("SET k new IFNE other", "DELEX k IFNE new", "DELIFEQ k other", "XACKDEL x g IDS 1 1-1"),
     *("XDELEX x IDS 1 1-1", "XREADGROUP GROUP g ann CLAIM 0 STREAMS x >", "DIGEST k"),
@@ -363,7 +363,7 @@ DRAWS = "for i = 1, 20 do redis.call('SADD', KEYS[1], redis.call('SPOP', KEYS[1]
 def test_commands_unknown_to_version_0_6_are_refused_until_all_members_are_upgraded(
     tmp_path: Path,
 ) -> None:
-    """With a witness, which is upgraded last: its directory has a format of its own."""
+    """The witness is upgraded last, because its data directory has a different format."""
     older = older_program(tmp_path / "older", "0.6.0")
     with Cluster(*SHORT_TIMERS, server_script=older, witness=True) as cluster:
 
@@ -390,7 +390,7 @@ def test_commands_unknown_to_version_0_6_are_refused_until_all_members_are_upgra
                 client.ask("MULTI")
                 refusals += [client.ask(*line.split()) for line in LEVEL_8]
                 assert isinstance(client.ask("EXEC"), BadRequestError)
-                # The primary runs scripts, and only their writes enter the log.
+                # Only a script's writes are logged, so the read (DIGEST) is allowed in a script.
                 for line in LEVEL_8[:-1] if leader == "node2" else ():
                     script = "redis.call('SET', 'a', 1) return redis.call(unpack(ARGV))"
                     refusals.append(client.ask("EVAL", script, "0", *line.split()))
@@ -414,9 +414,9 @@ def test_commands_unknown_to_version_0_6_are_refused_until_all_members_are_upgra
 def test_more_than_16_databases_are_usable_only_once_all_members_are_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before, the log names none of them: members of version 0.5.0 would stop there."""
+    """A 0.5.0 node would halt on a log entry that names a database above 15."""
     older = older_program(tmp_path / "older", "0.5.0")
-    monkeypatch.setenv("KV_DATABASES", "20")  # which older versions do not read
+    monkeypatch.setenv("KV_DATABASES", "20")  # Older versions ignore this variable.
     too_early = ("SELECT 16", "MOVE k 16", "COPY k l DB 19", "SWAPDB 0 17")
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
         restart(cluster, "node3", SERVER_SCRIPT)
@@ -452,7 +452,6 @@ def test_more_than_16_databases_are_usable_only_once_all_members_are_upgraded(
 def test_xpending_idle_times_stay_correct_through_a_rolling_upgrade(
     tmp_path: Path,
 ) -> None:
-    """Members of both versions have the same state meanwhile, whichever leads."""
     older, began_s = older_program(tmp_path / "older", "0.5.0"), time.monotonic()
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
 
@@ -486,7 +485,7 @@ def test_xpending_idle_times_stay_correct_through_a_rolling_upgrade(
 def test_change_feed_misses_no_write_during_a_rolling_upgrade(
     tmp_path: Path,
 ) -> None:
-    """It goes past those that do not know FOLLOW yet."""
+    """The client must skip the old nodes, which don't support FOLLOW."""
     older = older_program(tmp_path / "older", "0.4.0")
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
         restart(cluster, "node3", SERVER_SCRIPT)

@@ -1,4 +1,4 @@
-"""Two full nodes and a witness, as clients and operators see them. node3 is the witness."""
+"""Two data nodes and a witness, as clients and operators see them. node3 is the witness."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ FULL = "node1", "node2"
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Cluster]:
-    """No test changes who runs."""
+    """Yield a cluster that is shared by the tests that stop no node."""
     with Cluster(*STEADY_TIMERS, f"--http-port={find_free_ports(3)[0]}", witness=True) as cluster:
         yield cluster
 
@@ -52,7 +52,7 @@ def ask(cluster: Cluster, node_id: str, *args: str) -> Any:
 
 
 def fetch(cluster: Cluster, path: str, args: list[str] | None = None) -> tuple[int, str]:
-    """What the witness answers by HTTP."""
+    """Send an HTTP request to the witness, and return the status code and the body."""
     body = None if args is None else json.dumps(args).encode()
     request = urllib.request.Request(
         f"{cluster.node(WITNESS).page}{path}", body, {"Content-Type": "application/json"}
@@ -291,13 +291,14 @@ def test_data_node_refuses_to_start_at_the_address_of_the_witness(
 def test_witness_can_rejoin_with_its_old_directory_after_starting_with_an_empty_one(
     tmp_path: Path,
 ) -> None:
-    """Its disk was not mounted. With the default timers, the primary leads on for some seconds."""
+    """The empty directory mimics an unmounted disk. Default timers keep the primary leading."""
     with Cluster(witness=True) as cluster:
         witness, disk = cluster.node(WITNESS), tmp_path / "disk"
         cluster.kill(next(each for each in FULL if each != cluster.primary()))
         cluster.kill(WITNESS)
         shutil.move(witness.directory, disk)
-        earlier = len(witness.log.read_text())  # it may have waited at its first start too
+        # Ignore the log lines from the witness's first start.
+        earlier = len(witness.log.read_text())
         cluster.start(WITNESS)
         cluster.eventually(
             lambda: "waiting to join" in witness.log.read_text()[earlier:], "it has asked"
@@ -329,7 +330,7 @@ def test_node_exits_if_a_restart_adds_or_drops_the_witness_flag(
 
 
 def strand_node2(cluster: Cluster) -> None:
-    """Let node1 die while node2 lacks more than the witness has."""
+    """Kill node1 while node2 is missing entries that the witness has already discarded."""
     with cluster.client() as client:
         client.set("early", 1)
         last_index = cluster.await_in_sync()["last_index"]

@@ -1,4 +1,4 @@
-"""Two full nodes and a witness go on without any one of them, and lose no write. On the simulator."""
+"""A simulated cluster of two data nodes and a witness survives the loss of any one node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.processes.cluster import SHORT_TIMERS
 
 pytestmark = pytest.mark.proof
 
-MISSED_ENTRIES = 20  # far fewer than the witness's log holds
+MISSED_ENTRIES = 20  # Far fewer than the witness's log can hold.
 
 
 def connect(cluster: Cluster) -> Redis:
@@ -26,7 +26,7 @@ def connect(cluster: Cluster) -> Redis:
 
 @simulated_fixture
 def cluster() -> Iterator[Cluster]:
-    """A client counts throughout, and must get each number once. In the end both states are equal."""
+    """Yield a cluster whose counter a client keeps incrementing. No increment may go wrong."""
     cluster, is_over = Cluster(), threading.Event()
     for role in ("--bootstrap-expect=2", "--bootstrap-expect=2", "--witness"):
         cluster.add_node(role, *SHORT_TIMERS, "--max-log=1MiB")
@@ -59,7 +59,7 @@ def heal(cluster: Cluster) -> None:
 
 
 def roles(cluster: Cluster) -> tuple[Node, Node, Node]:
-    """The primary, the secondary and the witness."""
+    """Return the primary, the secondary and the witness."""
     return cluster.primary(), *cluster.secondaries(), cluster.nodes[-1]
 
 
@@ -69,7 +69,7 @@ def kill_and_write(victim: Node) -> None:
 
 
 def outrun(follower: Node, ahead: Node) -> None:
-    """Write until the log of ``ahead`` has dropped what a follower lacks, which is cut off."""
+    """Write until ``ahead`` has compacted away entries that the cut-off follower is missing."""
     primary = follower.cluster.primary()
 
     def is_behind() -> bool:

@@ -1,4 +1,4 @@
-"""``python -m tests.cluster.chaos``."""
+"""Entry point of ``python -m tests.cluster.chaos``."""
 
 from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
 

@@ -1,4 +1,4 @@
-"""The fault classes: the rounds of each, and the cluster in which they run.
+"""The fault classes of a chaos run. Each names its faults and the cluster to inject them into.
 
 ``python -m tests.cluster.chaos --list`` prints them.
 """
@@ -12,20 +12,19 @@ from tests.cluster.chaos.faults import clients, disk_stall, kill, partition, pau
 from tests.cluster.chaos.stage import FaultClass
 from tests.support.program import ROOT
 
-# A server that is patched: its disk can hang.
+# Patched servers. The first one's disk can hang; the second one's can also be slow or full.
 FAILPOINT_SERVER: Final = ROOT / "tests/cluster/crash_points/failpoint_server.py"
-TROUBLED_SERVER: Final = ROOT / "tests/cluster/chaos/faulty_disk_server.py"  # or be slow, or full
+TROUBLED_SERVER: Final = ROOT / "tests/cluster/chaos/faulty_disk_server.py"
 SMALL_LOG: Final = ("--max-log", "1MiB")
-# A node lowers this by itself if the system allows it fewer open files.
 MANY_CLIENTS: Final = ("--max-clients", "11000")
 
 # Errors that nodes may log, because the faults cause them.
 FULL: Final = "the disk is full"
 STALL_ERRORS: Final = ("the disk hangs",)
-# The disks of both secondaries may hang for ten seconds.
+# Clients may wait this long, because the disks of all secondaries may hang for ten seconds.
 STALL_PAUSE_S_MAX: Final = 25.0
 
-# What nodes log when they replace a primary early.
+# The reasons that nodes log when they replace a primary before the election timeout.
 SILENT_LEADER: Final = "a majority gets no answer from the leader"
 SLOW_LEADER: Final = "a majority finds this node slow"
 CUT_LINK: Final = "it reaches a voter that this node can't"
@@ -44,7 +43,7 @@ SINGLE: Final = (
     ),
     FaultClass("clients", (clients, reset), server_args=MANY_CLIENTS),
 )
-# All these rounds in one cluster, which has what each of them needs.
+# The faults of all classes in SINGLE, injected into one cluster of five nodes.
 MIXED: Final = FaultClass(
     "mixed",
     tuple(dict.fromkeys(one for fault in SINGLE for one in fault.rounds)),
@@ -55,8 +54,9 @@ MIXED: Final = FaultClass(
     server_script=FAILPOINT_SERVER,
     expected=tuple({text for fault in SINGLE for text in fault.expected}),
 )
-# With the short timers, the election timeout comes before an early failover. These classes have the
-# default timers. Transfers are a minute apart, so a class demands only one kind of them.
+# These classes test early failover. They use the default timers, because with short timers the
+# election timeout would fire first. Leadership transfers are at least a minute apart, so each class
+# expects at most one reason for a transfer.
 EARLY: Final = (
     FaultClass(
         "sick-five",
@@ -97,7 +97,7 @@ EARLY: Final = (
         logged=(SILENT_LEADER, CUT_LINK),
     ),
 )
-# All these rounds with three plain nodes.
+# The faults of all classes in EARLY, injected into a default cluster of three nodes.
 SICK: Final = FaultClass(
     "sick",
     tuple(one for fault in EARLY for one in fault.rounds),
@@ -106,5 +106,4 @@ SICK: Final = FaultClass(
     expected=(*STALL_ERRORS, FULL),
     logged=(SILENT_LEADER,),
 )
-# Left out of "mixed" are the classes that need another mode of the nodes.
 CLASSES: Final = (*SINGLE, *EARLY, SICK, MIXED)

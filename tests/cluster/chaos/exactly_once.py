@@ -1,7 +1,8 @@
-"""Clients of ``kvstore.redis``, which know all nodes and must notice no fault at all.
+"""Chaos workload for ``kvstore.redis`` clients, which know all nodes and must notice no fault.
 
-Rule 1: they get no error. Each client has a key of its own, so it knows the reply that is due.
-Rule 2: each task that was pushed reaches the worker once, in order, or is still in the queue.
+Rule 1: no client gets an error. Each has its own key, so it knows which reply to expect.
+
+Rule 2: each pushed task reaches the worker once and in order, or is still in the queue.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ COUNTERS: Final = ("increment", "pipeline", "transaction", "script")
 
 
 class ExactlyOnce(Workload):
-    """One client for each request kind. The n-th request of each must return n."""
+    """Runs one client per request kind. Each client's n-th request must return n."""
 
     name = "exactly once"
     kinds: ClassVar[tuple[str, ...]] = (*COUNTERS, "push", "pop")
@@ -34,7 +35,7 @@ class ExactlyOnce(Workload):
     def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         super().__init__(addresses, notes, seed)
         self.counts = dict.fromkeys(self.kinds, 0)
-        self._failed: set[str] = set()  # only the first problem of a kind is reported
+        self._failed: set[str] = set()  # Only the first problem of each request kind is reported.
 
     def clients(self) -> list[Callable[[], None]]:
         return [partial(self._step, self._connect(), kind) for kind in self.kinds]
@@ -66,7 +67,7 @@ class ExactlyOnce(Workload):
 
     @staticmethod
     def _pipeline(client: Any, key: str, *, transaction: bool = False) -> object:
-        """The first read must not see the write after it, even if it is sent again."""
+        """Send GET, INCR, GET. Even after a retry, the first GET must not see the increment."""
         replies = client.pipeline(transaction).get(key).incr(key).get(key).execute()
         before, count, after = replies
         return count if int(before or 0) + 1 == count == int(after) else replies

@@ -1,7 +1,4 @@
-"""Rounds of chaos in which processes, disks, links and clients fail.
-
-``tests/cluster/chaos/stage.py`` says what a round is, and what it may do.
-"""
+"""Chaos rounds that inject faults into processes, disks, links and clients. See ``stage.py``."""
 
 from __future__ import annotations
 
@@ -54,7 +51,7 @@ def pause(stage: Stage) -> None:
 
 
 def disk_stall(stage: Stage) -> None:
-    """The primary's disk hangs for 0.1 to 10 s, or that of one secondary, or of all secondaries."""
+    """The disks of the primary, one secondary or all secondaries hang for 0.1 to 10 s."""
     cluster = stage.cluster
     primary = cluster.primary()
     others = cluster.others(primary)
@@ -98,7 +95,7 @@ def refuse(stage: Stage) -> None:
 
 
 def reset(stage: Stage) -> None:
-    """Connections are reset, between nodes and of clients."""
+    """Connections between nodes, and sometimes those of clients, are reset."""
     for _ in range(stage.rng.randint(2, 8)):
         wanted = set(stage.rng.sample(stage.all_links(), 2))
         if stage.rng.random() < 0.4:
@@ -112,10 +109,10 @@ def reset(stage: Stage) -> None:
 
 
 def connect_idle(stack: contextlib.ExitStack, victim: tuple[str, int]) -> int:
-    """Connect thousands of clients that then stay idle; returns how many.
+    """Connect thousands of clients that then stay idle, and return their number.
 
-    Each one waits until it is served before the next one connects. Otherwise the backlog of the
-    port would overflow, and the kernel would try again only after a second, and then after two.
+    Each client waits for a reply before the next one connects. Otherwise the listen backlog would
+    overflow, and the kernel would retry only after a second or more.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -123,7 +120,8 @@ def connect_idle(stack: contextlib.ExitStack, victim: tuple[str, int]) -> int:
     deadline = time.monotonic() + IDLE_WITHIN_S
 
     def connect(thread: int) -> int:
-        source = f"127.0.0.{10 + thread}", 0  # one address has too few ports for all of them
+        # One source address has too few ports for all clients.
+        source = f"127.0.0.{10 + thread}", 0
         for done in range(wanted // IDLE_THREADS):
             if time.monotonic() > deadline:
                 return done
@@ -147,7 +145,7 @@ def clients(stage: Stage) -> None:
         stage.record_event(f"{connect_idle(stack, victim)} clients are idle")
         with RespConnection(victim) as connection:
             assert connection.ask("PING") == "PONG"
-        for _ in range(3):  # they ask, and never read
+        for _ in range(3):  # These clients send requests and never read the replies.
             sock = stack.enter_context(socket.create_connection(victim, timeout=5.0))
             sock.setblocking(False)
             with contextlib.suppress(BlockingIOError, ConnectionError):

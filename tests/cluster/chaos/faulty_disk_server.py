@@ -1,7 +1,7 @@
-"""The server, patched by tests: the disk of its log can be slow or full, and can hang.
+"""Runs the server with a patched Raft log whose disk can be slow, full or hung.
 
-KV_TEST_DISK names a directory, as for ``tests/cluster/crash_points/failpoint_server.py``. The disk is slow while
-that has a file ``PID.slow``, far slower with ``PID.crawling``, and full with ``PID.full``.
+KV_TEST_DISK names a directory. A file in it named ``PID.slow``, ``PID.crawling`` (far slower) or
+``PID.full`` turns that fault on for the process PID. A file named ``PID`` makes the disk hang.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ import kv_store_server
 from raft.storage import wal
 from tests.cluster.crash_points.failpoint_server import DISK, inject_disk_faults
 
-# About an SD card.
+# The "slow" disk is about as fast as an SD card.
 SLOW_WRITE_S: Final = 0.02
 SLOW_BYTES_PER_S: Final = 20_000_000
-CRAWLING_WRITE_S: Final = 0.5  # a disk that is about to fail
+CRAWLING_WRITE_S: Final = 0.5
 
 Write = Callable[[int, bytes, int], int]
 

@@ -1,19 +1,19 @@
 """A fault-injecting TCP proxy between real nodes, and between the nodes and their clients.
 
-Each node listens on ``INSIDE``, but advertises ``OUTSIDE``, with the same ports. A ``Network``
-listens there, and forwards the bytes between the two addresses.
+Each node listens on ``INSIDE`` but advertises ``OUTSIDE``, with the same ports. A ``Network``
+listens on ``OUTSIDE`` and forwards the bytes.
 
-A node sends to a peer over a connection that it dials itself, and says its name in the first frame.
-So each connection between nodes is a link in *one* direction: A to B may be dead while B to A
-works. With TLS that name is unreadable, and all callers count as ``ENCRYPTED``.
+A node sends to a peer over a connection that it dials itself, and gives its name in the first
+frame. So each connection between nodes is a link in *one* direction: A to B may be dead while B to
+A works. With TLS the name is unreadable, and all callers are named ``ENCRYPTED``.
 
-Rule 1: the network behaves like TCP: bytes may be late or never arrive, but they are not changed.
-What is sent over a link that is cut waits, and arrives when the link heals, unless somebody gives
-up before. A lost packet holds up all that follows it, until it has been sent again.
-Rule 2: ``lose`` and ``repeat`` concern whole frames between nodes. TCP would do neither, but nodes
-must bear both, because connections break (``raft/transport/links.py``).
-Rule 3: when a node's process has died, connections to it are refused here too. By that the others
-learn of its death.
+Rule 1: as in TCP, bytes may be late or never arrive, but they are not changed. Bytes sent over a
+cut link arrive when it heals. A lost packet delays all later bytes until it is retransmitted.
+
+Rule 2: ``lose`` and ``repeat`` drop and duplicate whole frames between nodes. TCP does neither, but
+nodes must tolerate both, because connections break (``raft/transport/links.py``).
+
+Rule 3: the proxy refuses connections to a node whose process has died, so that its peers notice.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ log = logging.getLogger(__name__)
 
 INSIDE: Final = "127.0.0.1"
 OUTSIDE: Final = "127.0.0.2"
-CLIENT: Final = "client"  # the name of everybody who calls a node's client port
-ENCRYPTED: Final = "tls"  # and of everybody who calls its peer port with TLS
-# TCP sends a lost packet again after these times in turn. Here the last attempt succeeds.
+CLIENT: Final = "client"  # The caller name of every connection to a client port.
+ENCRYPTED: Final = "tls"  # The caller name of every TLS connection to a peer port.
+# Successive retransmission delays of a lost packet. The last retransmission always succeeds.
 RETRANSMIT_S: Final = (0.2, 0.4, 0.8, 1.6)
 RECEIVE_BYTES: Final = 64 * 1024
-# How much is held back for one connection. Then its sender has to wait, as for a full TCP window.
+# The proxy buffers this much per connection. Then the sender blocks, as with a full TCP window.
 HELD_BYTES_MAX: Final = 1024 * 1024
-POLL_S: Final = 0.025  # how often it looks for nodes that listen again
+POLL_S: Final = 0.025  # How often the proxy checks whether a dead node is listening again.
 DIAL_S: Final = 0.1
-RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER with no time: close() sends an RST
+RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER with a timeout of 0, so close() sends RST.
 _LENGTH: Final = struct.Struct(">I")
 
-Link = tuple[str, str]  # the name of the caller, and of the node that it calls
+Link = tuple[str, str]  # (name of the caller, name of the node that it calls)
 
 
 @dataclass(slots=True)
@@ -62,28 +62,28 @@ class LinkConditions:
 
     cut: bool = False
     delay_s: float = 0.0
-    jitter_s: float = 0.0  # the delay is up to this much longer or shorter
+    jitter_s: float = 0.0  # The delay varies by up to this much in either direction.
     lose: float = 0.0  # the share of frames that never arrive
     repeat: float = 0.0  # the share of frames that arrive twice
-    bytes_per_s: float = 0.0  # 0: as fast as it goes
+    bytes_per_s: float = 0.0  # 0 means unlimited.
     packet_loss: float = 0.0  # the share of packets that TCP has to send again
-    packet_bytes_max: int = sys.maxsize  # the connection stalls at the first longer frame
+    packet_bytes_max: int = sys.maxsize  # A longer frame stalls the connection.
 
 
 HEALTHY: Final = LinkConditions()
 
 
 class _End:
-    """One end of a connection, with what is to be sent to it."""
+    """One socket of a proxied connection, and the bytes queued for it."""
 
     def __init__(self, sock: socket.socket) -> None:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.sock = sock
-        self.waiting: deque[tuple[float, bytes]] = deque()  # when it is due, and what
+        self.waiting: deque[tuple[float, bytes]] = deque()  # (time to send, data)
         self.waiting_bytes = 0
         self.last_due = 0.0
-        self.ended = False  # the other end has closed: nothing more will come
+        self.ended = False  # True once the opposite end of the connection has closed.
         self.events = 0
 
     def put(self, due: float, data: bytes) -> None:
@@ -94,15 +94,15 @@ class _End:
 
 @dataclass(eq=False)
 class _Connection:
-    """A connection to a node; ``link`` is unknown until the caller has said its name."""
+    """A proxied connection to a node. ``link`` is None until the caller has sent its name."""
 
     node_id: str
     port: int
     caller: _End
-    callee: _End | None = None  # None: not dialled yet
+    callee: _End | None = None  # None until the proxy has connected to the node.
     link: Link | None = None
-    unnamed: bytearray = field(default_factory=bytearray)  # what came before the name was complete
-    frames: bytearray = field(default_factory=bytearray)  # a frame that is not complete yet
+    unnamed: bytearray = field(default_factory=bytearray)
+    frames: bytearray = field(default_factory=bytearray)
 
     @property
     def ends(self) -> list[_End]:
@@ -121,37 +121,36 @@ class Network:
         # Guards the next three fields.
         self._lock = threading.Lock()
         self._conditions: dict[Link, LinkConditions] = {}
-        self._tasks: deque[Callable[[], None]] = deque()  # for the thread, in order
+        self._tasks: deque[Callable[[], None]] = deque()  # Functions for the network thread to run.
         self._stopping = False
-        # Only the thread uses the rest.
-        # By port: the node, and the name of its callers; "" if each caller says its own.
+        # Only the network thread changes the fields below. ``_ports`` maps a port to (node id,
+        # caller name); the name is "" for a peer port, where each caller sends its own.
         self._ports: dict[int, tuple[str, str]] = {}
-        self._listeners: dict[int, socket.socket] = {}  # for the ports on which the node listens
-        self._next_poll_s = 0.0  # for those on which it does not
+        self._listeners: dict[int, socket.socket] = {}
+        self._next_poll_s = 0.0
         self._connections: set[_Connection] = set()
-        self._refused: frozenset[str] = frozenset()  # nodes that no other reaches, nor they others
-        self.broken: list[tuple[float, int]] = []  # connections: when, and the node's port
-        self.client_resets: list[tuple[float, int]] = []  # by ``reset``: when, and the node's port
-        self.delivered_bytes: Counter[Link | None] = Counter()  # in both directions
+        self._refused: frozenset[str] = frozenset()  # Nodes whose peer connections are refused.
+        self.broken: list[tuple[float, int]] = []  # (time, node's port) of each broken connection
+        self.client_resets: list[tuple[float, int]] = []  # (time, port) of each reset of clients
+        self.delivered_bytes: Counter[Link | None] = Counter()
         self._thread = threading.Thread(target=self._run, name="network", daemon=True)
         self._thread.start()
 
     # ---- Any thread ----
 
     def serve(self, node_id: str, port: int, peer_port: int) -> None:
-        """Stand in front of these two ports of a node, and no longer of its former ones."""
+        """Proxy these two ports of a node, in place of any ports that the node had before."""
         self._run_on_thread(
             lambda: self._move(node_id, {port: (node_id, CLIENT), peer_port: (node_id, "")})
         )
 
     def change(self, links: Iterable[Link], conditions: LinkConditions) -> None:
-        """Apply these conditions to these links from now on."""
         with self._lock:
             self._conditions.update(dict.fromkeys(links, conditions))
         self._run_on_thread(lambda: None)
 
     def heal(self) -> None:
-        """Let all links work well again."""
+        """Remove all faults from all links."""
         with self._lock:
             self._conditions.clear()
         self.refuse()
@@ -161,20 +160,20 @@ class Network:
         self._run_on_thread(lambda: self._reset(wanted))
 
     def refuse(self, *node_ids: str) -> None:
-        """Break the connections of these nodes with others and refuse new ones, as a firewall does.
+        """Reset and refuse the peer connections of these nodes, as a firewall would.
 
-        Clients still reach them. All others are reached again.
+        Clients can still connect. Each call replaces the set of refused nodes.
         """
         self._run_on_thread(lambda: self._refuse(frozenset(node_ids)))
 
     def callers(self) -> set[str]:
-        """The names of all who have a connection now."""
+        """Return the names of all callers that have an open connection."""
         names: set[str] = set()
         self._run_on_thread(lambda: names.update(c.link[0] for c in self._connections if c.link))
         return names
 
     def has_broken(self, port: int, since_s: float, until_s: float) -> bool:
-        """Whether the test broke a connection to this port in this time, or the port was closed."""
+        """Return whether the proxy broke a connection to this port during the interval."""
         return any(port == one and since_s <= at <= until_s for at, one in tuple(self.broken))
 
     def close(self) -> None:
@@ -184,7 +183,7 @@ class Network:
         self._thread.join()
 
     def _run_on_thread(self, what: Callable[[], None]) -> None:
-        """Let the thread do something, and wait until it is done."""
+        """Run a function on the network thread, and wait until it has returned."""
         done = threading.Event()
 
         def do() -> None:
@@ -216,7 +215,7 @@ class Network:
         now = time.monotonic()
         wait_s = 1.0
         if len(self._listeners) < len(self._ports):
-            if now >= self._next_poll_s:  # not for each message: that would hold up all links
+            if now >= self._next_poll_s:  # Polling for every message would slow down all links.
                 self._open_ports()
                 self._next_poll_s = time.monotonic() + POLL_S
             wait_s = self._next_poll_s - now
@@ -249,7 +248,7 @@ class Network:
         self._ports |= ports
 
     def _open_ports(self) -> None:
-        """Listen for those nodes that listen again."""
+        """Open the proxy's port for each node that has started to listen."""
         for port in (self._ports.keys() - self._listeners.keys()) & _listening_ports():
             if self._is_refused(port):
                 continue
@@ -301,7 +300,7 @@ class Network:
             self._watch(connection)
 
     def _dial(self, connection: _Connection) -> None:
-        """Connect to the node itself. On one machine that happens at once, or never."""
+        """Connect to the real node. On loopback this succeeds or fails at once."""
         try:
             sock = socket.create_connection((INSIDE, connection.port), timeout=DIAL_S)
             if sock.getsockname() == sock.getpeername():
@@ -317,7 +316,7 @@ class Network:
         connection.callee = _End(sock)
 
     def _watch(self, connection: _Connection) -> None:
-        """Read from both ends, except from one for which too much is held back already."""
+        """Poll both sockets for input, except one that has closed or filled its buffer."""
         for end in connection.ends:
             other = connection.callee if end is connection.caller else connection.caller
             full = other is not None and other.waiting_bytes >= HELD_BYTES_MAX
@@ -356,7 +355,7 @@ class Network:
             self._watch(connection)
 
     def _identify_caller(self, connection: _Connection, data: bytes) -> None:
-        """Find out the caller's name, and only then dial the node."""
+        """Read the caller's name from its handshake, and then connect to the node."""
         connection.unnamed += data
         first = bytes(connection.unnamed)
         if first.startswith(HELLO_BYTE):
@@ -388,7 +387,7 @@ class Network:
             self._pass_frames(connection)
 
     def _pass_frames(self, connection: _Connection) -> None:
-        """Pass on complete frames. Here frames are lost, and doubled."""
+        """Forward the complete frames, dropping or duplicating some as the link's faults say."""
         assert connection.callee is not None
         conditions = self._conditions_of(connection)
         data = connection.frames
@@ -423,7 +422,7 @@ class Network:
             return self._conditions.get(connection.link or ("", ""), HEALTHY)
 
     def _send_due(self, connection: _Connection, now: float) -> float:
-        """Send what is due; returns the seconds until more is due."""
+        """Send the queued bytes whose delay has passed. Return the seconds until the next send."""
         wait_s = 1.0
         conditions = self._conditions_of(connection)
         if conditions.cut:
@@ -473,10 +472,10 @@ class Network:
 
 
 def _listening_ports() -> set[int]:
-    """The ports at ``INSIDE`` on which somebody listens, by Linux' own list."""
+    """Return the ports on ``INSIDE`` that have a listening socket."""
     inside = f"{int.from_bytes(socket.inet_aton(INSIDE), sys.byteorder):08X}"
     with Path("/proc/net/tcp").open(encoding="ascii") as lines:
         rows = (line.split(maxsplit=4) for line in islice(lines, 1, None))
-        # Those in TCP_LISTEN come first. There may be ten thousand others.
+        # Linux lists the listening sockets (state 0A) first. Stop there: thousands may follow.
         local = [w[1].split(":") for w in takewhile(lambda w: w[3] == "0A", rows)]
     return {int(port, 16) for host, port in local if host == inside}

@@ -1,13 +1,13 @@
-// The clients of redis_clients.py, with a library for Node.js:
+// The Node.js counterpart of the chaos clients in redis_clients.py:
 //
 //     node plain.mjs ioredis SCRIPT 127.0.0.1:6379 127.0.0.1:6380
 //
-// For each address there is a client, which asks in one way after the other. Standard output has a line of
-// JSON for each call. The program ends with its standard input.
+// One client per address cycles through the request kinds, and prints each call as a line of JSON.
+// The program exits when its standard input closes.
 
 const [library, script, ...addresses] = process.argv.slice(2);
 const WAYS = ["increment", "script", "transaction"];
-const CHANGED = "a watched key has changed"; // so the transaction was not done
+const CHANGED = "a watched key has changed";
 const AFTER_ERROR_MS = 100;
 const PAUSE_MS = 20;
 
@@ -15,7 +15,7 @@ const now = () => Number(process.hrtime.bigint()) / 1e9;
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 let stopping = false;
 
-// Both give up a connection that has ended, so nothing is sent twice.
+// Reconnecting is turned off in both libraries, so that no request is sent twice.
 
 async function connectIoredis(host, port) {
   const { Redis } = await import("ioredis");

@@ -1,21 +1,19 @@
-"""Ordinary Redis clients that each know one address, and must not notice other nodes' faults.
+"""Chaos workload for ordinary Redis clients, which each connect to a single node.
 
-They use Redis' libraries: redis-py, and where npm is, ioredis and node-redis (``plain.mjs``). The
-libraries repeat nothing by themselves. Each increment is of a key of its own, so that the keys tell
-in the end what was done, and how often.
+The clients are redis-py and, if npm is installed, ioredis and node-redis (``plain.mjs``), with
+retries off. Each write increments a new key, which shows in the end how often the write ran.
 
-Rule 1: a client gets an error only if its own node exited, or had found no majority for the time
-limit, or if the test broke the connection. A client that asks late in an outage gets its error no
-later than the others, so the time counts from the client's last reply. It may also get ``UNKNOWN``
-if its node was sent a snapshot that hides the outcome of the write
-(``raft/requests/pending_writes.py``, rule 3). A node whose log has stalled sends its clients to
-another node, but only if its disk is bad, or it has kept them waiting.
-Rule 2: what was acknowledged is done once. What was refused is not done. Anything else is done at
-most once.
-Rule 3: scripts and transactions also count in a key that they share, at all nodes. It holds the
-number of those that were done.
+Rule 1: a client may get an error only if its own node exited or found no majority in time, or if
+the test broke the connection. That time counts from the client's last reply, since a request sent
+late in an outage fails sooner. Two more errors are allowed: ``UNKNOWN`` if a snapshot hides the
+outcome of a write (``raft/requests/pending_writes.py``, rule 3), and "use another node" if the
+node's disk is faulty or the client was kept waiting.
 
-There is also a Sentinel client, to which only rule 2 applies: its master may end.
+Rule 2: an acknowledged write ran once, a refused write never, and any other at most once.
+
+Rule 3: scripts and transactions also increment a shared key, which must equal the number that ran.
+
+Only rule 2 applies to the Sentinel client, because its master may exit.
 """
 
 from __future__ import annotations
@@ -43,35 +41,35 @@ from tests.cluster.chaos.workloads import Observations, Workload
 from tests.support.program import ROOT
 
 LIBRARIES: Final = ("ioredis", "node-redis")
-# A node may be suspended for ten seconds, and then look for a majority.
+# The socket timeout covers a node that is suspended for ten seconds and then seeks a majority.
 ANSWER_S: Final = 30.0
-# With short timers, a node looks for a majority for so long: two election timeouts.
+# With short timers, a node waits this long for a majority before it fails a request.
 MAJORITY_S: Final = 3.2
 AFTER_ERROR_S: Final = 0.1
 PAUSE_S: Final = 0.02
 KEYS_AT_ONCE: Final = 1000
 SCRIPT: Final = "redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])"
-CHANGED: Final = "a watched key has changed"  # so the transaction was not done
-HIDDEN: Final = "UNKNOWN a snapshot replaced the log"  # it does not say which writes it has
+CHANGED: Final = "a watched key has changed"
+HIDDEN: Final = "UNKNOWN a snapshot replaced the log"
 STALLED: Final = "use another node"
-# A node says that after two seconds. Its last replies may have taken half of them.
+# A node replies STALLED after two seconds, but the client's last reply may be a second late.
 STALLED_S: Final = 1.0
-# The first words of replies that do not say whether a write was done.
+# Error codes that leave it open whether a write was executed.
 UNKNOWN: Final = ("UNKNOWN", "FORGOTTEN")
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call of a library, and what came of it. Times are those of the monotonic clock."""
+    """One call of a client library and its outcome. Times are from the monotonic clock."""
 
-    address: str  # "" if the client may go to any node: then its errors are its own affair
+    address: str  # "" if the client may use any node. Its errors are then not checked.
     way: str
     key: str  # "" for a read
-    since_s: float  # when this client had its last answer for which its node needs a majority
+    since_s: float  # When this client last got a reply that needed a majority.
     began_s: float
     ended_s: float
     error: str = ""
-    is_reply: bool = False  # the node itself has sent the error
+    is_reply: bool = False  # True if the node sent the error, and not the client library.
 
     @property
     def is_refused(self) -> bool:
@@ -83,7 +81,7 @@ class Call:
 
 
 class PlainClients(Workload):
-    """One client for each full node, which cycles through the request kinds."""
+    """Runs one client per data node. Each client cycles through the request kinds."""
 
     name = "plain clients"
     kinds: ClassVar[tuple[str, ...]] = ("increment", "script", "transaction", "read")
@@ -95,23 +93,24 @@ class PlainClients(Workload):
         seed: int,
         programs: Mapping[str, Sequence[object]],
     ) -> None:
-        """``programs`` are others like this one: the command of each, without the nodes' addresses.
+        """``programs`` maps names to the commands of more clients, which run as subprocesses.
 
-        They write each ``Call`` to standard output as a line of JSON, and end with their standard input.
+        Each gets the nodes' addresses as arguments, prints each ``Call`` as a line of JSON, and
+        exits when its standard input closes.
         """
         super().__init__(cluster.full_addresses, notes, seed)
-        self.serves_since_s = 0.0  # since when every node serves every client
+        self.serves_since_s = 0.0  # Errors of calls that began before this time are ignored.
         self._cluster = cluster
         self._programs = programs
         self._calls: list[Call] = []
-        self._seen: defaultdict[str, int] = defaultdict(int)  # the highest counts, by request kind
+        self._seen: defaultdict[str, int] = defaultdict(int)  # The highest count seen, by kind.
         self._outputs: list[Path] = []
 
     def clients(self) -> list[Callable[[], None]]:
         for name, command in self._programs.items():
             self._start(name, command)
         options: dict[str, Any] = {"socket_timeout": ANSWER_S, "retry": Retry(NoBackoff(), 0)}
-        # The last node first, as it may be a witness.
+        # Ask the last node first, so that the witness is used if there is one.
         sentinel = Sentinel(self._cluster.manager.addresses[::-1], sentinel_kwargs=options)
         return [
             self._client(sentinel.master_for("mymaster", **options), ""),
@@ -131,7 +130,7 @@ class PlainClients(Workload):
 
         def end() -> None:
             try:
-                program.communicate(timeout=2 * ANSWER_S)  # it ends with its input
+                program.communicate(timeout=2 * ANSWER_S)
             finally:
                 program.kill()
 
@@ -140,7 +139,7 @@ class PlainClients(Workload):
     # ---- redis-py ----
 
     def _client(self, client: Any, address: str, *kinds: str) -> Callable[[], None]:
-        """A client that cycles through these request kinds, or through all of them."""
+        """Return a function that sends one request per call, cycling through ``kinds``."""
         self._closers.append(client.close)
         keys = (f"plain:{address}:{number}" for number in itertools.count())
         ways = itertools.cycle(kinds or self.kinds)
@@ -216,7 +215,7 @@ class PlainClients(Workload):
         return problems + self.wrong_errors(calls) + wrong_counts(calls, final)
 
     def wrong_errors(self, calls: Sequence[Call]) -> list[str]:
-        """The errors that no client should have seen."""
+        """Describe the errors that no injected fault explains."""
         return [
             f"{call}: {call.error}, but the node lived"
             for call in calls
@@ -240,7 +239,7 @@ class PlainClients(Workload):
 
 
 def _describe_error(error: redis.RedisError) -> tuple[str, bool]:
-    """The text of an error, and whether a node sent it. The library strips some error codes."""
+    """Return an error's text, and whether a node sent it. redis-py strips some error codes."""
     if isinstance(error, redis.WatchError) and "changed" in str(error):
         return CHANGED, True
     is_reply = isinstance(error, redis.ResponseError | redis.exceptions.BusyLoadingError)
@@ -249,12 +248,11 @@ def _describe_error(error: redis.RedisError) -> tuple[str, bool]:
 
 
 def _count(value: object) -> int:
-    """What a key counts; 0 if it is not there."""
     return value if isinstance(value, int) else 0
 
 
 def wrong_counts(calls: Sequence[Call], final: KVStoreClient) -> list[str]:
-    """The writes that were lost, were done though refused, or were done twice."""
+    """Describe the writes that were lost, executed although refused, or executed twice."""
     writes = [call for call in calls if call.key]
     done: defaultdict[str, int] = defaultdict(int)
     problems = []
@@ -273,7 +271,7 @@ def wrong_counts(calls: Sequence[Call], final: KVStoreClient) -> list[str]:
 
 
 def node_programs(directory: Path) -> Mapping[str, Sequence[object]]:
-    """A program for each library for Node.js, fetched into this directory; none if npm is not there."""
+    """Install the Node.js clients, and return the command of each. Without npm, return none."""
     if not shutil.which("npm"):
         return {}
     shutil.copy(ROOT / "tests/compatibility/libraries/package.json", directory)

@@ -3,15 +3,12 @@
     python -m tests.cluster.chaos --class kill,pause --seconds 60 --seed 7
     python -m tests.cluster.chaos --list                                    # what each class does
 
-Rule 1: a run passes only if enough happened. It is *invalid*, with exit status 2, if clients had
-too few answers, or if the check of a history had to be given up.
-Rule 2: in the end all faults are healed. Then all nodes must have the same state with every
-acknowledged write, and hold no more files and threads than at the start.
-Rule 3: a run that does not pass keeps its histories, and the nodes' directories and logs, and says
-where.
+A run is *invalid* (exit status 2) if clients got too few replies, or if a check could not finish.
+At the end all faults are healed. All nodes must then have the same state, including every
+acknowledged write, and must not have leaked file descriptors or threads.
+A run that does not pass keeps its history and the nodes' files, and prints their path.
 
-The clients are in ``tests/cluster/chaos/workloads.py``, the classes of faults in
-``tests/cluster/chaos/classes.py``.
+The clients are in ``workloads.py``, and the fault classes in ``classes.py``.
 """
 
 from __future__ import annotations
@@ -45,12 +42,12 @@ from tests.cluster.chaos.workers import Workers
 from tests.cluster.chaos.workloads import WORKLOADS, Load, Observations
 from tests.support.processes.cluster import TermWatch, eventually
 
-# How many answers clients must have had, for each second that was asked for. On a slow machine the
-# run goes on until they have them, but at most this many times as long.
+# Clients must get this many replies per second of the requested duration. On a slow machine the run
+# is extended until they have, by at most LONGER_MAX times that duration.
 OPERATIONS_PER_S_MIN: Final = 40
 LONGER_MAX: Final = 20
-QUIET_S: Final = 1.0  # before the first fault, and after the last one
-# A node may hold more than at the start: files of the log, and connections that are about to end.
+QUIET_S: Final = 1.0  # The time without faults at the start and at the end of a run.
+# A node may end with a few more descriptors than it began with: log files and closing sockets.
 HANDLES_MORE_MAX: Final = 12
 THREADS_MORE_MAX: Final = 6
 
@@ -59,24 +56,24 @@ EXIT_INVALID: Final = 2
 EXIT_INTERRUPTED: Final = 128 + signal.SIGINT
 INTERRUPTED: Final = "interrupted"
 
-# Errors that a node may log when its neighbours fail.
+# Errors that a node may log when its peers fail.
 ALWAYS_EXPECTED: Final = ("refused by the peer", "was removed from the cluster")
-# Whatever fails, there may be no primary for a while, or too many writes may wait.
+# Any fault may cause these refusals: there is no primary, or too many writes are waiting.
 EXPECTED_REFUSALS: Final = (NoPrimaryError.code, BusyError.code)
 _ERROR_LINE: Final = re.compile(r" (?:ERROR|CRITICAL) |^Traceback|Exception ignored")
 
 
 @dataclass
 class Result:
-    """One run of one class."""
+    """The result of running one fault class."""
 
     name: str
     seed: int
     rounds: dict[str, int] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
     longest_s: float = 0.0
-    problems: list[str] = field(default_factory=list)  # why the run has failed
-    inconclusive: list[str] = field(default_factory=list)  # why it proves nothing
+    problems: list[str] = field(default_factory=list)
+    inconclusive: list[str] = field(default_factory=list)  # Reasons why the run is invalid.
     kept: Path | None = None
 
     @property
@@ -85,7 +82,6 @@ class Result:
 
     @property
     def report(self) -> str:
-        """Where the artifacts are, and why the run has not passed."""
         return "\n".join([f"kept in {self.kept}", *self.problems, *self.inconclusive])
 
     @property
@@ -97,7 +93,7 @@ class Result:
 
 
 def resource_counts(cluster: ChaosCluster) -> dict[str, tuple[int, int]]:
-    """How many descriptors and threads each node has."""
+    """Return the number of file descriptors and threads of each node."""
     found = {}
     for node_id in cluster.node_ids:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -107,7 +103,7 @@ def resource_counts(cluster: ChaosCluster) -> dict[str, tuple[int, int]]:
 
 
 def leaked_resources(cluster: ChaosCluster, before: dict[str, tuple[int, int]]) -> list[str]:
-    """The nodes that still hold more than any node did before the clients came."""
+    """Describe the nodes that hold many more descriptors or threads than before the run."""
     handles_max = max(handles for handles, _ in before.values()) + HANDLES_MORE_MAX
     threads_max = max(threads for _, threads in before.values()) + THREADS_MORE_MAX
 
@@ -125,7 +121,7 @@ def leaked_resources(cluster: ChaosCluster, before: dict[str, tuple[int, int]]) 
 
 
 def unexpected_log_errors(cluster: ChaosCluster, expected: Sequence[str]) -> list[str]:
-    """The errors and tracebacks in the nodes' logs that the faults do not explain."""
+    """Return the errors and tracebacks in the nodes' logs that the faults do not explain."""
     found = []
     for path in sorted(cluster.manager.data_dir.glob("*.log")):
         for number, line in enumerate(path.read_text(errors="replace").splitlines(), start=1):
@@ -137,7 +133,6 @@ def unexpected_log_errors(cluster: ChaosCluster, expected: Sequence[str]) -> lis
 
 
 def missing_log_lines(cluster: ChaosCluster, wanted: Sequence[str]) -> list[str]:
-    """The texts of ``wanted`` that no node has logged."""
     paths = [*cluster.manager.data_dir.glob("*.log")]
     return [
         f"no node has logged {text!r}"
@@ -158,9 +153,9 @@ def run(
     server_script: Path | None = None,
     programs: Mapping[str, Sequence[object]] = MappingProxyType({}),
 ) -> Result:
-    """Run one fault class, heal the cluster, and check the results. Leaves nothing running.
+    """Run one fault class, heal the cluster, check the results, and stop all nodes.
 
-    ``programs`` are further clients: see ``PlainClients``.
+    ``programs`` are the commands of additional clients: see ``PlainClients``.
     """
     result = Result(fault.name, seed)
     network = Network(seed)
@@ -181,7 +176,7 @@ def run(
         cluster.heal()
         if fault.learner:
             cluster.manager.add("learner", learner=True, report=silent)
-        if fault.tls:  # nodes that admit clients without TLS would also fall back to that
+        if fault.tls:  # Nodes that accept plaintext could fall back to it, so check for TLS.
             cluster.eventually(lambda: network.callers() - {CLIENT} == {ENCRYPTED}, "nodes use TLS")
         _run(fault, seconds, stage, PlainClients(cluster, notes, seed, programs), result)
     except CannotTestError as error:
@@ -204,7 +199,7 @@ def _run(
 ) -> None:
     cluster, notes = stage.cluster, plain.notes
     before = resource_counts(cluster)
-    # A cluster with an older node has no batch sessions.
+    # ExactlyOnce needs batch sessions, which a cluster with an older node does not support.
     kinds = WORKLOADS if fault.first_server_script else (*WORKLOADS, ExactlyOnce)
     others = [kind(cluster.full_addresses, notes, result.seed) for kind in kinds]
     load = Load(notes, [*others, plain, Workers(cluster, notes, result.seed)])
@@ -249,7 +244,7 @@ def _run(
 
 
 def undersampled_kinds(load: Load, notes: Observations, seconds: float) -> list[str]:
-    """The kinds of requests that got too few answers for a run of this length."""
+    """Describe the request kinds that got too few replies for a run of this length."""
     lacking = load.undersampled_kinds(seconds)
     if notes.counts["ok"] < OPERATIONS_PER_S_MIN * seconds:
         lacking.append(f"too little traffic: {notes.counts}")
@@ -259,7 +254,7 @@ def undersampled_kinds(load: Load, notes: Observations, seconds: float) -> list[
 def save_artifacts(
     cluster: ChaosCluster, notes: Observations, stage: Stage, result: Result
 ) -> Path:
-    """Write down what happened, beside the nodes' logs; returns the directory."""
+    """Write the history, faults and verdict next to the nodes' logs. Return the directory."""
     lines = (json.dumps(asdict(operation)) for operation in notes.operations)
     (cluster.directory / "history.jsonl").write_text("".join(f"{line}\n" for line in lines))
     faults = (f"{at:.6f} {what}\n" for at, what in stage.events)
@@ -272,7 +267,6 @@ def save_artifacts(
 
 
 def stop(cluster: ChaosCluster, *, remove: bool) -> None:
-    """Kill all nodes, and remove the directory if ``remove``."""
     if remove:
         cluster.close()
         return
@@ -283,7 +277,7 @@ def stop(cluster: ChaosCluster, *, remove: bool) -> None:
 
 
 def describe(fault: FaultClass) -> str:
-    """The rounds of a class, one line each."""
+    """Return the name of a fault class, followed by one line for each of its rounds."""
     texts = [(one.__doc__ or one.__name__).partition("\n")[0] for one in fault.rounds]
     return "\n".join([f"{fault.name}:", *(f"  {text}" for text in texts)])
 
@@ -303,7 +297,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the classes; returns the exit status of the worst run."""
+    """Run the selected fault classes, and return the exit status of the worst run."""
     parser = _parser()
     options = parser.parse_args(argv)
     if options.list:
@@ -327,7 +321,6 @@ def _run_all(
     server_args: Sequence[str],
     programs: Mapping[str, Sequence[object]],
 ) -> int:
-    """Returns the exit status of the worst run."""
     statuses = set()
     for fault in faults:
         print(f"{fault.name}: {seconds:g} s, seed {seed} ...", flush=True)

@@ -1,11 +1,8 @@
-"""Rounds of chaos in which a machine is sick, but no closed connection tells the others.
+"""Chaos rounds with gray failures: a node is unhealthy, but its connections stay open.
 
-Each round strikes a secondary for a moment, and then the primary until another node leads. A
-primary may also stay, for example if it is busy, or during the pause after a transfer.
-``FaultClass.logged`` says which early failovers a run must show. Unlike most classes, these run with
-the default timers.
-
-``tests/cluster/chaos/stage.py`` says what a round is, and what it may do.
+Each round hits a secondary briefly, and then the primary until another node leads. The primary may
+keep its role, for example if it is busy or if the last leadership transfer was too recent.
+``FaultClass.logged`` lists the early failovers that a run must show. See also ``stage.py``.
 """
 
 from __future__ import annotations
@@ -20,13 +17,13 @@ from tests.cluster.chaos.links import ENCRYPTED, HEALTHY, Link, LinkConditions
 from tests.cluster.chaos.stage import CUT, Stage
 from tests.support.processes.cluster import eventually
 
-# Longer than the default election timeout, and than the evidence that a slow primary needs.
+# Longer than the default election timeout, and than the time needed to detect a slow primary.
 PRIMARY_SICK_S_MAX: Final = 10.0
 PACKET_BYTES_MAX: Final = 1400
 
 
 def sickness(fault: Callable[[Stage, str], Iterator[None]]) -> Callable[[Stage], None]:
-    """Make a round of a generator that injects a fault at a node, yields, and ends the fault."""
+    """Build a chaos round from a generator that starts a fault, yields, and ends the fault."""
     during = contextlib.contextmanager(fault)
 
     def play(stage: Stage) -> None:
@@ -34,7 +31,8 @@ def sickness(fault: Callable[[Stage, str], Iterator[None]]) -> Callable[[Stage],
         secondary = stage.pick(cluster.secondaries())
         stage.record_event(f"{fault.__name__}: secondary {secondary}")
         with cluster.recording_sickness(secondary), during(stage, secondary):
-            stage.hold(1.0, 2.0)  # any longer, and it might be no candidate for ten minutes
+            # A longer fault could bar this node as a successor for ten minutes.
+            stage.hold(1.0, 2.0)
         stage.heal()
         primary = cluster.primary()
 
@@ -47,7 +45,7 @@ def sickness(fault: Callable[[Stage, str], Iterator[None]]) -> Callable[[Stage],
             with contextlib.suppress(AssertionError):
                 eventually(is_replaced, "another node leads", within_s=PRIMARY_SICK_S_MAX)
                 stage.record_event(f"{primary} is replaced")
-            stage.hold(0.5, 1.0)  # the old primary may not know yet
+            stage.hold(0.5, 1.0)  # Keep the fault on: the old primary may still think it leads.
 
     play.__name__, play.__doc__ = fault.__name__, fault.__doc__
     return play
@@ -56,7 +54,7 @@ def sickness(fault: Callable[[Stage, str], Iterator[None]]) -> Callable[[Stage],
 def _alternate(
     begin: Callable[[], None], bad_s: float, end: Callable[[], None], good_s: float
 ) -> Iterator[None]:
-    """Begin and end a fault again and again, on another thread."""
+    """Turn a fault on and off repeatedly on another thread, until the generator is resumed."""
     is_over = threading.Event()
 
     def repeat() -> None:
@@ -102,13 +100,13 @@ def _throttle(stage: Stage, victim: str, stopped_s: float, running_s: float) -> 
 
 @sickness
 def starved(stage: Stage, victim: str) -> Iterator[None]:
-    """A node runs for 5 ms of every 100."""
+    """A node runs for only 5 ms of every 100 ms."""
     return _throttle(stage, victim, 0.095, 0.005)
 
 
 @sickness
 def stutters(stage: Stage, victim: str) -> Iterator[None]:
-    """A node runs for 0.1 s of every 2."""
+    """A node runs for only 0.1 s of every 2 s."""
     return _throttle(stage, victim, 1.9, 0.1)
 
 

@@ -1,14 +1,14 @@
 """The context of a chaos round: a cluster, and the network between its nodes and clients.
 
-A round is a function that takes a ``Stage`` and makes something fail. The rounds are in
-``faults.py`` (processes, disks, links, clients) and ``sickness.py``;
-``classes.py`` puts them together.
+A round is a function that takes a ``Stage`` and injects a fault. The rounds are in ``faults.py``
+and ``sickness.py``, and ``classes.py`` groups them.
 
 Rule 1: a round begins with a healthy cluster, and ``repeat`` heals the cluster afterwards.
-Rule 2: faults come from outside, as in life: signals, limits of the system, bad links, hostile
-clients. Only for disks that hang, or are slow or full, the server is patched
-(``tests/cluster/crash_points/failpoint_server.py``, ``faulty_disk_server.py``).
-Rule 3: a round never takes from a majority what Raft needs a majority to keep.
+
+Rule 2: faults come from outside the server: signals, system limits, bad links, hostile clients.
+Only disk faults need a patched server (``faulty_disk_server.py``).
+
+Rule 3: a round never destroys the durable state of a majority, which Raft could not survive.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from tests.cluster.crash_points.failpoint_server import DISK
 from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Answer, Cluster
 from tests.support.processes.node_forks import spawn_node
 
-SYS_PIDFD_OPEN: Final = 434  # the number of Linux' system call
+SYS_PIDFD_OPEN: Final = 434  # The Linux system call number.
 ELECTION_TIMEOUT_S: Final = 1.0
-# A client may notice the end of a process before the test does, or read an answer after a break.
+# A client and the test may notice a process exit or a broken connection up to this far apart.
 NOTICED_WITHIN_S: Final = 2.0
 CUT: Final = LinkConditions(cut=True)
 BAD: Final = LinkConditions(delay_s=0.02, jitter_s=0.015, lose=0.02, repeat=0.02)
@@ -52,9 +52,9 @@ class CannotTestError(Exception):
 
 @dataclass
 class Interval:
-    """A time in the life of a node, by the monotonic clock."""
+    """A period of time, by the monotonic clock, that concerns one node."""
 
-    port: int  # for clients
+    port: int  # The node's client port.
     began_s: float
     ended_s: float = float("inf")
 
@@ -63,13 +63,13 @@ class Interval:
 
 
 class ProcessLifetime(Interval):
-    """When a node's process was running."""
+    """The period during which a node's process was running."""
 
     def watch(self, pid: int) -> None:
-        """Wait until it ends. Leaves its exit status to others."""
+        """Wait until the process exits and record the time, without reaping the process."""
         # Some builds of Python lack ``os.pidfd_open``.
         process = ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)
-        if process >= 0:  # or it is gone already
+        if process >= 0:  # The call fails if the process is already gone.
             poll = select.poll()
             poll.register(process, select.POLLIN)
             poll.poll()
@@ -78,7 +78,7 @@ class ProcessLifetime(Interval):
 
 
 class ChaosCluster(Cluster):
-    """Nodes that reach each other and their clients only over a network that misbehaves."""
+    """A cluster whose peer and client connections all pass through a fault-injecting proxy."""
 
     def __init__(
         self,
@@ -91,7 +91,6 @@ class ChaosCluster(Cluster):
         timers: Sequence[str] = SHORT_TIMERS,
         tls: bool = False,
     ) -> None:
-        """The parameters are those of ``FaultClass``."""
         self._network = network
         self._lives: list[ProcessLifetime] = []
         self._first_server_script = first_server_script
@@ -112,7 +111,7 @@ class ChaosCluster(Cluster):
             spawn=self._spawn,
             server_script=server_script,
         )
-        self._disk_faults = self.directory / "disk-troubles"  # for ``FAILPOINT_SERVER``
+        self._disk_faults = self.directory / "disk-troubles"
         self._disk_faults.mkdir()
 
     def _set_up_tls(self) -> list[str]:
@@ -140,11 +139,11 @@ class ChaosCluster(Cluster):
 
     @property
     def full_addresses(self) -> list[Address]:
-        """Where clients find the nodes that have data."""
+        """Return the client addresses of all nodes except the witness."""
         return [node.address for node in self.manager.nodes if not node.witness]
 
     def was_reachable(self, port: int, since_s: float, until_s: float) -> bool:
-        """Whether one process served this port, over a working network, for the whole interval."""
+        """Return whether the node ran, with no broken connection, for the whole interval."""
         until_s += NOTICED_WITHIN_S
         return any(
             life.port == port and life.began_s <= since_s and until_s < life.ended_s
@@ -162,22 +161,22 @@ class ChaosCluster(Cluster):
                 interval.ended_s = time.monotonic()
 
     def recording_sickness(self, *node_ids: str) -> contextlib.AbstractContextManager[None]:
-        """A context in which these nodes hang, are cut off, or may otherwise miss the primary."""
+        """Return a context that records these nodes as unhealthy, for ``was_sick``."""
         return self._recording(self._sicknesses, *node_ids)
 
     def was_sick(self, port: int, since_s: float, until_s: float) -> bool:
-        """Whether the node with this port was in such a context during the interval."""
+        """Return whether the node was recorded as unhealthy at any time in the interval."""
         return any(each.overlaps(port, since_s, until_s) for each in self._sicknesses)
 
     def client_resets_s(self, port: int) -> list[float]:
-        """When the test has reset the connections of the clients at this port."""
+        """Return the times at which the test reset the client connections to this port."""
         return [at_s for at_s, one in self._network.client_resets if one == port]
 
     # ---- Disks ----
 
     @contextlib.contextmanager
     def disk_is(self, how: str, node_id: str) -> Iterator[None]:
-        """Meanwhile this node's disk is "hung", or a word that ``faulty_disk_server.py`` knows."""
+        """Make a node's disk "hung", "slow", "crawling" or "full" during the ``with`` block."""
         process = self.process(node_id)
         assert process is not None
         mark = self._disk_faults / (str(process.pid) if how == "hung" else f"{process.pid}.{how}")
@@ -189,35 +188,35 @@ class ChaosCluster(Cluster):
             mark.unlink()
 
     def had_bad_disk(self, port: int, at_s: float) -> bool:
-        """Whether the disk of the node with this port had a fault at that time, or just before."""
+        """Return whether the node's disk had a fault at ``at_s`` or shortly before."""
         return any(each.overlaps(port, at_s - NOTICED_WITHIN_S, at_s) for each in self._bad_disks)
 
     def address(self, node_id: str) -> Address:
-        """The address at which the test itself asks a node, past the network that misbehaves."""
+        """Return the node's direct address, which bypasses the fault-injecting proxy."""
         return self.manager.node(node_id).local_address
 
     def status(self, node_id: str) -> Answer | None:
-        with contextlib.suppress(ManagerError, ValueError):  # the cluster has no such node now
+        with contextlib.suppress(ManagerError, ValueError):  # The node may have been removed.
             return super().status(node_id)
         return None
 
 
 class Stage:
-    """Everything that a round may use."""
+    """The cluster, network and random number generator that a chaos round works with."""
 
     def __init__(self, cluster: ChaosCluster, network: Network, seed: int, until: float) -> None:
         self.cluster = cluster
         self.network = network
         self.rng = random.Random(seed)
         self.until = until  # when the run ends, by the monotonic clock
-        self.events: list[tuple[float, str]] = []  # what was done, and when
+        self.events: list[tuple[float, str]] = []  # (time, description) of each fault
 
     def record_event(self, what: str) -> None:
-        """Record what is done now, for the report of a failed run."""
+        """Record a fault or a repair, for the report of a failed run."""
         self.events.append((time.monotonic(), what))
 
     def hold(self, low_s: float, high_s: float) -> None:
-        """Wait for a while, but hardly longer than the run."""
+        """Sleep for a random time in this range, but not much past the end of the run."""
         left_s = max(0.5, self.until - time.monotonic())
         time.sleep(min(self.rng.uniform(low_s, high_s), left_s))
 
@@ -238,7 +237,7 @@ class Stage:
     # ---- Links ----
 
     def between(self, some: Iterable[str], others: Iterable[str]) -> list[Link]:
-        """The links from ``some`` nodes to ``others``, but not back."""
+        """Return the one-way links from each node in ``some`` to each node in ``others``."""
         others = list(others)
         return [(a, b) for a in some for b in others if a != b]
 
@@ -258,8 +257,7 @@ def end_processes(
     for process in processes:
         how(process)
 
-    # psutil waits for the exit itself. Until then a process may still hold its files and ports,
-    # even if its command line is gone.
+    # Wait for the real exit: a dying process may still hold its files and ports.
     _, alive = psutil.wait_procs(processes, timeout=WAIT_TIMEOUT_S)
     assert not alive, f"still there: {alive}"
 
@@ -271,27 +269,27 @@ class FaultClass:
     name: str
     rounds: tuple[Callable[[Stage], None], ...]
     nodes: int = 3
-    witness: bool = False  # the last node is one
-    learner: bool = False  # one more node
-    timers: tuple[str, ...] = SHORT_TIMERS  # (): the default timers
-    tls: bool = False  # between the nodes
+    witness: bool = False  # If true, the last node is a witness.
+    learner: bool = False  # If true, a learner is added to the nodes.
+    timers: tuple[str, ...] = SHORT_TIMERS  # Timer flags; () selects the default timers.
+    tls: bool = False  # If true, the nodes use TLS with each other.
     server_args: tuple[str, ...] = ()
     server_script: Path = SERVER_SCRIPT
-    first_server_script: Path | None = None  # of the first node, if that differs
-    is_mixed: bool = False  # in half of the rounds all links are bad, whatever else fails
-    # How long all clients together may be without an answer. That is enough for some elections that
-    # nobody wins, and for a round that stops a majority.
+    first_server_script: Path | None = None  # Replaces server_script for the first node.
+    is_mixed: bool = False  # If true, half of the rounds also run with slow, lossy links.
+    # The longest time in which no client may get a reply. The default allows for a few failed
+    # elections, and for a round that stops a majority.
     pause_s_max: float = 15.0
-    # Errors that the nodes may log. They may always complain of a neighbour that fails.
+    # Error messages that this fault may cause in the nodes' logs.
     expected: tuple[str, ...] = ()
-    # Each of these must be logged by some node. The run goes on until then, and fails otherwise.
+    # Messages that some node must log. The run is extended until they appear, or else it fails.
     logged: tuple[str, ...] = ()
 
 
 def repeat(fault: FaultClass, stage: Stage, enough: Callable[[], bool]) -> Counter[str]:
-    """Play rounds until the time is over and clients have had enough answers. Returns their counts.
+    """Run rounds until the time is up and ``enough()`` is true. Return how often each one ran.
 
-    Each round comes once before one comes again. Each comes once even if the time is over before.
+    Every round runs at least once, even after the time is up, and before any is repeated.
     """
     rounds: Counter[str] = Counter()
     deck = stage.rng.sample(fault.rounds, len(fault.rounds))

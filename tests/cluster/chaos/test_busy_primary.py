@@ -19,11 +19,11 @@ MEMBERS_AT_ONCE: Final = 2000
 VALUE_BYTES: Final = 30_000_000
 PIPELINES: Final = 40
 PIPELINE_LENGTH: Final = 500
-PAUSE_S: Final = 3.0  # three times as long as a primary may be silent
+PAUSE_S: Final = 3.0  # Three times as long as the silence that triggers an early failover.
 
 
 def execute(connection: RespConnection, *argv: str | bytes) -> None:
-    """Run a command. On a slow machine it may outlast its deadline, but it is not refused."""
+    """Run a command. It may time out on a slow machine, but it must not be refused."""
     reply = connection.ask(*argv)
     assert isinstance(reply, OutcomeUnknownError) or not isinstance(reply, KVError), argv[0]
 
@@ -32,7 +32,7 @@ def run_long_commands(connection: RespConnection) -> None:
     for first in range(0, MEMBERS, MEMBERS_AT_ONCE):
         numbers = range(first, first + MEMBERS_AT_ONCE)
         execute(connection, "SADD", "large", *(str(n * 7919 % 1_000_003) for n in numbers))
-    execute(connection, "SORT", "large", "LIMIT", "0", "1")  # only this node works on a read
+    execute(connection, "SORT", "large", "LIMIT", "0", "1")  # A read loads only the primary.
     execute(connection, "SORT", "large", "STORE", "sorted")
     execute(connection, "SUNIONSTORE", "copy", "large", "large")
     execute(connection, "SET", "value", bytes(VALUE_BYTES))
@@ -48,7 +48,7 @@ def run_pipelines(connection: RespConnection) -> None:
 
 
 def test_no_election_starts_while_the_primary_is_merely_busy() -> None:
-    """Clients of all nodes wait meanwhile, so the followers ping the primary all the time."""
+    """Clients are waiting at all nodes, which makes the followers probe the primary."""
     with Cluster() as cluster:
         primary, notes = cluster.primary(), Observations()
         secondaries = cluster.others(primary)
@@ -56,7 +56,8 @@ def test_no_election_starts_while_the_primary_is_merely_busy() -> None:
         workloads = [kind(cluster.manager.addresses, notes, SEED) for kind in WORKLOADS]
 
         with Load(notes, workloads), RespConnection(cluster.address(primary), WAIT_TIMEOUT_S) as at:
-            # First, because a primary that was busy lately may be silent for longer.
+            # Pause all nodes before the heavy commands: a recently busy primary may be silent
+            # longer.
             cluster.eventually(lambda: notes.counts["ok"] > 100 or None, "clients are served")
             cluster.suspend(*secondaries, primary)
             time.sleep(PAUSE_S)

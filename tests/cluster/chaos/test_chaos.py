@@ -1,7 +1,6 @@
-"""Short chaos runs, evidence that a broken store fails them, and tests of their network proxy.
+"""Short chaos runs, and tests of the chaos checkers and of the fault-injecting proxy.
 
-``make chaos`` has the long runs. Here three classes of faults get ten seconds each, or as long as it
-takes to play each round once.
+``make chaos`` does the long runs.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ from tests.support.sampling import sample
 
 SMOKE = sample(("kill", "pause", "partition"), every=3)
 SMOKE_S = 10.0
-# On a slow machine, little happens in a short run.
+# Durations to try in turn until a run fails: on a slow machine a short run may miss the bug.
 BROKEN_S = (2.0, 8.0, 32.0)
 SEED = 7
 
@@ -55,10 +54,9 @@ T = TypeVar("T")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMOKE)
 def test_cluster_stays_linearizable_under_injected_faults(name: str) -> None:
-    """There is an explanation for every answer, and no acknowledged write is lost."""
     (fault,) = (fault for fault in CLASSES if fault.name == name)
 
-    # How long clients wait is judged by `make chaos`, which has the machine for itself.
+    # Only `make chaos` checks how long clients wait, because that needs an idle machine.
     result = run(replace(fault, pause_s_max=WAIT_TIMEOUT_S), SMOKE_S, SEED)
 
     assert result.verdict == "passed", result.report
@@ -71,7 +69,7 @@ def cut_off_primary(stage: Stage) -> None:
     cluster = stage.cluster
 
     def cut() -> str | None:
-        """The node that led when it was cut off. On a busy machine another one may lead by then."""
+        """Cut off the primary and return its id, or None if it has already lost the leadership."""
         primary = cluster.primary()
         stage.set_conditions("cut", stage.both_ways([primary], cluster.node_ids), CUT)
         if (cluster.status(primary) or {}).get("role") == "PRIMARY":
@@ -84,7 +82,7 @@ def cut_off_primary(stage: Stage) -> None:
 
 
 def assert_run_fails(fault: FaultClass, verdict: str = "FAILED", **options: Any) -> Result:
-    """Check that the run reports the verdict and keeps its artifacts. Then remove them."""
+    """Check that a chaos run ends with this verdict and keeps its artifacts, then delete them."""
     for seconds in BROKEN_S:
         result = run(fault, seconds, SEED, **options)
         if result.verdict != "passed":
@@ -102,12 +100,12 @@ def assert_run_fails(fault: FaultClass, verdict: str = "FAILED", **options: Any)
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_chaos_run_detects_that_a_store_loses_writes() -> None:
-    """A write that only the primary has is lost when the primary is cut off."""
+    """With asynchronous replication, cutting off the primary loses acknowledged writes."""
     fault = FaultClass("cut off", (cut_off_primary,) * 6)
 
     result = assert_run_fails(fault, server_args=("--replication", "async"))
 
-    # And not because a node did not start, or the test itself failed.
+    # The run must fail because of lost writes, and not because of a problem in the harness.
     texts = ("not linearizable", "lost", "acknowledged before")
     assert any(text in problem for text in texts for problem in result.problems), result.report
 
@@ -115,8 +113,6 @@ def test_chaos_run_detects_that_a_store_loses_writes() -> None:
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_chaos_run_fails_on_an_error_that_no_injected_fault_explains() -> None:
-    """An error that nothing explains fails the run: no class of faults may take memory."""
-
     def fill_memory(stage: Stage) -> None:
         port = stage.cluster.full_addresses[0].port
         with redis.Redis(port=port, socket_timeout=WAIT_TIMEOUT_S) as client:
@@ -136,7 +132,7 @@ def test_chaos_run_fails_on_an_error_that_no_injected_fault_explains() -> None:
 
 
 class FakePrimary:
-    """Stands for a client's connection, and gives the same reply to everything."""
+    """A fake connection that gives the same reply to every request."""
 
     def __init__(self, reply: Reply) -> None:
         self.call = self.ask = self.get = lambda *_: reply
@@ -150,7 +146,6 @@ NOBODY: Final = Address("127.0.0.1", 1)
 def test_chaos_checker_detects_a_stale_read(
     monkeypatch: pytest.MonkeyPatch, reply: Reply, count: int
 ) -> None:
-    """While the workload runs, and in the end."""
     monkeypatch.setattr(workloads, "RespConnection", lambda *_, **__: FakePrimary(reply))
     notes = Observations()
     stale = StaleReads([NOBODY], notes, SEED)
@@ -170,7 +165,7 @@ def test_chaos_checker_detects_a_stale_read(
 def test_chaos_checker_detects_a_lost_or_duplicated_exactly_once_write(
     count: int, queue: list[int], problems_count: int
 ) -> None:
-    """Three tasks were pushed, and each other kind of request was answered twice."""
+    """The clients pushed three tasks, and completed two requests of every other kind."""
     workload = ExactlyOnce([NOBODY], Observations(), SEED)
     workload.counts = dict.fromkeys(workload.kinds, 2) | {"push": 3}
     final = SimpleNamespace(get=lambda _: count, execute=lambda *_: queue)
@@ -192,7 +187,7 @@ def test_chaos_checker_detects_a_lost_or_duplicated_exactly_once_write(
 def test_chaos_checker_detects_a_lost_or_duplicated_job(
     queue: list[int], done: list[int], tickets: list[int], problem: str
 ) -> None:
-    """Three jobs were pushed, the first ticket was drawn, and one draw has no answer."""
+    """Three jobs were pushed. One SPOP returned ticket 1, and another SPOP got no reply."""
     queues = Queues([NOBODY], Observations(), SEED)
     queues._pushed, queues._ticketed = [1, 2, 3], {1, 2, 3}
     queues._drawn, queues._unknown_draws = [1], 1
@@ -243,7 +238,7 @@ def test_chaos_checker_detects_a_lost_or_duplicated_increment(
 def test_chaos_checker_reports_an_unexpected_error_from_a_node_that_was_reachable(
     error: str, after_s: float, was_reachable: bool, is_wrong: bool
 ) -> None:
-    """The call itself took a tenth of a second: others had waited before it, or none."""
+    """``after_s`` is the time from the client's last successful reply to the error."""
     cluster = SimpleNamespace(full_addresses=[NOBODY], was_reachable=lambda *_: was_reachable)
     plain = PlainClients(cast("ChaosCluster", cluster), Observations(), SEED, {})
     ended_s = 1.0 + after_s
@@ -275,11 +270,11 @@ def test_chaos_checker_flags_a_loading_error_from_a_healthy_node(
         ("none", (1, 2.0, 2.1), True),
         ("exit", (1, 2.0, 2.1), False),
         ("sickness", (1, 2.0, 2.1), False),
-        ("sickness", (1, 2.0, 9.0), False),  # it hung while it sent the reply
-        ("sickness", (1, 6.0, 6.1), True),  # of the node that brought it again
+        ("sickness", (1, 2.0, 9.0), False),  # Node 1 hung while it sent its reply.
+        ("sickness", (1, 6.0, 6.1), True),  # The sick node made the second delivery.
         ("pause", (1, 2.0, 2.1), False),
         ("earlier pause", (1, 2.0, 2.1), True),
-        ("failover", (1, 2.0, 2.1), True),  # no node acknowledges meanwhile
+        ("failover", (1, 2.0, 2.1), True),  # No node acknowledges pushes during a failover.
     ],
 )
 def test_chaos_checker_accepts_a_task_delivered_twice_only_after_a_node_fault(
@@ -309,8 +304,8 @@ def test_chaos_checker_accepts_a_task_delivered_twice_only_after_a_node_fault(
     [
         ([], "reset", 2),
         ([3.0], "", 2),
-        ([5.0], "reset", 2),  # after the pop
-        ([1.5], "reset", 2),  # before the push
+        ([5.0], "reset", 2),  # The reset comes after the pop has ended.
+        ([1.5], "reset", 2),  # The reset comes before the tasks are pushed.
         ([3.0], "reset", 1),
         ([3.0, 3.5], "reset", 1),
     ],
@@ -338,8 +333,6 @@ def nothing(stage: Stage) -> None:
 def test_chaos_run_is_invalid_if_one_workload_sent_no_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nobody looked for a stale read, however much the other workloads did."""
-
     def asleep(self: StaleReads, address: Address, is_readonly: bool) -> Callable[[], None]:
         return lambda: None
 
@@ -359,8 +352,6 @@ def test_chaos_run_is_invalid_if_one_workload_sent_no_requests(
     ("error", "verdict"), [(ZeroDivisionError, "FAILED"), (KeyboardInterrupt, "INVALID")]
 )
 def test_aborted_chaos_run_keeps_its_artifacts(error: type[BaseException], verdict: str) -> None:
-    """A mistake in the test may hide one in the store."""
-
     def broken(stage: Stage) -> None:
         raise error
 
@@ -371,7 +362,7 @@ def test_aborted_chaos_run_keeps_its_artifacts(error: type[BaseException], verdi
 
 
 class Echo:
-    """A node that sends back what it gets."""
+    """A fake node: a listening socket, and the connections that it has accepted."""
 
     def __init__(self, port: int) -> None:
         self.listener = socket.create_server((INSIDE, port))
@@ -393,7 +384,7 @@ PEER_PORT_OFFSET = 10_000
 
 
 class OneNodeNetwork:
-    """A network with one node behind it."""
+    """A fault-injecting proxy in front of one fake node, which is named "b"."""
 
     def __init__(self, stack: ExitStack) -> None:
         self.stack = stack
@@ -416,11 +407,11 @@ class OneNodeNetwork:
         return self.stack.enter_context(eventually(connected, "the port is open"))
 
     def link(self, sender: str) -> tuple[socket.socket, socket.socket]:
-        """A connection from a node of this name to b: both ends, after the first frame."""
+        """Connect to node "b" as the peer ``sender``. Return both sockets after the handshake."""
         hello = Hello("a" * 16, "b" * 16, "c" * 16, "d" * 16, False, sender)
         caller = self.dial(self.port + PEER_PORT_OFFSET)
         frame = encode_handshake(hello)
-        for byte in frame:  # however it comes
+        for byte in frame:  # The proxy must accept a handshake that arrives in pieces.
             caller.sendall(bytes([byte]))
         callee = self.peers.accept()
         assert recv_exactly(callee, len(frame)) == frame
@@ -440,7 +431,6 @@ def frame_of(data: bytes) -> bytes:
 
 @pytest.fixture
 def one_node() -> Iterator[OneNodeNetwork]:
-    """A network with one node behind it, which is called b."""
     with ExitStack() as stack:
         yield OneNodeNetwork(stack)
 
@@ -450,7 +440,7 @@ def test_chaos_network_drops_only_whole_frames(one_node: OneNodeNetwork) -> None
 
     one_node.network.change([("a", "b")], LinkConditions(lose=1.0))
     caller.sendall(frame_of(b"lost") + frame_of(b"cut")[:5])
-    for _ in range(2):  # at the second call, the network has carried all that it had at the first
+    for _ in range(2):  # Two empty changes make the proxy's thread forward all that was sent.
         one_node.network.change([], LinkConditions())
     one_node.network.change([("a", "b")], LinkConditions(repeat=1.0))
     caller.sendall(b"ut")
@@ -468,7 +458,7 @@ def test_chaos_network_can_stall_a_connection_that_sends_an_oversized_packet(
     caller.sendall(small + large + small)
 
     assert recv_exactly(callee, len(small)) == small
-    one_node.network.change([], LinkConditions())  # by now it has sent all that it would
+    one_node.network.change([], LinkConditions())  # Wait for the proxy's thread to catch up.
     assert not select.select([callee], [], [], 0)[0]
     one_node.network.heal()
     assert recv_exactly(callee, len(large + small)) == large + small
@@ -517,7 +507,7 @@ def test_chaos_network_can_refuse_peer_connections_without_dropping_clients(
 def test_fault_injection_proxy_refuses_connections_while_the_node_is_dead(
     one_node: OneNodeNetwork,
 ) -> None:
-    """By that, a peer knows that the node's process has died."""
+    """Peers rely on a refused connection to learn that a node's process has died."""
     one_node.dial(one_node.port)
     one_node.node.accept()
     one_node.node.close()

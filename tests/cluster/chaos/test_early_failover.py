@@ -1,4 +1,4 @@
-"""Chaos runs with the default timers, in which sick primaries are replaced early."""
+"""Chaos runs in which an unhealthy primary is replaced before the election timeout."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.processes.older_server import older_program
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SEED: Final = 7
-RUN_S: Final = 10.0  # or as long as it takes to play each round once
+RUN_S: Final = 10.0
 FAULTS: Final = [
     pytest.param(fault, marks=() if fault.tls else pytest.mark.exhaustive) for fault in EARLY
 ]
@@ -30,7 +30,7 @@ FAULTS: Final = [
 def test_history_stays_linearizable_when_an_unhealthy_primary_is_replaced_early(
     fault: FaultClass,
 ) -> None:
-    # How long clients wait is judged by `make chaos`, which has the machine for itself.
+    # Only `make chaos` checks how long clients wait, because that needs an idle machine.
     result = run(replace(fault, pause_s_max=WAIT_TIMEOUT_S), RUN_S, SEED)
 
     assert result.verdict == "passed", result.report
@@ -40,7 +40,7 @@ def test_history_stays_linearizable_when_an_unhealthy_primary_is_replaced_early(
 def test_silent_primary_is_replaced_even_if_one_voter_runs_an_older_version(
     tmp_path: Path,
 ) -> None:
-    """The older node leads first. It answers no pings, so the election timeout replaces it."""
+    """The older node leads first. It answers no pings, so only a normal election replaces it."""
     fault = FaultClass(
         "mixed versions",
         (power_off, mute),

@@ -19,7 +19,7 @@ from tests.support.processes.cluster import ENDLESS_TIMERS, eventually
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SEED = 7
-# A few tenths of a second. Time stands still for a script, so it can't wait for a clock.
+# Runs for a few tenths of a second. It counts, because the clock is frozen during a script.
 LONG_SCRIPT = "for _ = 1, 2e8 do end return redis.call('SET', KEYS[1], 'done')"
 
 
@@ -27,7 +27,7 @@ LONG_SCRIPT = "for _ = 1, 2e8 do end return redis.call('SET', KEYS[1], 'done')"
 def shared_stage():
     with closing(Network(SEED)) as network:
         options = {"nodes": 3, "server_script": TROUBLED_SERVER, "timers": ENDLESS_TIMERS}
-        # Without syncs, only a disk that a test slows down is slow, whatever this machine has.
+        # Without fsync, this machine's real disk can't be reported as the slow one.
         flags = "--early-failover=no", "--fsync=no"
         with closing(ChaosCluster(network, *flags, **options)) as cluster:
             cluster.heal()
@@ -53,9 +53,10 @@ def top(cluster, node_id):
 
 
 def await_cause(cluster, wanted, act, phase=None):
-    """Act until every node names this cause, and this longest phase of a write if one is given.
+    """Repeat ``act`` until TOP on every node reports a cause that ``wanted`` accepts.
 
-    The machine's own load may cause others for a while.
+    If ``phase`` is given, it must be the slowest phase of writes. Retries are needed because other
+    load on the machine may be reported for a while.
     """
     reports = []
 
@@ -116,7 +117,7 @@ def test_activity_report_blames_the_network_when_links_are_slow(stage, through):
 
 @simulated
 def test_activity_report_shows_no_bottleneck_once_the_cluster_is_fast_again():
-    """It is simulated, because on a busy machine there is always something slow to name."""
+    """This test is simulated, because on a busy real machine something is always slow."""
     cluster = Cluster.found()
     primary, slow = cluster.primary(), cluster.secondaries()[0]
 
@@ -141,7 +142,7 @@ def test_activity_report_identifies_a_slow_script(stage, capsys):
     secondary = cluster.secondaries()[0]
 
     def run():
-        """The transaction's first command is innocent."""
+        """Run the script second in a transaction. The report must not blame the first command."""
         with cluster.resp(secondary) as client:
             client.ask("MULTI")
             client.ask("SET", "first", "1")

@@ -25,7 +25,7 @@ from tests.support.processes.cluster import SHORT_TIMERS, Process, ask
 from tests.support.processes.older_server import older_program
 
 SEED: Final = 7
-# A program with the client library of the release, as ``PlainClients`` wants it.
+# A client that uses the old release's library, and prints its calls for ``PlainClients``.
 OLDER_CLIENT: Final = """
 import itertools, json, select, sys, time
 sys.path.insert(0, sys.argv[1])
@@ -50,7 +50,7 @@ with KVStoreClient(sys.argv[2:], timeout_s=30) as client:
 
 
 def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -> None:
-    """Wait until clients have had that many more replies, of each request kind."""
+    """Wait until the clients have received ``count`` more replies of each request kind."""
     done = plain.notes.done
     kinds = [f"{plain.name}: {kind}" for kind in plain.kinds]
     goals = {kind: done[kind] + count for kind in kinds}
@@ -63,7 +63,6 @@ def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -
 @pytest.mark.proof
 @pytest.mark.parametrize("version", sampled(["0.4.0", *[*RELEASED][4:]]))
 def test_rolling_upgrade_under_load_loses_no_write(tmp_path: Path, version: str) -> None:
-    """Until all members support forwarding, secondaries redirect clients to the primary."""
     older = older_program(tmp_path, version)
     network = Network(SEED)
     cluster = ChaosCluster(network, nodes=3, server_script=older)
@@ -109,13 +108,13 @@ def test_rolling_upgrade_under_load_loses_no_write(tmp_path: Path, version: str)
 def test_witness_joins_an_old_cluster_only_after_all_nodes_are_upgraded(
     tmp_path: Path,
 ) -> None:
-    """Afterwards each of the three dies in turn. Writes go on, and none is lost."""
+    """After the witness has joined, each of the three members is killed in turn."""
     with ExitStack() as stack:
         network = stack.enter_context(closing(Network(SEED)))
         older = older_program(tmp_path, "0.5.0")
         cluster = stack.enter_context(ChaosCluster(network, nodes=3, server_script=older))
         plain = PlainClients(cluster, Observations(), SEED, {})
-        plain.addresses = plain.addresses[:2]  # node3 will leave
+        plain.addresses = plain.addresses[:2]  # node3 is removed later.
         await_more = partial(await_answers, cluster, plain, 5)
         (port,) = find_free_ports(1)
         join = ",".join(map(str, cluster.manager.addresses))

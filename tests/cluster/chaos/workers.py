@@ -1,12 +1,13 @@
-"""Workers that block on a task queue, each at a node of its own.
+"""Chaos workload for a task queue, with one producer and one BLPOP worker per node.
 
-Rule 1: like all ``PlainClients``, they notice only what happens to their own node.
-Rule 2: each task that was pushed reaches a worker. It reaches two only if the first worker's node
-exited, hung, was cut off or fell sick before it could notify the others that the task had arrived.
-A busy machine can silence a node without a fault. Then that node acknowledges no push, while
-another one does. In a failover none does, so that excuses nothing.
-Rule 3: the test's network is a proxy, which acknowledges a reply before the worker has it. So a
-pop that fails at a reset there may lose one task that was pushed before.
+Rule 1: like all ``PlainClients``, these clients notice only the faults of their own node.
+
+Rule 2: each pushed task reaches a worker. It may reach a second one only if the first worker's node
+failed before it could tell the cluster of the delivery. A node that acknowledges no push while
+another node does also counts as failed, because a busy machine can stall it.
+
+Rule 3: the test's proxy acknowledges a reply (in TCP) before the worker has it. So a pop that fails
+because of an injected reset may lose one task.
 """
 
 from __future__ import annotations
@@ -30,22 +31,23 @@ from tests.support.processes.cluster import eventually
 
 QUEUE: Final = "tasks"
 WAIT_S: Final = 1.0
-# With short timers, a node that is cut off is given up within this time. Then its tasks come again.
+# With short timers, the tasks popped through an unreachable node are requeued within this time.
 GIVEN_UP_S: Final = 3.0
-# A node is given up after an election timeout of silence, in which one earlier push may still end.
+# A node that acknowledges no push for this long may have its tasks requeued. That takes an election
+# timeout of silence, but an earlier push may still complete during that time.
 SILENT_S: Final = ELECTION_TIMEOUT_S / 2
 
 
 class Workers(PlainClients):
-    """For each node a client that pushes tasks, and one that waits for them."""
+    """Runs two clients per node: one pushes tasks, and the other pops them with BLPOP."""
 
     name = "workers"
     kinds: ClassVar[tuple[str, ...]] = ("push", "pop")
 
     def __init__(self, cluster: ChaosCluster, notes: Observations, seed: int) -> None:
         super().__init__(cluster, notes, seed, {})
-        self.pushed: set[str] = set()  # acknowledged
-        # By task: the ports of the nodes that have brought it, and when each pop began and ended.
+        self.pushed: set[str] = set()  # The tasks whose push was acknowledged.
+        # The deliveries of each task, as (node's port, start of the pop, end of the pop).
         self.got: defaultdict[str, list[tuple[int, float, float]]] = defaultdict(list)
 
     def clients(self) -> list[Callable[[], None]]:
@@ -65,7 +67,7 @@ class Workers(PlainClients):
         began_s = time.monotonic()
         found = client.blpop(QUEUE, timeout=WAIT_S)
         if not found:
-            return None  # its node says so by itself, whether there is a majority or not
+            return None  # A timeout does not prove that the node can reach a majority.
         port = client.connection_pool.connection_kwargs["port"]
         self.got[found[1].decode()].append((port, began_s, time.monotonic()))
         return 0
@@ -79,7 +81,7 @@ class Workers(PlainClients):
         return problems
 
     def lost(self, final: KVStoreClient) -> set[str]:
-        """The tasks that no worker has got, that wait no longer, and that no reset explains."""
+        """Return the tasks that were neither delivered, nor still queued, nor lost in a reset."""
         left = cast("list[bytes]", final.execute("LRANGE", QUEUE, 0, -1))
         lost = self.pushed - self.got.keys() - {task.decode() for task in left}
         pushed_s = {call.key: call.began_s for call in self._calls if call.way == "push"}
@@ -89,14 +91,14 @@ class Workers(PlainClients):
         return lost
 
     def _resets_of_pops_s(self) -> Iterator[float]:
-        """For each pop that failed at a reset, the time of that reset."""
+        """Yield the time of each injected connection reset that made a pop fail."""
         for call in self._calls:
             if call.way == "pop" and call.error and not call.is_reply:
                 resets_s = self._cluster.client_resets_s(_port_of(call))
                 yield from [at_s for at_s in resets_s if call.began_s <= at_s <= call.ended_s][-1:]
 
     def repeated(self) -> list[str]:
-        """The tasks that came again without a reason."""
+        """Describe the tasks that were delivered twice although no fault explains it."""
         return [
             f"task {task} came again, though its first node lived: {pops}"
             for task, pops in self.got.items()
@@ -104,9 +106,9 @@ class Workers(PlainClients):
         ]
 
     def _may_be_given_up(self, pops: Sequence[tuple[int, float, float]], index: int) -> bool:
-        """Whether the node of one pop of a task failed before another pop of it.
+        """Return whether a fault of the node that served ``pops[index]`` explains a redelivery.
 
-        A node that hangs while it sends the first reply delivers it last.
+        The first delivery may end last, if its node hangs while it sends the reply.
         """
         port, began_s, ended_s = pops[index]
         again_s = max((pop[2] for pop in (*pops[:index], *pops[index + 1 :])), default=-math.inf)
@@ -118,13 +120,13 @@ class Workers(PlainClients):
         )
 
     def _was_silent(self, port: int, since_s: float, until_s: float) -> bool:
-        """Whether the interval overlaps a long run of pushes that only other nodes acknowledged."""
+        """Return whether only other nodes acknowledged pushes for a while in this interval."""
         acks = sorted(
             (call.ended_s, _port_of(call))
             for call in self._calls
             if call.way == "push" and not call.error
         )
-        began_s = last_s = -math.inf  # of the present run
+        began_s = last_s = -math.inf  # The current streak of pushes at other nodes.
         for at_s, its_port in acks:
             if its_port == port:
                 last_s = -math.inf

@@ -1,12 +1,11 @@
-"""The clients' work while nodes and links fail, and the checks of the answers that they get.
+"""The client workloads of a chaos run. Each workload also checks the replies that it got.
 
-Five workloads run side by side: registers, counters, a bank, queues, and a hunt for stale reads.
-Each knows how to judge the answers that its clients got.
+Rule 1: each request is recorded with its reply and its start and end times. Its outcome is unknown
+if it got no reply, or the error ``UNKNOWN``.
 
-Rule 1: each request is recorded with its reply, and with its start and end times. If there was no
-reply, or ``UNKNOWN``, its outcome is unknown.
-Rule 2: a refused request is not recorded, because it was never executed. If its value is read all
-the same, that is a value which nobody wrote, and the check fails.
+Rule 2: a refused request is not recorded, because it was never executed. If a client reads its
+value anyway, the check fails.
+
 Rule 3: every value is written only once, so that a read shows which write it has seen.
 """
 
@@ -44,30 +43,31 @@ from tests.support.linearizability import (
 )
 from tests.support.processes.cluster import RespConnection
 
-# Longer than an election with short timers, so that few outcomes are unknown.
+# The request timeout outlasts an election with short timers, so that few outcomes are unknown.
 ANSWER_S: Final = 3.0
 SHORT_TIMEOUT_S: Final = 0.2
 PAUSE_S_MAX: Final = 0.02
-REGISTERS: Final = 5  # in use at one time
-# Then another key takes its place: the time to check a key grows fast with these.
+REGISTERS: Final = 5  # The number of register keys in use at any time.
+# A register key is replaced after this many operations or unknown outcomes, because the cost of the
+# linearizability check grows quickly with both.
 OPERATIONS_MAX: Final = 200
 UNKNOWN_MAX: Final = 6
 ACCOUNTS: Final = 4
 BALANCE: Final = 100
-# How many requests of each kind must be answered on average. Fewer prove nothing about that kind.
+# A run is invalid if any request kind gets fewer replies per second than this.
 ANSWERS_PER_S_MIN: Final = 0.5
 
 
 class Observations:
-    """All answers that the clients got. Any thread may add to it."""
+    """Thread-safe record of the replies that all clients got."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self.operations: list[Operation] = []
-        self.answered: list[float] = []  # when a request succeeded
+        self.answered: list[float] = []  # The end times of successful requests.
         self.counts = {"ok": 0, "definite": 0, "unknown": 0}
-        self.done: Counter[str] = Counter()  # answers, by workload and kind of request
-        self.refusals: dict[str, str] = {}  # by code: the first error of that kind
+        self.done: Counter[str] = Counter()  # Reply counts, by workload and request kind.
+        self.refusals: dict[str, str] = {}  # The first refusal with each error code.
         self.problems: list[str] = []
 
     def add(self, operation: Operation) -> None:
@@ -80,7 +80,6 @@ class Observations:
                 self.answered.append(operation.ended_at)
 
     def count_reply(self, what: str) -> None:
-        """One more request of this kind was answered."""
         with self._lock:
             self.done[what] += 1
 
@@ -98,9 +97,9 @@ class Observations:
     def recording(
         self, kind: Kind, key: str, argument: Value = None, version: int | None = None
     ) -> Iterator[Call]:
-        """Record what the block does as one operation, with the reply that it fills in.
+        """Record the ``with`` block as one operation. The block stores its reply in the ``Call``.
 
-        ``version`` is the one that a compare-and-set expects.
+        ``version`` is the version that a compare-and-set expects.
         """
         asked, call = (threading.get_ident(), kind, key, time.monotonic()), Call()
         try:
@@ -115,7 +114,7 @@ class Observations:
 
     @contextmanager
     def recording_refusal(self) -> Iterator[None]:
-        """Record the refusal of a request that the workload keeps in a list of its own."""
+        """Swallow a ``KVError`` from the block, and record it only if it is a refusal."""
         try:
             yield
         except OutcomeUnknownError:
@@ -126,7 +125,7 @@ class Observations:
 
 @dataclass
 class Call:
-    """The reply to a request that is in flight."""
+    """Holds a request's reply until ``Observations.recording`` records it."""
 
     result: Value = None
     version: int | None = None
@@ -136,7 +135,7 @@ class Call:
 
 
 class RawClient:
-    """A plain client for Redis' protocol. It only repeats what was certainly not done."""
+    """A RESP client that retries a request only if it was certainly not executed."""
 
     def __init__(self, addresses: Sequence[Address], answer_s: float = ANSWER_S) -> None:
         self._answer_s = answer_s
@@ -146,7 +145,7 @@ class RawClient:
         self._connection: RespConnection | None = None
 
     def call(self, *argv: str | bytes) -> Reply:
-        """Send a request. Raises OutcomeUnknownError, or another KVError if it was not done."""
+        """Send a request. Raise OutcomeUnknownError, or another KVError if it did not run."""
         deadline = time.monotonic() + self._answer_s
         while True:
             try:
@@ -173,8 +172,8 @@ class RawClient:
 
     def _connected(self) -> RespConnection:
         if self._connection is not None:
-            # A node that stops leading closes its connections. A request sent into one would have
-            # an unknown outcome. (select() would not do: it knows no descriptor above 1,023.)
+            # A primary that steps down closes its connections. Detect that before sending, or the
+            # outcome would be unknown. select() can't be used for descriptors above 1023.
             poll = select.poll()
             poll.register(self._connection.sock, select.POLLIN)
             if not poll.poll(0):
@@ -195,7 +194,7 @@ class RawClient:
         time.sleep(0.01)
 
     def move_on(self) -> None:
-        """Ask another node next, which may know of a newer primary."""
+        """Send the next request to another node, which may know of a newer primary."""
         self._leave()
 
     def close(self) -> None:
@@ -206,10 +205,10 @@ class RawClient:
 
 
 class Workload:
-    """Some clients that do one kind of thing, and the check of their answers."""
+    """A group of clients that run during the faults, and the check of their replies."""
 
     name: ClassVar[str]
-    kinds: ClassVar[tuple[str, ...]]  # the kinds of its requests
+    kinds: ClassVar[tuple[str, ...]]
 
     def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         self.addresses = addresses
@@ -220,11 +219,11 @@ class Workload:
         self._closers: list[Callable[[], None]] = []
 
     def clients(self) -> list[Callable[[], None]]:
-        """A function for each client, which is called over and over."""
+        """Return one function per client. ``Load`` calls each in a loop on its own thread."""
         raise NotImplementedError
 
     def check(self, final: KVStoreClient) -> list[str]:
-        """The problems found once all faults are healed. ``undecided: ...`` if a check was given up."""
+        """Return the problems found after healing. Inconclusive ones begin with "undecided:"."""
         raise NotImplementedError
 
     def raw(self, answer_s: float = ANSWER_S) -> RawClient:
@@ -242,12 +241,11 @@ class Workload:
             close()
 
     def count_reply(self, kind: str) -> None:
-        """One more request of this kind was answered."""
         assert kind in self.kinds
         self.notes.count_reply(f"{self.name}: {kind}")
 
     def undersampled_kinds(self, seconds: float) -> list[str]:
-        """The kinds of requests that got too few answers for a run of this length."""
+        """Describe the request kinds that got too few replies for a run of this length."""
         done = {kind: self.notes.done[f"{self.name}: {kind}"] for kind in self.kinds}
         return [
             f"too little traffic: {count} {kind} of {self.name} were answered in {seconds:.0f} s"
@@ -372,7 +370,7 @@ def _numbers(reply: Reply) -> list[int]:
     return [_int(number) or 0 for number in reply]
 
 
-# Loses increments unless nothing comes between what a script reads and what it writes.
+# This read-modify-write script loses increments unless scripts are atomic.
 COUNT: Final = """
 local count = tonumber(redis.call('GET', KEYS[1]) or '0') + 1
 redis.call('SET', KEYS[1], string.format('%d', count))
@@ -381,7 +379,7 @@ return count
 
 
 class Counters(Workload):
-    """Clients increment a counter: in a session, as the library does, and by a script."""
+    """Clients increment one counter, with INCR through ``KVStoreClient`` and with a script."""
 
     name = "counters"
     kinds: ClassVar[tuple[str, ...]] = ("increments", "reads")
@@ -389,7 +387,7 @@ class Counters(Workload):
     def clients(self) -> list[Callable[[], None]]:
         library = self.library()
         return [
-            # Several, so that they share script batches.
+            # Use many script clients, so that the server batches their scripts.
             *(self._counter(self._script(self.raw())) for _ in range(10)),
             self._counter(lambda: library.incr("counter")),
             self._reader(),
@@ -424,9 +422,9 @@ class Counters(Workload):
 
 
 class Bank(Workload):
-    """A teller moves money with MSET. A read of all accounts at once always shows the same sum.
+    """One client moves money between accounts with MSET. Every MGET must show the same total.
 
-    Each transfer also writes a slip, a key of its own, so that the loss of a transfer is noticed.
+    Each transfer also writes a unique key, so that a lost transfer is detected.
     """
 
     name = "bank"
@@ -434,11 +432,11 @@ class Bank(Workload):
 
     def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         super().__init__(addresses, notes, seed)
-        self._bank = 0  # 0: none is open
+        self._bank = 0  # The number of the current set of accounts, or 0 if there is none.
         self._opened = 0
         self._reads: list[list[int]] = []
         self._slips = itertools.count(1)
-        self._acknowledged: list[str] = []  # the keys of transfers
+        self._acknowledged: list[str] = []  # The unique keys of acknowledged transfers.
 
     def clients(self) -> list[Callable[[], None]]:
         return [self._teller(), self._auditor()]
@@ -457,7 +455,7 @@ class Bank(Workload):
             try:
                 client.call("MSET", *args, slip, "done")
             except OutcomeUnknownError:
-                self._bank = 0  # the teller does not know its balances any more, and opens another
+                self._bank = 0  # The balances are now unknown, so start over with new accounts.
                 raise
             self.count_reply("transfers")
             self._acknowledged.append(slip)
@@ -499,10 +497,10 @@ class Bank(Workload):
 
 
 class Queues(Workload):
-    """Each job is a ticket in a set, and then an element of a list.
+    """A producer adds each job to a set (as a "ticket") and to a list.
 
-    Workers move elements to the list of those that are done, and draw tickets. So no element may be
-    lost or come twice, and a ticket only gets lost with the answer of who drew it.
+    Workers move jobs to a second list with LMOVE, and take tickets with SPOP. Nothing may be
+    duplicated or lost, except for one ticket per SPOP that got no reply.
     """
 
     name = "queues"
@@ -510,8 +508,8 @@ class Queues(Workload):
 
     def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         super().__init__(addresses, notes, seed)
-        self._pushed: list[int] = []  # acknowledged, in this order
-        self._ticketed: set[int] = set()  # the same for tickets
+        self._pushed: list[int] = []  # Jobs whose LPUSH was acknowledged, in order.
+        self._ticketed: set[int] = set()  # Jobs whose SADD was acknowledged.
         self._drawn: list[int] = []
         self._unknown_draws = 0
 
@@ -582,11 +580,10 @@ class Queues(Workload):
 
 
 class StaleReads(Workload):
-    """Every node is asked all the time for a number that only grows.
+    """Reads an increasing counter from every node, and fails if a value is stale.
 
-    A node that was deposed, and does not know it, would answer an old number. So would a secondary
-    that did not wait for the latest writes: half of the clients have said READONLY, which it
-    answers. The writer changes nodes all the time, so that it soon finds a new primary.
+    This catches a deposed primary that still serves reads, and a lagging secondary (half of the
+    readers send READONLY). The writer keeps changing nodes, to find a new primary quickly.
     """
 
     name = "stale reads"
@@ -607,7 +604,7 @@ class StaleReads(Workload):
         def write() -> None:
             nonlocal unanswered_count
             unanswered_count += 1
-            # On a slow machine no write may fit into the short timeout.
+            # Sometimes use the long timeout: on a slow machine the short one may always expire.
             client = hasty if unanswered_count % (2 * len(self.addresses)) else patient
             client.move_on()
             with self.notes.recording(Kind.INCREMENT, "hunted"):
@@ -636,15 +633,13 @@ class StaleReads(Workload):
                 self.stop.wait(0.05)
                 return
             if isinstance(reply, KVError):
-                if not isinstance(
-                    reply, NotPrimaryError
-                ):  # most nodes answer that most of the time
+                if not isinstance(reply, NotPrimaryError):
                     self.notes.refused(reply)
                 self.stop.wait(0.02)
                 return
             self.count_reply("reads")
             if is_readonly:
-                self.stop.wait(0.05)  # all nodes answer these
+                self.stop.wait(0.05)  # Every node serves READONLY reads, so limit their rate.
             if (_int(reply) or 0) < at_least:
                 self.notes.report_problem(
                     f"{address} answered {reply!r} at {called_at:.6f}..{time.monotonic():.6f}; "
@@ -667,7 +662,7 @@ WORKLOADS: Final = (Registers, Counters, Bank, Queues, StaleReads)
 
 
 class Load:
-    """Workloads side by side, with a thread for each client, while the ``with`` block runs."""
+    """Runs workloads concurrently during a ``with`` block, with one thread per client."""
 
     def __init__(self, notes: Observations, workloads: Sequence[Workload]) -> None:
         self.workloads = workloads
@@ -700,13 +695,12 @@ class Load:
             workload.close()
 
     def undersampled_kinds(self, seconds: float) -> list[str]:
-        """The kinds of requests that got too few answers, of all workloads."""
         return [
             text for workload in self.workloads for text in workload.undersampled_kinds(seconds)
         ]
 
     def check(self, final: KVStoreClient) -> list[str]:
-        """Everything that is wrong, according to all workloads."""
+        """Return the problems that any workload has found."""
         found = list(self.notes.problems)
         for workload in self.workloads:
             found += [f"{workload.name}: {problem}" for problem in workload.check(final)]

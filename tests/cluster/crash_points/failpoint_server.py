@@ -1,23 +1,20 @@
-"""The server, patched by tests: it can die at any step, and its disk can hang or fail.
+"""Runs the server with patches that make it crash at a chosen point, or make its disk hang or fail.
 
     KV_TEST_FAILPOINT="save-committed" python tests/cluster/crash_points/failpoint_server.py --primary ...
 
-The process kills itself with SIGKILL when it comes to the named step:
+The process kills itself with SIGKILL when it reaches the named crash point:
 
-    save-committed                      a failpoint of the package kvstore/persistence
-    append before fdatasync             a method of the log is about to make this call to the disk
-    append torn                         half of a record's sectors are written
-    before Applier._apply              a method is called
-    after Applier._apply               a method returns
+    save-committed             a failpoint in the package kvstore/persistence
+    append before fdatasync    a method of the log is about to make this disk call
+    append torn                half of a record's sectors have been written
+    before Applier._apply      a method is about to be called
+    after Applier._apply       a method has returned
 
-A number says how often it comes there: ``append torn 3`` is the third time.
+A trailing number picks the occurrence: ``append torn 3`` crashes the third time. An unknown name is
+refused at startup, so that no test passes just because nothing crashed.
 
-KV_TEST_DISK names a directory. While it has a file with the process id as its name, the log's
-writes wait. If it has a file ``PID.fails``, the next sync fails with EIO, and the file is removed.
-
-Rule 1: the product knows nothing of this. It is patched before the server starts.
-Rule 2: a step that does not exist is refused at the start, or a test could pass because nothing
-died.
+KV_TEST_DISK names a directory. While it contains a file named after the process id, log writes
+hang. A file ``PID.fails`` makes the next sync fail with EIO, and is then removed.
 """
 
 from __future__ import annotations
@@ -56,7 +53,7 @@ from raft.transport.links import _Connection  # noqa: E402
 VARIABLE = "KV_TEST_FAILPOINT"
 DISK = "KV_TEST_DISK"
 TORN = "append torn"
-# The log's operations in which each call to the disk is a step. ``vote`` is an append with a vote.
+# Each disk call in these log operations is a crash point. "vote" is an append that saves a vote.
 OPERATIONS = ("append", "vote", "drop_before", "reset", "save_identity", "_create_segment")
 DISK_CALLS = ("pwrite", "fdatasync", "fsync", "rename", "unlink")
 METHODS: dict[str, type] = {
@@ -75,7 +72,7 @@ def always(*_: object, **__: object) -> bool:
 
 
 def leads(core: RaftCore, index: int) -> bool:
-    """Whether this moves the commit index of a primary."""
+    """Return whether committing up to ``index`` advances the commit index of a leader."""
     return core.role is Role.LEADER and index > core.log.commit_index
 
 
@@ -84,12 +81,12 @@ def follows(core: RaftCore, index: int) -> bool:
 
 
 def sends_entries(_: object, frame: bytes) -> bool:
-    """Whether this frame is an append that is longer than a heartbeat."""
+    """Return whether the frame is an AppendEntries that carries entries."""
     heartbeat = encode_message("0" * 16, AppendEntries("0" * 16, "0" * 16, 0, 0, 0, (), 0, 0))
     return frame[5] == FrameType.APPEND_ENTRIES and len(frame) > len(heartbeat)
 
 
-# Methods of which a call is a step only if the function says so.
+# A call of one of these methods is a crash point only if the predicate accepts its arguments.
 CALLS: dict[str, tuple[type, Callable[..., bool]]] = {
     "_Connection.try_send entries": (_Connection, sends_entries),
     "RaftCore._commit_to as primary": (RaftCore, leads),
@@ -98,7 +95,7 @@ CALLS: dict[str, tuple[type, Callable[..., bool]]] = {
 
 
 def points() -> set[str]:
-    """The names of all steps."""
+    """Return the names of all crash points."""
     source = "".join(path.read_text() for path in (ROOT / "kvstore/persistence").glob("*.py"))
     steps = set(re.findall(r'failpoint\("([a-z-]+)"\)', source))
     calls = {f"{name} before {call}" for name in OPERATIONS for call in DISK_CALLS}
@@ -107,13 +104,12 @@ def points() -> set[str]:
 
 
 def die() -> NoReturn:
-    """End as after ``kill -9``: no handler runs, and nothing is flushed."""
     os.kill(os.getpid(), signal.SIGKILL)
     raise AssertionError("unreachable")
 
 
 class Failpoint:
-    """Ends the process when it comes to a step for the given time."""
+    """Kills the process the n-th time that it reaches a crash point, given as "NAME [n]"."""
 
     def __init__(self, text: str) -> None:
         name, count = re.fullmatch(r"(.*?)(?: (\d+))?", text).groups()  # type: ignore[union-attr]
@@ -124,7 +120,6 @@ class Failpoint:
         self._operations: list[str] = []
 
     def reach(self, name: str) -> None:
-        """The process has come to this step."""
         if self.is_due(name):
             die()
 
@@ -135,9 +130,9 @@ class Failpoint:
         return self._left == 0
 
     def install(self) -> None:
-        """Patch every step."""
+        """Patch the server so that it calls ``reach`` at every crash point."""
         state_snapshots.failpoint = self.reach
-        # Linux can write and sync in one call. Without it, there is a step between the two.
+        # The default DiskOps writes and syncs in two calls, so a crash can fall between them.
         disk = DiskOps()
         calls = {call: self._watched(call, getattr(disk, call)) for call in DISK_CALLS}
         assert calls.keys() <= {field.name for field in fields(disk)}
@@ -158,7 +153,7 @@ class Failpoint:
                 self.reach(f"{operation} before {call}")
                 if (operation, call) == ("append", "pwrite") and self.is_due(TORN):
                     fd, data, offset = args
-                    # A disk writes a sector whole or not at all.
+                    # A disk writes a sector completely or not at all.
                     end = offset + len(data.rstrip(b"\0")) // 2
                     end -= end % SECTOR_BYTES
                     function(fd, data[: max(0, end - offset)], offset)
@@ -195,7 +190,7 @@ class Failpoint:
 
 
 def inject_disk_faults(directory: Path) -> None:
-    """Let the log's writes wait, or its next sync fail, while a file in ``directory`` says so."""
+    """Make the log's writes hang, or its next sync fail, when a marker file exists."""
     disk = disk_ops_for(directory)
     hangs = directory / str(os.getpid())
     fails = directory / f"{os.getpid()}.fails"

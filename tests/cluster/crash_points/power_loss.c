@@ -31,7 +31,7 @@
 #endif
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
-static uint32_t number_of[FILES_MAX]; /* by descriptor: the open file's number; 0: not recorded */
+static uint32_t number_of[FILES_MAX]; /* Each descriptor's file number, or 0 if not recorded. */
 static uint32_t last_number;
 static int journal = -1;
 static const char *prefix;
@@ -63,7 +63,7 @@ static void put(unsigned char *at, uint64_t value, int bytes) {
     }
 }
 
-/* Writes the whole record in one call: after half a record, nothing could be read any more. */
+/* Writes the whole record in one call, because half a record would corrupt the journal. */
 static void record(char kind, uint32_t file, uint64_t offset, const struct iovec *parts, int count) {
     unsigned char head[17];
     struct iovec all[64];
@@ -208,7 +208,7 @@ static int synced(int fd, long call) {
 int fsync(int fd) { return synced(fd, SYS_fsync); }
 int fdatasync(int fd) { return synced(fd, SYS_fdatasync); }
 
-/* Calls that would change a file, and that are not recorded, end the process. */
+/* These calls could change a file without being recorded, so they end the process. */
 #define UNSEEN(type, name, ...)                                        \
     type name(__VA_ARGS__) {                                           \
         fprintf(stderr, "power_loss.c does not record " #name "\n");   \

@@ -1,16 +1,15 @@
-"""Simulates what a power loss can leave of a real node's directory.
+"""Simulates what a power loss can leave in a real node's data directory.
 
-After ``kill -9`` the kernel still has everything that the process wrote, synced or not. So a test
-that kills nodes proves nothing about syncs. Here a node runs with ``power_loss.c`` preloaded, which
-records every call that changes its directory. After the node is killed, ``after_loss`` draws what
-the disk has:
+``kill -9`` proves nothing about syncs, because the kernel keeps all writes. So a node runs with
+``power_loss.c`` preloaded, which journals every call that changes its directory. After the node is
+killed, ``after_loss`` picks at random what survives:
 
-Rule 1: everything that was synced: bytes before the last sync of their file, names before the last
-sync of their directory.
-Rule 2: of the other writes nothing, all, the first few and a part of the next, or any of their
-sectors. A file that has grown may end at any byte. Within a file, a sector is old or new.
-Rule 3: of the other changes of names the first few. So a file that was renamed may have its old
-name.
+Rule 1: everything that was synced survives, both file contents and directory entries.
+
+Rule 2: of a file's unsynced writes, none, all, a prefix, or a random set of sectors survive. A file
+that has grown may end at any byte. An overwritten sector is entirely old or entirely new.
+
+Rule 3: of the unsynced directory changes, a prefix survives. So a rename may be undone.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _HEAD = struct.Struct(">cIQI")
 
 
 def compile_recorder(directory: Path) -> Path | None:
-    """Compile the library that is preloaded; None if there is no C compiler."""
+    """Compile ``power_loss.c`` for LD_PRELOAD. Return None if there is no C compiler."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         return None
@@ -41,7 +40,7 @@ def compile_recorder(directory: Path) -> Path | None:
 
 
 class Record(NamedTuple):
-    """A call, as ``power_loss.c`` has recorded it."""
+    """One file system call in the journal that ``power_loss.c`` writes."""
 
     kind: str
     number: int
@@ -50,22 +49,21 @@ class Record(NamedTuple):
 
 
 def read_journal(path: Path) -> Iterator[Record]:
-    """The calls of one process, in order."""
     with path.open("rb") as file:
         while len(head := file.read(_HEAD.size)) == _HEAD.size:
             kind, number, offset, length = _HEAD.unpack(head)
             data = file.read(length)
             if len(data) < length:
-                return  # the process was killed while it recorded this call, and never made it
+                return  # The process was killed while it journaled this call, before making it.
             yield Record(kind.decode(), number, offset, data)
 
 
 class Change(NamedTuple):
-    """A write to a file; with None as data, the file is cut at ``offset``."""
+    """A write to a file, or a truncation at ``offset`` if ``data`` is None."""
 
     offset: int
     data: bytes | None
-    is_safe: bool = False  # the same call has synced it
+    is_safe: bool = False  # True if the write call itself synced the data.
 
     def apply(self, content: bytearray) -> None:
         if self.data is None:
@@ -89,14 +87,14 @@ class DiskFile:
         self.pending.clear()
 
     def now(self) -> bytearray:
-        """The content as processes see it."""
+        """Return the content that a process would read, including unsynced changes."""
         content = bytearray(self.safe)
         for change in self.pending:
             change.apply(content)
         return content
 
     def after_loss(self, random: Random) -> bytearray:
-        """Draw what a loss of power leaves of it."""
+        """Return one random possibility for the file's content after a power loss."""
         content = bytearray(self.safe)
         for change in self._kept(random):
             change.apply(content)
@@ -139,11 +137,11 @@ class DiskFile:
 
 
 class NameChange(NamedTuple):
-    """A change of the names in a directory."""
+    """The creation, removal or renaming of a directory entry."""
 
     name: str
-    file: DiskFile | None  # None: the name is removed
-    old_name: str | None = None  # is removed in the same step
+    file: DiskFile | None  # None if the entry is removed.
+    old_name: str | None = None  # The former name, for a rename.
 
 
 class DiskDirectory:
@@ -153,11 +151,13 @@ class DiskDirectory:
         self.names = {name: DiskFile(bytearray(data)) for name, data in safe.items()}
         self._safe = dict(self.names)
         self._pending: list[NameChange] = []
-        self._touched: set[str] = set()  # the names in the last call, which may not have been made
+        # The files that the last journaled call names. The process may have died before that call.
+        self._touched: set[str] = set()
 
     def replay(self, directory: Path, journal: Path) -> None:
-        """Apply everything that a process has done to it."""
-        opened: dict[int, tuple[str, DiskFile | None]] = {}  # None: the directory itself
+        """Apply the calls in a process's journal to this model of its directory."""
+        # Maps each descriptor to (name, file). The file is None for the directory itself.
+        opened: dict[int, tuple[str, DiskFile | None]] = {}
         for kind, number, offset, data in read_journal(journal):
             paths = [Path(part.decode()) for part in data.split(b"\0")] if kind in "octdur" else []
             if paths and paths[-1].parent == directory:
@@ -213,7 +213,7 @@ class DiskDirectory:
         match kind:
             case "w":
                 file.pending.append(Change(offset, data))
-            case "W":  # this call syncs its own bytes, and nothing else of the file
+            case "W":  # A synchronous write makes its own bytes durable, but no earlier ones.
                 Change(offset, data).apply(file.safe)
                 file.pending.append(Change(offset, data, is_safe=True))
             case "l":
@@ -224,19 +224,18 @@ class DiskDirectory:
     def check(self, found: Mapping[str, bytes]) -> None:
         """Fail if the directory was changed by a call that was not recorded."""
         now = {name: bytes(file.now()) for name, file in self.names.items()}
-        # An open file is recorded only after the call, so a new one may be missing.
+        # open() is journaled after it returns, so a new empty file may be missing from the journal.
         found = {name: data for name, data in found.items() if data or name in now}
         names = {name for name in now.keys() | found.keys() if now.get(name) != found.get(name)}
         assert names <= self._touched, f"not recorded: what was done to {names - self._touched}"
 
     @property
     def unsafe_bytes(self) -> int:
-        """How many of the written bytes are not synced."""
         pending = [change for file in self.names.values() for change in file.pending]
         return sum(len(change.data or b"") for change in pending if not change.is_safe)
 
     def after_loss(self, random: Random) -> dict[str, bytearray]:
-        """Draw what a loss of power leaves of it."""
+        """Return one random possibility for the directory's files after a power loss."""
         names = dict(self._safe)
         count = len(self._pending)
         for named in self._pending[: random.choice((0, count, random.randint(0, count)))]:
@@ -245,14 +244,13 @@ class DiskDirectory:
 
 
 def contents(directory: Path) -> dict[str, bytes]:
-    """The files in the directory of a node that does not run."""
     if not directory.exists():
         return {}
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
 def replay_journal(directory: Path, before: Mapping[str, bytes], journal: Path) -> DiskDirectory:
-    """The directory of a killed node, by its journal; ``before`` is what its process found."""
+    """Model a killed node's directory from its files at startup (``before``) and its journal."""
     disk = DiskDirectory(before)
     disk.replay(directory, journal)
     disk.check(contents(directory))
@@ -260,7 +258,7 @@ def replay_journal(directory: Path, before: Mapping[str, bytes], journal: Path) 
 
 
 def fill(directory: Path, files: Mapping[str, bytes | bytearray]) -> None:
-    """Replace all files of a directory by these."""
+    """Replace the contents of the directory with ``files``."""
     directory.mkdir(exist_ok=True)
     for path in directory.iterdir():
         path.unlink()

@@ -1,8 +1,8 @@
-"""A node crashes between any two disk operations, and nothing is lost.
+"""A node crashes between any two disk operations, and no acknowledged write is lost.
 
-``tests/cluster/crash_points/failpoint_server.py`` has the steps, and runs as the node. Some tests have only
-one node: it can't copy from others, so each write that it answered must be on its own disk. What
-dies while it installs a state loses its power too, in ``tests/cluster/crash_points/test_power_loss.py``.
+The nodes run ``failpoint_server.py``, which defines the crash points. Some tests use a single node,
+so that it can't recover a write from its peers. Crashes during a snapshot install are tested in
+``test_power_loss.py``.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SERVER = Path(__file__).with_name("failpoint_server.py")
 VALUE = "x" * 4000
-# With such a small log, the state is saved often, and the log is cut after that.
+# A small log forces frequent snapshots and log compactions.
 SMALL_LOG = ("--max-log", "1MiB")
 BATCH = 20
 BATCHES_MAX = 60
 
-# `make crash-points` takes every step, `make proofs` the first one of each group.
+# `make crash-points` tests every crash point, and `make proofs` only the first of each group.
 EVERY_POINT = bool(os.environ.get("KV_TEST_EVERY_POINT"))
-LISTED: set[str] = set()  # every step of the groups below
+LISTED: set[str] = set()  # Every crash point in the groups below, whether selected or not.
 
 
 def select_points(*points: str) -> Sequence[str]:
@@ -132,10 +132,10 @@ RESTORE = select_points(
 
 
 class Writes:
-    """The writes to a cluster, alternately to keys and to a hash, and which were acknowledged."""
+    """Writes batches with MSET and HSET in turn, and remembers which were acknowledged."""
 
     def __init__(self) -> None:
-        self.done = 0  # batches, each of which is one command
+        self.done = 0  # The number of batches sent.
         self.unknown: set[int] = set()
 
     @staticmethod
@@ -149,7 +149,7 @@ class Writes:
                 return
 
     def write(self, connection: RespConnection) -> bool:
-        """Write the next batch; returns whether it was answered."""
+        """Write the next batch, and return whether it was acknowledged."""
         number = self.done
         self.done += 1
         args = [arg for pair in self._batch(number).items() for arg in pair]
@@ -162,7 +162,7 @@ class Writes:
         return True
 
     def check(self, ask: Callable[..., Reply]) -> None:
-        """An answered batch must be there. Another one is there as a whole or not at all."""
+        """Assert that acknowledged batches exist, and that no batch is only partly there."""
         for number in range(self.done):
             pairs = self._batch(number)
             found = ask(*(("HMGET", "hash") if number % 2 else ("MGET",)), *pairs)
@@ -174,7 +174,7 @@ class Writes:
 def start_with_failpoint(
     cluster: Cluster, node_id: str, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> psutil.Popen:
-    """Start a node that has to die at this step; returns its process."""
+    """Start a node that will kill itself at this crash point, and return its process."""
     with monkeypatch.context() as patch:
         patch.setenv(VARIABLE, point)
         cluster.start(node_id)
@@ -187,8 +187,6 @@ def start_with_failpoint(
 
 
 class SingleNode(NamedTuple):
-    """A cluster of one."""
-
     cluster: Cluster
     writes: Writes
 
@@ -203,7 +201,6 @@ def alone() -> Iterator[SingleNode]:
 def test_single_node_keeps_acknowledged_writes_at_every_crash_point(
     alone: SingleNode, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    """While it saves its state, cuts its log, begins a segment of it, appends, or votes."""
     cluster, writes = alone
     cluster.kill_if_running("node1")
     process = start_with_failpoint(cluster, "node1", monkeypatch, point)
@@ -237,7 +234,7 @@ def trio() -> Iterator[Cluster]:
 def test_three_node_cluster_keeps_acknowledged_writes_at_every_crash_point(
     trio: Cluster, monkeypatch: pytest.MonkeyPatch, role: str, point: str
 ) -> None:
-    """A write that a primary had not answered when it died is there as a whole or not at all."""
+    """A write that was in flight at the crash must be applied completely or not at all."""
     trio.heal()
     with trio.resp(trio.primary()) as connection:
         assert connection.ask("FLUSHALL") == "OK"
@@ -275,7 +272,6 @@ def test_three_node_cluster_keeps_acknowledged_writes_at_every_crash_point(
 
 @pytest.fixture(scope="module")
 def backup(alone: SingleNode, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A backup of a state with keys."""
     cluster, writes = alone
     cluster.heal()
     with cluster.resp("node1") as connection:
@@ -289,7 +285,6 @@ def backup(alone: SingleNode, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_restore_that_crashed_finishes_when_the_same_command_is_rerun(
     backup: Path, alone: SingleNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    """A directory that is only half restored does no harm."""
     port, peer_port = find_free_ports(2)
     here = [f"--port={port}", f"--peer-port={peer_port}", f"--join=127.0.0.1:{port}"]
     command = [sys.executable, str(SERVER), "--primary", *here, f"--data-dir={tmp_path / 'data'}"]
@@ -306,7 +301,7 @@ def test_restore_that_crashed_finishes_when_the_same_command_is_rerun(
 
 @contextlib.contextmanager
 def serving(command: Sequence[str], port: int, path: Path) -> Iterator[RespConnection]:
-    """Run a node that is alone, and give a connection to it once it leads; it logs to ``path``."""
+    """Start a single node that logs to ``path``, and yield a connection once it is primary."""
     with path.open("wb") as log:
         process = psutil.Popen(command, stdout=log, stderr=log)
     try:
@@ -328,7 +323,7 @@ def is_primary(address: tuple[str, int]) -> bool:
 
 
 def test_server_refuses_to_start_with_an_unknown_crash_point() -> None:
-    """Nothing would die, and the test would pass."""
+    """Otherwise a misspelled crash point would never fire, and its test would prove nothing."""
     env = {**os.environ, VARIABLE: "save-comitted"}
 
     process = subprocess.run(
@@ -340,15 +335,14 @@ def test_server_refuses_to_start_with_an_unknown_crash_point() -> None:
 
 
 def test_every_crash_point_in_the_persistence_code_has_a_test() -> None:
-    """The lists above have every step of ``kvstore/persistence/`` that is not tested elsewhere."""
     steps = {point for point in points() if "-" in point and " " not in point}
 
-    # In tests/kvstore/persistence/test_state_db.py.
+    # tests/kvstore/persistence/test_state_db.py covers these crash points.
     elsewhere = {"create-synced", "create-renamed", "snapshot-copied", "fold-synced"}
     elsewhere.add("compaction-step")
     assert steps - LISTED == elsewhere
 
 
 def test_all_listed_crash_points_exist() -> None:
-    """So a misspelt step is noticed even if only `make crash-points` would take it."""
+    """This catches a misspelled crash point that only `make crash-points` would run."""
     assert {point.rstrip(" 0123456789") for point in LISTED} <= points()

@@ -1,7 +1,7 @@
-"""Nodes whose disk is full, read-only or fails, and whose memory runs out.
+"""Nodes whose disk is full, read-only or failing, and nodes that run out of memory.
 
-The disks are small ones in memory, mounted over a node's data directory. That needs root; otherwise
-these tests are skipped. ``tests/raft/driver/test_disk_faults.py`` has who leads then, and what is refused.
+The small disks are tmpfs mounts over a node's data directory. Without root, those tests are
+skipped. ``tests/raft/driver/test_disk_faults.py`` tests how disk faults affect leadership.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ only_with_every_point = pytest.mark.skipif(not EVERY_POINT, reason="runs with `m
 
 @contextmanager
 def small_disk(directory: Path, size_bytes: int) -> Iterator[None]:
-    """Put a directory, with its files, on a small disk of its own."""
+    """Mount a small tmpfs over a directory, and copy the directory's files into it."""
     held = {path.name: path.read_bytes() for path in directory.iterdir()}
     command = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(directory)]
     done = subprocess.run(command, capture_output=True, check=False)
@@ -61,7 +61,7 @@ def log_of(cluster: Cluster, node_id: str) -> str:
 
 
 def alarm(cluster: Cluster, node_id: str) -> str:
-    """The alarm that the node reports; "" if there is none, or no reply."""
+    """Return the node's alarm text, or "" if it has no alarm or does not reply."""
     return str((cluster.status(node_id) or {}).get("trouble") or "")
 
 
@@ -72,7 +72,7 @@ def write(cluster: Cluster, node_id: str, key: str, size_bytes: int = 10) -> Rep
 
 @contextmanager
 def trio_with_small_disk() -> Iterator[tuple[Cluster, str]]:
-    """Three nodes, and the name of a secondary with a small disk."""
+    """Yield a three-node cluster, and the id of a secondary that has a small disk."""
     with Cluster(*SHORT_TIMERS, "--max-log", "1MiB") as cluster:
         node_id = cluster.secondaries()[0]
         cluster.kill(node_id)
@@ -86,7 +86,6 @@ def trio_with_small_disk() -> Iterator[tuple[Cluster, str]]:
 
 
 def test_secondary_with_a_full_disk_catches_up_once_space_is_freed() -> None:
-    """It says why, the others go on meanwhile, and nobody has to restart it."""
     with trio_with_small_disk() as (cluster, victim):
         process = cluster.process(victim)
         assert process is not None
@@ -112,7 +111,7 @@ def test_secondary_with_a_full_disk_catches_up_once_space_is_freed() -> None:
 
 
 def test_client_unpause_command_works_while_all_disks_are_full() -> None:
-    """Otherwise reads would stay paused until space is freed."""
+    """If CLIENT UNPAUSE were refused, reads would stay paused until disk space is freed."""
     with Cluster(*SHORT_TIMERS, "--max-log", "1MiB") as cluster, ExitStack() as stack:
         for node_id in cluster.node_ids:
             cluster.kill(node_id)
@@ -147,7 +146,6 @@ def test_client_unpause_command_works_while_all_disks_are_full() -> None:
 
 @only_with_every_point
 def test_node_refuses_to_start_on_a_read_only_file_system() -> None:
-    """The message names the directory. Status 1 means that another start may help later."""
     with trio_with_small_disk() as (cluster, victim):
         directory = cluster.node(victim).directory
         cluster.kill(victim)
@@ -169,7 +167,6 @@ def test_node_refuses_to_start_on_a_read_only_file_system() -> None:
 def test_node_exits_and_names_the_disk_after_a_failed_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log has no traceback. After a restart, every answered write is there."""
     monkeypatch.setenv(DISK, str(tmp_path))
     script = Path(__file__).with_name("failpoint_server.py")
     with Cluster(*SHORT_TIMERS, nodes=1, server_script=script) as cluster:
@@ -194,7 +191,7 @@ def test_node_exits_and_names_the_disk_after_a_failed_fsync(
 
 
 def test_node_above_maxmemory_refuses_writes_until_keys_are_deleted() -> None:
-    """``status`` warns from 80 % on. Above the limit writes are refused, until keys are deleted."""
+    """The node also raises a warning once it uses 80% of the limit."""
     with Cluster(*SHORT_TIMERS, "--max-memory", "1mb", nodes=1) as cluster:
         written = 0
 
@@ -207,7 +204,7 @@ def test_node_above_maxmemory_refuses_writes_until_keys_are_deleted() -> None:
             return "% of --max-memory" in alarm(cluster, "node1") or write_one() != "OK"
 
         def is_logged(words: str) -> bool:
-            """Whether the last line about a problem has these words."""
+            """Return whether the log contains ``words`` in or after its last problem report."""
             return words in log_of(cluster, "node1").rpartition(" problem ")[2]
 
         cluster.eventually(is_warned, "a warning")

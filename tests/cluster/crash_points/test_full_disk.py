@@ -1,6 +1,6 @@
-"""Deleting data cures a disk that the data has filled, however it was written and is deleted.
+"""Deleting data frees a full disk, whichever commands wrote and deleted the data.
 
-The nodes have small disks of their own, which needs root: see ``test_disk_faults.py``.
+The nodes run on small tmpfs mounts, which need root: see ``test_disk_faults.py``.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 DISK_BYTES: Final = 16 * MIB
 LARGE: Final = "x" * 50_000
 SMALL: Final = "x" * 200
-GROUP: Final = 250  # small values in a request
+GROUP: Final = 250  # The number of small values per request.
 OWN_DISK_FULL: Final = "the disk is almost full"
 
 Request = Sequence[str]
 
 
 def names(number: int) -> list[str]:
-    """The keys of one request with small values. Their order in an index is as good as random."""
+    """Return the keys for request ``number``. They are hashed, so their sort order is random."""
     return [f"{n * 2654435761 % 2**32:x}" for n in range(number * GROUP, (number + 1) * GROUP)]
 
 
@@ -50,7 +50,7 @@ def list_elements(_: int) -> Request:
 
 
 class Case(NamedTuple):
-    """How the disk is filled, by the request's number, and emptied, by the count of those."""
+    """``fill(n)`` gives the n-th write, and ``delete(count)`` the deletions after so many writes."""
 
     fill: Callable[[int], Request]
     delete: Callable[[int], Sequence[Request]]
@@ -110,9 +110,9 @@ def cluster_on_small_disks(nodes: int, timers: Sequence[str] = SHORT_TIMERS) -> 
 
 
 def fill_until_refused(connection: RespConnection, request: Callable[[int], Request]) -> int:
-    """Write as fast as the node answers, and return how many requests it has taken.
+    """Write until the disk is full, and return the number of accepted requests.
 
-    A refusal counts only if it outlasts a save, which frees the space that was kept for it.
+    Refusals must last for two save intervals, because a save frees the space reserved for it.
     """
     count, deadline = 0, RealDeadline(2 * FULL_DISK_SAVE_INTERVAL_S)
     while deadline.left_s:
@@ -127,7 +127,7 @@ def fill_until_refused(connection: RespConnection, request: Callable[[int], Requ
 def refill(
     cluster: Cluster, connection: RespConnection, source: str = "", prefix: str = "new"
 ) -> None:
-    """Write a tenth of the disk as soon as that is accepted: with a ``source``, copies of that key."""
+    """Fill a tenth of the disk, retrying refused writes. If ``source`` is set, COPY that key."""
     for number in range(DISK_BYTES // 10 // len(LARGE)):
         key = f"{prefix}{number}"
         request = ("COPY", source, key) if source else ("SET", key, LARGE)
@@ -138,7 +138,7 @@ def refill(
 
 
 def unnamed_bytes(directory: Path) -> int:
-    """The space on a node's disk that is taken by deleted files which are still open."""
+    """Return the disk space used by files that are deleted but still open."""
     used_bytes = shutil.disk_usage(directory).used
     for path in directory.iterdir():
         with suppress(FileNotFoundError):
@@ -168,7 +168,6 @@ def await_recovery(cluster: Cluster) -> object:
     ],
 )
 def test_deleting_keys_frees_a_full_disk(name: str, nodes: int) -> None:
-    """No deletion is refused, a good part of the disk can be filled again, and all that is saved."""
     case = CASES[name]
     with cluster_on_small_disks(nodes) as cluster, cluster.resp(cluster.node_ids[-1]) as connection:
         count = fill_until_refused(connection, case.fill)
@@ -188,7 +187,7 @@ def test_deleting_keys_frees_a_full_disk(name: str, nodes: int) -> None:
 def test_secondary_with_a_full_disk_catches_up_after_old_keys_are_deleted(
     source: str,
 ) -> None:
-    """Its disk has no space to save both at once. The others have saved between them."""
+    """The secondary gets the deletion and the new writes together, with no space to save both."""
     with cluster_on_small_disks(3, ENDLESS_TIMERS) as cluster:
         with cluster.resp(cluster.node_ids[-1]) as connection:
             count = fill_until_refused(connection, large_string)
@@ -204,7 +203,7 @@ def test_secondary_with_a_full_disk_catches_up_after_old_keys_are_deleted(
         with cluster.resp(cluster.others(late)[0]) as connection:
             assert connection.ask("DEL", *(f"k{n + 1}" for n in range(count // 2))) == count // 2
             refill(cluster, connection, source)
-            if source:  # copies take no space in the log, so it needs more of them
+            if source:  # COPY entries are tiny in the Raft log, so this case needs more writes.
                 refill(cluster, connection, source, "more")
         cluster.resume(late)
 

@@ -1,4 +1,4 @@
-"""What a node shows between dropping its keys and having loaded a snapshot. It runs on the simulator."""
+"""How a simulated node behaves after it has dropped its keys to load a snapshot."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.proof
 
 
 def losing_entries(node: Node):
-    """A context in which the node drops every append but heartbeats."""
+    """Return a context in which the node drops every AppendEntries except heartbeats."""
     on_messages = Inbox.on_messages
 
     def without_entries(inbox: Inbox, messages: Sequence[Message]) -> None:
@@ -36,7 +36,7 @@ def losing_entries(node: Node):
 
 
 def hold_loads(at_step: str = "snapshot-loading") -> tuple[threading.Event, threading.Event]:
-    """Make loads of snapshots wait. Return the events that one has begun, and that it may go on."""
+    """Block snapshot loads at a step. Return the events (step reached, load may continue)."""
     is_loading, may_load = threading.Event(), threading.Event()
 
     def hold_the_load(step: str) -> None:
@@ -49,10 +49,10 @@ def hold_loads(at_step: str = "snapshot-loading") -> tuple[threading.Event, thre
 
 
 def make_it_load(trio: Cluster, victim: Node, writes: Writes, is_loading: threading.Event) -> None:
-    """Write until the others have cut their logs, and wait until ``victim`` loads a snapshot."""
+    """Write until the other nodes compact their logs, so that ``victim`` loads a snapshot."""
     primary, others = trio.primary(), trio.others(victim)
     writer = RespConnection(primary.address)
-    # Or the frozen node would catch up from what its socket has held.
+    # Drop entries, or the frozen node would catch up from the data buffered in its socket.
     with losing_entries(victim):
         with victim.frozen():
             last_index = primary.status()["applied_index"]
@@ -106,7 +106,6 @@ def test_stopping_node_does_not_report_the_snapshot_that_it_refuses_as_a_problem
 
 @simulated
 def test_node_loading_a_snapshot_refuses_reads_but_keeps_its_acls_and_clients() -> None:
-    """Its clients were there before, and go on afterwards."""
     is_loading, may_load = hold_loads()
     trio = Cluster.found(*SHORT_TIMERS, *SMALL_LOG, "--replica-reads=stale")
     primary, victim = trio.primary(), trio.secondaries()[0]

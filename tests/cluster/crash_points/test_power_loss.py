@@ -1,8 +1,7 @@
-"""Real nodes lose power, and every acknowledged write is still there.
+"""Real nodes lose power, and every acknowledged write survives.
 
-``tests/cluster/crash_points/power_loss.py`` decides what the disks have then. `make power-loss` runs many
-rounds, `make proofs` a few. A failure names its seed: ``KV_TEST_SEED`` repeats the choices, but not
-the timing.
+``power_loss.py`` decides what is left on the disks. `make power-loss` runs many rounds, and `make
+proofs` a few. ``KV_TEST_SEED`` repeats a failed run's random choices, but not its timing.
 """
 
 from __future__ import annotations
@@ -79,7 +78,7 @@ class PoweredCluster:
             fill(self.cluster.node(node_id).directory, disk.after_loss(self._rng))
 
     def kill(self, *node_ids: str) -> dict[str, DiskDirectory]:
-        """Kill these nodes at once; returns what their disks had, synced and not."""
+        """Kill these nodes at once, and return a model of each disk with its unsynced writes."""
         cluster = self.cluster
         pids = {}
         for node_id in node_ids:
@@ -90,7 +89,7 @@ class PoweredCluster:
         return {node_id: self.disk_after(node_id, pid) for node_id, pid in pids.items()}
 
     def disk_after(self, node_id: str, pid: int) -> DiskDirectory:
-        """The directory of a node after its process has ended."""
+        """Return a model of a node's disk, built from the journal of its dead process."""
         journal = self._journals / str(pid)
         directory = self.cluster.node(node_id).directory
         disk = replay_journal(directory, self._before[node_id], journal)
@@ -113,7 +112,7 @@ class PoweredCluster:
                     reply = connection.ask("SET", key, value)
                 except OSError:
                     return
-                if reply != "OK":  # it does not lead any more
+                if reply != "OK":  # The node is no longer the primary.
                     return
                 self.acknowledged[key] = value
                 if stop.is_set():
@@ -121,7 +120,7 @@ class PoweredCluster:
 
     @contextmanager
     def writers(self, name: str) -> Iterator[None]:
-        """Let three clients write during the block, which begins once some writes were answered."""
+        """Run three writers during the block. Enter it once some writes are acknowledged."""
         primary = self.cluster.primary()
         stop = threading.Event()
         threads = [
@@ -140,7 +139,7 @@ class PoweredCluster:
                 thread.join()
 
     def check(self) -> None:
-        """Every acknowledged write must be there."""
+        """Assert that every acknowledged write can be read from the primary."""
         keys = list(self.acknowledged)
         lost = []
         with self.cluster.resp(self.cluster.primary()) as connection:
@@ -155,7 +154,7 @@ class PoweredCluster:
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Let all nodes record what they do; gives the directory of their journals."""
+    """Make new nodes journal their file system calls, and yield the journals' directory."""
     directory = tmp_path_factory.mktemp("power-loss")
     recorder = compile_recorder(directory)
     if recorder is None:
@@ -170,7 +169,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def seeded(name: str) -> tuple[random.Random, str]:
-    """A random number generator, and the setting that reproduces it."""
+    """Return a random number generator, and the environment setting that reproduces it."""
     return random.Random(f"{name} {run_seed()}"), f"{SEED_VARIABLE}={run_seed()}"
 
 
@@ -178,7 +177,7 @@ def seeded(name: str) -> tuple[random.Random, str]:
 
 
 def recovered(directory: Path) -> KeyValueStore:
-    """The store that a node would load from there, with every entry of its log applied."""
+    """Load a store from a data directory as a node would, and apply its whole log."""
     state, disk = None, ReplicationLog(directory, fsync=False)
     try:
         state = StateDb(directory, fsync=False)
@@ -200,7 +199,7 @@ def recovered(directory: Path) -> KeyValueStore:
 def holders(
     disks: Iterable[DiskDirectory], keys: Collection[str], directory: Path, rng: random.Random
 ) -> Counter[str]:
-    """On how many disks each key is, after all of them have lost power."""
+    """Simulate a power loss on each disk, and count for each key the disks that still have it."""
     count: Counter[str] = Counter()
     for disk in disks:
         fill(directory, disk.after_loss(rng))
@@ -212,10 +211,9 @@ def holders(
 def test_acknowledged_writes_survive_a_power_loss_of_all_nodes(
     environment: Path, tmp_path: Path
 ) -> None:
-    """Under load, while they save their states.
+    """Each round kills all nodes under load, and tries many random outcomes of the power loss.
 
-    The disks' contents are drawn at random many times. A majority has every write each time, and
-    the nodes start from disks that are drawn once more.
+    In each outcome a majority must have every acknowledged write.
     """
     rng, seed = seeded("cluster")
     unsafe_bytes = 0
@@ -244,7 +242,6 @@ def test_acknowledged_writes_survive_a_power_loss_of_all_nodes(
 def test_single_node_keeps_acknowledged_writes_after_power_loss_at_any_crash_point(
     environment: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    """A node that is alone loses power between two things that it does to its disk."""
     rng, seed = seeded(point)
     writes = Writes()
     with Cluster(*STEADY_TIMERS, *SMALL_LOG, nodes=1, server_script=SERVER) as cluster:
@@ -278,7 +275,6 @@ def _read(store: KeyValueStore, *args: str) -> Reply:
 def test_node_recovers_from_a_power_loss_while_installing_a_snapshot(
     environment: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    """It has the old state or the received one, and a log that fits, and catches up."""
     rng, seed = seeded(point)
     writes = Writes()
     with Cluster(*STEADY_TIMERS, *SMALL_LOG, server_script=SERVER) as cluster:
@@ -323,7 +319,7 @@ def test_node_recovers_from_a_power_loss_while_installing_a_snapshot(
 def test_files_of_peer_authentication_survive_a_power_loss(
     environment: Path, tmp_path: Path, call: str, names: set[str]
 ) -> None:
-    """A running node writes them, and may not sync its directory for anything else."""
+    """A running node writes these files, and no later sync of the directory is guaranteed."""
     rng, _ = seeded(call)
     directory = tmp_path / "data"
     directory.mkdir()
@@ -343,7 +339,6 @@ def test_files_of_peer_authentication_survive_a_power_loss(
 def test_power_loss_simulation_detects_lost_writes_if_fsync_is_off(
     environment: Path, tmp_path: Path
 ) -> None:
-    """With ``--fsync no``, acknowledged writes are lost. The test must see that."""
     rng = random.Random(1)
     with Cluster(*STEADY_TIMERS, "--fsync", "no", nodes=1) as cluster:
         powered = PoweredCluster(cluster, environment, rng)

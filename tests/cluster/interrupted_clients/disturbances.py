@@ -1,7 +1,7 @@
-"""The columns of the matrix: what can happen to a cluster. A function for each, in ``DISTURBANCES``.
+"""Disturbances that can happen to a cluster: the columns of the matrix in ``test_matrix.py``.
 
-Each calls ``scene.meanwhile()`` once, at its worst moment: then clients of the other nodes go on
-working. It returns when all nodes run and are connected again.
+Each function calls ``scene.meanwhile()`` once, at the most harmful moment, so that other clients
+change data then. It returns when all nodes are running and connected again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.state.store import READ_MAX
 from tests.support.in_process.local_cluster import Client, LocalCluster, Node
 
-LONG_LIST: Final = "long-list"  # too long to be read under the store's lock
+LONG_LIST: Final = "long-list"  # This list is too long to be read under the store's lock.
 LONG_LIST_LENGTH: Final = READ_MAX + 1
 
 
@@ -26,7 +26,7 @@ class Scene:
     cluster: LocalCluster
     primary: Node
     secondary: Node
-    bystander: Node  # another secondary, at which no row begins
+    bystander: Node  # The other secondary. No client under test starts there.
     takes_writes: bool
     meanwhile: Callable[[], None]
 
@@ -35,7 +35,7 @@ Disturbance = Callable[[Scene], None]
 
 
 def create_keys(node: Node) -> None:
-    """Create what the disturbances read, before a row may stop writes."""
+    """Create the keys that the disturbances read. Call this before writes may be paused."""
     node.call("RPUSH", LONG_LIST, *["x"] * LONG_LIST_LENGTH)
 
 
@@ -55,7 +55,7 @@ def restart_of_the_primary(scene: Scene) -> None:
 
 
 def restart_of_all_nodes(scene: Scene) -> None:
-    """All that they know afterwards comes from their saved states."""
+    """Stop all nodes cleanly and start them, so that they recover from their saved state."""
     scene.meanwhile()
     scene.cluster.settle()
     for node in (scene.secondary, scene.bystander, scene.primary):
@@ -65,7 +65,7 @@ def restart_of_all_nodes(scene: Scene) -> None:
 
 
 def crash_of_all_nodes(scene: Scene) -> None:
-    """They apply their logs again."""
+    """Crash all nodes and start them, so that they replay their logs."""
     scene.meanwhile()
     scene.cluster.crash_all()
     for node in scene.cluster.nodes:
@@ -73,7 +73,7 @@ def crash_of_all_nodes(scene: Scene) -> None:
 
 
 def snapshot_install(scene: Scene) -> None:
-    """The secondary falls behind without noticing it, and never sees the entries in between."""
+    """Make the secondary miss log entries unawares, and catch up from a snapshot."""
     before = scene.secondary.status()["last_index"]
     with scene.cluster.partition(scene.secondary, loses_entries=True):
         scene.meanwhile()
@@ -84,14 +84,14 @@ def snapshot_install(scene: Scene) -> None:
 
 
 def second_snapshot_install(scene: Scene) -> None:
-    """Both states were loaded, so what is not saved is the same before and after."""
+    """Install two snapshots, so that state outside the snapshot is equal before and after."""
     snapshot_install(replace(scene, meanwhile=lambda: None))
     scene.cluster.settle()
     snapshot_install(scene)
 
 
 def new_member(scene: Scene) -> None:
-    """It begins with a snapshot."""
+    """Add a member, which has to catch up from a snapshot."""
     scene.meanwhile()
     scene.primary.compact_log()
     scene.cluster.add_node()
@@ -114,7 +114,7 @@ def partition_of_a_secondary(scene: Scene) -> None:
 
 
 def partition_of_the_primary(scene: Scene) -> None:
-    """It still takes itself for the primary when the others have elected another."""
+    """Cut off the primary, which still believes that it leads after another is elected."""
     with scene.cluster.partition(scene.primary):
         scene.cluster.settle()
         scene.meanwhile()
@@ -124,15 +124,15 @@ def partition_of_the_primary(scene: Scene) -> None:
 
 
 def _read_in_every_way(client: Client, *read: str) -> None:
-    """Read a key in a transaction, by WATCH, and alone."""
+    """Send a read inside MULTI, then WATCH its key, then send the read alone."""
     client.ask_all(("MULTI",), read, ("EXEC",), ("WATCH", read[1]), ("UNWATCH",), read)
 
 
 def expired_key_in_a_read(scene: Scene) -> None:
-    """The read starts again once the key is deleted."""
+    """Read an expired key, which makes the node delete the key and restart the read."""
     for node in scene.cluster.serving:
         client = node.connect()
-        # The periodic deletion comes first now and then.
+        # Try three times, because active expiry sometimes deletes the key first.
         for _ in range(3 * scene.takes_writes):
             client.call("SET", "short-lived", "1", "PX", "1")
             while client.ask_all(("MULTI",), ("GET", "short-lived"), ("EXEC",))[-1] != [None]:
@@ -142,14 +142,14 @@ def expired_key_in_a_read(scene: Scene) -> None:
 
 
 def long_read(scene: Scene) -> None:
-    """The read starts again on a copy, without the store's lock."""
+    """Read a long list, which makes the node restart the read on a copy, without the lock."""
     for node in scene.cluster.serving:
         _read_in_every_way(node.connect(), "LRANGE", LONG_LIST, "0", "-1")
     scene.meanwhile()
 
 
 def closed_connections(scene: Scene) -> None:
-    """Other clients vanish: in mid-request, in a transaction, while blocked, with a reply unread."""
+    """Reset other clients in mid-request, in MULTI, while blocked, and with a reply unread."""
     for node in scene.cluster.serving:
         partial, transaction, blocked, reader, popper = clients = [node.connect() for _ in range(5)]
         partial.sock.sendall(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100\r\nhalf")
@@ -162,7 +162,7 @@ def closed_connections(scene: Scene) -> None:
         for client in clients:
             client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             client.close()
-    if scene.takes_writes:  # the elements have reached their clients, and stay there
+    if scene.takes_writes:  # Replace the elements that BLPOP has removed.
         scene.primary.call("RPUSH", LONG_LIST, *["x"] * len(scene.cluster.serving))
     scene.meanwhile()
 

@@ -1,9 +1,8 @@
-"""The rows of the matrix: what a client can set or begin. A class for each.
+"""State that a client can set up: the rows of the matrix in ``test_matrix.py``.
 
-A row talks to the nodes as a client does. ``check`` passes if what it has begun still holds, or if
-its client has seen an error. A closed connection is an error; silence is none.
-
-kv-proxy must hide most of these errors: see ``Row.is_allowed_error``. A feed may still end with one.
+``check`` passes if the state has survived a disturbance, or if the client has seen an error or a
+closed connection. Losing the state silently fails. kv-proxy must hide these errors (see
+``Row.is_allowed_error``), except that a ``Feed`` may still end with one.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ PASSWORD: Final = "a-long-password"
 
 
 def code_of(reply: object) -> str:
-    """The first word of an error; "" for another reply."""
+    """Return the code of an error reply, or "" for any other reply."""
     return reply.resp_code if isinstance(reply, KVError) else ""
 
 
@@ -39,35 +38,36 @@ def is_blocked(node: Node, client_id: str) -> bool:
 
 
 class Row:
-    """One client, with a connection to the node at which it begins."""
+    """A client that sets up some state at a node, and checks it after a disturbance."""
 
     places: ClassVar[tuple[str, ...]] = ("primary", "secondary")
     stops_writes: ClassVar = False
 
     def __init__(self, cluster: LocalCluster, node: Node, proxy: Proxy | None = None) -> None:
-        """With a ``proxy``, the client connects to that, and the proxy begins at the node."""
+        """If ``proxy`` is given, the client reaches the node through that proxy."""
         self.cluster, self.node, self.proxy = cluster, node, proxy
         self.client = self.connect()
-        self.name = f"{type(self).__name__}_{node.name}"  # for its own keys, users and channels
+        # A unique name for keys, users and channels.
+        self.name = f"{type(self).__name__}_{node.name}"
 
     def begin(self) -> None:
-        """Set or begin it, before the disturbance."""
+        """Set up the state, before the disturbance."""
 
     def meanwhile(self, other: Client) -> None:
-        """Act during the disturbance. ``other`` is connected to the primary of that moment."""
+        """Act during the disturbance. ``other`` is connected to the current primary."""
 
     def check(self) -> None:
-        """Assert that it holds after the disturbance, or has ended with an error."""
+        """Assert that the state has survived the disturbance, or that the client saw an error."""
         raise NotImplementedError
 
     def connect(self) -> Client:
-        """A connection on the row's request path."""
+        """Open a connection to the proxy if there is one, or else to the node."""
         if self.proxy is None:
             return self.node.connect()
         return self.cluster.closing.enter_context(Client(self.proxy.address))
 
     def is_allowed_error(self, reply: object) -> bool:
-        """Whether the reply is an error that a disturbance may cause. The proxy must hide those."""
+        """Return whether the reply is an acceptable error. Through the proxy, no error is."""
         return isinstance(reply, KVError) and self.proxy is None
 
     def at_each_node(self, *argv: str) -> list[Any]:
@@ -112,7 +112,7 @@ class UsersAndPermissions(Row):
 
 
 class RevokedRead(Row):
-    """The request is sent after the revocation was answered, to a node that may not know of it."""
+    """Sends a request after its ACL permission was revoked, to a node that may be lagging."""
 
     def request(self) -> tuple[str, ...]:
         return "GET", self.name
@@ -225,7 +225,7 @@ class LoginAndDatabase(Row):
 
 
 class Watch(Row):
-    """The key is as it was, missing, so only its history tells."""
+    """WATCH must notice that a missing key was created and deleted again."""
 
     def begin(self) -> None:
         self.client.call("WATCH", self.name)
@@ -241,7 +241,7 @@ class Watch(Row):
 
 
 class WatchOfExistingKey(Row):
-    """The key has its old value again, so only its version tells."""
+    """WATCH must notice that a key was changed and then set back to its old value."""
 
     def begin(self) -> None:
         self.client.call("SET", self.name, "0")
@@ -268,7 +268,7 @@ class OpenMulti(Row):
 
 
 class BlockedPop(Row):
-    """It gets the element that is pushed afterwards, or that stays in the list."""
+    """A later push must reach the blocked client, or stay in the list if the client got an error."""
 
     def block(self, *argv: str) -> None:
         client_id = str(self.client.call("CLIENT", "ID"))
@@ -286,7 +286,7 @@ class BlockedPop(Row):
 
 
 class BlockedStreamRead(BlockedPop):
-    """The entry is added while its node may be away."""
+    """A blocked XREAD must get an entry that is added during the disturbance."""
 
     def begin(self) -> None:
         self.block("XREAD", "BLOCK", "0", "STREAMS", self.name, "$")
@@ -304,13 +304,13 @@ class BlockedStreamRead(BlockedPop):
 
 
 class Feed(Row):
-    """It hears of one write during the disturbance, and of one afterwards, or gets an error."""
+    """A client that is notified of writes. It must get an error rather than miss a write."""
 
     def keys(self) -> list[str]:
         return [f"{self.name}:meanwhile", f"{self.name}:afterwards"]
 
     def write(self, client: Client, key: str) -> None:
-        client.call("APPEND", key, "1")  # a plain SET takes a shortcut to the observers
+        client.call("APPEND", key, "1")  # Not SET, which notifies observers through a fast path.
 
     def meanwhile(self, other: Client) -> None:
         self.write(other, self.keys()[0])
@@ -323,7 +323,10 @@ class Feed(Row):
         return self.client.read()
 
     def assert_hears_of(self, keys: Iterable[str], read: Callable[[], object]) -> bool:
-        """Read until the last key is named, and all others before it. False after an error."""
+        """Read until the last key is mentioned, and assert that the other keys came before it.
+
+        Return False if the feed ends first.
+        """
         *earlier, last = keys
         heard = ""
         while last not in heard:
@@ -345,14 +348,14 @@ class LineFeed(Feed):
         self.lines = self.cluster.closing.enter_context(client.sock.makefile("rb"))
 
     def read(self) -> bytes:
-        """The next line that is no keepalive; empty at the end."""
+        """Return the next line that is not a keepalive, or b"" once the connection has closed."""
         with suppress(ConnectionError):
             return next((line for line in self.lines if line != b"\n"), b"")
         return b""
 
 
 class Subscriptions(Feed):
-    """Messages are not stored, so only those count that are published afterwards."""
+    """Pub/sub stores no messages, so only messages published after the disturbance are checked."""
 
     def begin(self) -> None:
         for command in ("SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE"):
@@ -394,7 +397,7 @@ class ClientSideCaching(LineFeed):
         self.begin_lines(self.client)
 
     def is_end(self, message: object) -> bool:
-        return message in (b"", b"_\r\n")  # null invalidates everything
+        return message in (b"", b"_\r\n")  # A null invalidation flushes the whole cache.
 
 
 class BroadcastCaching(ClientSideCaching):
@@ -405,7 +408,7 @@ class BroadcastCaching(ClientSideCaching):
 
 
 class RedirectedCaching(Feed):
-    """The invalidations go to a connection at another node. The end of either one is an error."""
+    """CLIENT TRACKING with REDIRECT to another node. Either connection may report the error."""
 
     def begin(self) -> None:
         self.target = self.cluster.nodes[-1].connect()
@@ -415,7 +418,7 @@ class RedirectedCaching(Feed):
         self.client.call("MGET", *self.keys())
 
     def read(self) -> object:
-        if self.proxy:  # it answers a request that has arrived before it closes the connection
+        if self.proxy:  # The proxy may answer one more request before it closes the connection.
             self.client.ask("PING")
         reply = self.client.ask("PING")
         return reply if isinstance(reply, KVError) else self.target.read()
@@ -425,13 +428,13 @@ class RedirectedCaching(Feed):
 
 
 class Follow(Feed):
-    """After an error it resumes, as the Python client does."""
+    """A FOLLOW client that resumes from its revision after an error, as the Python client does."""
 
     def begin(self) -> None:
         _, self.revision = self.client.call("FOLLOW", f"{self.name}:*")
 
     def read(self) -> object:
-        """The next change. Progress past the last write means that none will come."""
+        """Return the next message. Fail if a progress message shows that a write was skipped."""
         message = self.client.read()
         if isinstance(message, list) and len(message) == 2:
             assert message[1] < self.last_revision, "a change was left out"
@@ -448,7 +451,7 @@ class Follow(Feed):
 
 
 class RedisReplica(LineFeed):
-    """After an error it asks to continue, and gets the rest of the stream or a full sync."""
+    """A Redis replica that sends PSYNC again after an error, for a partial or a full resync."""
 
     def begin(self) -> None:
         self.client.send("PSYNC", "?", "-1")
@@ -469,7 +472,7 @@ class RedisReplica(LineFeed):
 
 
 class MigrationCopy(Feed):
-    """``kv-cluster move`` asks for the keys that have changed, and copies all again after a gap."""
+    """HANDOVER CHANGED, which ``kv-cluster move`` uses, must list changed keys or report a gap."""
 
     def begin(self) -> None:
         _, self.revision, _ = self.client.call("HANDOVER", "CHANGED", "0")
@@ -499,7 +502,7 @@ class ClientPause(Row):
 
 
 class ClientPauseMeanwhile(ClientPause):
-    """The pause begins while a node may be away."""
+    """CLIENT PAUSE is sent during the disturbance, when a node may be down or cut off."""
 
     def begin(self) -> None:
         pass
@@ -509,7 +512,7 @@ class ClientPauseMeanwhile(ClientPause):
 
 
 class MigrationStop(Row):
-    """Writes stay stopped until the keys have moved. If the stop runs out, the migration fails."""
+    """HANDOVER STOP must hold writes until the migration finishes, or the migration must fail."""
 
     places = ("secondary",)
     stops_writes = True
@@ -547,10 +550,10 @@ class FinishedMigration(MigrationStop):
 
 
 class HashCheckHalt(Row):
-    """The node has saved a wrong value before the check found it. It never serves that value."""
+    """A node that halted after a failed state hash check must never serve its wrong value."""
 
     places = ("secondary",)
-    stops_writes = True  # at its node
+    stops_writes = True
 
     def begin(self) -> None:
         self.cluster.lost_messages = (HashReport,)
@@ -563,17 +566,18 @@ class HashCheckHalt(Row):
         self.cluster.eventually(
             lambda: "differs" in str(self.cluster.nodes[0].status()), "the primary knows it"
         )
-        self.cluster.lost_messages = (HashReport,)  # so that no later check halts it again
+        # Drop hash reports, so that no later check can halt the node again.
+        self.cluster.lost_messages = (HashReport,)
 
     def check(self) -> None:
-        with patch.object(retrying_runner, "PRIMARY_WAIT_S", 0.0):  # the error comes sooner
+        with patch.object(retrying_runner, "PRIMARY_WAIT_S", 0.0):  # Fail without waiting.
             reply = self.node.ask("GET", self.name)
         assert reply == b"right" or isinstance(reply, KVError)
         for node in self.cluster.serving:
             assert node.call("GET", self.name) == b"right"
 
 
-# The rows that mean nothing through kv-proxy, and why.
+# The rows that are not tested through kv-proxy, each with the reason.
 _NO_HANDOVER: Final = "the proxy refuses HANDOVER: kv-cluster move connects to the nodes"
 NOT_THROUGH_PROXY: Final[Mapping[type[Row], str]] = {
     BatchSession: "the proxy refuses ONCE, which it sends itself",

@@ -1,7 +1,7 @@
-"""The nodes and proxies of these tests, on the simulator.
+"""The simulated nodes and proxies for the tests in this folder.
 
-The nodes are those of ``tests/support/in_process/local_cluster.py``, because the rows and columns decide when a
-node times out, and which messages it loses. They share one simulated process. Each proxy has its own.
+The nodes are a ``LocalCluster``, because the tests decide when a node times out and which messages
+it loses. All nodes share one simulated process, and each proxy has its own.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.support.processes.proxy import PATIENT
 
 @contextmanager
 def simulated_cluster() -> Iterator[LocalCluster]:
-    """Three nodes in this process. The first is the primary."""
+    """Yield a cluster of three nodes in this process. The first node is the primary."""
     machine = own_program().machine
     machine.slowdown = 1.0
     with local_cluster(Disk(machine, LARGE_DISK_BYTES).path) as cluster:
@@ -29,7 +29,7 @@ def simulated_cluster() -> Iterator[LocalCluster]:
 
 
 class Proxy:
-    """A ``kv-proxy`` that begins at a node. Its cluster fails in the end if it has logged an error."""
+    """A ``kv-proxy`` that first connects to ``node``. The test fails if it logs an error."""
 
     def __init__(self, node: Node) -> None:
         port = PROXY_PORT + node.cluster.nodes.index(node)

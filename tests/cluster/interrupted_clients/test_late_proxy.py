@@ -21,7 +21,7 @@ def test_client_stays_logged_in_through_the_proxy_while_a_restarted_node_catches
         client.call("ACL", "SETUSER", "app", "on", f">{PASSWORD}", "~*", "+@all")
         client.call("AUTH", "app", PASSWORD)
 
-        # So it does not learn which entries of its log are committed.
+        # The partition keeps the restarted node from learning that the ACL entry is committed.
         with cluster.partition(node):
             with proxy.suspended():
                 node.crash()

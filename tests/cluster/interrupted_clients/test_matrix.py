@@ -1,13 +1,11 @@
-"""The disturbance matrix: each row of ``rows.py`` under each column of ``disturbances.py``.
+"""Tests each kind of client state (``rows.py``) under each disturbance (``disturbances.py``).
 
-The rows of a class share a cluster for each column, and go through the disturbance together. A new
-row is a class there, named in a group here. A new column is a function. Each group runs a second time
-with its clients behind kv-proxy, except for the rows in ``NOT_THROUGH_PROXY``.
+Each test class is a group of rows that go through a disturbance together, on one simulated cluster.
+To add a row, write a class in ``rows.py`` and name it in a group here. Each group also runs with its
+clients behind kv-proxy, except for the rows in ``NOT_THROUGH_PROXY``. A simulated crash skips the
+final save, but loses no unsynced data.
 
     python -m pytest -n 0 -m "" tests/cluster/interrupted_clients -k "Follow and snapshot"
-
-Each column of a group is one simulation: see ``stage.py``. A crash saves nothing, but loses no unsynced
-data. Messages that are published during a disturbance are not checked, because pub/sub stores none.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ pytestmark = pytest.mark.proof
 
 
 def run_column(group_name: str, column_name: str) -> dict[str, str]:
-    """In the simulation: disturb the rows of a group, and return the failure of each by its name."""
+    """Run one disturbance on a group of rows, and return each row's failure text by name."""
     group: type[Group] = globals()[group_name]
     disturb = next(each for each in DISTURBANCES if each.__name__ == column_name)
     with simulated_cluster() as cluster:
@@ -60,7 +58,7 @@ def run_column(group_name: str, column_name: str) -> dict[str, str]:
 
 @pytest.fixture(scope="class")
 def disturbed(request: pytest.FixtureRequest, simulator: Simulator) -> Mapping[str, str]:  # noqa: F811
-    """The failures of the rows of the class by their names, after a disturbance."""
+    """Simulate one disturbance for the test class, and return the failures by row name."""
     return simulator.run(run_column, request.cls.__name__, request.param.__name__)
 
 
@@ -68,7 +66,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if metafunc.cls is None:
         return
     metafunc.parametrize("row", metafunc.cls.cells())
-    # The name spreads the groups over the columns.
+    # Derive the offset from the class name, so that groups sample different disturbances.
     offset = zlib.crc32(metafunc.cls.__name__.encode())
     columns = sample(DISTURBANCES, metafunc.cls.sample_every, offset)
     metafunc.parametrize("disturbed", columns, indirect=True, scope="class")
@@ -77,11 +75,11 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 class Group:
     members: ClassVar[tuple[type[Row], ...]]
     is_through_proxy: ClassVar = False
-    sample_every: ClassVar = 4  # CI runs one column in so many
+    sample_every: ClassVar = 4  # CI runs every n-th disturbance.
 
     @classmethod
     def cells(cls) -> dict[str, tuple[type[Row], str]]:
-        """Each row at each of its places, by name."""
+        """Map each test id to its row class and the role of the node that the row connects to."""
         return {
             f"{row.__name__}-{at}": (row, at)
             for row in cls.members
@@ -92,7 +90,6 @@ class Group:
     def test_client_never_silently_loses_its_connection_state_during_a_fault(
         self, disturbed: Mapping[str, str], row: str
     ) -> None:
-        """Promise G16."""
         report(disturbed[row])
 
 
@@ -127,7 +124,7 @@ class TestFinishedMigration(Group):
 
 
 class TestHalt(Group):
-    """MONITOR is here because it would take the requests of other rows off the fast paths."""
+    """MONITOR runs apart from most rows, because it would disable their fast paths."""
 
     members = (rows.Monitor, rows.HashCheckHalt)
 

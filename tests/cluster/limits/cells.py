@@ -1,6 +1,7 @@
-"""Runs one cell of the limits matrix, on KV Store or on Redis, and gives its verdict.
+"""Runs one cell of the limits matrix: one row's requests under one resource limit.
 
-A row first runs without a limit. Its replies and data under a limit are compared with that run.
+The server is KV Store or Redis. The row first runs without a limit. The verdict comes from
+comparing its replies and data under the limit with that run.
 """
 
 from __future__ import annotations
@@ -23,29 +24,30 @@ from tests.cluster.limits.servers import Data, Request, Server, normalized
 from tests.support.processes.cluster import ANSWER_S, eventually
 
 _REFUSAL: Final = re.compile(r"OOM|NOSPACE|maxmemory|almost full")
-_SAVE_IS_RUNNING: Final = re.compile(r"in progress|child process")  # that of an earlier cell
-# ``eventually`` alone would add 10 ms to each held request.
+# An error that a background save from an earlier cell may cause.
+_SAVE_IS_RUNNING: Final = re.compile(r"in progress|child process")
+# Poll quickly: ``eventually`` alone would add 10 ms to each request that waits.
 _POLL_S: Final = 0.001
 _POLLS_COUNT: Final = 20
 
 
 class Verdict(StrEnum):
-    """What a limit does to a row."""
+    """How a server treats a row's requests while a resource limit is reached."""
 
-    ALLOWED = "allowed"  # the replies and the data are as without the limit
-    REFUSED = "refused"  # an error names the limit, and nothing has changed
-    HELD = "held"  # nothing changes until the limit has gone; then as ALLOWED
-    PARTIAL = "partial"  # anything else
+    ALLOWED = "allowed"  # The replies and data are the same as without the limit.
+    REFUSED = "refused"  # An error names the limit, and nothing has changed.
+    HELD = "held"  # The requests wait until the limit is lifted, and then succeed.
+    PARTIAL = "partial"  # Any other outcome.
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a row has done in one column."""
+    """The replies and the resulting data of one run of a row."""
 
     replies: list[object]
     data: Data
     has_waited: bool
-    has_changed_hash: bool  # while the limit was reached
+    has_changed_hash: bool  # Whether the state hash changed while the limit was in force.
 
 
 class Cell(NamedTuple):
@@ -56,10 +58,11 @@ class Cell(NamedTuple):
 
 
 def is_refusal(reply: object) -> bool:
-    """Whether a normalized reply is or contains the error of a limit."""
+    """Return whether a normalized reply is, or contains, a memory or disk limit error."""
     if isinstance(reply, list):
         return any(map(is_refusal, reply))
-    return isinstance(reply, str | dict) and bool(_REFUSAL.search(str(reply)))  # dict: over HTTP
+    # HTTP replies are dicts.
+    return isinstance(reply, str | dict) and bool(_REFUSAL.search(str(reply)))
 
 
 def _comparable(row: Row, reply: Any) -> object:
@@ -74,29 +77,29 @@ def _changed(before: Data, after: Data) -> set[bytes]:
 
 
 class _Clients(NamedTuple):
-    """The clients of a cell just before the limit is reached."""
+    """The clients of a cell, connected and prepared before the limit is imposed."""
 
     sender: Alone
-    waiter: Future[list[Reply]] | None  # the reply of the client that has blocked
+    waiter: Future[list[Reply]] | None  # The pending reply of a second, blocked client.
     threads: ThreadPoolExecutor
 
 
 class Runner:
-    """Runs rows on one request path of a server."""
+    """Runs rows against a server, always through the same request path."""
 
     def __init__(self, server: Server, path: type[Alone] = Alone, node: int = 0) -> None:
         self._server, self._path, self._node = server, path, node
         self._unlimited: dict[str, tuple[Data, Outcome]] = {}
 
     def unlimited(self, row: Row) -> tuple[Data, Outcome]:
-        """The data before the row's requests, and their outcome without a limit."""
+        """Return the data before the row's requests, and their outcome without a limit."""
         if row.name not in self._unlimited:
             with self._prepared(row) as clients:
                 self._unlimited[row.name] = self._server.data(), self._send(row, NO_LIMIT, clients)
         return self._unlimited[row.name]
 
     def cell(self, row: Row, column: str) -> Cell | None:
-        """The row's verdict. None if its own keys would give volatile-lru something to evict."""
+        """Return the row's verdict under a limit, or None if volatile-lru could evict its keys."""
         initial, whole = self.unlimited(row)
         evictable: set[bytes] = set()
         if column == VOLATILE_LRU:
@@ -144,7 +147,7 @@ class Runner:
             may_wait = column in PAUSES or bool(row.feed)
             has_waited = may_wait and waits(server, answer, others=bool(waiter))
             if not (has_waited or is_refusal(normalized(answer.result()))) and waiter:
-                waiter.result()  # it is served while the limit lasts
+                waiter.result()  # The blocked client must be served while the limit is in force.
             has_changed_hash = server.state_hash() != state_hash and not sender.changes_hash
         if row.feed and has_waited:
             server.call_all(row.feed)
@@ -160,9 +163,9 @@ class Runner:
 
 
 def waits(server: Server, replies: Future[Any], others: int = 0) -> bool:
-    """Whether a client waits: decided once it has its replies, or the server counts it as waiting.
+    """Return True once the server counts a client as waiting, or False once it has its replies.
 
-    ``others`` clients were waiting already.
+    ``others`` is the number of clients that were already waiting.
     """
 
     def is_decided() -> bool:

@@ -1,4 +1,4 @@
-"""The columns of the limits matrix: each is a limit that is reached for the length of a ``with``."""
+"""The columns of the limits matrix: context managers that each put a server at one limit."""
 
 from __future__ import annotations
 

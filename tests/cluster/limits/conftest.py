@@ -1,5 +1,3 @@
-"""The servers of the limits matrix. The tests of a module share them."""
-
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -11,6 +9,6 @@ from tests.cluster.limits.servers import Store, running_store
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    """One node."""
+    """Yield a single node that the tests of a module share."""
     with running_store(tmp_path_factory.mktemp("store")) as store:
         yield store

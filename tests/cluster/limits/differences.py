@@ -1,4 +1,4 @@
-"""What each cell of the limits matrix must be: as in Redis, except for ``DIFFERENCES``."""
+"""The expected verdicts of the limits matrix: the same as in Redis, except for ``DIFFERENCES``."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ _QUEUED: Final = r"( \(\d queued earlier\))?"
 
 
 class Difference(NamedTuple):
-    """Cells that differ from Redis on purpose."""
+    """Cases in which KV Store deliberately treats a resource limit differently from Redis."""
 
     columns: Collection[str]
-    rows: Collection[str]  # regular expressions for whole names
+    rows: Collection[str]  # Regular expressions that match whole row names.
     verdicts: frozenset[Verdict]
     reason: str
 
@@ -138,9 +138,10 @@ DIFFERENCES: Final = (
 
 
 def as_in_redis(row: Row, column: str) -> frozenset[Verdict]:
-    """The verdicts that follow from Redis' own.
+    """Return the verdicts that are acceptable, given the recorded behavior of Redis.
 
-    A nearly full disk is like full memory. A full disk may refuse what a pause of writes holds.
+    Redis has no disk limits. A nearly full disk must act like full memory, and a full disk may
+    refuse the requests that CLIENT PAUSE WRITE would delay.
     """
     verdicts = recorded()[row.like or row.name]
     if column == DISK_FULL:
@@ -150,12 +151,12 @@ def as_in_redis(row: Row, column: str) -> frozenset[Verdict]:
 
 
 def patterns(column: str) -> dict[str, Difference]:
-    """The differences of a column, by each of their regular expressions."""
+    """Map each row pattern to its intended difference from Redis under this limit."""
     return {rows: each for each in DIFFERENCES if column in each.columns for rows in each.rows}
 
 
 def expected(row: Row, column: str) -> frozenset[Verdict]:
-    """The verdicts that are right for a cell."""
+    """Return the acceptable verdicts for a row under a limit."""
     found = (each for rows, each in patterns(column).items() if re.fullmatch(rows, row.name))
     difference = next(found, None)
     return difference.verdicts if difference else as_in_redis(row, column)

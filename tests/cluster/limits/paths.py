@@ -1,4 +1,4 @@
-"""How a row's requests are sent: on the connections of ``tests/cluster/request_paths/paths.py``."""
+"""The ways to send a row of the limits matrix, built on ``tests/cluster/request_paths/paths.py``."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def _has_flag(row: Row, flag: str) -> bool:
 
 
 class Alone(BasicPath):
-    """A row's requests in one write, and nothing else."""
+    """Sends a row's requests in one socket write, with no other requests around them."""
 
-    changes_hash: ClassVar = False  # whether the state records even a refused request
+    changes_hash: ClassVar = False  # Whether even a refused request changes the state hash.
     connection_type: ClassVar = Client
 
     def __init__(self, server: Any, node: int = 0) -> None:
-        """``node`` counts from the primary."""
+        """``node`` is an index into the server's nodes; 0 is the primary."""
         nodes = SimpleNamespace(
             address=lambda _: server.nodes[node].address if node else server.address,
             http_address=lambda _: ("127.0.0.1", server.http_ports[node]),
@@ -36,7 +36,7 @@ class Alone(BasicPath):
 
     @staticmethod
     def takes(row: Row) -> bool:
-        """Whether the row can be sent on this path."""
+        """Return whether the row can be sent on this path."""
         return True
 
     def __enter__(self) -> Self:
@@ -52,12 +52,12 @@ class Alone(BasicPath):
         return [self.next_reply() for _ in requests]
 
     def confirm_pop(self) -> None:
-        """Show that the reply to a blocking pop has arrived."""
+        """Send another request, which tells the server that a popped element has arrived."""
         self.exchange([["PING"]])
 
 
 class Pipelined(Alone):
-    """Between reads of a pipeline."""
+    """Sends the requests in a pipeline, between two GETs."""
 
     def exchange(self, requests: Sequence[Request]) -> list[Reply]:
         return super().exchange([["GET", "other"], *requests, ["GET", "other"]])[1:-1]
@@ -68,7 +68,7 @@ class Pipelined(Alone):
 
 
 class OneByOne(Alone):
-    """Each request after the reply to the previous one."""
+    """Sends each request only after the reply to the previous one."""
 
     def exchange(self, requests: Sequence[Request]) -> list[Reply]:
         return [Alone.exchange(self, [request])[0] for request in requests]
@@ -79,7 +79,7 @@ class OneByOne(Alone):
 
 
 class InSession(Alone):
-    """Each write inside SESSION DO."""
+    """Wraps each write in SESSION DO."""
 
     changes_hash = True
 
@@ -102,7 +102,7 @@ class InSession(Alone):
 
 
 class InBatch(Alone, Once):
-    """In a batch session."""
+    """Sends the requests in a batch session (ONCE BATCH)."""
 
     changes_hash = True
 
@@ -111,16 +111,16 @@ class InBatch(Alone, Once):
 
 
 class ThroughProxy(Alone, Proxy):
-    """Through kv-proxy, which sends writes in a batch session."""
+    """Sends the requests through kv-proxy, which puts writes in a batch session."""
 
     changes_hash = True
 
     def confirm_pop(self) -> None:
-        """The proxy has sent ONCE ACK before it passes the element on."""
+        """Do nothing: the proxy sends ONCE ACK itself before it passes the element on."""
 
 
 class OverHttp(Alone, Http):
-    """Over HTTP, which has neither transactions nor blocking commands."""
+    """Sends the requests over HTTP, which supports neither MULTI nor blocking commands."""
 
     def exchange(self, requests: Sequence[Request]) -> list[Reply]:
         return [self.execute(*map(decoded, request)) for request in requests]
@@ -132,7 +132,7 @@ class OverHttp(Alone, Http):
         return is_text and not is_blocking and "MULTI" not in row.command_names
 
 
-# Beside ``Alone`` at the primary, which takes all rows. With the node, counted from the primary.
+# The paths other than ``Alone`` at the primary, as (class, node index). Node 0 is the primary.
 OTHER_PATHS: Final[Mapping[str, tuple[type[Alone], int]]] = {
     "pipelined": (Pipelined, 0),
     "one-by-one": (OneByOne, 0),

@@ -19,11 +19,11 @@ from tests.cluster.limits.servers import Redis, running_redis
 RECORDED: Final = Path(__file__).with_name("redis_verdicts.tsv")
 _NO_CELL: Final = "-"
 
-Verdicts = dict[str, dict[str, str]]  # by row and column
+Verdicts = dict[str, dict[str, str]]  # Maps a row name and a column name to a verdict.
 
 
 def ask_redis(redis: Redis, columns: Sequence[str] = REDIS_COLUMNS) -> Verdicts:
-    """Run each row that Redis has in these columns."""
+    """Run the rows that Redis supports under these limits, and return Redis' verdicts."""
     runner, found = Runner(redis), {}
     for row in ROWS:
         if not row.like:

@@ -1,6 +1,6 @@
-"""The rows of the limits matrix: commands, transactions, scripts, recorded jobs and blocked clients.
+"""The rows of the limits matrix: commands, transactions, scripts, queue jobs, blocked clients.
 
-A key's name says what it holds: see ``_KEYS``. A row starts with the keys that it names.
+Before a row runs, each key of ``_KEYS`` that its requests mention is created.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from tests.support.usages import requests
 
 @dataclass(frozen=True, eq=False)
 class Row:
-    """The requests that one client sends while a limit is reached, and what surrounds them."""
+    """The requests that one client sends while a resource limit is reached, and their setup."""
 
     name: str
     requests: Sequence[Request]
-    setup: Sequence[Request]  # of the operator
-    before: Sequence[Request] = ()  # of the same client, before the limit is reached
-    waiter: Request = ()  # of another client, which blocks before the limit is reached
-    feed: Request = ()  # ends the client's own wait, after the limit has gone
-    like: str = ""  # for a request that Redis 7.0 lacks: the row whose verdicts apply
+    setup: Sequence[Request]  # Sent first, on the operator's connection.
+    before: Sequence[Request] = ()  # Sent by the same client before the limit is reached.
+    waiter: Request = ()  # Blocks another client before the limit is reached.
+    feed: Request = ()  # Unblocks ``requests`` after the limit is lifted.
+    like: str = ""  # If Redis 7.0 lacks the command, the row whose recorded verdicts apply.
     has_stable_reply: bool = True
 
     @property
@@ -44,7 +44,7 @@ def command_name(request: Request) -> str:
 
 
 def split(text: str) -> list[list[str]]:
-    """The requests of a text that has a semicolon or a line break between them."""
+    """Split text into requests at semicolons and line breaks."""
     return [line.split() for line in text.replace(";", "\n").splitlines() if line.strip()]
 
 
@@ -75,8 +75,8 @@ def _setup(commands: Sequence[Sequence[str]]) -> list[Request]:
 
 # ---- Commands ------------------------------------------------------------------------------------
 
-# Reads are derived from their usage, and so is each HELP. In a line, the requests before the last
-# one are sent before the limit is reached.
+# One row per entry; "|" and line breaks separate the entries. Requests before a ";" are sent before
+# the limit is reached. Rows for reads and for HELP are generated from the command table.
 _COMMANDS: Final = """
 SET new 1 | SETEX new 100000 1 | PSETEX new 100000000 1 | SETNX new 1 | CAS new 0 1 | MSET new 1
 MSETNX new 1 | MSETEX 1 new 1 | GETSET string 1 | GETDEL string | DELEX string IFEQ 10
@@ -178,7 +178,7 @@ HANDOVER CHANGED 0 | HANDOVER STOP 1 | HANDOVER FINISH 0 none | HANDOVER END | H
 _LIBRARY: Final = """#!lua name=library
 redis.register_function{function_name='nothing', callback=function() end, flags={'no-writes'}}"""
 _LONG_ARGUMENTS: Final[Mapping[str, str | bytes]] = {
-    "(dump)": bytes.fromhex("00c0010a002678e7b6d10111fc"),  # of the string 1
+    "(dump)": bytes.fromhex("00c0010a002678e7b6d10111fc"),  # DUMP of the string "1"
     "(libraries)": bytes.fromhex(  # FUNCTION DUMP of one empty function
         "f53823216c7561206e616d653d6c0a72656469732e72656769737465725f66756e6374696f6e28276627"
         "2c66756e6374696f6e282920656e64290a00836d99faeb41497d"
@@ -187,7 +187,7 @@ _LONG_ARGUMENTS: Final[Mapping[str, str | bytes]] = {
     "(sha)": hashlib.sha1(b"return").hexdigest(),
 }
 
-# The commands and subcommands that Redis 7.0 lacks or disables, by the row that is the most like them.
+# Maps a row to the commands that should behave like it, but that Redis 7.0 lacks or disables.
 _LIKE: Final = {
     "GET string": "DIGEST, GETS, HTTL, HPTTL, HEXPIRETIME, HPEXPIRETIME",
     "SET new 1": "CAS, MSETEX, INCREX, HSETEX",
@@ -200,7 +200,7 @@ _LIKE: Final = {
 _LIKE_BY_COMMAND: Final = {
     name.strip(): row for row, names in _LIKE.items() for name in names.split(",")
 }
-# Their replies have versions, ids, sizes or idle times.
+# The replies of these commands vary between runs: they hold versions, ids, sizes or idle times.
 _UNSTABLE: Final = frozenset(("CAS", "GETS", "MEMORY", "OBJECT", "ONCE", "SESSION", "XINFO"))
 
 
@@ -240,18 +240,18 @@ _BODIES: Final = {
     "delete nothing, add": "DEL missing; RPUSH new element",
     "delete, publish": "LPOP list; PUBLISH channel element",
 }
-# Commands that create much more than their request has, or can.
+# Commands that can create far more data than their request contains.
 _CREATING: Final = (
     *("COPY hash new", "SETRANGE new 100000 x", "SETBIT new 800000 1", "SUNIONSTORE new set"),
     *("ZUNIONSTORE new 1 zset", "SORT list ALPHA STORE new", "PFMERGE new hll"),
 )
 
 Commands = Sequence[Sequence[str]]
-Form = Callable[[str, Commands], Row]  # from the row's name and the commands
+Form = Callable[[str, Commands], Row]  # Builds a row from its name and its commands.
 
 
 def lua(commands: Commands, call: str = "call") -> str:
-    """The body of a script that runs the commands, and returns their replies."""
+    """Return a Lua script that runs the commands and returns their replies."""
     calls = (f"redis.{call}({', '.join(map(repr, command))})" for command in commands)
     return f"return {{{', '.join(calls)}}}"
 
@@ -327,7 +327,7 @@ def _atomic_rows() -> Iterator[Row]:
 
 # ---- Recorded jobs -------------------------------------------------------------------------------
 
-# The steps of one job in their order, each with a text by which its first recording is found.
+# The steps of one job in each queue library, and the text that finds each step in a recording.
 _JOB_STEPS: Final = {
     "BullMQ": {
         "add": b"Adds a job to the queue",
@@ -357,7 +357,7 @@ def _job_rows() -> Iterator[Row]:
         earlier: list[Request] = []
         for name, marker in markers.items():
             sent = next(each for each in steps if any(marker in b" ".join(r) for r in each))
-            if sent[-1][0].upper() == b"EVAL":  # without what the library sends at its start
+            if sent[-1][0].upper() == b"EVAL":  # Move the library's startup requests to the setup.
                 *start, script = sent
                 earlier, sent = [*earlier, *start], [script]
             yield Row(f"{library}: {name}", sent, earlier)
@@ -366,7 +366,7 @@ def _job_rows() -> Iterator[Row]:
 
 # ---- Blocked clients -----------------------------------------------------------------------------
 
-# Each with a write that serves it, and that full memory allows. Only a fault reaches the timeout.
+# Maps each blocking request to a write that unblocks it and is allowed at full memory.
 _BLOCKING: Final = {
     "BLPOP empty 10": "RENAME list empty",
     "BLMOVE empty new LEFT LEFT 10": "RENAME list empty",

@@ -1,6 +1,6 @@
-"""The two servers of the limits matrix, KV Store and Redis, as their operator sees them.
+"""Wrappers that let the limits tests control KV Store and Redis in the same way.
 
-Only ``Store`` reaches inside a node: for its disk, its clock, and work that is still pending.
+Only ``Store`` uses a node's internals: to fake its disk and clock, and to wait for pending work.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ Request = Sequence[str | bytes]
 
 _DISK_BYTES: Final = 1 << 40
 _YEAR_MS: Final = 365 * 24 * 3600 * 1000
-_TIMESTAMP: Final = re.compile(rb"\b\d{13}(-\d+)?\b")  # also as a stream id
+_TIMESTAMP: Final = re.compile(rb"\b\d{13}(-\d+)?\b")  # Milliseconds, or a stream id.
 _TIMESTAMP_MIN: Final = 10**12
 
 
 def normalized(reply: Any) -> object:
-    """A reply without its timestamps, and with errors as text."""
+    """Return the reply with timestamps masked and errors turned into text."""
     if isinstance(reply, KVError):
         return f"-{error_text(reply)}"
     if isinstance(reply, list):
@@ -48,8 +48,6 @@ def normalized(reply: Any) -> object:
 
 
 class Value(NamedTuple):
-    """What a key holds."""
-
     is_volatile: bool
     content: object
 
@@ -58,22 +56,22 @@ Data = dict[bytes, Value]
 
 
 class Server:
-    """A server with an operator's connection, which was opened before any limit."""
+    """A server under test, with an admin connection that was opened before any limit."""
 
     def __init__(self, address: Address, operator: Client) -> None:
         self.address = address
         self.operator = operator
-        self.operators = [operator]  # one for each node
+        self.operators = [operator]  # One admin connection per node.
 
     def call_all(self, *requests: Request) -> list[Any]:
-        """The replies to a pipeline of the operator. Raises the first error."""
+        """Send a pipeline on the admin connection, and return the replies. Fail on any error."""
         replies = self.operator.ask_all(*requests)
         for request, reply in zip(requests, replies, strict=True):
             assert not isinstance(reply, KVError), f"{request!r:.200}: {reply}"
         return replies
 
     def reset(self, *setup: Request) -> None:
-        """Start again with one key, so that the data is never empty, and run ``setup``."""
+        """Flush all data, create one key so that the data is never empty, and run ``setup``."""
         self.call_all(["FLUSHALL"], ["FUNCTION", "FLUSH"], ["SET", "other", "1"], *setup)
 
     def configure_each_node(self, name: str, value: str) -> None:
@@ -84,7 +82,7 @@ class Server:
         return info_fields(self.operator.call("INFO", section))
 
     def data(self) -> Data:
-        """The keys of database 0, in a form that is equal after equal requests."""
+        """Return the contents of database 0, in a form that can be compared between runs."""
         keys = self.operator.call("KEYS", "*")
         replies = self.call_all(*((name, key) for key in keys for name in ("TYPE", "TTL", "DUMP")))
         return {
@@ -96,11 +94,11 @@ class Server:
         return normalized(self.operator.call("XINFO", "STREAM", key, "FULL", "COUNT", "0"))
 
     def state_hash(self) -> str:
-        """A hash of the whole state; empty if the server has none."""
+        """Return a hash of the whole state, or "" if the server has no such hash."""
         return ""
 
     def waiting_count(self) -> int:
-        """How many clients are blocked or paused."""
+        """Return the number of blocked or paused clients."""
         raise NotImplementedError
 
     def unpause(self) -> None:
@@ -111,13 +109,12 @@ class Server:
 
 
 def info_fields(text: bytes) -> dict[str, str]:
-    """The fields of a reply to INFO."""
     rows = (line.partition(":") for line in text.decode().splitlines())
     return {name: value for name, colon, value in rows if colon}
 
 
 class Redis(Server):
-    """A real Redis. CLIENT PAUSE ALL holds every connection there but those in MONITOR mode."""
+    """A real Redis. A MONITOR connection controls it, since CLIENT PAUSE ALL stops all others."""
 
     def __init__(self, address: Address, operator: Client, monitor: Client) -> None:
         super().__init__(address, operator)
@@ -127,7 +124,7 @@ class Redis(Server):
 
     def _ask_unpaused(self, *request: str) -> Any:
         reply = self._monitor.ask(*request)
-        while isinstance(reply, str) and reply != "OK":  # a line of MONITOR
+        while isinstance(reply, str) and reply != "OK":  # Skip MONITOR's output.
             reply = self._monitor.read()
         return reply
 
@@ -145,10 +142,9 @@ def running_redis(directory: Path) -> Iterator[Redis]:
 
 
 def _serialize_checks(health: DiskHealth) -> None:
-    """Let a test call ``check_disk_space``, which in a node only ``raft-log-writer`` calls.
+    """Put a lock around ``check_disk_space``, so that a test can call it too.
 
-    Otherwise a check of that thread could measure the disk before the test's check, and store its
-    stale result after it.
+    Otherwise the log writer thread could overwrite the test's result with an older measurement.
     """
     check, lock = health.check_disk_space, threading.Lock()
 
@@ -160,7 +156,7 @@ def _serialize_checks(health: DiskHealth) -> None:
 
 
 class Store(Server):
-    """A cluster in this process. Disk faults hit all its secondaries, or its only node."""
+    """A KV Store cluster in this process. Disk faults hit its secondaries, or its only node."""
 
     def __init__(self, cluster: LocalCluster, http_ports: Sequence[int]) -> None:
         self.nodes, self.http_ports = cluster.nodes, http_ports
@@ -174,21 +170,21 @@ class Store(Server):
         self.set_free_disk_bytes(_DISK_BYTES)
 
     def proxy(self, node: int) -> ProxyProcess:
-        """The kv-proxy that uses this node, counted from the primary. It starts at the first call."""
+        """Return the kv-proxy for the node with this index, and start it on first use."""
         if node not in self._proxies:
             proxy = ProxyProcess(["{}:{}".format(*self.nodes[node].address)])
             self._proxies[node] = self._closing.enter_context(proxy)
         return self._proxies[node]
 
     def reset(self, *setup: Request) -> None:
-        """Also waits for all pending work, so that only new requests change the state hash."""
-        # A pause that has ended stays in the state, and the next CLIENT UNPAUSE would log an entry.
+        """Reset the data and wait until the node is idle, so that the state hash is stable."""
+        # Clear any expired pause now, or a later CLIENT UNPAUSE would change the state hash.
         super().reset(["CLIENT", "UNPAUSE"], *setup)
         self.operator.call("PING")
         eventually(self._is_idle, "all pops are acknowledged, and the cron has nothing to propose")
 
     def _is_idle(self) -> bool:
-        """A node is ready before its cron has numbered the members and advertised a master."""
+        """Return whether no pop awaits an ack and the primary's cron has nothing to propose."""
         primary = self.nodes[0]
         service, new_master = primary.server._service, primary.server._announcer.due_master()
         with service.machine.lock:
@@ -211,7 +207,7 @@ class Store(Server):
     # ---- The disk ----
 
     def set_free_disk_bytes(self, free_bytes: int = _DISK_BYTES) -> None:
-        """Let the disk report this much free space, and wait until all nodes act on that."""
+        """Make the disks report this much free space, and wait until all nodes have noticed."""
         for disk in self._disks:
             disk.bytes_total, disk.bytes_free = lambda: _DISK_BYTES, lambda: free_bytes
 
@@ -219,9 +215,9 @@ class Store(Server):
             for node in reversed(self.nodes):
                 driver = node.raft.driver
                 driver.disk_health.check_disk_space()
-                with driver.core_lock:  # what the next tick would do
+                with driver.core_lock:  # Do the next tick's work now.
                     LeaderEligibility(driver).tick_locked(0)
-                self.settle()  # its messages carry the disk's state
+                self.settle()  # Raft messages tell the other nodes of the disk's state.
             alarms = (node.raft.driver.tracker.disk_space_alarm for node in self.nodes)
             return all(bool(alarm) == (free_bytes < _DISK_BYTES) for alarm in alarms)
 
@@ -229,7 +225,7 @@ class Store(Server):
 
     @contextmanager
     def failing_log_writes(self) -> Iterator[Mock]:
-        """Let each write of the log get ENOSPC. The mock counts them."""
+        """Make every log append fail with ENOSPC. Yield a mock that records the attempts."""
         fail = Mock(side_effect=RecoverableDiskError(errno.ENOSPC, "No space left on device"))
         with ExitStack() as stack:
             for disk in self._disks:
@@ -253,7 +249,7 @@ class Store(Server):
 
 @contextmanager
 def running_store(directory: Path, nodes: int = 1) -> Iterator[Store]:
-    """Its sessions never expire: one of an earlier test would change the state hash in a later one."""
+    """Yield a new cluster. Its sessions never expire, since that would change the state hash."""
     with ExitStack() as stack:
         stack.enter_context(patch.object(sessions, "SESSION_TTL_MS", _YEAR_MS))
         stack.enter_context(patch.object(batch_sessions, "BATCH_SESSION_TTL_MS", _YEAR_MS))

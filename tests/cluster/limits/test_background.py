@@ -1,7 +1,7 @@
-"""Expiry, eviction and the requeueing of pops in each column of the limits matrix.
+"""Expiry, eviction and the requeueing of unacknowledged pops, under each resource limit.
 
-As in Redis, they go on at full memory, and stop during a pause. They also stop on a full disk,
-because each needs an entry in the log. Blocked clients are rows of the matrix itself.
+As in Redis, this work continues at full memory and stops during CLIENT PAUSE. It also stops on a
+full disk, because it needs Raft log entries.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ TTL_MS: Final = 600_000
 
 
 def await_keys(store: Store, count: int) -> None:
-    """Wait until the node holds so many keys, including the expired ones."""
+    """Wait until the node holds ``count`` keys, including expired keys not yet deleted."""
     eventually(lambda: store.status()["keys"] == count, f"{count} keys are left", ANSWER_S)
 
 
 def check_deletion(store: Store, column: str) -> None:
-    """The second key goes while the limit lasts, unless that stops all writes."""
+    """Assert that one of the two keys gets deleted, unless the limit stops all writes."""
     if column in STOPS_WRITES:
         store.await_cron()
         assert store.status()["keys"] == 2
@@ -75,7 +75,7 @@ def test_keys_keep_expiring_unless_writes_are_paused_or_the_disk_is_full(
 def test_expired_key_is_hidden_from_reads_at_once(
     store: Store, column: str, read: tuple[str, ...]
 ) -> None:
-    """On a full disk the read is refused: it must first log that the time has passed (G5)."""
+    """A full disk refuses the read, because the expiry must be logged before it is reported."""
     store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
     with Alone(store) as client, ThreadPoolExecutor(1) as thread, COLUMNS[column](store):
         store.skip(TTL_MS)
@@ -89,7 +89,7 @@ def test_expired_key_is_hidden_from_reads_at_once(
 def test_eviction_continues_unless_writes_are_paused_or_the_disk_is_full(
     store: Store, column: str
 ) -> None:
-    """In the other columns the memory limit can't be lowered, or nothing may be evicted."""
+    """The other limits either prevent lowering maxmemory, or set their own eviction policy."""
     store.reset(["SET", "volatile", "1", "PX", str(TTL_MS)])
     with ExitStack() as memory:
         with COLUMNS[column](store):
@@ -103,7 +103,6 @@ def test_eviction_continues_unless_writes_are_paused_or_the_disk_is_full(
 def test_job_popped_by_a_dead_client_is_requeued_even_if_memory_is_full(
     store: Store, column: str
 ) -> None:
-    """The element was accepted once, so full memory does not keep it out (G12)."""
     store.reset(["RPUSH", "list", "job"])
     with InBatch(store) as client:
         assert client.ask("BLPOP", "list", "0") == [b"list", b"job"]

@@ -1,7 +1,7 @@
-"""A limit that is crossed in the middle of a script or transaction refuses all of it, or nothing.
+"""A script or transaction that crosses a memory limit midway runs completely or not at all.
 
-Each command adds a known amount, so the test chooses the one at which the data crosses the limit.
-The ceiling is ``--max-memory`` plus ``command_margin_bytes``.
+Each command adds a known number of bytes, so a test can choose which command crosses the limit. The
+hard limit is ``--max-memory`` plus ``command_margin_bytes``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LIMIT_BYTES: Final = 1 << 20
 MARGIN_BYTES: Final = command_margin_bytes(LIMIT_BYTES)
 SMALL_BYTES: Final = 100_000
 
-# Each form alone, and the two main ones in sessions.
+# Each kind of script and transaction is sent plainly. MULTI and EVAL are also sent in sessions.
 CASES: Final = (
     *((form, Alone) for form in FORMS),
     *(("MULTI", InSession), ("MULTI", InBatch), ("EVAL", InBatch)),
@@ -41,19 +41,19 @@ each_position = pytest.mark.parametrize("position", range(1, COMMANDS_COUNT + 1)
 
 
 def growing(form: str, size_bytes: int) -> Row:
-    """A row that takes a job, and then creates values of this size."""
+    """Return a row that pops from a list, and then creates several values of this size."""
     commands = [["SETRANGE", f"new{n}", str(size_bytes - 1), "x"] for n in range(COMMANDS_COUNT)]
     return FORMS[form](form, [["LPOP", "list"], *commands])
 
 
 def sizes(store: Store) -> list[int]:
-    """The length of the list, and of each value of ``growing``."""
+    """Return the lengths of the list and of the values that ``growing`` creates."""
     return store.call_all(["LLEN", "list"], *(["STRLEN", f"new{n}"] for n in range(COMMANDS_COUNT)))
 
 
 @contextmanager
 def free_memory(store: Store, free_bytes: int) -> Iterator[None]:
-    """Set the limit, and fill the memory until about so much is left."""
+    """Set maxmemory, and fill the memory until about ``free_bytes`` are left."""
     with memory_limit(store, bytes_max=LIMIT_BYTES):
         left_bytes = LIMIT_BYTES - int(store.info("memory")["used_memory"])
         store.operator.call("SETRANGE", "ballast", str(left_bytes - free_bytes), "x")
@@ -80,7 +80,7 @@ def test_script_or_transaction_that_crosses_maxmemory_midway_completes(
 def test_script_or_transaction_that_crosses_the_hard_memory_limit_has_no_effect(
     store: Store, form: str, path: type[Alone], position: int
 ) -> None:
-    """``pcall`` can't catch that. A script with ``allow-oom`` is exempt, and done whole."""
+    """``pcall`` can't catch this error. A script with ``allow-oom`` is exempt and completes."""
     size_bytes = int(MARGIN_BYTES / (position - 0.25))
     row = growing(form, size_bytes)
     store.reset(*row.setup)
@@ -112,7 +112,7 @@ def test_script_or_transaction_may_slightly_exceed_maxmemory(
 
 @pytest.mark.parametrize("form", ["MULTI", "EVAL", "EVAL pcall", "MULTI command EVAL"])
 def test_script_or_transaction_may_reuse_the_memory_that_it_frees(store: Store, form: str) -> None:
-    """The new value alone is larger than the margin."""
+    """The new value exceeds the hard limit unless the deleted value's memory is counted as free."""
     size_bytes = MARGIN_BYTES + 2 * LIMIT_BYTES
     row = FORMS[form](form, split(f"DEL large; SETRANGE new {size_bytes - 1} x; DEL string"))
     store.reset(["SETRANGE", "large", str(size_bytes - 1), "x"], ["SET", "string", "x" * 1000])
@@ -168,7 +168,7 @@ def test_write_refused_at_a_limit_can_be_retried_with_the_same_sequence_number(
 def test_script_or_transaction_that_hits_a_full_disk_completes_once_space_is_freed(
     store: Store, form: str
 ) -> None:
-    """Its entry is in the log's queue already, so it can't be refused any more."""
+    """The request is already queued for the Raft log, so it can no longer be refused."""
     row = growing(form, 1)
     store.reset(*row.setup)
     state_hash = store.state_hash()

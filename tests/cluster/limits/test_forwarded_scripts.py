@@ -1,4 +1,4 @@
-"""A script that a secondary forwards keeps its messages in order, and can read on a full disk."""
+"""Scripts that a secondary forwards to the primary: message order, and reads on a full disk."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.proof
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory):
-    """Three nodes, whose secondaries forward every script."""
+    """Yield three nodes whose secondaries forward every script to the primary."""
     with (
         patch.object(SpeculativeRunner, "_should_speculate", lambda *_: False),
         running_store(tmp_path_factory.mktemp("store"), nodes=3) as store,
@@ -29,7 +29,7 @@ def store(tmp_path_factory):
 
 @pytest.mark.parametrize("padding", [0, MESSAGE_BYTES_MAX], ids=["by message", "by the log"])
 def test_message_published_by_a_script_is_not_overtaken_by_a_later_message(store, padding):
-    """The primary publishes only once the secondary has applied the script's entry."""
+    """The test delays the script's message until the secondary has applied the script's entry."""
     primary, secondary, _ = store.nodes
     store.reset()
     scheduler, late = primary.server._service.scripts, []

@@ -1,7 +1,7 @@
-"""The limits matrix: each row of ``rows.py`` in each column of ``columns.py``.
+"""The limits matrix: each request of ``rows.py`` under each resource limit of ``columns.py``.
 
-A request is done whole, or refused or held with the state unchanged (G2, G4). Which of these is
-right follows from Redis: see ``differences.py``. A failure lists all wrong cells of its test.
+A request must run completely, or be refused or delayed without changing the state. Which of these is
+correct follows from what Redis does: see ``differences.py``.
 
     python -m pytest -n 0 -m "" tests/cluster/limits -k noeviction
 """
@@ -35,14 +35,14 @@ from tests.cluster.limits.rows import ATOMIC_ROWS, BLOCKING_ROWS, COMMAND_ROWS, 
 from tests.cluster.limits.servers import Store, normalized, running_redis, running_store
 from tests.support.sampling import each_value, sample
 
-# They are answered by a file, and a node delays each further full sync by up to a minute.
+# These commands reply with a file, and a node delays repeated full syncs by up to a minute.
 WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
-# Writes whose rows change no key: they are about sessions, or lack the option that writes.
+# Write commands whose rows change no key: session commands, and forms without the writing option.
 CHANGES_NO_KEY = re.compile(r"(SESSION|ONCE) .*|.* (HELP|GET u8 0|ALPHA|KM)")
 # Reads and writes whose rows end in an error even without a limit.
 FAILS_ANYWAY = re.compile(r"OBJECT FREQ .*|SESSION DO .*|ONCE (FROM|BATCH|RESUME) .*")
-PARTS = 4  # of the rows of a column; CI runs one
-# CI runs these on the other paths. ``make exhaustive`` runs all rows that are no single command.
+PARTS = 4  # Each column's rows are split into this many parts, of which CI runs one.
+# CI sends only these rows over the other request paths. `make exhaustive` sends the rest.
 SAMPLE = re.compile(
     r"(MULTI|EVAL|MULTI command EVAL): (delete, add|add, delete)|BullMQ: finish|Celery: (add|ack.*)"
     r"|EVAL_RO: read|BLMOVE: .*|BLPOP: blocks"
@@ -80,7 +80,7 @@ def test_every_command_and_subcommand_is_tested_at_the_resource_limits() -> None
 
 
 def test_every_request_tested_on_a_full_node_has_a_reference_reply_from_redis() -> None:
-    """After a new row: ``python -m tests.cluster.limits.redis_verdicts``."""
+    """After adding a row, run ``python -m tests.cluster.limits.redis_verdicts``."""
     assert len({row.name for row in ROWS}) == len(ROWS)
     assert {row.like or row.name for row in ROWS} == set(recorded())
 
@@ -115,7 +115,7 @@ def runner(store: Store) -> Runner:
 
 @pytest.mark.proof
 def test_requests_tested_on_a_full_node_succeed_on_a_healthy_node(runner: Runner) -> None:
-    """Otherwise its cells would prove nothing."""
+    """A row that fails or changes nothing even without a limit would test nothing."""
     failing, idle = [], []
     for row in ROWS:
         initial, outcome = runner.unlimited(row)
@@ -136,7 +136,7 @@ def test_requests_tested_on_a_full_node_succeed_on_a_healthy_node(runner: Runner
 def test_request_runs_fully_or_not_at_all_when_a_resource_limit_is_reached(
     runner: Runner, column: str, part: int
 ) -> None:
-    """Each column begins at another row, so that any one part has each row in some columns."""
+    """The offset depends on the column, so that a single part still covers every row somewhere."""
     first = (part + LIMITS.index(column)) % PARTS
 
     check(run(runner, ROWS[first::PARTS], column), column)
@@ -163,7 +163,7 @@ def test_list_of_differences_from_redis_at_resource_limits_has_no_stale_entry(
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    """A primary and a secondary."""
+    """Yield a cluster of one primary and one secondary."""
     with running_store(tmp_path_factory.mktemp("pair"), nodes=2) as store:
         yield store
 
@@ -182,7 +182,7 @@ def runners(store: Store, pair: Store) -> Mapping[str, Runner]:
 def test_popped_job_can_be_requeued_on_a_node_without_free_space(
     store: Store, pair: Store, name: str, column: str
 ) -> None:
-    """Not over HTTP, where each request is a new client."""
+    """Only the connection that popped a job may put it back, so HTTP is left out."""
     path, node = OTHER_PATHS[name]
     server = pair if node else store
     server.reset(["SETRANGE", "other", "100000", "x"], ["RPUSH", "jobs", "a", "b"])
@@ -202,7 +202,7 @@ PATHS_AND_COLUMNS = [
     (name, column)
     for name, (path, _) in OTHER_PATHS.items()
     for column in LIMITS
-    if (path, column) != (OverHttp, MAX_CLIENTS)  # each request is a new client there
+    if (path, column) != (OverHttp, MAX_CLIENTS)  # Each HTTP request is a new client.
 ]
 
 

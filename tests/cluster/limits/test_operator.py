@@ -1,6 +1,6 @@
-"""In each column of the limits matrix, an operator can connect, see what is wrong, and end it.
+"""Under each resource limit, an operator can connect, see what is wrong, and fix it.
 
-The operator has the password, and opens a new connection after the limit was reached.
+The operator has the password, and opens a new connection after the limit is reached.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CLIENTS_COUNT: Final = 4
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    """A node with a password, a key, and a user for applications."""
+    """Yield a node with a password, one key, and an ACL user for applications."""
     with running_store(tmp_path) as store:
         store.reset(
             ["ACL", "SETUSER", "app", "on", ">app", "~*", "+@all", "-@admin", "-@dangerous"]
@@ -76,14 +76,14 @@ def end_low_disk(operator: Client, store: Store) -> None:
 
 
 def see_full_disk(operator: Client, store: Store) -> None:
-    """No command can end it: the operator frees space on the machine."""
+    """Only diagnose a full disk: no command can fix it, so the test frees the space afterwards."""
     assert "the disk is" in trouble(operator)
     assert b"user=app" in operator.call("CLIENT", "LIST")
     assert operator.call("GET", "other") == b"1"
 
 
 def end_pause(operator: Client, store: Store) -> None:
-    """A pause of all commands holds INFO and CLIENT LIST, as in Redis, but not TOP."""
+    """Diagnose with TOP, because CLIENT PAUSE ALL delays INFO and CLIENT LIST, as in Redis."""
     blocked = json.loads(operator.call("TOP"))["blocked"]
     assert [(each["command"], each["clients"]) for each in blocked] == [("PAUSE", CLIENTS_COUNT)]
     operator.call("CLIENT", "UNPAUSE")
@@ -120,18 +120,19 @@ REMEDIES: Final[Mapping[str, Callable[[Client, Store], None]]] = {
 def test_operator_can_recover_a_node_from_any_resource_limit(
     store: Store, column: str, is_crowded: bool
 ) -> None:
-    """Also if the clients that wait have taken all connections."""
+    """With ``is_crowded``, application clients have also used up maxclients."""
     applications = [log_in(store, "app", "app") for _ in range(CLIENTS_COUNT)]
     if is_crowded:
         store.configure_each_node("maxclients", str(CLIENTS_COUNT))
     with ExitStack() as limit:
         limit.enter_context(COLUMNS[column](store))
-        if column != DISK_FULL:  # which refuses a pop
+        if column != DISK_FULL:  # A full disk would refuse BLPOP.
             for application in applications:
                 application.send("BLPOP", "empty", "0")
             eventually(lambda: store.waiting_count() == CLIENTS_COUNT, "the clients wait")
         operator = log_in(store, "default", PASSWORD)
-        if is_crowded and column not in PAUSES:  # a reserved connection can't touch keys
+        # A connection beyond maxclients can't touch keys, so raise the limit and reconnect.
+        if is_crowded and column not in PAUSES:
             operator.call("CONFIG", "SET", "maxclients", "100")
             operator = log_in(store, "default", PASSWORD)
 

@@ -1,6 +1,6 @@
-"""Every limit of ours that can end a script refuses it whole. Its own errors keep its writes, as in Redis.
+"""A script that hits a server limit has no effect. One that fails by itself keeps its writes.
 
-Each script pops a job first, and then meets the limit, in each of the ways that Lua has to catch an error.
+Each script first pops a job, so the length of the list shows whether its writes were kept.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 
 class Limit(NamedTuple):
-    """Lua code that meets a limit, and a part of the error."""
+    """Lua code that hits a server limit, and a substring of the expected error."""
 
     code: str
     error: str
@@ -61,7 +61,7 @@ LIMITS: Final = {
     "memory ceiling": Limit("redis.call('SETRANGE', 'k', 30 * 2^20, 'x')", "maxmemory", NOEVICTION),
     "disk": Limit("redis.call('SETRANGE', 'k', 30 * 2^20, 'x')", "almost full", DISK_LOW),
 }
-# These are met after the script has returned, so it can't catch them.
+# These limits are hit after the script has returned, so it can't catch the errors.
 REPLY_LIMITS: Final = {
     "memory for the reply": Limit(f"{_LARGE} return {{a, b, c, a, b, c}}", _MEMORY),
     "depth of the reply": Limit("for _ = 1, 200 do job = {job} end return job", _STACK),
@@ -186,7 +186,7 @@ def test_pipeline_continues_after_a_function_exceeds_the_call_depth_limit(
 
 
 def test_secondary_answers_a_read_only_evalsha_while_the_disk_is_full(cluster: Store) -> None:
-    """Its reply is too long for a message from the primary, so it would need the log."""
+    """If the script were forwarded, its long reply would have to pass through the Raft log."""
     value = b"x" * (2 * OUTCOME_BYTES_MAX)
     cluster.reset(["SET", "long", value])
     sha = cluster.operator.call("SCRIPT", "LOAD", "return redis.call('GET', KEYS[1])")

@@ -1,4 +1,4 @@
-"""Runs each test that takes ``request_path`` once for each of ``REQUEST_PATHS`` and ``PROXY_PATHS``."""
+"""Runs each test that takes ``request_path`` once for each way of sending a request."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.cluster.request_paths.paths import (
 )
 from tests.support.sampling import sample
 
-SAMPLE_EVERY = 5  # CI tries each rule on one path in so many, unless its module has its own number
+SAMPLE_EVERY = 5  # CI runs each test on every n-th path. A test module may override this.
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "open_path" in metafunc.fixturenames:
-        # The name spreads the rules over the paths.
+        # Derive the offset from the test's name, so that tests sample different paths.
         offset = zlib.crc32(metafunc.function.__name__.encode())
         about = metafunc.definition.get_closest_marker("about_command")
         paths = [row for row in REQUEST_PATHS if not (about and about.args[0] in row[0].lacks)]
@@ -44,7 +44,7 @@ def nodes() -> Iterator[Nodes]:
 
 @pytest.fixture
 def open_path(request: pytest.FixtureRequest, nodes: Nodes) -> Iterator[OpenPath]:
-    """Opens the request path, with a ``user`` or a ``database`` if the test gives one."""
+    """Yield a function that opens the request path, with an optional ``user`` or ``database``."""
     kind, role = request.param
     node_id = nodes.primary if role == PRIMARY else nodes.secondary
     with ExitStack() as stack:

@@ -1,6 +1,6 @@
-"""Three nodes with an operator's connection to each, for the tests of request paths.
+"""A three-node cluster for the tests of request paths, with an admin connection to each node.
 
-No election happens while they run, so each path leads to the same node for a whole module.
+Elections are disabled, so each node keeps its role for a whole test module.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ _numbers = itertools.count()
 
 
 def fresh(prefix: str = "own") -> str:
-    """A name that nobody has used."""
+    """Return a name that has not been used yet."""
     return f"{prefix}:{next(_numbers)}"
 
 
-# What a request has added to the figures will be there soon: some are noted after the reply was sent.
+# Tests must poll for statistics, because some are updated only after the reply is sent.
 soon = partial(eventually, within_s=ANSWER_S)
 
 
 class Nodes:
-    """The cluster of a module."""
+    """The cluster that the tests of one module share."""
 
     proxy_type = ProxyProcess
 
@@ -86,7 +86,7 @@ class Nodes:
         return Address("127.0.0.1", self.cluster.node(node_id).http_port)
 
     def proxy(self, node_id: str) -> ProxyProcess:
-        """The kv-proxy that uses this node. It starts at the first call."""
+        """Return the kv-proxy for this node, and start it on first use."""
         if node_id not in self._proxies:
             proxy = self.proxy_type([self.address(node_id)])
             self._proxies[node_id] = self._closing.enter_context(proxy)
@@ -95,7 +95,7 @@ class Nodes:
     # ---- What operators do ----
 
     def ask(self, *args: str, at: str = "", database: int = 0) -> Any:
-        """The reply of a node, or of the primary. Raises an error that it answers."""
+        """Send a request to node ``at`` (default: the primary). Raise if the reply is an error."""
         operator = self._operators[at or self.primary]
         if database:
             operator.ask("SELECT", str(database))
@@ -115,7 +115,7 @@ class Nodes:
 
     @contextmanager
     def setting(self, name: str, value: str) -> Iterator[None]:
-        """Another value at all nodes, for a while."""
+        """Change a setting on all nodes for the duration of the ``with`` block."""
         _, before = self.ask("CONFIG", "GET", name)
         self.everywhere("CONFIG", "SET", name, value)
         try:
@@ -124,16 +124,16 @@ class Nodes:
             self.everywhere("CONFIG", "SET", name, before.decode())
 
     def new_user(self, *rules: str) -> str:
-        """Create a user who may do everything with their own keys, but for these rules; return the name."""
+        """Create an ACL user with full access to ``own:*``, plus ``rules``. Return its name."""
         name = f"user{next(_numbers)}"
         common = ("on", f">{PASSWORD}", "~own:*", "&own:*", "+@all")
         self.ask("ACL", "SETUSER", name, *common, *rules)
-        self.everywhere("EXISTS", "k")  # who reads knows all that was written before
+        self.everywhere("EXISTS", "k")  # A read makes each node apply the new user first.
         return name
 
     @contextmanager
     def pause(self, at: str, mode: str) -> Iterator[None]:
-        """CLIENT PAUSE at this node. In the end no node is about to hear of it any more."""
+        """Hold CLIENT PAUSE during the block. Then unpause, and wait until all nodes know."""
         mark = fresh("mark")
         with ExitStack() as stack:
             listeners = [stack.enter_context(Listener(self, node_id)) for node_id in self.node_ids]
@@ -157,7 +157,7 @@ class Nodes:
         return {name: value for name, colon, value in rows if colon}
 
     def calls(self) -> Counter[tuple[str, str]]:
-        """Of all nodes together: how many calls of each command were done, refused, and failed."""
+        """Return INFO commandstats summed over all nodes, keyed by (command, counter name)."""
         found: Counter[tuple[str, str]] = Counter()
         for node_id in self.node_ids:
             for name, row in self.info("commandstats", node_id).items():
@@ -166,7 +166,7 @@ class Nodes:
         return found
 
     def stats(self) -> Counter[str]:
-        """All figures of INFO stats and errorstats that only grow, of all nodes together."""
+        """Return the command and error counters of INFO, summed over all nodes."""
         found: Counter[str] = Counter()
         for node_id in self.node_ids:
             stats = self.info("stats", node_id)
@@ -177,12 +177,12 @@ class Nodes:
         return found
 
     def lookups(self) -> Counter[str]:
-        """The keyspace hits and misses of the cluster, each counted once.
+        """Return the cluster's keyspace hits and misses, counting each lookup once.
 
-        Every node counts a read that goes through the log. The node that no path leads to has
-        only those, so its figures are what the other two have in common.
+        A read that goes through the Raft log is counted by every node. The third node has no
+        clients and counts only such reads, so subtracting its counts removes the duplicates.
         """
-        self.everywhere("DBSIZE")  # each node has applied all entries
+        self.everywhere("DBSIZE")  # Make each node apply all entries.
         found: Counter[str] = Counter()
         for node_id, sign in ((self.primary, 1), (self.secondary, 1), (self._bystander, -1)):
             stats = self.info("stats", node_id)
@@ -191,7 +191,7 @@ class Nodes:
         return found
 
     def metrics(self) -> dict[str, float]:
-        """The counters of each node for Prometheus, by the node and their name with its labels."""
+        """Return all nodes' Prometheus counters, keyed by node id, metric name and labels."""
         found = {}
         for node_id in self.node_ids:
             port = self.cluster.node(node_id).http_port
@@ -202,9 +202,9 @@ class Nodes:
 
 
 class Listener:
-    """A client that gets messages, and reads them up to a mark that came later.
+    """A connection that collects pushed messages up to a marker that the test sends last.
 
-    So it sees that something has *not* come, however slow the machine is.
+    This shows that a message was *not* sent, without relying on a timeout.
     """
 
     def __init__(self, nodes: Nodes, at: str) -> None:
@@ -216,7 +216,7 @@ class Listener:
         return next(self.replies)
 
     def until(self, mark: str) -> list[str]:
-        """What came before the one that has the mark."""
+        """Return the messages that arrive before the one that contains ``mark``."""
         return [*itertools.takewhile(lambda message: mark not in message, map(str, self.replies))]
 
     def __enter__(self) -> Self:

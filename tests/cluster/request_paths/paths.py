@@ -1,8 +1,8 @@
-"""The paths on which a request reaches the data: a class for each, in ``REQUEST_PATHS`` or ``PROXY_PATHS``.
+"""Request paths: the ways to send a request, such as in a pipeline, MULTI, a script or HTTP.
 
-A class says how a write, a read and any other request is sent on its path. Each rule of the modules
-beside this one is tested on each path of the tables. A new rule is a test that takes the fixture
-``request_path``. If it is about a command that some paths lack, it has the marker ``about_command``.
+Each class implements one path. A test that takes the fixture ``request_path`` runs on the paths in
+``REQUEST_PATHS`` and ``PROXY_PATHS``. Mark it with ``about_command`` if it needs a command that
+some paths don't support.
 """
 
 from __future__ import annotations
@@ -38,22 +38,22 @@ _batch_sessions = count(1)
 
 
 class ClosedError(KVError):
-    """The node has closed the connection instead of an answer."""
+    """The node closed the connection instead of replying."""
 
 
 class BasicPath:
-    """One request after the other. The other paths differ from this one.
+    """Sends one request at a time over RESP. This is the base class of all request paths.
 
-    ``execute`` has three steps, so that a test can act between them: ``begin`` does all the
-    preparation, ``flush`` sends what is left, and ``reply`` awaits the reply.
+    ``execute`` has three steps, so that a test can act between them: ``begin`` prepares the
+    request, ``send_rest`` sends what is left, and ``reply`` waits for the reply.
     """
 
     writes: ClassVar = "SET"
     reads: ClassVar = "GET"
-    event: ClassVar = "set"  # that a write causes
-    refuses: ClassVar = ""  # commands with this flag
-    lacks: ClassVar[Sequence[str]] = ()  # the commands about a connection that it refuses
-    may_write: ClassVar = False  # whatever the request is: then CLIENT PAUSE WRITE holds it up
+    event: ClassVar = "set"  # The keyspace event of this path's write.
+    refuses: ClassVar = ""  # This path refuses the commands that have this flag.
+    lacks: ClassVar[Sequence[str]] = ()  # Connection commands that this path refuses.
+    may_write: ClassVar = False  # If true, CLIENT PAUSE WRITE delays even reads on this path.
     connection_type: ClassVar = RespConnection
 
     def __init__(self, nodes: Nodes, node_id: str, user: str = "", database: int = 0) -> None:
@@ -81,14 +81,14 @@ class BasicPath:
     # ---- Any request ----
 
     def execute(self, *args: str, meanwhile: Callable[[], object] = lambda: None) -> Reply:
-        """The answer to a request, or an error. ``meanwhile`` is called at the last moment before it is done."""
+        """Send a request and return its reply or error. Call ``meanwhile`` just before it runs."""
         self.begin(*args)
         meanwhile()
         self.send_rest()
         return self.reply()
 
     def execute_all(self, requests: Sequence[Args]) -> list[Reply]:
-        """The answers to many requests, which are sent together if that is possible."""
+        """Send many requests, pipelined if the path allows it, and return their replies."""
         sent = [self.requests(args) for args in requests]
         self.send(*chain.from_iterable(sent))
         return [self.pick_reply([self.next_reply() for _ in each]) for each in sent]
@@ -107,19 +107,19 @@ class BasicPath:
         return bool(select.select([self.connection.sock], [], [], 0)[0])
 
     def requests(self, args: Args) -> list[Args]:
-        """What is sent for a request."""
+        """Return the commands that this path sends in order to run ``args``."""
         return [args]
 
     def pick_reply(self, replies: list[Reply]) -> Reply:
-        """The reply to it, among all."""
+        """Pick the request's own reply from the replies to all commands that were sent."""
         return replies[0]
 
     def counted(self, args: Args) -> Counter[str]:
-        """The commands that are done, by name."""
+        """Return the calls that INFO commandstats should count for this request."""
         return Counter(request[0] for request in self.requests(args))
 
     def logged(self, args: Args) -> str:
-        """The beginning of the request's entry in the slow log."""
+        """Return how the request's SLOWLOG entry should begin."""
         return " ".join(args)
 
     # ---- A write and a read of a key ----
@@ -131,10 +131,10 @@ class BasicPath:
         return "GET", key
 
     def feed(self, key: str) -> None:
-        """Give a write of this key what it takes, if it takes anything."""
+        """Create any input that this path's write of ``key`` needs, such as a list to pop from."""
 
     def fill(self, key: str, value: str = "old") -> None:
-        """Let a read of this key find something."""
+        """Create ``key``, so that this path's read finds it."""
         self.nodes.ask("SET", key, value, database=self.database)
 
     def write(self, key: str) -> Reply:
@@ -146,7 +146,7 @@ class BasicPath:
     # ---- The connection ----
 
     def send(self, *requests: Sequence[str | bytes]) -> None:
-        with suppress(ConnectionError):  # the node may have refused the first part already
+        with suppress(ConnectionError):  # The node may reject a request before all of it is sent.
             encoded = ([a.encode() if isinstance(a, str) else a for a in args] for args in requests)
             self.connection.sock.sendall(b"".join(map(encode_request, encoded)))
 
@@ -157,13 +157,13 @@ class BasicPath:
             return ClosedError()
 
     def ask(self, *args: str) -> Reply:
-        """The reply to a request that takes no request path, such as CLIENT."""
+        """Send a command as it is, without this path's wrapping, and return the reply."""
         self.send(args)
         return self.next_reply()
 
 
 class Pipelined(BasicPath):
-    """In a pipeline with other requests of the same kind."""
+    """Sends the request in the middle of a pipeline of SETs, or of GETs."""
 
     def requests(self, args: Args) -> list[Args]:
         other = ("SET", "own:other", "1") if args[0] == "SET" else ("GET", "own:other")
@@ -174,7 +174,7 @@ class Pipelined(BasicPath):
 
 
 class Mixed(BasicPath):
-    """Between writes and reads."""
+    """Sends the request in the middle of a pipeline that mixes SETs and GETs."""
 
     may_write = True
 
@@ -187,7 +187,7 @@ class Mixed(BasicPath):
 
 
 class Transaction(BasicPath):
-    """MULTI, the request and EXEC, sent together."""
+    """Sends MULTI, the request and EXEC in one pipeline."""
 
     def requests(self, args: Args) -> list[Args]:
         return [("MULTI",), args, ("EXEC",)]
@@ -200,7 +200,7 @@ class Transaction(BasicPath):
 
 
 class Queued(Transaction):
-    """MULTI, the request and EXEC, sent one by one."""
+    """Sends MULTI, the request and EXEC one at a time."""
 
     def begin(self, *args: str) -> None:
         *queued, self._exec = self.requests(args)
@@ -214,11 +214,11 @@ class Queued(Transaction):
 
 
 class Script(BasicPath):
-    """``redis.call`` in a script."""
+    """Runs the request with ``redis.call`` in an EVAL script."""
 
     start: ClassVar = ("EVAL", SCRIPT)
     refuses = "noscript"
-    may_write = True  # as in Redis, unless the script says ``no-writes``
+    may_write = True  # As in Redis, a script counts as a write unless it declares no-writes.
 
     def requests(self, args: Args) -> list[Args]:
         keys = args[1:2]
@@ -232,13 +232,13 @@ class Script(BasicPath):
 
 
 class Function(Script):
-    """``redis.call`` in a function of a library."""
+    """Runs the request with ``redis.call`` in a function that FCALL invokes."""
 
     start = ("FCALL", "by_path")
 
 
 class AmongScripts(BasicPath):
-    """Between scripts, in a pipeline."""
+    """Sends the request in a pipeline, between EVALs."""
 
     may_write = True
 
@@ -251,7 +251,7 @@ class AmongScripts(BasicPath):
 
 
 class ScriptsTogether(Script):
-    """A script between others and reads, in a pipeline."""
+    """Runs the request in a script, which is pipelined between other scripts and GETs."""
 
     def requests(self, args: Args) -> list[Args]:
         others = ("EVAL", "return 1", "0"), ("GET", "own:other")
@@ -262,7 +262,7 @@ class ScriptsTogether(Script):
 
 
 class TransactionsTogether(Transaction):
-    """A transaction between others, in a pipeline."""
+    """Sends the request in a transaction, which is pipelined between other transactions."""
 
     def requests(self, args: Args) -> list[Args]:
         other = [("MULTI",), ("SET", "own:other", "1"), ("EXEC",)]
@@ -273,7 +273,7 @@ class TransactionsTogether(Transaction):
 
 
 class ScriptInTransaction(Script):
-    """A script in a transaction, between reads of a pipeline."""
+    """Runs the request in a script inside MULTI, which is pipelined between two GETs."""
 
     def requests(self, args: Args) -> list[Args]:
         other = "GET", "own:other"
@@ -281,7 +281,7 @@ class ScriptInTransaction(Script):
 
     @property
     def is_answered(self) -> bool:
-        """Whether EXEC is: what stands before it may be answered earlier."""
+        """Whether EXEC's reply has arrived. The replies before it may arrive earlier."""
         if not super().is_answered:
             return False
         return b"\r\n*" in self.connection.sock.recv(1 << 16, socket.MSG_PEEK)
@@ -294,7 +294,7 @@ class ScriptInTransaction(Script):
 
 
 class Blocking(BasicPath):
-    """Requests that find nothing, and are served when somebody else has written."""
+    """Writes with BLMOVE and reads with XREAD. Both block until another client supplies data."""
 
     writes, reads, event = "BLMOVE", "XREAD", "rpush"
 
@@ -323,7 +323,7 @@ class Blocking(BasicPath):
 
 
 class Once(BasicPath):
-    """In a batch session, as ``kvstore.redis`` sends it: each call of ``send`` is one batch."""
+    """Uses a batch session, as ``kvstore.redis`` does. Each call of ``send`` is one batch."""
 
     def connect(self, user: str) -> None:
         self._session = 0
@@ -345,19 +345,19 @@ class Once(BasicPath):
 
 
 class OnceMixed(Once, Mixed):
-    """Before a write of its batch, so that a read goes through the log."""
+    """Puts a later write in the same batch, which makes even a read go through the Raft log."""
 
 
 class OnceTransaction(Once, Transaction):
-    """A transaction in a batch."""
+    """Sends a transaction in a batch session."""
 
 
 class OnceScript(Once, Script):
-    """A script in a batch."""
+    """Sends a script in a batch session."""
 
 
 class OnceBlocking(Once, Blocking):
-    """A blocking request in a batch, with the ONCE ACK that keeps a move in effect."""
+    """Sends a blocking request in a batch session, and confirms a BLMOVE with ONCE ACK."""
 
     def reply(self) -> Reply:
         reply = super().reply()
@@ -367,39 +367,39 @@ class OnceBlocking(Once, Blocking):
 
 
 class Proxy(BasicPath):
-    """Through kv-proxy, which sends writes in batches of its own session."""
+    """Sends requests through kv-proxy, which puts writes in its own batch session."""
 
     def connect(self, user: str) -> None:
         proxy = self.nodes.proxy(self.node_id)
         assert "moved from=" not in proxy.log(), "the proxy no longer leads to this node"
         self.connection = self._closing.enter_context(RespConnection(proxy.address))
         self._replies = self.connection.replies()
-        assert self.ask("PING") == "PONG"  # it connects to the node at the first request
+        assert self.ask("PING") == "PONG"  # The proxy connects to the node on the first request.
         self.log_in(user)
 
 
 class ProxyMixed(Proxy, Mixed):
-    """A pipeline, which the proxy queues and cuts into batches."""
+    """Sends a mixed pipeline through the proxy, which splits it into batches."""
 
 
 class ProxyTransaction(Proxy, Transaction):
-    """A transaction in one batch of the proxy."""
+    """Sends a pipelined transaction through the proxy, which forwards it as one batch."""
 
 
 class ProxyQueued(Proxy, Queued):
-    """A transaction that the proxy records over several batches."""
+    """Sends a transaction through the proxy, one command at a time."""
 
 
 class ProxyScript(Proxy, Script):
-    """A script through the proxy."""
+    """Sends a script through the proxy."""
 
 
 class ProxyBlocking(Proxy, Blocking):
-    """A blocking request, whose element the proxy holds back until its ONCE ACK is answered."""
+    """Sends a blocking request through the proxy, which acknowledges the pop itself."""
 
 
 class PlainText(BasicPath):
-    """Text, as with ``nc``. The answer is JSON."""
+    """Uses the plain text protocol, as with ``nc``. Replies are JSON."""
 
     lacks = ("CLIENT TRACKING ON",)
 
@@ -417,7 +417,7 @@ class PlainText(BasicPath):
 
 
 def reply_of(answer: dict[str, Any] | None) -> Reply:
-    """The reply that was written as JSON."""
+    """Convert a JSON reply to the equivalent RESP reply."""
     if answer is None:
         return ClosedError()
     if answer["status"] == "ERROR":
@@ -427,7 +427,7 @@ def reply_of(answer: dict[str, Any] | None) -> Reply:
 
 
 class Http(BasicPath):
-    """``POST /command``, as the page for browsers does it."""
+    """Sends requests with ``POST /command``, as the web page does."""
 
     lacks = "CLIENT NO-TOUCH ON", "CLIENT REPLY OFF", "CLIENT TRACKING ON", "SELECT 3", "WAIT 2 10"
 
@@ -465,7 +465,7 @@ class Http(BasicPath):
 
 
 class Library(BasicPath):
-    """``KVStoreClient``."""
+    """Sends requests with ``KVStoreClient``."""
 
     lacks = "CLIENT NO-TOUCH ON", "CLIENT REPLY OFF", "CLIENT TRACKING ON"
 
@@ -495,11 +495,11 @@ class Library(BasicPath):
             return error
 
 
-OpenPath = Callable[..., BasicPath]  # opens a path, with a ``user`` or a ``database``
+OpenPath = Callable[..., BasicPath]  # Opens a request path. Takes an optional user and database.
 
 PRIMARY, SECONDARY = "primary", "secondary"
 
-# The request paths, and the nodes at which they are tested.
+# Each request path, with the role of the node that it is tested against.
 REQUEST_PATHS: Final[Sequence[tuple[type[BasicPath], str]]] = (
     (BasicPath, PRIMARY),
     (BasicPath, SECONDARY),
@@ -533,7 +533,7 @@ REQUEST_PATHS: Final[Sequence[tuple[type[BasicPath], str]]] = (
     (Http, SECONDARY),
     (Library, PRIMARY),
 )
-# CI tests each rule on one of these, and ``make exhaustive`` on the others.
+# CI runs each test on one of these paths, and `make exhaustive` on the others.
 PROXY_PATHS: Final[Sequence[tuple[type[Proxy], str]]] = (
     (Proxy, PRIMARY),
     (Proxy, SECONDARY),

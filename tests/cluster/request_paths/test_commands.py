@@ -1,4 +1,4 @@
-"""Each command behaves and is counted the same on each request path. New ones are included."""
+"""Every data command has the same reply and statistics on every request path."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from tests.support.usages import requests
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 _LEFT_OUT: Final = {
-    *("CAS", "GETS", "SESSION"),  # versions and ids are never the same again
-    *("DBSIZE", "KEYS", "RANDOMKEY", "SCAN"),  # some paths have keys of their own
-    *("RESTORE", "RESTORE-ASKING"),  # what they take is no text
-    "ONCE",  # it changes the connection: see tests/kvstore/execution/test_resume.py
+    *("CAS", "GETS", "SESSION"),  # Their replies contain versions or ids that never repeat.
+    *("DBSIZE", "KEYS", "RANDOMKEY", "SCAN"),  # Some paths create extra keys.
+    *("RESTORE", "RESTORE-ASKING"),  # Their argument is binary.
+    "ONCE",  # It changes the connection's state. See tests/kvstore/execution/test_resume.py.
 }
-# Scripts say it in other words, here and in Redis.
+# The arity error is worded differently inside scripts, as it is in Redis.
 _TOO_FEW: Final = re.compile(r"wrong number of arg.*", re.IGNORECASE)
 
 
 class Outcome(NamedTuple):
-    """What came of one request for each command, and of one that lacks its arguments."""
+    """The replies and call counts from running every command on one request path."""
 
     answers: dict[str, object]
-    counts: dict[tuple[str, str], int]  # by command and kind
+    counts: dict[tuple[str, str], int]  # Keyed by (command, commandstats counter).
 
 
 def requests_of(command: CommandSpec) -> Iterator[Sequence[str]]:
-    """Each type of values has a key of its own."""
+    """Yield a complete request for the command, and then one without its arguments."""
     args = requests(command.usage)[-1]
     yield [command.group if arg == "k" else arg for arg in args]
     if len(args) > 1:
@@ -66,14 +66,14 @@ def play(nodes: Nodes, request_path: BasicPath) -> Outcome:
 
 
 def normalized(reply: Reply) -> object:
-    """The reply in a form that all paths can give."""
+    """Return the reply without the details that legitimately differ between paths."""
     if isinstance(reply, KVError):
         text = re.sub(r" script: .*", "", str(reply)).strip()
         return "an error: " + _TOO_FEW.sub("too few words", text)
     if isinstance(reply, list):
         return [normalized(each) for each in reply]
     if isinstance(reply, int) and reply > 1_000_000_000:
-        return f"{reply:.2e}"  # a time, which has gone on
+        return f"{reply:.2e}"  # Round timestamps, which differ between runs.
     return reply.decode(errors="replace") if isinstance(reply, bytes) else reply
 
 
@@ -93,7 +93,7 @@ def test_each_command_has_the_same_reply_and_statistics_on_every_request_path(
     found = play(nodes, request_path)
 
     answers = {args: alone.answers[args] for args in found.answers}
-    if isinstance(request_path, PlainText):  # its values are JSON, so only the errors are the same
+    if isinstance(request_path, PlainText):  # Its values are JSON, so compare only the errors.
         assert errors_in(found.answers) == errors_in(answers)
     else:
         assert found.answers == answers

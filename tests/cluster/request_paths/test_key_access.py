@@ -1,6 +1,6 @@
-"""Key access (LRU/LFU) is tracked alike on each request path, and known at each node.
+"""LRU and LFU track key accesses alike on each request path, and on every node.
 
-Nodes sample and exchange accesses on timers, so these tests run on the simulator: one run for each rule.
+Nodes sample and exchange accesses on timers, so these tests run on the simulator.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ UNUSED_KEY = "own:unused"
 
 
 class SimulatedNodes(Nodes):
-    """They run until the simulation ends."""
+    """``Nodes`` on the simulator. They need no cleanup, because they end with the simulation."""
 
     proxy_type = SimulatedProxy
 
@@ -55,10 +55,9 @@ def frequency_of(nodes: Nodes, key: str, at: str = "") -> int:
 
 
 def idle_time_of_a_key_is_reported_on_this_path(nodes: Nodes, request_path: BasicPath) -> None:
-    """Asking for the idle time is no access to the key.
+    """Check that OBJECT IDLETIME works on this path, and does not count as an access.
 
-    A secondary forwards some paths to the primary, and each of the two has sampled the time of the
-    write for itself.
+    The primary or the secondary may answer, and their idle times can differ slightly.
     """
     args = "OBJECT", "IDLETIME", UNUSED_KEY
 
@@ -72,7 +71,7 @@ def idle_time_of_a_key_is_reported_on_this_path(nodes: Nodes, request_path: Basi
 def key_that_is_read_on_this_path_is_in_use_at_each_node(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Where accesses are counted, one more shows without a wait."""
+    """Check that a read raises the LFU counter on all nodes. Unlike LRU, this needs no sleep."""
     with nodes.setting("maxmemory-policy", "allkeys-lfu"):
         key = fresh()
 
@@ -87,7 +86,7 @@ def key_that_is_read_on_this_path_is_in_use_at_each_node(
 
 
 def key_that_is_read_after_no_touch_is_not_in_use(nodes: Nodes, request_path: BasicPath) -> None:
-    """TOUCH alone says that a key is in use, as in Redis."""
+    """Check that after CLIENT NO-TOUCH only TOUCH counts as an access, as in Redis."""
     with nodes.setting("maxmemory-policy", "allkeys-lfu"):
         key, other = fresh(), fresh()
         request_path.fill(key)
@@ -118,7 +117,7 @@ def paths_for(rule: str) -> list[str]:
 
 
 def play(rule: str) -> dict[str, str]:
-    """In the simulation: check a rule on each path. Returns what ``failure_of`` says of each."""
+    """Check one rule on each path in the simulator, and return the failure text by path."""
     nodes = SimulatedNodes()
     nodes.ask("FUNCTION", "LOAD", LIBRARY)
     nodes.ask("SET", UNUSED_KEY, "1")

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 def test_write_that_adds_data_is_refused_above_maxmemory(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Redis refuses an EXEC too, if its commands were queued before. A move adds nothing, so it passes."""
+    """As in Redis, EXEC is refused even if it was queued earlier. BLMOVE adds no data, so runs."""
     key, is_move = fresh(), request_path.writes == "BLMOVE"
     request_path.feed(key)
     request_path.begin(*request_path.writing(key))
@@ -29,7 +29,7 @@ def test_write_that_adds_data_is_refused_above_maxmemory(
 def test_client_can_still_read_and_delete_keys_above_maxmemory(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Also as the first requests of a client. A function needs ``allow-oom``, as in Redis."""
+    """As in Redis, FCALL is refused unless the function declares ``allow-oom``."""
     key, other = fresh(), fresh()
     request_path.fill(key)
     request_path.fill(other)
@@ -57,7 +57,7 @@ def test_setbit_that_would_allocate_beyond_maxmemory_is_refused(
 def test_batched_setrange_commands_are_refused_once_maxmemory_is_reached(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Each would fit beside the data that was there when it arrived."""
+    """Each SETRANGE would fit by itself, so the limit must be checked again as each one runs."""
     nodes.ask("FLUSHALL")
     keys = [fresh() for _ in range(4)]
     with nodes.setting("maxmemory", "12mb"):
@@ -90,7 +90,7 @@ def test_client_pause_command_delays_requests_however_they_are_sent(
         request_path.send_rest()
         if mode == "WRITE" and what == "read" and not request_path.may_write:
             soon(lambda: request_path.is_answered, "it is done at once")
-        for _ in range(100):  # a request that does not wait is done before so many others
+        for _ in range(100):  # These round trips give an unpaused request time to finish.
             nodes.ask("MEMBER", "LIST", at=request_path.node_id)
         if what == "write":
             assert not nodes.exists(key)
@@ -103,7 +103,7 @@ def test_client_pause_command_delays_requests_however_they_are_sent(
 def test_lru_eviction_spares_a_key_recently_read_on_any_request_path(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Eviction tells accesses apart by their times, and learns of them a moment later."""
+    """LRU learns of accesses with a delay, so the test waits until idle times show them."""
     keys, unread = [fresh() for _ in range(5)], [fresh() for _ in range(300)]
     other_node = nodes.secondary if request_path.node_id == nodes.primary else nodes.primary
 

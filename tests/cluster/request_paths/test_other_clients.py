@@ -1,4 +1,4 @@
-"""What clients see of each other, and may rely on, whichever request path one of them takes."""
+"""What other clients see of a request, on each request path."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_monitor_shows_a_write_exactly_once(nodes: Nodes, request_path: BasicPat
         nodes.ask("EXISTS", mark, at=request_path.node_id)
         lines = monitor.until(mark)
 
-    # Writes of KVStoreClient are shown within the request that lets them be done once.
+    # MONITOR shows the writes of KVStoreClient wrapped in SESSION DO.
     is_own = re.compile(rf'(\]|"DO" .*) "{request_path.writes}" "{key}\b')
     assert len([line for line in lines if is_own.search(line)]) == 1
 
@@ -106,7 +106,7 @@ def test_transactions_at_every_node_abort_when_their_watched_key_is_written(
 
 
 def follow_invalidations(listener: Listener) -> str:
-    """Subscribe to other clients' invalidations; returns the id that they redirect to."""
+    """Subscribe to invalidation messages, and return the client id to REDIRECT them to."""
     client_id = listener.ask("CLIENT", "ID")
     listener.ask("SUBSCRIBE", "__redis__:invalidate")
     return str(client_id)
@@ -134,7 +134,7 @@ def test_write_invalidates_client_side_caches_at_each_node(
 def test_client_tracking_invalidates_a_key_read_on_any_request_path(
     nodes: Nodes, request_path: BasicPath, is_near: bool
 ) -> None:
-    """Its second connection may be to the same node, or to another one."""
+    """``is_near`` says whether the REDIRECT target is connected to the same node as the reader."""
     key, mark = fresh(), fresh("mark")
     at = next(each for each in nodes.node_ids if (each == request_path.node_id) == is_near)
     request_path.fill(key)
@@ -153,7 +153,7 @@ def test_client_tracking_invalidates_a_key_read_on_any_request_path(
 def test_noloop_option_hides_a_clients_own_writes_unless_a_script_made_them(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Redis leaves out those of scripts too. docs/COMMANDS.md names this difference."""
+    """Redis also hides the writes of the client's scripts. docs/COMMANDS.md lists the difference."""
     key, mark = fresh(), fresh("mark")
     with Listener(nodes, request_path.node_id) as listener:
         client_id = follow_invalidations(listener)

@@ -1,4 +1,4 @@
-"""What a user may do, on each request path."""
+"""ACL permissions are enforced on each request path."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.cluster.request_paths.paths import OpenPath, Script
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-SAMPLE_EVERY = 1  # CI tries these rules on every path: see conftest.py
+SAMPLE_EVERY = 1  # CI runs these tests on every path: see conftest.py.
 
 
 def test_user_cannot_read_or_write_a_key_outside_its_acl_patterns(
@@ -30,7 +30,7 @@ def test_user_cannot_read_or_write_a_key_outside_its_acl_patterns(
 def test_user_with_read_only_access_to_a_key_cannot_pass_the_key_to_a_script(
     nodes: Nodes, open_path: OpenPath
 ) -> None:
-    """Who names a key for a script needs the right to write it, as in Redis."""
+    """As in Redis, passing a key to a script requires permission to write that key."""
     request_path = open_path(user=nodes.new_user("%R~shown:*"))
     key = fresh("shown")
 
@@ -76,7 +76,6 @@ CHANGES = {
 def test_acl_revocation_applies_to_a_queued_or_blocked_request(
     nodes: Nodes, open_path: OpenPath, change: tuple[str, ...]
 ) -> None:
-    """A request may be queued then, or wait."""
     what, *rules = change
     for is_write in (True, False):
         user, key = nodes.new_user(), fresh()
@@ -95,7 +94,7 @@ def test_acl_revocation_applies_to_a_queued_or_blocked_request(
 def test_lagging_secondary_refuses_a_read_after_an_acl_revocation(
     nodes: Nodes, open_path: OpenPath
 ) -> None:
-    for _ in range(3):  # it is a race, which not every try wins
+    for _ in range(3):  # The read races with the secondary's catch-up, so try several times.
         user, key = nodes.new_user(), fresh()
         request_path = open_path(user=user)
         request_path.fill(key)

@@ -22,7 +22,7 @@ from tests.support.processes.cycle_reporting_server import PREFIX, SCRIPT, SIGNA
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-# The event loop reads the first; the second is logged in chunks.
+# The event loop reads the smaller value itself. The larger one is split into chunks in the log.
 SIZES_BYTES: Final = (100_000, 1_500_000)
 REQUEST_BYTES_MAX: Final = 2 << 20
 
@@ -35,7 +35,7 @@ def nodes() -> Iterator[Nodes]:
 
 
 def collect_garbage(cluster: Cluster, node_id: str) -> dict[str, Any]:
-    """A node's report on the reference cycles that it has left since the last call."""
+    """Make a node collect garbage, and return its report on the reference cycles it found."""
 
     def reports() -> list[str]:
         *lines, _ = cluster.node(node_id).log.read_text().split("\n")
@@ -65,11 +65,11 @@ def test_finished_or_refused_large_request_leaves_no_reference_cycle(
         assert isinstance(path.execute("RPUSH", key, value), KVError)
         assert isinstance(path.execute("NOSUCH", key, value), KVError)
         assert isinstance(path.execute("SET", "forbidden", value), KVError)
-        path.execute("SET", key, value, "EX", "never")  # in plain text, this is part of the value
+        path.execute("SET", key, value, "EX", "never")  # A syntax error, except in plain text.
         with nodes.setting("maxmemory", "1"):
             assert isinstance(path.execute("SET", key, value), KVError)
     assert isinstance(path.execute("SET", key, "v" * REQUEST_BYTES_MAX), KVError)
-    nodes.everywhere("DBSIZE")  # each node has applied all entries
+    nodes.everywhere("DBSIZE")  # Make each node apply all entries.
 
     assert_no_cycle_holds(min(SIZES_BYTES), nodes.cluster, *nodes.node_ids)
 
@@ -79,7 +79,7 @@ def test_killed_script_leaves_no_reference_cycle(nodes: Nodes) -> None:
     with nodes.cluster.resp(nodes.primary) as client, nodes.cluster.resp(nodes.primary) as operator:
         client.send("EVAL", "while true do end", "0", value)
         while not select.select([client.sock], [], [], 0.05)[0]:
-            operator.ask("SCRIPT", "KILL")  # refused until the script runs
+            operator.ask("SCRIPT", "KILL")  # This fails until the script is running.
         assert isinstance(next(client.replies()), KVError)
         assert client.ask("EVAL", "return 1", "0") == 1
 

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 def assert_grows_by(
     wanted: Counter[Any], read: Callable[[], Counter[Any]], before: Counter[Any]
 ) -> None:
-    """Wait until the counters have grown that much, and fail if one has grown more."""
+    """Wait until the counters have grown by ``wanted``, and fail if any has grown by more."""
     soon(lambda: wanted <= read() - before, f"{wanted} more than {before}")
     after = read()
     assert {name: after[name] - before[name] for name in wanted} == dict(wanted)
@@ -28,7 +28,7 @@ def assert_grows_by(
 def test_commandstats_counts_calls_on_every_request_path(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Redis also counts what a script or a transaction calls."""
+    """As in Redis, the commands inside a script or transaction are counted too."""
     key = fresh()
     wanted = Counter(
         {(name, "calls"): n for name, n in request_path.counted(request_path.writing(key)).items()}
@@ -42,7 +42,7 @@ def test_commandstats_counts_calls_on_every_request_path(
 def test_activity_report_lists_a_repeated_write_and_its_key(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """Keys and phases are sampled, so the write is repeated until they show."""
+    """TOP only samples requests, so the write is repeated until it appears."""
     key = fresh()
     names = {*request_path.counted(request_path.writing(key))}
     nodes.ask("CONFIG", "RESETSTAT")
@@ -66,7 +66,7 @@ def test_refused_and_failed_calls_are_counted_by_command(
 ) -> None:
     key = fresh()
     nodes.ask("HSET", key, "field", "value")
-    # In plain text, GET shows collections too.
+    # The plain text GET accepts any type, so use LLEN to get WRONGTYPE.
     args = ("LLEN", key) if isinstance(request_path, PlainText) else request_path.reading(key)
     before, stats = nodes.calls(), nodes.stats()
     assert isinstance(request_path.execute(args[0]), KVError)
@@ -83,7 +83,7 @@ def test_read_of_an_existing_key_counts_as_a_keyspace_hit(
 ) -> None:
     key = fresh()
     request_path.fill(key)
-    nodes.ask("DEL", "own:other")  # another path may have left another type
+    nodes.ask("DEL", "own:other")  # An earlier test may have left another type there.
     request_path.fill("own:other")
     before = nodes.lookups()
     request_path.execute(*request_path.reading(key))
@@ -95,7 +95,7 @@ def test_read_of_an_existing_key_counts_as_a_keyspace_hit(
 def test_hlen_counts_as_a_keyspace_hit_or_miss(nodes: Nodes, request_path: BasicPath) -> None:
     key = fresh()
     nodes.ask("HSET", key, "field", "value")
-    nodes.ask("SET", "own:other", "1")  # some paths read it too
+    nodes.ask("SET", "own:other", "1")  # Pipelined paths also read this key.
     before = nodes.lookups()
     request_path.execute("HLEN", key)
     request_path.execute("HLEN", fresh())
@@ -128,7 +128,7 @@ def test_request_is_counted_and_timed_for_prometheus(nodes: Nodes, request_path:
 
 
 def test_failed_request_decreases_no_prometheus_counter(nodes: Nodes, open_path: OpenPath) -> None:
-    """Prometheus would take that for a restart."""
+    """Prometheus would interpret a decrease as a restart."""
     user, key = nodes.new_user(), fresh()
     request_path = open_path(user=user)
     request_path.write(fresh())
@@ -150,7 +150,7 @@ def test_failed_request_decreases_no_prometheus_counter(nodes: Nodes, open_path:
 
 @pytest.fixture
 def long_list(nodes: Nodes) -> str:
-    """A list in which a search takes a while on any machine."""
+    """Return the key of a list so long that searching it is slow on any machine."""
     if not nodes.exists("own:long"):
         for _ in range(4):
             nodes.ask("RPUSH", "own:long", *map(str, range(30_000)))
