@@ -15,12 +15,12 @@ from tests.support.program import ROOT, run_program
 MAC: Final = str(ROOT / "tests/support/mac")
 FAST: Final = "not (slow or proof or cluster)"
 PACKAGES: Final = ("raft", "kvstore", "cluster")
-PARTS: Final = 7  # of the modules of their tests
+PARTS: Final = 7  # The fast tests are split into this many parts.
 
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    """Three nodes that run as on a Mac."""
+    """Yield three nodes that run under the macOS imitation."""
     monkeypatch.setenv("PYTHONPATH", MAC)
     with Cluster() as cluster:
         yield cluster
@@ -53,7 +53,6 @@ def test_cluster_runs_scripts_and_fails_over_on_simulated_macos(cluster: Cluster
 @pytest.mark.proof
 @pytest.mark.cluster
 def test_failover_demo_passes_on_simulated_macos() -> None:
-    """The demonstration of the README, with a cluster of its own."""
     failover = [sys.executable, "example_client.py", "--demo", "failover"]
 
     assert "All claims held." in run_program(failover, ROOT, {**os.environ, "PYTHONPATH": MAC})
@@ -62,15 +61,15 @@ def test_failover_demo_passes_on_simulated_macos() -> None:
 @pytest.mark.proof
 @pytest.mark.parametrize("part", range(PARTS))
 def test_fast_tests_pass_on_simulated_macos(part: int) -> None:
-    """``.ci/run exhaustive`` names the newest Python that there is, as other faults show only there."""
+    """KV_TEST_PYTHON selects the interpreter. ``.ci/run exhaustive`` sets it to the newest one."""
     python = os.environ.get("KV_TEST_PYTHON", sys.executable)
     folders = [ROOT / "tests" / package for package in PACKAGES]
-    # The subfolders of ``cluster`` inject faults with the help of Linux, such as its /proc.
+    # The subfolders of tests/cluster need Linux features, such as /proc, to inject faults.
     linux_only = [path for path in (ROOT / "tests/cluster").iterdir() if path.is_dir()]
     modules = sorted(path for folder in folders for path in folder.rglob("test_*.py"))
-    # Other proofs run beside this one, so a process for each core would only collect all tests once more.
+    # Use one process: other tests run in parallel, and each worker would collect all tests again.
     tests = [python, "-m", "pytest", "-n", "0", "-m", FAST, *folders]
-    # A module that is named would be collected even if ``tests/conftest.py`` ignores it.
+    # Select modules with --ignore, since naming one would override the ignores in conftest.py.
     tests += (f"--ignore={path}" for path in linux_only)
     tests += (f"--ignore={path}" for number, path in enumerate(modules) if number % PARTS != part)
 

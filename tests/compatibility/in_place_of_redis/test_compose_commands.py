@@ -1,6 +1,6 @@
-"""Each way in which Compose files start and stop Redis ends with a dump of the last write.
+"""However a Compose file starts the server, stopping the container saves the latest data.
 
-The image's entry point and scripts run as process 1 of a namespace. Only their paths differ.
+There is no real container: the image's entry point runs as PID 1 of a new PID namespace.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ pytestmark = [
 ]
 
 UNSHARE = "unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"
-# The container's whole command line. IMAGE is the entry point, and FLAGS are Redis' directives.
+# Container command lines. IMAGE stands for the entry point, and FLAGS for Redis' flags.
 COMMANDS = {
     "flags": "IMAGE FLAGS",
     "redis-server": "IMAGE redis-server FLAGS",

@@ -1,4 +1,4 @@
-"""Three nodes for libraries that were made for Redis, and know nothing of this store."""
+"""Fixtures for the tests that run unmodified Redis libraries against a three-node cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def primary(cluster: Cluster) -> Address:
-    """The address of the primary, which stays alive, with nothing in the store."""
+    """Flush all data, and return the primary's address."""
     node_id = cluster.primary()
     cluster.ask(node_id, "FLUSHALL")
     return cluster.address(node_id)
@@ -29,7 +29,7 @@ def primary(cluster: Cluster) -> Address:
 
 @pytest.fixture(scope="session")
 def node_modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The libraries for Node.js, from npm. Scripts find them in a directory of this name beside them."""
+    """Install the Node.js libraries with npm, and return the ``node_modules`` directory."""
     directory = tmp_path_factory.mktemp("npm")
     shutil.copy(Path(__file__).with_name("package.json"), directory)
     npm = ["npm", "install", "--no-audit", "--no-fund", "--silent"]

@@ -51,7 +51,7 @@ const clientSideCache = new BasicClientSideCache();
 const caching = await createClient({ url: `redis://${primary}`, RESP: 3, clientSideCache }).connect();
 for (const value of ["1", "2"]) {
   await plain.set("key", value);
-  while ((await caching.get("key")) !== value); // until it hears of the change
+  while ((await caching.get("key")) !== value); // Wait for the invalidation.
   await caching.get("key");
 }
 assert.equal(clientSideCache.size(), 1);
@@ -60,7 +60,7 @@ assert.ok(clientSideCache.stats().hitCount >= 2);
 const sentinel = await createSentinel({
   name: "mymaster",
   sentinelRootNodes: addresses,
-  replicaPoolSize: 1, // from which it reads
+  replicaPoolSize: 1, // Read from a replica.
 }).connect();
 assert.equal(sentinel.getReplicaNodes().size, addresses.length - 1);
 await use(sentinel);

@@ -1,4 +1,4 @@
-"""Libraries for Node.js, each as its documentation shows it: alone, by Sentinel, and as a cluster."""
+"""Node.js libraries work as documented, in standalone, Sentinel and cluster mode."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def scripts(tmp_path_factory: pytest.TempPathFactory, node_modules: Path) -> Path:
-    """A directory with the scripts and the libraries that they use."""
+    """Return a directory that has the test scripts and their ``node_modules``."""
     directory = tmp_path_factory.mktemp("node")
     for path in HERE.glob("*.mjs"):
         shutil.copy(path, directory)
@@ -34,7 +34,7 @@ def scripts(tmp_path_factory: pytest.TempPathFactory, node_modules: Path) -> Pat
 def test_nodejs_library_runs_its_documented_example(
     script: str, scripts: Path, cluster: Cluster, primary: Address
 ) -> None:
-    """The script says what it expects, and ends with an error if that is not so."""
+    """The assertions are in the script, which exits with an error if one fails."""
     nodes = ",".join(map(str, cluster.manager.addresses))
 
     done = subprocess.run(

@@ -97,5 +97,5 @@ def test_each_proxy_example_increments_the_counter_exactly_once(
         )
 
         assert done.returncode == 0, done.stderr
-        assert done.stdout.splitlines()[-1] == "42"  # Sidekiq logs before it
+        assert done.stdout.splitlines()[-1] == "42"  # Sidekiq prints log lines first.
         assert client.get("visits") == b"42"

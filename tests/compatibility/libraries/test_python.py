@@ -1,4 +1,4 @@
-"""Python libraries for Redis, each as its documentation shows it, without a change."""
+"""Unmodified Python libraries for Redis work as their documentation shows."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.processes.cluster import Cluster, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-# A process has one, and the tests fill in where the cache is.
+# Django has one settings module per process. The ``cache`` fixture sets the cache's address.
 os.environ["DJANGO_SETTINGS_MODULE"] = "tests.support.django_settings"
 
 
@@ -41,13 +41,13 @@ def client(primary: Address) -> Iterator[redis.Redis]:
 
 
 def test_redis_py_pipeline_works_with_its_default_settings(client: redis.Redis) -> None:
-    """By default it sends MULTI and EXEC."""
+    """By default, redis-py wraps a pipeline in MULTI and EXEC."""
     pipe = client.pipeline()
     assert pipe.set("foo", "bar").incr("n").get("foo").execute() == [True, 1, "bar"]
 
 
 def test_concurrent_transactions_in_redis_py_lose_no_increment(client: redis.Redis) -> None:
-    """The counter of redis-py's page on pipelines: no increment is lost."""
+    """This is the counter example from redis-py's documentation of pipelines."""
 
     def increment(pipe: redis.client.Pipeline) -> None:
         current = int(pipe.get("OUR-SEQUENCE-KEY") or 0)
@@ -64,7 +64,7 @@ def test_concurrent_transactions_in_redis_py_lose_no_increment(client: redis.Red
 
 
 def test_redis_py_lock_has_only_one_holder(client: redis.Redis) -> None:
-    """It is released, extended and refused by Lua scripts."""
+    """redis-py extends and releases a lock with Lua scripts."""
     with client.lock("my-lock", timeout=60) as lock:
         assert lock.locked()
         assert lock.extend(30)
@@ -83,7 +83,6 @@ def test_redis_py_registered_script_survives_script_flush(client: redis.Redis) -
 
 
 def test_redis_subscriber_gets_what_is_published(client: redis.Redis) -> None:
-    """By name and by pattern, on a thread of its own."""
     heard: list[tuple[str, str]] = []
 
     def on_message(message: dict[str, str]) -> None:
@@ -104,7 +103,6 @@ def test_redis_subscriber_gets_what_is_published(client: redis.Redis) -> None:
 def test_redis_py_client_side_cache_is_invalidated_at_any_node(
     cluster: Cluster, client: redis.Redis
 ) -> None:
-    """The client-side cache of redis-py's page, one for each node."""
     for host, port in cluster.manager.addresses:
         with redis.Redis(
             host, port, protocol=3, cache_config=CacheConfig(), decode_responses=True
@@ -122,7 +120,7 @@ def test_redis_py_client_side_cache_is_invalidated_at_any_node(
 
 
 def test_redis_cluster_client_finds_the_node_for_each_command(primary: Address) -> None:
-    """It reads the command table, and sends nothing whose channel or keys it does not find there."""
+    """RedisCluster routes commands by the key positions that COMMAND reports."""
     with RedisCluster(*primary, decode_responses=True) as client:
         assert client.publish("news", "x") == 0
         assert client.spublish("news", "x") == 0
@@ -135,7 +133,6 @@ def test_redis_cluster_client_finds_the_node_for_each_command(primary: Address) 
 def test_redis_py_sentinel_clients_stay_connected_through_a_failover(
     cluster: Cluster, primary: Address
 ) -> None:
-    """Both the one that writes, and the one that reads from replicas."""
     sentinel = Sentinel(cluster.manager.addresses)
     with (
         sentinel.master_for("mymaster", retry=Retry(NoBackoff(), 0)) as master,
@@ -174,7 +171,6 @@ DJANGO_REDIS = "django_redis.cache.RedisCache"
     "cache", ["django.core.cache.backends.redis.RedisCache", DJANGO_REDIS], indirect=True
 )
 def test_django_cache_api_works_as_documented(cache) -> None:
-    """Django's own backend, and the one of django-redis."""
     cache.set("my_key", "hello, world!", 30)
     assert cache.get("my_key") == "hello, world!"
     assert cache.get("missing", "default") == "default"
@@ -198,7 +194,6 @@ def test_django_cache_api_works_as_documented(cache) -> None:
 
 @pytest.mark.parametrize("cache", [DJANGO_REDIS], indirect=True)
 def test_django_redis_supports_ttls_key_patterns_and_locks(cache) -> None:
-    """Keys by pattern, times to live, locks, and the client behind it."""
     cache.set("foo", "value", timeout=25)
     assert 0 < cache.ttl("foo") <= 25
     assert cache.persist("foo")
@@ -222,7 +217,7 @@ def test_django_redis_supports_ttls_key_patterns_and_locks(cache) -> None:
     ],
 )
 def test_third_party_rate_limiter_allows_exactly_its_quota(strategy, primary: Address) -> None:
-    """Each strategy is a Lua script; that of the moving window keeps a list."""
+    """The library implements each strategy as a Lua script."""
     host, port = primary
     limiter = strategy(limits.storage.storage_from_string(f"redis://{host}:{port}"))
     one_per_minute = limits.parse("10/minute")
@@ -236,7 +231,6 @@ def test_third_party_rate_limiter_allows_exactly_its_quota(strategy, primary: Ad
 
 @pytest.mark.filterwarnings("ignore:Call to deprecated close")
 def test_aiocache_caches_a_functions_result(primary: Address) -> None:
-    """By a decorator, and with a lock against a stampede."""
     host, port = primary
     calls: list[int] = []
 

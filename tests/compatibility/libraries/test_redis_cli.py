@@ -1,4 +1,4 @@
-"""redis-cli's modes other than single commands."""
+"""The special modes of redis-cli, such as --scan, --bigkeys and --pipe."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def run(primary: Address, *args: str, stdin: bytes = b"") -> str:
 
 @pytest.fixture
 def filled(primary: Address) -> Address:
-    """The primary, with a hundred keys that came by ``--pipe``."""
+    """Load a hundred keys with ``redis-cli --pipe``, and return the primary's address."""
     requests = [[b"SET", b"key:%d" % number, b"x" * number] for number in range(100)]
     output = run(primary, "--pipe", stdin=b"".join(map(encode_request, requests)))
     assert "errors: 0, replies: 100" in output
@@ -40,7 +40,6 @@ def filled(primary: Address) -> Address:
 
 
 def test_redis_cli_scan_lists_each_matching_key_once(filled: Address) -> None:
-    """Those that match, each once."""
     lines = run(filled, "--scan", "--pattern", "key:1*").split()
 
     assert sorted(lines) == sorted(f"key:{n}" for n in range(100) if str(n)[0] == "1")
@@ -51,14 +50,12 @@ def test_redis_cli_scan_lists_each_matching_key_once(filled: Address) -> None:
     [("--bigkeys", """'"key:99"' has 99 bytes"""), ("--memkeys", """'"key:99"' has""")],
 )
 def test_redis_cli_finds_the_largest_keys(option: str, output: str, filled: Address) -> None:
-    """By their length, and by the memory that they take."""
     summary = run(filled, option).partition("summary")[2]
 
     assert output in summary
 
 
 def test_redis_cli_works_with_the_json_and_eval_flags(primary: Address) -> None:
-    """In RESP2 and in RESP3, and for a script in a file."""
     assert run(primary, "SET", "k", "1") == "OK\n"
     assert run(primary, "-3", "--json", "CONFIG", "GET", "databases") == '{"databases":"16"}\n'
     assert (

@@ -1,9 +1,9 @@
-"""Lets other servers leave their directories behind, after random writes and a kill -9.
+"""Records the data directories that real servers leave after random writes and a kill -9.
 
     python -m tests.compatibility.redis_files.make_directories /usr/bin/redis-server /usr/bin/valkey-server
 
-Each writes a file such as ``redis-8.8.tar.xz`` beside this one. It has a directory for each of
-``MODES``. The ``expected.rdb`` in there is what the same server has loaded from that directory.
+For each server this writes an archive such as ``redis-8.8.tar.xz``, with one directory for each of
+``MODES``. The ``expected.rdb`` in a directory holds what the same server loaded from it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ MODES: Final = {
     "rdb-base": ("--appendonly", "yes"),
     "aof-base": ("--appendonly", "yes", "--aof-use-rdb-preamble", "no"),
 }
-# Two keys of each type: s, l, t, h, z and x. A server may refuse or not know a command.
+# Command templates: "?" becomes 0 or 1, "#" a digit, "%" a key of any type, and "@" a stream id.
+# Errors are ignored, because some servers lack some of the commands.
 _COMMANDS: Final = f"""
 SET s? #; SET s? # EX 3000000000; SET s? # KEEPTTL; SETEX s? 3000000000 #; SETNX s? #; GETSET s? #
 INCR s?; DECRBY s? #; INCRBYFLOAT s? 0.1; APPEND s? #; SETRANGE s? # #; MSET s0 # s1 #; GETDEL s?
@@ -65,7 +66,7 @@ _SHORT_TTL_MS: Final = 1500
 
 
 def write_randomly(client: Any, rng: random.Random, count: int) -> None:
-    """Send commands of all kinds, some in transactions."""
+    """Send random commands, some of them in transactions."""
     templates = [each.split() for line in _COMMANDS.strip().split("\n") for each in line.split(";")]
 
     def fill_in(word: str) -> str:
@@ -84,7 +85,7 @@ def write_randomly(client: Any, rng: random.Random, count: int) -> None:
 
 
 def write_keys_that_outlive_a_ttl(client: Any) -> None:
-    """By the time of a replay their first expiry has passed."""
+    """Give keys a short TTL and then remove it. A later AOF replay must not expire them."""
     for command in (
         *("SET counter 1 PX {}", "INCR counter", "PERSIST counter"),
         *("XADD events 1-1 a b", "PEXPIRE events {}", "XGROUP CREATE events g 0"),
@@ -98,17 +99,17 @@ def write_keys_that_outlive_a_ttl(client: Any) -> None:
 
 @contextmanager
 def killed_afterwards(program: str, directory: Path, *flags: str) -> Iterator[Any]:
-    """A client of a server that ends by SIGKILL."""
+    """Start a real server and yield a client. Kill the server with SIGKILL afterwards."""
     with (
         real_redis(directory, "--hz", "500", *flags, program=program) as port,
         redis.Redis(port=port, protocol=2, single_connection_client=True) as client,
     ):
         yield client
-    (directory / "redis.log").unlink()  # the directory is recorded
+    (directory / "redis.log").unlink()  # Keep the log out of the recorded directory.
 
 
 def leave_directory(program: str, directory: Path, mode: str, seed: int, count: int) -> None:
-    """Create the directory of a server that was killed, and the ``expected.rdb`` in it."""
+    """Create a killed server's data directory, with ``expected.rdb``: what that server reloads."""
     directory.mkdir()
     rng = random.Random(seed)
     with killed_afterwards(program, directory, *MODES[mode]) as client:
@@ -117,7 +118,7 @@ def leave_directory(program: str, directory: Path, mode: str, seed: int, count: 
             client.function_load(LIBRARY.replace(b"lib", b"old").replace(b"one", b"two"))
         write_randomly(client, rng, count)
         if mode != "dump":
-            client.save()  # which is out of date, and must not be loaded
+            client.save()  # This dump becomes outdated, and must not be loaded.
             client.bgrewriteaof()
             eventually(lambda: not client.info()["aof_rewrite_in_progress"], "the log is rewritten")
         write_randomly(client, rng, count)
@@ -136,7 +137,7 @@ def leave_directory(program: str, directory: Path, mode: str, seed: int, count: 
 
 
 def main() -> None:
-    """Write one file for each server that is named."""
+    """Write one archive for each server program on the command line."""
     for program in sys.argv[1:]:
         about = subprocess.check_output([program, "--version"], text=True).split()
         name = f"{about[0].lower()}-{about[2].removeprefix('v=').rpartition('.')[0]}.tar.xz"

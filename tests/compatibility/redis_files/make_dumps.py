@@ -1,9 +1,9 @@
-"""Lets other servers write a dump.rdb that has small and large values of all types.
+"""Records the dump.rdb that real servers write for small and large values of all types.
 
     python -m tests.compatibility.redis_files.make_dumps /usr/bin/redis-server /usr/bin/valkey-server
 
-Each writes a file such as ``redis-8.8.rdb.xz`` beside this one. The keys are sent as in a
-migration, so each server has also read what this store writes.
+For each server this writes a file such as ``redis-8.8.rdb.xz``. The keys are sent as in a migration,
+which also shows that the server can read this store's DUMP format.
 """
 
 from __future__ import annotations
@@ -38,26 +38,26 @@ from tests.support.real_redis import real_redis
 EXPIRY_MS: Final = 4_102_444_800_000  # in the year 2100
 _SEEN_MS: Final = 1_700_000_000_000
 LIBRARY: Final = b"#!lua name=lib\nredis.register_function{function_name='one', callback=function() return 1 end}"
-# A collection that has more elements than the server's limit has another form.
+# One size below the listpack and intset limits and one above, to get both encodings.
 _COUNTS: Final = (3, 40)
 _LIMITS: Final = (
     *("--hash-max-listpack-entries", "16", "--set-max-intset-entries", "16"),
     *("--zset-max-listpack-entries", "16", "--list-max-listpack-size", "16"),
     *("--stream-node-max-entries", "16"),
 )
-# By command. Each key has the name of its type.
+# Commands that create a type that this store lacks. Each key is named after its type.
 _TYPES_WE_LACK: Final = {
     "ARSET": "ARSET array 5 text with 1.5 and 12",
     "VADD": "VADD vectorset VALUES 3 1 2 3 element",
 }
-# That not all servers know.
+# Commands that only some server versions have.
 COMMANDS: Final = ("HPEXPIREAT", "XCFGSET", "XNACK", *_TYPES_WE_LACK)
 ENDING, REFUSED, ELSEWHERE = b"it ends", b"given back", b"in another database"
 PRODUCERS: Final = b"with ids of producers"
 
 
 def _stream(count: int, *, is_refused: bool = False) -> StreamValue:
-    """Two consumers have half of the entries. With ``is_refused``, Ann has given hers back."""
+    """Return a stream with about half its entries pending. ``is_refused`` mimics ann's XNACK."""
     ids = [_SEEN_MS + 1000 * number << 64 | number for number in range(count)]
     entries = [(each, [b"name", b"%d" % each, *([b"odd", b"x"] * (each & 1))]) for each in ids]
     pending = [
@@ -79,7 +79,7 @@ def _stream(count: int, *, is_refused: bool = False) -> StreamValue:
 
 
 def _contents() -> dict[bytes, RdbValue]:
-    """Values that most servers can have, by key."""
+    """Return sample values of every common type and encoding, by key."""
     found: dict[bytes, RdbValue] = {
         b"text": b"hello",
         b"empty": b"",
@@ -104,7 +104,10 @@ def _contents() -> dict[bytes, RdbValue]:
 
 
 def expected(known: Collection[str]) -> dict[bytes, RdbValue | str]:
-    """What this store makes of database 0 of a server that knows these of ``COMMANDS``."""
+    """Return what this store should load from a server that has the ``known`` commands.
+
+    A string in place of a value is the reason why that key can't be loaded.
+    """
     found: dict[bytes, RdbValue | str] = {**_contents(), ENDING: b"x"}
     if "HPEXPIREAT" not in known:
         found = {
@@ -119,7 +122,7 @@ def expected(known: Collection[str]) -> dict[bytes, RdbValue | str]:
 
 
 def fill(redis: RedisConnection) -> dict[bytes, RdbValue | str]:
-    """Write everything to a server. Returns what is expected, beside the stream ``PRODUCERS``."""
+    """Write all samples to a server. Return the expected contents, except for ``PRODUCERS``."""
     known = {command for command in COMMANDS if redis.has_command(command)}
     kept = expected(known)
     for key, content in _contents().items():
@@ -147,7 +150,7 @@ def fill(redis: RedisConnection) -> dict[bytes, RdbValue | str]:
 
 
 def _put(redis: RedisConnection, key: bytes, content: RdbValue, ends_ms: int = 0) -> None:
-    """Write a key as a migration does."""
+    """Write a key with the same commands that a migration uses."""
     if isinstance(content, bytes):
         stored = KeyCopy(content, b"", ends_ms)
     else:
@@ -160,7 +163,7 @@ def _put(redis: RedisConnection, key: bytes, content: RdbValue, ends_ms: int = 0
 
 @contextmanager
 def running(program: str, folder: Path) -> Iterator[RedisConnection]:
-    """A server of its own, without any keys."""
+    """Start an empty Redis or Valkey server, and yield a connection to it."""
     with (
         real_redis(folder, *_LIMITS, program=program) as port,
         closing(connect_redis(f"redis://127.0.0.1:{port}", "")) as redis,
@@ -169,7 +172,7 @@ def running(program: str, folder: Path) -> Iterator[RedisConnection]:
 
 
 def main() -> None:
-    """Write one file for each server that is named."""
+    """Write one dump file for each server program on the command line."""
     for program in sys.argv[1:]:
         with TemporaryDirectory() as folder, running(program, Path(folder)) as redis:
             fill(redis)

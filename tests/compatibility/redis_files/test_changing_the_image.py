@@ -1,4 +1,4 @@
-"""A node starts in place of a Redis, on its directory, and later finds other files there."""
+"""A node starts on the data directory of a Redis, and handles Redis files that appear later."""
 
 from __future__ import annotations
 
@@ -65,7 +65,8 @@ from tests.support.processes.cluster import (
 )
 from tests.support.program import ROOT
 
-OWN_DUMP: Final = b"REDIS0010\xfe\0\0\1k\1v\xff" + bytes(8)  # as SAVE writes it
+# A dump as this store's SAVE writes it.
+OWN_DUMP: Final = b"REDIS0010\xfe\0\0\1k\1v\xff" + bytes(8)
 DIES_BEFORE_ITS_CLUSTER_ID: Final = """
 import os, kv_store_server as server
 save = server.ReplicationLog.save_identity
@@ -86,7 +87,7 @@ def settings_of(directory: Path, *directives: str, flags: tuple[str, ...] = ()) 
 
 
 def start_first(settings: Settings) -> None:
-    """What a first start does to the directory, without a process."""
+    """Do to the directory what a node's first start would do, without starting a process."""
     settings.data_dir.mkdir(parents=True, exist_ok=True)
     if check_redis_files(settings, has_cluster=False):
         with closing(StateDb(settings.data_dir, fsync=False)) as state:
@@ -95,7 +96,7 @@ def start_first(settings: Settings) -> None:
 
 
 def start_again(settings: Settings, caplog: pytest.LogCaptureFixture) -> str:
-    """The error or the warnings of a later start."""
+    """Simulate a restart's check of the Redis files, and return its error or its warnings."""
     caplog.clear()
     try:
         assert not check_redis_files(settings, has_cluster=True)
@@ -106,7 +107,8 @@ def start_again(settings: Settings, caplog: pytest.LogCaptureFixture) -> str:
 
 # ---- Files that appear later ----
 
-# The files at the first start (None: 0.9.0 has run), the directives, later files, and the message.
+# Each case is (files at the first start, config directives, files added later, expected message).
+# None in place of the first files means that version 0.9.0 did the first start.
 LATER: Final = {
     "a dump that nothing renews": (
         DUMP,
@@ -301,7 +303,7 @@ def test_keys_from_an_interrupted_aof_load_are_discarded(step: str, tmp_path: Pa
 
 @contextmanager
 def started(directory: Path, *directives: str, flags: tuple[str, ...] = ()) -> Iterator[Any]:
-    """A node's process, with its ``port``. It is killed at the end."""
+    """Start a node, and yield its process with a ``port`` attribute. Kill it afterwards."""
     (port,) = find_free_ports(1)
     conf = conf_of(directory, f"port {port}", *directives)
     process: Any = Process(directory, conf, *flags, *STEADY_TIMERS, HOME=str(directory.parent))
@@ -345,7 +347,7 @@ def test_node_keeps_a_copy_of_the_original_dump_when_saving_at_shutdown(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, DUMP)
-    (tmp_path / "dump.rdb").chmod(0o660)  # as under Debian's unit
+    (tmp_path / "dump.rdb").chmod(0o660)  # The mode under Debian's systemd unit for Redis.
     with started(tmp_path, "user ann on >secret ~* +@all") as node:
         client = client_of(node, username="ann", password="secret")
         assert client.incr("d") == 2
@@ -382,7 +384,7 @@ def test_node_still_starts_after_redis_cli_saves_a_backup_in_its_directory(
     tmp_path: Path, job: str
 ) -> None:
     for night in range(3):
-        with started(tmp_path) as node:  # which ends with a kill
+        with started(tmp_path) as node:  # The node is killed at the end of this block.
             client = client_of(node)
             assert client.incr("nights") == night + 1
             client.save()

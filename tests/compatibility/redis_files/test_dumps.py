@@ -24,7 +24,7 @@ from tests.compatibility.redis_files.make_dumps import (
     expected,
 )
 
-# What each server knows of ``make_dumps.COMMANDS``.
+# The commands of ``make_dumps.COMMANDS`` that each server supports.
 KNOWN: Final = {
     "redis-7.4": ["HPEXPIREAT"],
     "redis-8.6": ["HPEXPIREAT", "XCFGSET", "VADD"],

@@ -1,4 +1,4 @@
-"""The expiry of hash fields reaches dump.rdb and the replicas that understand it. Else the log warns."""
+"""Hash field expiry reaches the Redis replicas that support it. A node warns where it is lost."""
 
 from __future__ import annotations
 

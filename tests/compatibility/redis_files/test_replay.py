@@ -1,6 +1,7 @@
-"""A first start loads from a directory what the server that wrote it would load.
+"""On its first start, a node loads from a Redis data directory what Redis itself would load.
 
-``make_directories.py`` has recorded some. OTHER_SERVERS names more programs: see ``test_servers.py``.
+The recorded directories come from ``make_directories.py``. To test more servers, set OTHER_SERVERS:
+see ``test_servers.py``.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ pytestmark = pytest.mark.slow
 
 HERE: Final = Path(__file__).parent
 RECORDED: Final = ("redis-6.2", "redis-7.0", "redis-8.8", "valkey-9.1")
-# By database and key: the value and its expiry. Libraries are in database -1, by their code.
+# Maps (database, key) to (value, expiry). A function library is stored as (-1, its code).
 Contents = dict[tuple[int, bytes], tuple[object, int]]
 
 
 def comparable(content: RdbValue) -> object:
-    """A log does not have the times at which consumers were seen. PFCOUNT caches nothing here."""
+    """Drop what a reload need not keep: consumers' seen times, and the HyperLogLog count cache."""
     if isinstance(content, bytes) and content.startswith(b"HYLL"):
         return content[:8] + content[16:]
     if isinstance(content, StreamValue):
@@ -64,7 +65,7 @@ def contents_of_dump(path: Path) -> Contents:
 
 
 def load(directory: Path, *directives: str) -> Contents:
-    """What a first start saves, as it is read from the disk again."""
+    """Load a Redis directory as a first start does, and return the state that it saved."""
     conf = directory / "redis.conf"
     conf.write_text("\n".join((f"dir {directory}", "bind 127.0.0.1", *directives)))
     with closing(StateDb(directory, fsync=False)) as state:
@@ -80,7 +81,7 @@ def load(directory: Path, *directives: str) -> Contents:
 
 
 def as_in_redis_6(content: object) -> object:
-    """Its streams have no counters."""
+    """Drop the stream counters that Redis 6 does not have."""
     if not isinstance(content, StreamValue):
         return content
     return content.entries, content.last_id, [g._replace(entries_read=0) for g in content.groups]
@@ -97,7 +98,7 @@ def check_directory(directory: Path, mode: str) -> None:
             assert as_in_redis_6(found[name][0]) == as_in_redis_6(content), name
         else:
             assert found[name][0] == content, name
-        # Redis 6 logs RESTORE with its TTL, which counts from the load.
+        # Redis 6 logs RESTORE with a relative TTL, so a later load gives a later expiry.
         assert (
             found[name][1] >= expires_ms if name[1] == b"restored" else found[name][1] == expires_ms
         )
@@ -136,7 +137,7 @@ def log_of(*commands: str) -> bytes:
 
 
 def dump_of(key: bytes, value: bytes = b"1", *, database: int = 0) -> bytes:
-    """A dump of one short string, as Redis with ``rdbchecksum no`` writes it."""
+    """Return an RDB file with one short string, as Redis writes it with ``rdbchecksum no``."""
     header = b"REDIS0010\xfa\x09redis-ver\x057.0.0\xfe%c" % database
     return header + b"\0%c%b%c%b\xff" % (len(key), key, len(value), value) + bytes(8)
 
@@ -165,7 +166,7 @@ SET_A: Final = log_of("SET a 1")
 YES: Final = "appendonly yes"
 OTHER_LIBRARY: Final = LIBRARY.replace(b"lib", b"other")
 
-# The files, the directives, the keys of database 0, and a part of the warning.
+# Each case is (files, config directives, expected keys of database 0, text in the warning).
 LOADED: Final = {
     "parts": (PARTS | DUMP, YES, "a b c", ""),
     "parts, and an older file": (PARTS | {OLD: SET_A}, YES, "a b c", f"{OLD} is not loaded"),
@@ -199,7 +200,7 @@ LOADED: Final = {
         "",
     ),
 }
-# The files, the directives, and a part of the error.
+# Each case is (files, config directives, text in the error).
 REFUSED: Final = {
     "empty dump": ({"dump.rdb": b""}, "", "dump.rdb: it is empty"),
     "no dump": ({"dump.rdb": b"<html>"}, "", "no dump of Redis"),

@@ -1,7 +1,6 @@
-"""Keys migrate to and from other servers, whatever their version.
+"""Keys migrate to and from real Redis and Valkey servers of any version.
 
-OTHER_SERVERS has the paths of some more programs than those that are installed, with a colon
-between them.
+The tests use the installed servers, and the programs in the colon-separated OTHER_SERVERS variable.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ def single() -> Iterator[Cluster]:
 
 @pytest.fixture
 def here(single: Cluster) -> Any:
-    """A client of this store, which is empty."""
+    """Empty this store, and return a client for it."""
     client: Any = redis.Redis(port=single.address("node1").port)
     client.execute_command("HANDOVER", "RETURN")
     client.flushall()
@@ -74,7 +73,7 @@ def other(
 
 
 def contents_of(client: Any) -> dict[bytes, RdbValue]:
-    """All keys but those of which nobody knows when they were written."""
+    """Return all keys and values, except the stream whose ids depend on the current time."""
     return {
         key: canonical_form(decode_dump(client.dump(key)))
         for key in client.scan_iter()
@@ -83,7 +82,7 @@ def contents_of(client: Any) -> dict[bytes, RdbValue]:
 
 
 def kept(found: dict[bytes, RdbValue | str]) -> dict[bytes, RdbValue]:
-    """What comes of all that the server has."""
+    """Return the values that this store can hold, leaving out the unsupported types."""
     return {key: canonical_form(each) for key, each in found.items() if not isinstance(each, str)}
 
 
@@ -91,7 +90,7 @@ def kept(found: dict[bytes, RdbValue | str]) -> dict[bytes, RdbValue]:
 def test_import_from_another_server_brings_all_supported_keys(
     single: Cluster, here: Any, other: RedisConnection, tmp_path: Path, is_file: bool
 ) -> None:
-    """The others are named, with their types."""
+    """The import reports each unsupported key by name and type."""
     found = fill(other)
     output: list[str] = []
     source = f"redis://{other.address}"
@@ -116,7 +115,7 @@ def test_import_from_another_server_brings_all_supported_keys(
 
 
 def fill_here(here: Any) -> dict[bytes, RdbValue]:
-    """All values that this store can have."""
+    """Write a sample of every supported type to this store, and return the values."""
     contents = kept(expected(COMMANDS))
     for key, content in contents.items():
         if isinstance(content, bytes):
@@ -155,7 +154,7 @@ def test_migration_to_another_server_and_back_keeps_all_keys(
 def test_redis_or_valkey_replica_receives_all_keys(
     single: Cluster, here: Any, other: RedisConnection
 ) -> None:
-    """Whether fields expire there depends on its version. It need not know the dumps that come here."""
+    """The replica must also get a key that was restored from a DUMP format newer than its own."""
     contents = fill_here(here)
     there: Any = redis.Redis(port=other.address.port)
 

@@ -1,7 +1,7 @@
-"""Each way in which people make a Redis file, by each server, and each way in which they bring it back.
+"""Combines each way to create an RDB or AOF backup with each way to restore it into a node.
 
-The file always has the key ``old``. A node that has run before has the key ``own``. It must never
-serve one in place of the other without being told to.
+The backup always has the key ``old``, and a node that has run before has the key ``own``. The node
+must never drop one in favor of the other unless it is told to.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ pytestmark = [
 ]
 
 NODE, AOF = "a node", "a copy of appendonlydir"
-# The shell commands that leave the file in the server's directory.
+# Shell commands that create the backup in the server's directory.
 WAYS = {
     "SAVE": "$CLI SAVE",
     "BGSAVE": "$CLI BGSAVE",
@@ -55,7 +55,7 @@ def running(maker: str, directory: Path, way: str) -> Iterator[int]:
 
 
 def make_file(maker: str, way: str, directory: Path) -> Path:
-    """The file or directory, copied while its server still runs."""
+    """Make a backup on a running server, and return the path of a copy."""
     directory.mkdir()
     with running(maker, directory, way) as port, redis.Redis(port=port, protocol=2) as client:
         client.set("old", "1")
@@ -78,7 +78,7 @@ def directive_for(file: Path) -> str:
 
 
 def check_choice(file: Path, data: Path) -> None:
-    """The node does not guess. Its first cure keeps its keys, and its second loads the file."""
+    """Check that the node refuses to start, and that both remedies in its error message work."""
     with started(data, directive_for(file)) as node:
         assert node.exit_status() == EXIT_CONFIG
     harmless, _, replacing = node.output.partition("To replace the node's keys")
@@ -119,7 +119,7 @@ def kill(file: Path, data: Path) -> None:
 
 
 def run_import(file: Path, data: Path) -> None:
-    """``import`` reads no append-only files, and says how to get their keys."""
+    """Run ``kv-cluster import``, which must load an RDB file and refuse an AOF directory."""
     with started(data) as node:
         client_of(node).set("own", "1")
         status = main(["import", str(file), "--endpoints", f"127.0.0.1:{node.port}"])
@@ -131,7 +131,7 @@ USES = {"first start": first_start, "restart": restart, "kill": kill, "import": 
 CELLS = [
     cell
     for cell in itertools.product((*PROGRAMS, NODE), WAYS, USES)
-    if cell[:2] != (NODE, AOF)  # a node writes none
+    if cell[:2] != (NODE, AOF)  # A node writes no AOF.
 ]
 
 

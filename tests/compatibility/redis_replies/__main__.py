@@ -1,4 +1,4 @@
-"""``python -m tests.compatibility.redis_replies``."""
+"""Entry point of ``python -m tests.compatibility.redis_replies``."""
 
 from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
 

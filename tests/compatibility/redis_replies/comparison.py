@@ -1,8 +1,7 @@
-"""Decides which replies count as equal, and shrinks a history whose replies differ.
+"""Compares this store's replies with those of Redis, and shrinks a history in which they differ.
 
-Answers are compared byte for byte, except for what no two servers have in common, the order of
-keys, fields and members, what was drawn, and the time that has passed, and for the differences that
-``docs/FROM_REDIS.md`` lists.
+Replies are compared byte for byte, except for unspecified order, random choices, elapsed time, and
+the intended differences that ``docs/FROM_REDIS.md`` lists.
 """
 
 from __future__ import annotations
@@ -22,41 +21,42 @@ from tests.compatibility.redis_replies.histories import History, Request
 from tests.compatibility.redis_replies.servers import reply_end
 
 _TIMES: Final = {"TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME"}
-# Replies without an order, and how many of their elements belong together.
+# Commands whose replies are unordered, with the number of elements per item (2 for field, value).
 _UNORDERED: Final = {
     **dict.fromkeys(("KEYS", "HKEYS", "HVALS", "SMEMBERS", "SINTER", "SUNION", "SDIFF"), 1),
     "HGETALL": 2,
 }
 _SCANS: Final = {"SCAN": 1, "SSCAN": 1, "HSCAN": 2, "ZSCAN": 2}
 _DRAWS: Final = {"RANDOMKEY", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER", "SPOP"}
-# Two servers may do something else with the same request, so that their keys differ from then on.
+# These commands may leave different data on two correct servers.
 _DIVERGING: Final = {"INCRBYFLOAT", "HINCRBYFLOAT", "SPOP", "XADD"}
-# How long an entry has been pending, before how often it was delivered; and labels before other figures
-# that depend on the time or on the way in which a stream is kept.
+# Matches the numbers in XPENDING and XINFO that depend on time or on a stream's internal layout.
 _FIGURES: Final = re.compile(
     rb":\d+(?=\r\n:\d+\r\n)|(?<=\nidle\r\n):\d+|(?<=\nseen-time\r\n):\d+"
     rb"|(?<=\nradix-tree-keys\r\n):\d+|(?<=\nradix-tree-nodes\r\n):\d+"
-    rb"|(?:(?<=\nentries-read\r\n)|(?<=\nlag\r\n))(?::-?\d+|\$-1|_)"  # newer.py compares these
+    rb"|(?:(?<=\nentries-read\r\n)|(?<=\nlag\r\n))(?::-?\d+|\$-1|_)"  # newer.py compares these two.
 )
-# They have another null after a wait than in a transaction.
+# These commands return different kinds of null after a timeout and inside a transaction.
 _MOVES: Final = {"BLMOVE", "BRPOPLPUSH"}
 _NULLS: Final = {b"*-1\r\n", b"_\r\n"}
 _ERROR: Final = b"-"
 _STATE_ERRORS: Final = (
     *(b"-WRONGTYPE", b"-BUSYKEY", b"-NOGROUP", b"-ERR no such key"),
     b"-ERR The specified keys must contain string values",
-    b"-ERR DB index is out of range",  # how many there are is part of the state
+    b"-ERR DB index is out of range",  # The number of databases counts as state.
     b"-ERR could not decode requested zset member",
     b"-ERR The XGROUP subcommand requires the key to exist",
 )
-_NOTHING: Final = {b":0\r\n", b"$-1\r\n", b"*-1\r\n", b"_\r\n", b"*0\r\n", b"~0\r\n"}  # no such key
+# The replies that commands give for a missing key.
+_NOTHING: Final = {b":0\r\n", b"$-1\r\n", b"*-1\r\n", b"_\r\n", b"*0\r\n", b"~0\r\n"}
 _QUEUED: Final = b"+QUEUED\r\n"
 _UNPRINTABLE: Final = re.compile(rb"[^ -~]|\\x")
-_REPEATED_BYTES: Final = 128  # of a request, in an error
+# Errors are compared up to this length, as they may quote the request.
+_REPEATED_BYTES: Final = 128
 
 
 class Difference(NamedTuple):
-    """A history up to the first request that got two answers."""
+    """A history that ends at the first request to which the two servers replied differently."""
 
     history: History
     ours: bytes
@@ -77,20 +77,20 @@ class Difference(NamedTuple):
 def first_difference(
     history: History, ours: Sequence[bytes], theirs: Sequence[bytes]
 ) -> Difference | None:
-    """The first request with two answers. What comes later may only follow from it."""
+    """Return the first real difference, or None. Later ones may just be its consequences."""
     queues: defaultdict[int, list[Request]] = defaultdict(list)
     has_counted = False
     for at, (request, our, their) in enumerate(zip(history.requests, ours, theirs, strict=True)):
         queue = queues[request.client]
         if our != their:
             if request.name == "EXEC" and any(each.name in _DIVERGING for each in queue):
-                return None  # what follows such a command may show what it did
+                return None  # The transaction may have left different data on the two servers.
             if has_counted and (request.name == "EXEC" or _reads_bytes(request.name)):
-                return None  # Redis' PFCOUNT keeps its result in the value
+                return None  # In Redis, PFCOUNT modifies the value to cache its result.
             if not _agree(request, our, their, queue):
                 return Difference(history._replace(requests=history.requests[: at + 1]), our, their)
             if _failed(our) != _failed(their) or request.name in _DIVERGING:
-                return None  # from here on the keys may differ
+                return None  # From here on, the servers' data may differ legitimately.
         has_counted |= request.name == "PFCOUNT"
         if their == _QUEUED:
             queue.append(request)
@@ -108,7 +108,7 @@ def _failed(reply: bytes) -> bool:
 
 
 def _agree(request: Request, ours: bytes, theirs: bytes, queued: Sequence[Request] = ()) -> bool:
-    """Whether these replies to a request may stand beside each other."""
+    """Return whether the two replies to this request count as equivalent."""
     if ours == theirs or any(
         is_meant(request, ours, theirs) for is_meant in INTENDED_DIFFERENCES.values()
     ):
@@ -140,7 +140,7 @@ def _agree(request: Request, ours: bytes, theirs: bytes, queued: Sequence[Reques
 
 
 def _sorted(reply: bytes, size: int) -> list[list[bytes]]:
-    """The elements in groups of this size, in an order of their own."""
+    """Split an array reply into groups of ``size`` elements, and sort the groups."""
     elements = _elements(reply)
     return sorted(elements[at : at + size] for at in range(0, len(elements), size))
 
@@ -153,17 +153,14 @@ def _is_in_ms(time: bytes) -> bool:
 
 
 def _is_repeated(request: Request, ours: bytes, theirs: bytes) -> bool:
-    """Whether these errors are the same up to what they repeat of the request.
-
-    Redis leaves out what follows a zero byte there.
-    """
+    """Return whether two errors differ only in how they quote long or unprintable arguments."""
     wrong = _UNPRINTABLE.search(ours.removesuffix(b"\r\n"))
     end = min(wrong.start() if wrong else len(ours), _REPEATED_BYTES)
     return ours[:1] == _ERROR and ours[:end] == theirs[:end]
 
 
 def _is_rounded(request: Request, ours: bytes, theirs: bytes) -> bool:
-    """Whether these sums are the same up to the digits that Redis' floats have."""
+    """Return whether two float increment results differ only by rounding."""
     if "INCRBYFLOAT" not in request.name or _failed(ours) or _failed(theirs):
         return False
     our_sum, their_sum = (float(reply.splitlines()[1]) for reply in (ours, theirs))
@@ -171,9 +168,9 @@ def _is_rounded(request: Request, ours: bytes, theirs: bytes) -> bool:
 
 
 def _is_earlier(request: Request, ours: bytes, theirs: bytes) -> bool:
-    """Whether ours reported a bad request, where Redis first checked what the key holds.
+    """Return whether this store rejected a malformed request where Redis checked the key first.
 
-    Redis' GEORADIUSBYMEMBER also chooses the error to report by the key's content.
+    In Redis, the error of GEORADIUSBYMEMBER also depends on the key's content.
     """
     is_about_state = theirs in _NOTHING or theirs.startswith(_STATE_ERRORS)
     is_chosen = theirs[:1] == _ERROR and request.name.startswith("GEORADIUSBYMEMBER")
@@ -191,12 +188,12 @@ def _is_earlier(request: Request, ours: bytes, theirs: bytes) -> bool:
 
 
 def _is_careful_restore(request: Request, ours: bytes, theirs: bytes) -> bool:
-    """Redis takes a time to live that lasts longer than it can count, and deletes the key."""
+    """Return whether RESTORE refused an overflowing TTL. Redis accepts it and deletes the key."""
     return request.name == "RESTORE" and b"invalid expire time" in ours
 
 
 def _is_short_table(request: Request, ours: bytes, theirs: bytes) -> bool:
-    """Whether these command specs are the same but for Redis' last three fields."""
+    """Return whether two COMMAND replies agree in the first seven fields of each command."""
     if request.name != "COMMAND" or not ours[:1] == theirs[:1] == b"*":
         return False
     our_rows, their_rows = (
@@ -206,18 +203,18 @@ def _is_short_table(request: Request, ours: bytes, theirs: bytes) -> bool:
 
 
 def _unsigned_zeros(request: Request, reply: bytes) -> bytes:
-    """The scores in a reply, each zero without its sign."""
+    """Replace the score -0 by 0 in the reply to a sorted set command."""
     if not request.name.startswith(("Z", "BZ")):
         return reply
     return reply.replace(b"$2\r\n-0\r\n", b"$1\r\n0\r\n").replace(b",-0\r\n", b",0\r\n")
 
 
 def _is_zero(request: Request, ours: bytes, theirs: bytes) -> bool:
-    """Whether these scores are the same, but for a zero that has a sign."""
+    """Return whether the replies differ only in that Redis has -0 where this store has 0."""
     return ours == _unsigned_zeros(request, theirs)
 
 
-# By their names in docs/FROM_REDIS.md.
+# The keys are the names of these differences in docs/FROM_REDIS.md.
 INTENDED_DIFFERENCES: Final[Mapping[str, Callable[[Request, bytes, bytes], bool]]] = {
     "Error messages": _is_repeated,
     "Decimal numbers": _is_rounded,
@@ -246,7 +243,7 @@ def _elements(reply: bytes) -> list[bytes]:
 
 
 def shrink(difference: Difference, compare: Callable[[History], Difference | None]) -> Difference:
-    """Leave out requests for as long as any two answers differ."""
+    """Remove requests from the history for as long as some difference remains."""
     size = len(difference.history.requests) // 2
     while size:
         history = difference.history

@@ -1,8 +1,8 @@
-"""The differential test's requests: random ones from the command table, and chosen ones.
+"""Generates the request sequences ("histories") that are sent to both this store and Redis.
 
-A history is a list of requests of a few clients, on keys of two types. The same seed gives the same
-history as long as the command table is the same. Nothing in a history depends on how fast a server
-is: each time to live is a month or more, or over at once, and nobody waits for an element.
+A history is either fixed (``chosen.txt``) or random. A seed always gives the same history, unless
+the command table changes. No reply depends on a server's speed: a TTL is either expired at once or
+lasts about a month, and blocking commands time out immediately.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ REQUESTS: Final = 100
 
 
 class Request(NamedTuple):
-    """What one client sends. It gets one reply."""
+    """One request from one client, which gets exactly one reply."""
 
     client: int
-    name: str  # of the command, in capitals; "" if the bytes are no request
+    name: str  # The command in upper case, or "" for malformed bytes.
     data: bytes
-    with_next: bool = False  # sent together with the next one, if that is this client's too
+    with_next: bool = False  # Pipeline it with the next request, if that is from the same client.
 
     def __str__(self) -> str:
         return f"client {self.client}: {self.data!r}"
 
 
 class History(NamedTuple):
-    """Some clients' requests, in the order in which they are sent."""
+    """The requests of several clients, in the order in which they are sent."""
 
     title: str
-    protocols: Sequence[int]  # 2 or 3 for each client
+    protocols: Sequence[int]  # The RESP version of each client.
     requests: Sequence[Request]
 
 
@@ -53,7 +53,7 @@ class History(NamedTuple):
 
 
 def chosen() -> Iterator[History]:
-    """The paragraphs of ``chosen.txt``, each in RESP2 and in RESP3."""
+    """Yield each paragraph of ``chosen.txt`` as a history, once in RESP2 and once in RESP3."""
     for paragraph in re.split(r"\n\n+", CHOSEN.read_text().strip()):
         title, *lines = paragraph.splitlines()
         for protocol in (2, 3):
@@ -62,7 +62,7 @@ def chosen() -> Iterator[History]:
 
 
 def _parse_line(line: str) -> Request:
-    """``GET k`` is a request of the first client, ``2> GET k`` one of the second."""
+    """Parse a line of ``chosen.txt``. The prefix ``2>`` marks a request of the second client."""
     client = 0
     if line.startswith("2> "):
         client, line = 1, line[3:]
@@ -73,7 +73,7 @@ def _parse_line(line: str) -> Request:
 # ---- Random requests -----------------------------------------------------------------------------
 
 _GROUPS: Final = {"generic", "transactions", "connection"}
-# The groups of a type of keys, and its keys. Each history has two of them.
+# The command groups and key names of each data type. A history uses two of the types.
 _TYPES: Final = (
     ({"string", "bitmap"}, (b"a", b"b", b"c", b"n")),
     ({"hash"}, (b"hash", b"{hash}")),
@@ -84,17 +84,17 @@ _TYPES: Final = (
     ({"hyperloglog"}, (b"pf", b"{pf}")),
     ({"stream"}, (b"stream", b"{stream}")),
 )
-# Commands of these groups that random requests leave out. Some stand in ``chosen.txt`` instead.
+# Random histories leave out these commands. ``chosen.txt`` covers some of them.
 _LEFT_OUT: Final = {
-    *("CLIENT", "HELLO"),  # their replies describe the server
-    *("READONLY", "READWRITE", "ASKING"),  # Redis has them in a cluster only
-    *("AUTH", "QUIT"),  # few requests would be left to compare
+    *("CLIENT", "HELLO"),  # Their replies describe the server.
+    *("READONLY", "READWRITE", "ASKING"),  # Redis has them only in cluster mode.
+    *("AUTH", "QUIT"),  # They would leave few requests to compare.
     *("OBJECT", "DUMP", "MIGRATE", "WAIT"),
 }
-_NEWER_OPTIONS: Final = {  # than Redis 7.0: see ``tests/compatibility/redis_replies/newer.py``
+_NEWER_OPTIONS: Final = {  # Options that Redis 7.0 lacks. newer.py tests them.
     *("IFEQ", "IFNE", "IFDEQ", "IFDNE", "NOVALUES", "CLAIM", "KEEPREF", "DELREF", "ACKED"),
 }
-# Where a request has a cursor or a time, and which is good for two servers.
+# For commands with a cursor or a time: the argument's index, and a deterministic replacement.
 _NONDETERMINISTIC: Final = {
     b"SCAN": (1, b"0"),
     b"HSCAN": (2, b"0"),
@@ -105,7 +105,7 @@ _NONDETERMINISTIC: Final = {
     **dict.fromkeys((b"BLMPOP", b"BZMPOP"), (1, b"0.001")),
     **dict.fromkeys((b"XCLAIM", b"XAUTOCLAIM", b"XPENDING"), (4, b"0")),
 }
-# More frequent than others, so that there are transactions, and that they end; and elements.
+# Extra weights, so that transactions begin and end often, and collections get elements.
 _WEIGHTS: Final = {
     "MULTI": 3,
     "EXEC": 6,
@@ -119,9 +119,9 @@ _WEIGHTS: Final = {
 _TIME_AT_TWO: Final = {
     *(b"SETEX", b"PSETEX", b"EXPIRE", b"PEXPIRE", b"RESTORE", b"RESTORE-ASKING"),
 }
-# Usages that say more than those of the command table.
+# Usage patterns that replace the less detailed ones in the command table.
 _VARIANTS: Final = {
-    "XGROUP": (  # without DESTROY, which Redis' WATCH overlooks
+    "XGROUP": (  # DESTROY is left out, because WATCH in Redis does not notice it.
         *["XGROUP CREATE key group id [MKSTREAM] [ENTRIESREAD count]"] * 4,
         "XGROUP SETID key group id [ENTRIESREAD count]",
         "XGROUP CREATECONSUMER key group consumer",
@@ -132,7 +132,7 @@ _VARIANTS: Final = {
         "XINFO GROUPS key",
         "XINFO CONSUMERS key group",
     ),
-    # With other options the order of equal elements is unspecified.
+    # Other option combinations leave the order of equal elements unspecified.
     "SORT": (
         "SORT key [BY weights] [LIMIT offset count] [GET values ...] [ASC|DESC] [STORE key]",
         "SORT key [ALPHA] [LIMIT offset count] [GET values ...] [ASC|DESC] [STORE key]",
@@ -148,7 +148,7 @@ _VARIANTS: Final = {
         "ZRANGESTORE destination source min max BYSCORE [LIMIT offset count] [REV]",
         "ZRANGESTORE destination equals min max BYLEX [LIMIT offset count] [REV]",
     ),
-    # Only members of the same score are in the order of their names.
+    # Lexical ranges need equal scores, so they use the key "equals", where all scores are 0.
     "ZADD": (
         "ZADD key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
         "ZADD equals 0 member [0 member ...]",
@@ -159,8 +159,8 @@ _VARIANTS: Final = {
     "ZREMRANGEBYLEX": ("ZREMRANGEBYLEX equals min max",),
 }
 
-# Thousands of seconds or of milliseconds to live: more than any machine needs for a history, and
-# later than the dates below. Two are never the same, so it does not matter which one came first.
+# TTLs, in thousands of seconds or milliseconds. They outlast any test run, and are spread widely so
+# that timing can't decide which of two expiry times is later.
 _FAR_THOUSANDS: Final = range(2_500_000, 3_000_000)
 _INTEGERS: Final = (
     *(b"0", b"1", b"-1", b"2", b"7", b"-3", b"100", b"9223372036854775807"),
@@ -172,7 +172,7 @@ _FLOATS: Final = (
     *(b"nan", b"inf", b"-inf", b"1e4000", b" 1", b"1 ", b"", b"abc", b"1e"),
 )
 _KEYS: Final = (b"a", b"b", b"c", b"n", b"{a}b", b"", b"\x00\xff\r\n")
-# Small numbers, as most requests have them. The long ones make a collection grow out of its first form.
+# Counts are mostly small. The long elements force a collection out of its compact encoding.
 _COUNTS: Final = (b"0", b"1", b"2", b"3", b"5", b"100", b"-1", b"-2", b"-100")
 _ELEMENTS: Final = (
     *(b"1", b"2", b"3", b"10", b"-7", b"3.5", b"a", b"b", b"c", b"hello", b"", b"\xfd\xfe\xff\x00"),
@@ -218,7 +218,7 @@ _ARGUMENTS: Final = {
     "equals": (b"equals",),
     "group": (b"g", b"g", b"g", b"h"),
     "consumer": (b"x", b"y"),
-    "weights": (b"*", b"a*", b"*->1", b"{hash}*->a"),  # without *, a set has no order
+    "weights": (b"*", b"a*", b"*->1", b"{hash}*->a"),  # BY without * would leave a set unsorted.
     "values": (b"#", b"*", b"a*", b"*->1", b"hash->a", b"n"),
     "timeout": (b"0", b"1", b"-1", b"abc"),
     "idle-ms": (b"0", b"0", b"1000000000"),
@@ -227,7 +227,7 @@ _ARGUMENTS: Final = {
     "offset": (b"0", b"1", b"7", b"9", b"23", b"100", b"#0", b"#1", b"#3", *_INTEGERS),
 }
 
-# What may happen to a watched key. Its time to live is over at once, or lasts longer than the test.
+# Commands to run on a watched key. Any TTL either expires at once or outlasts the test.
 _TOUCHES: Final = (
     *(
         "SET {key} 1",
@@ -245,7 +245,7 @@ _TOUCHES: Final = (
     *("SWAPDB 0 1", "SWAPDB 0 1", "SWAPDB 1 1", "FLUSHDB", "FLUSHALL", "SELECT {database}"),
     *("UNWATCH", "RESET"),
 )
-# The same for a collection, by the request that makes it. Some change nothing.
+# Maps a command that creates a collection to commands to run while it is watched. Some are no-ops.
 _TOUCHES_OF_COLLECTIONS: Final = {
     "HSET {key} f 1 g 2": (
         *("HSET {key} f 1", "HSET {key} f 2", "HSETNX {key} f 2", "HINCRBY {key} f 0"),
@@ -288,7 +288,7 @@ _TOUCHES_OF_COLLECTIONS: Final = {
             "XADD {key} 1 a b",
             "XDEL {key} 9",
             "XDEL {key} 1",
-        ),  # not XSETID, which Redis' WATCH overlooks
+        ),  # XSETID is left out, because WATCH in Redis does not notice it.
         *("XTRIM {key} MAXLEN 5", "XTRIM {key} MAXLEN 0"),
     ),
 }
@@ -300,10 +300,8 @@ _FILLINGS: Final = {
 
 
 class HistoryGenerator:
-    """Generates random histories."""
-
     def __init__(self, seed: int, *, for_redis: bool = True) -> None:
-        """Unless it is ``for_redis`` too, there are commands on keys alone, but all, of all types."""
+        """If ``for_redis`` is false, use all data commands and types, even those Redis lacks."""
         self._random = random.Random(seed)
         self._seed = seed
         self._left_out_options = _NEWER_OPTIONS if for_redis else set()
@@ -320,8 +318,8 @@ class HistoryGenerator:
             )
             for usage in _VARIANTS.get(spec.name, (spec.usage,)) * _WEIGHTS.get(spec.name, 1)
         ]
-        self._entries = 0  # of streams
-        self._group, self._usage = self._usages[0]  # of the request that is being written
+        self._entries = 0  # Counts XADDs, to generate increasing ids.
+        self._group, self._usage = self._usages[0]  # Those of the current request.
 
     def history(self) -> History:
         protocols = [self._random.choice((2, 3)) for _ in range(CLIENTS)]
@@ -329,7 +327,7 @@ class HistoryGenerator:
         return History(f"seed {self._seed}", protocols, requests)
 
     def rounds(self) -> History:
-        """One client watches a few keys, both do something to them, and the transaction follows."""
+        """Return a history of rounds: WATCH keys, run commands on them, then MULTI and EXEC."""
         protocols = [self._random.choice((2, 3)) for _ in range(CLIENTS)]
         requests: list[Request] = []
         while len(requests) < REQUESTS:
@@ -337,7 +335,7 @@ class HistoryGenerator:
         return History(f"seed {self._seed}, rounds", protocols, requests)
 
     def _round(self) -> Iterator[Request]:
-        # Not SET PXAT 1 before WATCH: Redis overlooks what is written to a key that had expired then.
+        # No key expires before WATCH, because Redis misses later writes to such a key.
         begin, touches = "SET {key} 1 EX 2500000", [*_TOUCHES]
         if self._with_probability(0.5):
             begin, of_type = self._random.choice([*_TOUCHES_OF_COLLECTIONS.items()])
@@ -351,7 +349,7 @@ class HistoryGenerator:
             yield self._filled(line, 0)
 
     def _filled(self, line: str, client: int | None = None) -> Request:
-        """This request with a key in the place of each ``{key}``."""
+        """Build a request from a template, with random values for its placeholders."""
         args = [
             self._random.choice(_FILLINGS[arg]) if arg in _FILLINGS else arg.encode()
             for arg in line.split()
@@ -374,12 +372,12 @@ class HistoryGenerator:
         return Request(client, name, data, with_next=self._with_probability(0.6))
 
     def random_args(self) -> list[bytes]:
-        """A request, most often a good one."""
+        """Return the arguments of a random request, which is usually valid."""
         self._group, self._usage = self._random.choice(self._usages)
         return self._expanded(of_keys(self._usage, self._random.randint(1, 3)))
 
     def _expanded(self, usage: str) -> list[bytes]:
-        """A request of this usage: some of the options, and a value for each argument."""
+        """Expand a usage pattern into arguments, with random options and values."""
         args: list[bytes] = []
         while usage := usage.strip():
             if usage[0] == "[":
@@ -403,7 +401,7 @@ class HistoryGenerator:
             return self._any()
         if "key" in argument or argument in {"source", "destination"}:
             return self._key()
-        if argument == "id" and self._usage.startswith("XADD"):  # most often it has to grow
+        if argument == "id" and self._usage.startswith("XADD"):  # XADD needs increasing ids.
             self._entries += 1
             return b"%d-%d" % divmod(self._entries, 3)
         if argument in {"min", "max"}:
@@ -411,7 +409,7 @@ class HistoryGenerator:
         return self._random.choice(_ARGUMENTS.get(argument, _INTEGERS))
 
     def _key(self) -> bytes:
-        """Most often one of the right type, if the command is for one."""
+        """Return a random key, usually one of the type that the current command expects."""
         if self._group in self._keys and self._with_probability(0.8):
             return self._random.choice(self._keys[self._group])
         if self._with_probability(0.8):
@@ -435,7 +433,7 @@ class HistoryGenerator:
         return args
 
     def _with_long_times(self, args: list[bytes]) -> list[bytes]:
-        """Adjust the request so that a key expires at once or in a month, however slow the servers are."""
+        """Replace each short TTL with a very long one, so that no key expires during the test."""
         at_two = args[0].upper() in _TIME_AT_TWO
         return [
             b"%d000" % self._random.choice(_FAR_THOUSANDS)
@@ -451,7 +449,7 @@ class HistoryGenerator:
 
 
 def random_writes(rng: random.Random, seed: int) -> Iterator[Write]:
-    """An endless supply of valid writes of all kinds, on a few keys in two databases."""
+    """Yield valid writes of all kinds forever, on a few keys in two databases."""
     writer = HistoryGenerator(seed, for_redis=False)
     while True:
         argv = writer.mutate(writer.random_args())
@@ -462,10 +460,10 @@ def random_writes(rng: random.Random, seed: int) -> Iterator[Write]:
 
 
 def _deterministic(args: list[bytes]) -> list[bytes]:
-    """Adjust the request so that its reply depends neither on the time nor on another reply.
+    """Adjust the request so that its reply depends neither on timing nor on an earlier reply.
 
-    A scan begins with its first call, as other cursors mean nothing to two servers. Blocking
-    commands wait only briefly, and entries are pending for no time or for days.
+    Scan cursors become 0, since cursors differ between servers. Block timeouts become 1 ms, and
+    minimum idle times become 0.
     """
     name = args[0].upper()
     if name in {b"XREAD", b"XREADGROUP"}:
@@ -480,12 +478,12 @@ def _deterministic(args: list[bytes]) -> list[bytes]:
 
 
 def _is_of_redis(spec: CommandSpec) -> bool:
-    """Whether Redis 7.0 has the command too."""
+    """Return whether Redis 7.0 has this command."""
     return not spec.since.startswith("kv") and spec.since < "7.1"
 
 
 def _choices(text: str, left_out: set[str]) -> tuple[list[str], bool]:
-    """What stands between ``|`` in a bracket; and whether it may come several times."""
+    """Return the alternatives of an optional argument, and whether it may be repeated."""
     choices = alternatives(text.removesuffix(" ..."))
     return [choice for choice in choices if choice.split()[0] not in left_out], text.endswith(
         " ..."
@@ -493,12 +491,12 @@ def _choices(text: str, left_out: set[str]) -> tuple[list[str], bool]:
 
 
 def _inline(args: Sequence[bytes]) -> bytes:
-    """The request as somebody might type it."""
+    """Encode the request as an inline command."""
     quoted = ('"' + "".join(f"\\x{byte:02x}" for byte in arg) + '"' for arg in args[1:])
     return " ".join([args[0].decode(), *quoted]).encode() + b"\r\n"
 
 
-# Each gets an error, and the connection is closed.
+# Each of these gets a protocol error, after which the server closes the connection.
 _MALFORMED_REQUESTS: Final = (
     *(b"*abc\r\n", b"*+1\r\n", b"*01\r\n", b"*2147483648\r\n", b"*1\r\nPING\r\n", b"*1\r\n:4\r\n"),
     *(b"*1\r\n$abc\r\n", b"*1\r\n$-1\r\n", b"*1\r\n$04\r\n", b"*1\r\n$536870913\r\n"),

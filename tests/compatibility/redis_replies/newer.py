@@ -3,7 +3,7 @@
     python -m tests.compatibility.redis_replies.newer PORT 0-500     # compares with a Redis 8.8 on this port
     python -m tests.compatibility.redis_replies.newer PORT --record  # keeps its replies for the tests
 
-Both delete all keys of that Redis. Idle times depend on the clock, so they are not compared.
+Both commands delete all keys of that Redis. Idle times are not compared.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _STREAMS: Final = (
     *["XPENDING s {group} - + 100", "XINFO GROUPS s"] * 2,
     *("XPENDING s {group}", "XPENDING s {group} IDLE 900000 - + 100", "XRANGE s - +"),
 )
-# Each has one mistake.
+# Malformed requests, each with exactly one mistake.
 _MISTAKES: Final = (
     *("DELEX a IFEQ", "DELEX a IFEQ 1 2", "DELEX a IF 1", "DELEX a IFDEQ 1", "SET a 1 IFDNE 1"),
     *("SET a 1 IFNE", "SET a 1 NX IFNE 1", "DIGEST", "XREAD CLAIM 1 STREAMS s 0"),
@@ -64,16 +64,16 @@ _MISTAKES: Final = (
     *("XREADGROUP GROUP g c CLAIM -1 STREAMS s >", "XREADGROUP GROUP g c CLAIM x STREAMS s >"),
     *("XTRIM s ACKED DELREF MAXLEN 0", "XADD s ACKED DELREF 7 f v"),
 )
-# The bounds of XXH3's classes of lengths, of its stripes and of its blocks; and a string in blocks.
+# String lengths for DIGEST: around XXH3's size classes, stripes and blocks, and one very long.
 _LENGTHS: Final = (*range(260), 319, 320, 321, 1023, 1024, 1025, 1088, 2048, 2049, 70_000)
-# The idle time and the delivery count that end a pending or claimed entry.
+# Matches the idle time in a pending or claimed entry. The delivery count follows it.
 _IDLE_TIME: Final = re.compile(rb"(?<=[a-z0-9]\r\n):\d+(?=\r\n:\d+\r\n)")
 
 
 def requests(seed: int) -> Iterator[list[bytes]]:
-    """The requests of one history. Seed 0 has the mistakes and the digests."""
+    """Yield the requests for a seed. Seed 0 gives the malformed requests and the DIGEST tests."""
     start = ["FLUSHALL", "RPUSH list x", "SET a 1", "XGROUP CREATE s g 0 MKSTREAM"]
-    # Unlike Redis 7.0 and this store, Redis 8 creates a consumer even if it gets nothing.
+    # Create the consumers first: Redis 8 does so on an empty read, but 7.0 and this store don't.
     start += [
         "XGROUP CREATE s h 0",
         *(f"XGROUP CREATECONSUMER s {g} {c}" for g in "gh" for c in "cd"),
@@ -93,7 +93,7 @@ def requests(seed: int) -> Iterator[list[bytes]]:
 
 
 def _value(rng: random.Random, name: str, number: int) -> str:
-    """A random argument for the request with this number. New entries have that number as their id."""
+    """Return a random value for a placeholder. Stream ids grow with the request's ``number``."""
     digest = hex_digest(b"1").decode()
     return rng.choice(
         {
@@ -117,7 +117,7 @@ def _value(rng: random.Random, name: str, number: int) -> str:
 
 
 def replies(seed: int, address: Address) -> list[str]:
-    """A server's replies to one history: in RESP2 for even seeds, else in RESP3."""
+    """Return a server's replies to a seed's requests. Even seeds use RESP2, and odd ones RESP3."""
     found = []
     with Connection(address, 2 + seed % 2) as connection:
         for argv in requests(seed):
@@ -129,7 +129,7 @@ def replies(seed: int, address: Address) -> list[str]:
 
 
 def difference(seed: int, ours: Sequence[str], theirs: Sequence[str]) -> str:
-    """The first request of a history that got two different replies; "" if there is none."""
+    """Describe the first request whose replies differ, or return "" if there is none."""
     rows = enumerate(zip(requests(seed), ours, theirs, strict=True))
     return next(
         (
@@ -142,13 +142,13 @@ def difference(seed: int, ours: Sequence[str], theirs: Sequence[str]) -> str:
 
 
 def recorded() -> list[list[str]]:
-    """The replies of Redis 8.8 for each of RECORDED_SEEDS."""
+    """Return the recorded replies of Redis 8.8 for each of RECORDED_SEEDS."""
     found: list[list[str]] = json.loads(lzma.decompress(RECORDING.read_bytes()))
     return found
 
 
 def main(port: str, seeds: str) -> int:
-    """Compare or record. Returns the exit status: 1 if any two replies differ."""
+    """Compare with Redis or record its replies. Return 1 if any replies differ, or else 0."""
     redis = "127.0.0.1", int(port)
     if seeds == "--record":
         text = json.dumps([replies(seed, redis) for seed in RECORDED_SEEDS])

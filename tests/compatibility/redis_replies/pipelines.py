@@ -1,7 +1,6 @@
-"""Random pipelines of scripts, transactions, and whatever else a client sends in one go.
+"""Generates random pipelines of commands, scripts and transactions.
 
-The answers must not depend on how the requests arrive: all at once, in pieces, or each after the answer to the last
-one.
+The replies must be the same whether the requests arrive all at once, in pieces, or one at a time.
 """
 
 from __future__ import annotations
@@ -22,12 +21,13 @@ redis.register_function('add', function(keys, args) return redis.call('INCRBY', 
 redis.register_function{function_name='show', flags={'no-writes'},
     callback=function(keys, args) return redis.call('TYPE', keys[1]) end}"""
 
-# Each takes a key and one argument.
+# Each script takes one key and one argument.
 SCRIPTS: Final = (
     "return redis.call('INCR', KEYS[1])",
     "return redis.call('GET', KEYS[1])",
     "redis.call('RPUSH', KEYS[1], ARGV[1]) return redis.call('LRANGE', KEYS[1], 0, -1)",
-    "redis.call('SET', KEYS[1], ARGV[1]) return redis.call('INCR', KEYS[1])",  # keeps the first
+    # The SET must remain even if the INCR fails.
+    "redis.call('SET', KEYS[1], ARGV[1]) return redis.call('INCR', KEYS[1])",
     "redis.call('DEL', KEYS[1]) error('no more')",
     "return redis.error_reply('MINE ' .. ARGV[1])",
     "local found = redis.pcall('HGET', KEYS[1], ARGV[1]) return {type(found), found}",
@@ -37,24 +37,24 @@ SCRIPTS: Final = (
     "redis.setresp(3) return redis.call('HGETALL', KEYS[1])",
 )
 SHAS: Final = [hashlib.sha1(code.encode()).hexdigest() for code in SCRIPTS]
-REQUESTS: Final = 40  # of a client
+REQUESTS: Final = 40  # The number of requests per client.
 KEYS: Final = ("text", "count", "list", "hash", "zset", "any")
 _VALUES: Final = ("1", "7", "-3", "word", "", "a b\r\nc")
 
 
 class PipelineGenerator:
-    """Makes the requests of one client, whose keys begin with ``prefix``."""
+    """Generates the requests of one client, whose keys begin with ``prefix``."""
 
     def __init__(self, random: Random, prefix: str) -> None:
         self._random = random
         self._prefix = prefix
 
     def requests(self, count: int) -> Iterator[Args]:
-        """At least so many, and replies to what comes then."""
+        """Yield at least ``count`` requests, then leave MULTI and turn replies back on."""
         is_queued = False
         while count > 0:
             for args in self._some():
-                # In a transaction nobody could tell which replies are missing.
+                # Skip CLIENT REPLY inside MULTI, where the missing replies can't be predicted.
                 if args[:2] == ("CLIENT", "REPLY") and is_queued:
                     continue
                 is_queued = args[0] == "MULTI" or (is_queued and args[0] not in ("EXEC", "DISCARD"))
@@ -121,7 +121,7 @@ class PipelineGenerator:
                 ("FCALL_RO", "show", 1, key),
                 ("FCALL_RO", "add", 1, key, 1),
                 ("FCALL", "none", 0),
-                ("EVALSHA", SHAS[number], 2, key),  # one key too few
+                ("EVALSHA", SHAS[number], 2, key),  # This request declares two keys but passes one.
             )
         )
 
@@ -155,7 +155,7 @@ class PipelineGenerator:
         )
 
     def _transaction(self) -> Iterator[Args]:
-        """Mostly whole."""
+        """Yield a random transaction. A few are discarded or left open."""
         if self._random.random() < 0.1:
             yield "WATCH", self._key()
         yield ("MULTI",)
@@ -174,7 +174,7 @@ class PipelineGenerator:
 
 
 def in_rounds(requests: Iterable[Args]) -> Iterator[list[Args]]:
-    """One by one, each with those before it that get no reply."""
+    """Split requests into groups that get one reply each. CLIENT REPLY silences the others."""
     together: list[Args] = []
     is_off = is_skipped = False
     for args in requests:
@@ -196,10 +196,10 @@ def encoded(requests: Iterable[Args]) -> bytes:
 
 
 class PipelineResult(NamedTuple):
-    """The outcome of a client's requests."""
+    """The replies that a client got, and the final contents of its keys."""
 
-    answers: Sequence[bytes]  # to each of the rounds
-    state: Sequence[bytes]  # of its keys
+    answers: Sequence[bytes]
+    state: Sequence[bytes]
 
 
 def begin(address: Address) -> None:
@@ -214,7 +214,7 @@ def begin(address: Address) -> None:
 
 
 def play(address: Address, seed: int, client: int = 0, *, together: bool) -> PipelineResult:
-    """Send the requests of this seed, all ``together`` in a few pieces, or one by one."""
+    """Send a seed's requests: pipelined if ``together`` is true, or else one at a time."""
     protocol, prefix = 2 + (seed + client) % 2, f"{client}:"
     random = Random(f"{seed} {client}")
     requests = [*PipelineGenerator(random, prefix).requests(REQUESTS)]
@@ -229,7 +229,7 @@ def play(address: Address, seed: int, client: int = 0, *, together: bool) -> Pip
         else:
             answers = [connection.ask(encoded(each))[0] for each in rounds]
     reads: list[Args] = []
-    for key in KEYS:  # which is of any type
+    for key in KEYS:  # A key may have any type, so try a read for each type.
         reads += (("GET", prefix + key), ("LRANGE", prefix + key, 0, -1))
         reads += (("HGETALL", prefix + key), ("ZRANGE", prefix + key, 0, -1, "WITHSCORES"))
     return PipelineResult(answers, _ask(address, *reads, ("SELECT", 1), *reads))
@@ -241,7 +241,7 @@ def _ask(address: Address, *requests: Args) -> list[bytes]:
 
 
 def compare(seed: int, one_by_one: Address, together: Address) -> str:
-    """The difference between a seed's requests one by one at one server, and pipelined at another."""
+    """Run a seed singly on one server and pipelined on another. Describe any difference."""
     begin(one_by_one)
     wanted = play(one_by_one, seed, together=False)
     begin(together)
@@ -249,7 +249,7 @@ def compare(seed: int, one_by_one: Address, together: Address) -> str:
 
 
 def difference(seed: int, client: int, wanted: PipelineResult, found: PipelineResult) -> str:
-    """The first request with another answer, and those before it; "" if there is none."""
+    """Describe the first differing reply and the requests before it, or return ""."""
     if wanted == found:
         return ""
     requests = PipelineGenerator(Random(f"{seed} {client}"), f"{client}:").requests(REQUESTS)

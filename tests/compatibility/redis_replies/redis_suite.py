@@ -1,9 +1,9 @@
-"""Runs the tests of Redis itself on nodes of this store, and shows those that fail.
+"""Runs Redis' own test suite against this store, and prints the tests that fail.
 
-    apt-get source redis                                                 # 7.0; they also need tclsh
+    apt-get source redis                                                 # 7.0; also install tclsh
     python -m tests.compatibility.redis_replies.redis_suite redis-7.0.15 [type/hash ...]
 
-Redis' test program leaves out what can't be asked from outside. ``_LEFT_OUT`` has the rest.
+The suite skips the tests that can't run against an external server. ``_LEFT_OUT`` skips some more.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ _UNITS: Final = [
     "type/string",
     "type/zset",
 ]
-# What only Redis has: a command that looks into its memory, files of its own, replicas of its own kind.
+# Skip the tests that need DEBUG, Redis' own files, or replication between Redis servers.
 _TAGS: Final = "-needs:debug -needs:save -needs:repl"
-# Tests that see another answer here, by what differs.
+# Patterns for the tests that are skipped, grouped by the reason.
 _LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     "Others are served while a script runs, so nobody gets BUSY.": (
         *("script timeout", "Timedout (read-only|script does)"),
@@ -112,12 +112,13 @@ _LEFT_OUT: Final[dict[str, tuple[str, ...]]] = {
     ),
 }
 _PASSED: Final = re.compile(r"^\[ok\]: ", re.MULTILINE)
-_FAILED: Final = re.compile(r"^\*\*\* (\[.+\]: .+\n.*)", re.MULTILINE)  # in the summary at the end
+# Matches a failure in the summary at the end of the output.
+_FAILED: Final = re.compile(r"^\*\*\* (\[.+\]: .+\n.*)", re.MULTILINE)
 _COLOUR: Final = re.compile(r"\x1b\[[\d;]*m")
 
 
 def main(argv: Sequence[str]) -> int:
-    """Returns the exit status: 1 if a test failed."""
+    """Run the tests, and return 1 if any failed, or else 0."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("source", type=Path, help="the directory with Redis' source")
     parser.add_argument("units", nargs="*", default=_UNITS, help="such as type/hash")
@@ -129,7 +130,7 @@ def main(argv: Sequence[str]) -> int:
         output, has_ended = _run(options.source, unit)
         failures = _FAILED.findall(output)
         if not has_ended and not failures:
-            failures = [output[-2000:]]  # the test program itself has failed
+            failures = [output[-2000:]]  # The test runner itself has failed.
         print(unit, *failures, sep="\n", flush=True)
         passed += len(_PASSED.findall(output))
         failed += len(failures)
@@ -138,7 +139,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _run(source: Path, unit: str) -> tuple[str, bool]:
-    """What the tests of one unit print about a new node, and whether all is well."""
+    """Run one unit of Redis' tests on a new node. Return the output, and whether it passed."""
     with Cluster(nodes=1) as cluster:
         host, port = cluster.nodes[0].host, cluster.nodes[0].port
         args = [

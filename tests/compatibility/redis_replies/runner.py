@@ -1,10 +1,10 @@
-"""Sends this store and Redis the same requests, and shows the shortest history that differs.
+"""Sends the same requests to this store and to Redis, and prints a minimal case for each difference.
 
     python -m tests.compatibility.redis_replies --seeds 0-1000
-    python -m tests.compatibility.redis_replies --record          # keeps Redis' answers for machines without Redis
+    python -m tests.compatibility.redis_replies --record    # saves Redis' replies for the tests
 
-Redis is the ``redis-server`` on the path, and should be 7.0.15. Record again when ``chosen.txt``
-has changed, or when there are new commands.
+This uses the ``redis-server`` on the path, which should be 7.0.15. Record again after changing
+``chosen.txt`` or adding commands.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ RECORDED_SEEDS: Final = range(250)
 
 
 def compare(history: History, ours: Address, theirs: Address) -> Difference | None:
-    """Play a history on both servers; return the first difference, shrunk."""
+    """Run a history on both servers, and return the first difference, shrunk, or None."""
 
     def differing(history: History) -> Difference | None:
         return first_difference(history, play(history, ours), play(history, theirs))
@@ -46,7 +46,7 @@ def random_histories(seeds: Iterable[int]) -> Iterator[History]:
 
 
 def record(histories: Iterable[History], redis: Address) -> None:
-    """Rewrite the recording."""
+    """Run the histories on Redis, and replace the recording with its replies."""
     with lzma.open(RECORDING, "wt", preset=9) as file:
         for history in histories:
             answers = play(history, redis)
@@ -65,7 +65,7 @@ def record(histories: Iterable[History], redis: Address) -> None:
 
 
 def recorded() -> Iterator[tuple[History, Sequence[bytes]]]:
-    """Histories with Redis' answers."""
+    """Yield each recorded history with the replies that Redis gave."""
     with lzma.open(RECORDING, "rt") as file:
         for line in file:
             title, protocols, rows = json.loads(line)
@@ -84,7 +84,7 @@ def _text(data: bytes) -> str:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Returns the exit status: 1 if any two answers differ."""
+    """Compare with Redis or record its replies. Return 1 if any replies differ, or else 0."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.compatibility.redis_replies", description=__doc__
     )

@@ -1,4 +1,4 @@
-"""Plays histories on a server, Redis or ours, and gives the bytes that it answers."""
+"""Sends request histories to Redis or to this store, and returns the raw replies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CLOSED: Final = b"(closed)"
 
 @contextmanager
 def our_server(directory: Path) -> Iterator[Address]:
-    """This store, in this process."""
+    """Run this store in the current process, and yield its address."""
     node = PromptNode()
     with serving(node, directory, "--data-dir", str(directory), clock=REAL_CLOCK) as server:
         agree_on(node.store, PROGRAM.level)
@@ -33,13 +33,13 @@ def our_server(directory: Path) -> Iterator[Address]:
 
 @contextmanager
 def redis_server(directory: Path) -> Iterator[Address]:
-    """A Redis of its own. Raises FileNotFoundError where it is not installed."""
+    """Start a Redis and yield its address. Raise FileNotFoundError if it is not installed."""
     with real_redis(directory) as port:
         yield "127.0.0.1", port
 
 
 class Connection:
-    """A connection that gives replies as they came, byte for byte."""
+    """A connection that returns each reply as raw bytes."""
 
     def __init__(self, address: Address, protocol: int) -> None:
         self._socket = socket.create_connection(address, timeout=WAIT_TIMEOUT_S)
@@ -53,8 +53,8 @@ class Connection:
         self._socket.close()
 
     def ask(self, data: bytes, count: int = 1) -> list[bytes]:
-        """The next ``count`` replies; CLOSED for each that does not come."""
-        with suppress(ConnectionError):  # it may close while we send
+        """Send ``data`` and return ``count`` replies. Those lost to a disconnect are CLOSED."""
+        with suppress(ConnectionError):  # The server may close the connection meanwhile.
             self._socket.sendall(data)
         return [self._next() for _ in range(count)]
 
@@ -74,14 +74,14 @@ class Connection:
         return bool(data)
 
     def rest(self) -> bytes:
-        """All that comes until the server closes the connection."""
+        """Read until the server closes the connection, and return the bytes plus CLOSED."""
         while self._receive():
             pass
         return self._buffer + CLOSED
 
 
 def reply_end(data: bytes, at: int) -> int:
-    """Where the reply ends that begins at ``at``; 0 if it is not complete."""
+    """Return the end offset of the reply that starts at ``at``, or 0 if it is incomplete."""
     line_end = data.find(b"\r\n", at) + 2
     if line_end < 2:
         return 0
@@ -97,7 +97,7 @@ def reply_end(data: bytes, at: int) -> int:
 
 
 def play(history: History, address: Address) -> list[bytes]:
-    """The reply to each request, beginning with an empty store."""
+    """Flush the server, send the history, and return the reply to each request."""
     answers: list[bytes] = []
     with ExitStack() as stack:
         stack.enter_context(Connection(address, 2)).ask(encode_request([b"FLUSHALL"]))
@@ -116,10 +116,10 @@ def play(history: History, address: Address) -> list[bytes]:
 
 
 def _groups(requests: Sequence[Request]) -> Iterator[list[Request]]:
-    """The requests that are sent together."""
+    """Split the requests into the groups that are sent as one pipeline."""
     group: list[Request] = []
     for request in requests:
-        # What closes the connection goes alone: nothing behind it would be answered.
+        # A malformed request starts a new group, because it makes the server close the connection.
         if group and (
             not group[-1].with_next or request.client != group[-1].client or not request.name
         ):

@@ -1,4 +1,4 @@
-"""This store and Redis 7.0.15 give the same answers, byte for byte."""
+"""This store and Redis 7.0.15 give the same replies, byte for byte."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.compatibility.redis_replies.servers import Address, our_server, play,
 from tests.support.program import ROOT
 from tests.support.sampling import sample
 
-PARTS = 5  # of a recording; CI runs one
+PARTS = 5  # Each recording is split into this many parts, of which CI runs one.
 in_parts = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 needs_redis = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed: see the recording"
@@ -48,7 +48,6 @@ def show(differences: Iterable[object]) -> str:
 @pytest.mark.proof
 @in_parts
 def test_replies_match_the_recorded_replies_of_redis(ours: Address, part: int) -> None:
-    """Tens of thousands of requests, on any machine."""
     count = 0
     differences = []
     for history, theirs in [*recorded()][part::PARTS]:
@@ -74,7 +73,7 @@ def test_replies_to_newer_commands_are_those_of_redis_8_8(ours: Address, part: i
 
 @pytest.mark.slow
 def test_every_comparison_scenario_has_recorded_replies_from_redis() -> None:
-    """If this fails: ``python -m tests.compatibility.redis_replies --record``."""
+    """If this fails, run ``python -m tests.compatibility.redis_replies --record``."""
     titles = {history.title: history for history, _ in recorded()}
 
     assert [history.title for history in chosen() if titles.get(history.title) != history] == []
@@ -99,14 +98,14 @@ def test_replies_to_handwritten_requests_match_a_live_redis(ours: Address, redis
 def test_replies_to_random_requests_match_a_live_redis(
     ours: Address, redis: Address, first: int
 ) -> None:
-    """These requests follow from the command table as it is now."""
+    """Unlike the recording, these requests are generated from the current command table."""
     assert_same_replies(random_histories(range(first, first + 30)), ours, redis)
 
 
 @needs_redis
 @pytest.mark.slow
 def test_config_get_returns_every_setting_that_redis_has(ours: Address, redis: Address) -> None:
-    """Some tools end if a name that they ask for is missing."""
+    """Some tools fail if CONFIG GET omits a setting that they ask for."""
     here, there = ({*Redis(*address).config_get("*")} for address in (ours, redis))
 
     assert there - here == set()
@@ -123,7 +122,7 @@ def test_intended_differences_from_redis_match_the_documentation() -> None:
 
 
 def test_shrinker_keeps_only_the_requests_needed_to_reproduce_a_difference() -> None:
-    """Here a server that forgets the third key."""
+    """The fake server replies wrongly to request 70, but only if request 3 came before it."""
     requests = [Request(0, "SET", b"%d" % number) for number in range(100)]
 
     def differing(history: History) -> object:

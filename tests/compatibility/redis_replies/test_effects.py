@@ -1,4 +1,4 @@
-"""A real Redis holds the same data as the store, given a snapshot and then the ``CommandRewriter``."""
+"""A real Redis that loads a snapshot and replays the replication stream has the store's data."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ pytestmark = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed"
 )
 
-# Shortly before the times that ``Writer`` names. It is so late that Redis lets no key expire by itself,
-# like a replica.
+# The store's clock starts just before the expiry times in the random requests. That is in the year
+# 2100, so Redis never expires a key by itself, just as a replica would not.
 NOW: Final = 4_102_444_800_000 - 60_000
 
 
 def _without_times(content: RdbValue) -> RdbValue:
-    """Drop the consumers' times, which Redis takes from its own clock."""
+    """Zero the consumers' and pending entries' times, which Redis takes from its own clock."""
     if not isinstance(content, StreamValue):
         return canonical_form(content)
     groups = [
@@ -60,7 +60,7 @@ def _without_times(content: RdbValue) -> RdbValue:
 
 
 def _execute(redis: Connection, commands: Sequence[Argv]) -> None:
-    """Raises AssertionError if Redis refuses one."""
+    """Send the commands to Redis, and assert that none gets an error."""
     replies = redis.ask(b"".join(map(encode_request, commands)), len(commands))
     refused = [(c, r) for c, r in zip(commands, replies, strict=True) if r[:1] == b"-"]
     assert not refused
@@ -84,18 +84,18 @@ def _compare(store: KeyValueStore, redis: Connection, slack_ms: int) -> None:
 
 
 class _History:
-    """A store to which random things happen."""
+    """A store to which random writes are applied."""
 
     def __init__(self, seed: int) -> None:
         self.store = new_store()
-        # A time to live moves in Unix time when the members' clocks are set. Replicas keep theirs.
+        # Odd seeds also correct the clock, which shifts Unix expiry times here but not in Redis.
         self.shift_ms = 3000 * (seed % 2)
         self._rng = random.Random(seed)
         self._requests = random_writes(self._rng, seed)
         self._now_ms = NOW
 
     def advance(self, entries: int) -> None:
-        """Apply so many entries, and then delete what has expired."""
+        """Apply this many random log entries, and then delete the expired keys."""
         rng = self._rng
         for _ in range(entries):
             self._now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
@@ -185,7 +185,7 @@ def test_newer_stream_commands_are_rewritten_to_have_the_same_effect_in_redis_7(
 
 
 def _entries_and_pending(stream: RdbValue) -> object:
-    """The entries of a stream, and which of them are pending for whom, after how many deliveries."""
+    """Return a stream's entries, and each pending entry's consumer and delivery count."""
     assert isinstance(stream, StreamValue)
     entries = dict(stream.entries)
     return entries, [

@@ -77,7 +77,6 @@ def test_pipelines_get_the_same_replies_as_in_redis(ours: Address, tmp_path: Pat
 def test_concurrent_pipelines_at_any_node_get_the_same_replies_as_single_requests(
     ours: Address,
 ) -> None:
-    """At the primary, and at the secondaries."""
     clients = range(4)
     with Cluster(args=NO_ELECTIONS) as cluster, ThreadPoolExecutor(4) as threads:
         addresses = [(node.host, node.port) for node in cluster.nodes]

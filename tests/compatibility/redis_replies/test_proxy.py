@@ -19,7 +19,7 @@ from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-PARTS: Final = 8  # of each sweep; CI runs one
+PARTS: Final = 8  # Each test's cases are split into this many parts, of which CI runs one.
 PIPELINE_SEEDS: Final = range(400, 480)
 
 each_part = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
@@ -64,7 +64,7 @@ def test_proxy_replies_to_newer_commands_match_redis_8_8(proxy: Address, part: i
 
 
 def seeds_of(part: int, seeds: Sequence[int]) -> Sequence[int]:
-    """Consecutive seeds, because the even ones use RESP2 and the odd ones RESP3."""
+    """Return consecutive seeds, so that each part covers RESP2 (even) and RESP3 (odd)."""
     return seeds[part * len(seeds) // PARTS : (part + 1) * len(seeds) // PARTS]
 
 

@@ -1,5 +1,3 @@
-"""The terminal in which examples of the manual run."""
-
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -11,6 +9,6 @@ from tests.compatibility.releases.terminal import Terminal
 
 @pytest.fixture
 def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
-    opened = Terminal(tmp_path_factory.mktemp("t"))  # short, for the path of a socket file
+    opened = Terminal(tmp_path_factory.mktemp("t"))  # Keep the path short enough for a Unix socket.
     yield opened
     opened.close()

@@ -12,7 +12,7 @@ COMMITS: Final = tuple(release.commit for release in RELEASED.values())
 
 
 def unpack(commit: str, directory: Path) -> float:
-    """Restore the data directory of a cluster; returns the time when it was killed."""
+    """Unpack a release's recorded data directory, and return when its node was killed."""
     with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz")) as packed:
         extract(packed, directory)
         return max(member.mtime for member in packed)

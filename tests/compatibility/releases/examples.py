@@ -1,4 +1,4 @@
-"""The code blocks in the README and the manual of today, and of each release in the git history."""
+"""Extracts the code blocks from the README and the manual, for today and for each release."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.support.program import ROOT
 _BLOCK: Final = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 _PAGE: Final = re.compile(r"(raft/|deploy/)?README\.md|docs/\w+\.md")
 RECIPES: Final = r"^docs/REDIS_PY.md python\n# \w+\.py"
-# The releases whose shell commands only run in the order of their page, like today's.
+# From these releases on, as today, a page's shell blocks must run in order, from top to bottom.
 RUN_BY_PAGE: Final = [version for version, release in RELEASED.items() if release.level >= 8]
-# Examples of today and of those releases that these tests leave out, with the reasons: see ``matches``.
+# The examples that are not run here, with the reasons. Each key is a pattern for ``matches``.
 NOT_RUN_TODAY: Final = {
     r"^(README|docs/QUICKSTART)": "tests/project/test_readme.py runs them",
     RECIPES: "tests/compatibility/libraries/recipes runs them",
@@ -37,7 +37,7 @@ NOT_RUN_TODAY: Final = {
 
 class Example(NamedTuple):
     version: str
-    page: str  # its path
+    page: str  # The file's path in the repository.
     language: str
     text: str
 
@@ -55,7 +55,7 @@ def git(*arguments: str) -> str:
 
 @cache
 def all_examples() -> tuple[Example, ...]:
-    """By release, then in the order of each page."""
+    """Return the code blocks of all releases, oldest release first and in page order."""
     return tuple(
         Example(version, page, language, textwrap.dedent(text))
         for version, (commit, _) in RELEASED.items()
@@ -75,12 +75,12 @@ def todays_examples() -> tuple[Example, ...]:
 
 
 def example_files(folder: str) -> dict[str, str]:
-    """The texts of the programs in a folder of examples/, by file name."""
+    """Return the source of each program in a folder of examples/, by file name."""
     return {path.name: path.read_text() for path in (ROOT / "examples" / folder).glob("*.*")}
 
 
 def released_example_files() -> list[Example]:
-    """The programs in the folders of examples/ of each release. ``page`` is the file's path."""
+    """Return the programs in the subfolders of examples/, for each release."""
     return [
         Example(version, path, path.rpartition(".")[2], git("show", f"{commit}:{path}"))
         for version, (commit, _) in RELEASED.items()
@@ -94,11 +94,11 @@ def on_page(version: str, page: str) -> list[Example]:
 
 
 def matches(pattern: str, example: Example) -> bool:
-    """Whether the pattern is found in ``PAGE LANGUAGE``, a newline, and the example's text."""
+    """Search for the pattern in a line "PAGE LANGUAGE" followed by the example's text."""
     return bool(re.search(pattern, f"{example.page} {example.language}\n{example.text}", re.DOTALL))
 
 
 def released_recipes(version: str) -> dict[str, str]:
-    """The recipes of that release, by the file name in their first line."""
+    """Return a release's redis-py recipes, keyed by the file name in their first line."""
     recipes = (e for e in all_examples() if e.version == version and matches(RECIPES, e))
     return {each.text.split()[1]: each.text for each in recipes}

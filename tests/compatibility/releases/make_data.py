@@ -1,11 +1,10 @@
-"""Makes the data directories in this folder, with the programs of an earlier commit.
+"""Records a sample data directory with the server of an earlier commit, for the upgrade tests.
 
     git worktree add ../earlier COMMIT
     python tests/compatibility/releases/make_data.py ../earlier COMMIT
 
-A cluster of one node is sent ``FIRST``. When its state is saved, it is sent ``LAST``, writes a
-backup, and is killed. So there is a saved state, and behind it a log that was never closed.
-From 83ae68c7 on, the state has a range tombstone too.
+A single node gets the sample commands below. After it has saved its state, it gets ``LAST``, writes
+a backup, and is killed. So the directory has both a saved state and a log with later writes.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from typing import Final
 
 PORT: Final = 7391
 BACKUP: Final = "monday.kv"
-SAVE_S: Final = 65  # nodes save a state that is a minute old
+SAVE_S: Final = 65  # Long enough for a node to save its state, which it does after a minute.
 
-# A range tombstone is written only on a disk that is filling up, and lasts until the compaction that
-# follows the save. With this module, the file stays as a crash between the two leaves it.
-# It runs in earlier commits, so it uses their import paths, which later commits keep as aliases.
+# This module patches the node so that its saved state keeps a range tombstone. Normally a tombstone
+# is written only on a nearly full disk, and compaction removes it right after the save. The module
+# runs in earlier commits, so it uses their import paths.
 SITECUSTOMIZE: Final = """
 try:
     from kvstore.state import in_place_compaction, state_db, state_schema
@@ -61,14 +60,14 @@ SET late soon
 PEXPIREAT late 4102444800000
 SET deleted x
 """
-# 4b0cb43 refuses this, except for the second line.
+# The oldest release (4b0cb43) refuses these commands, except for the SET.
 NEWER: Final = """
 SELECT 3
 SET capital Paris
 SELECT 0
 ACL SETUSER ada on >lovelace ~city +@read
 """
-# These are refused by 4b0cb43 and e7266ee.
+# The two oldest releases (4b0cb43 and e7266ee) refuse these commands.
 COLLECTIONS: Final = """
 HSET hash f 1 g 2
 HPEXPIREAT hash 4102444800000 FIELDS 1 g
@@ -81,7 +80,7 @@ XGROUP CREATE stream group 0
 XREADGROUP GROUP group ada COUNT 1 STREAMS stream >
 SETRANGE long 100000 end
 """
-# These are refused before db8d712.
+# Releases before commit db8d712 refuse these commands.
 LEVEL_7: Final = f"""
 SELECT 17
 SET far away
@@ -90,7 +89,7 @@ ACL SETUSER bob on >builder (%R~city +get)
 CONFIG SET maxmemory-policy volatile-ttl
 SET chunked {"chunk " * 200_000}
 """
-# These are refused before 71388c47.
+# Releases before commit 71388c47 refuse these commands.
 LEVEL_8: Final = """
 XADD jobs 1-1 field one
 XGROUP CREATE jobs group 0
@@ -98,22 +97,22 @@ XREADGROUP GROUP group ada STREAMS jobs >
 XNACK jobs group FAIL IDS 1 1-1
 ACL SETUSER eve on nopass ~* +delifeq
 """
-# Before b0c9e748 the state has no pause, and the rules are refused.
+# Releases before commit b0c9e748 do not store the pause, and refuse these ACL rules.
 LEVEL_9: Final = """
 CLIENT PAUSE 1 WRITE
 ACL SETUSER ops on nopass +top +memory|overview
 """
-# Before 87558be4 the rule is refused.
+# Releases before commit 87558be4 refuse this ACL rule.
 LEVEL_10: Final = """
 ACL SETUSER sidecar on nopass +once|proxy
 """
-# Before 83ae68c7 the rules are refused.
+# Releases before commit 83ae68c7 refuse these ACL rules.
 LEVEL_11: Final = """
 ACL SETUSER library on nopass +once|fence +once|script +once|scripts
 """
 BATCH_SESSION: Final = b"68"
 SCRIPT: Final = b"return 'loaded'"
-# In Redis' protocol, as it has more than one line.
+# This is sent in RESP, because the text protocol can't carry a line break.
 LIBRARY: Final = b"#!lua name=lib\nredis.register_function('one', function() return 1 end)"
 LAST: Final = """
 DEL deleted
@@ -152,7 +151,8 @@ def main(program: str, commit: str) -> None:
             manage("--action=backup", f"--to={data / BACKUP}")
         finally:
             os.kill(int((data / "node1" / "lock").read_text()), signal.SIGKILL)
-        for path in data.glob("node1/cluster-secret-path"):  # it names this machine's folder
+        # Keep this machine's temporary path out of the archive.
+        for path in data.glob("node1/cluster-secret-path"):
             path.write_text(path.read_text().replace(folder, "/nonexistent"))
         with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz"), "w:xz") as packed:
             for name in ("cluster.json", "node1", BACKUP):
@@ -160,7 +160,7 @@ def main(program: str, commit: str) -> None:
 
 
 def send_lines(lines: str, session: int = 0) -> int:
-    """Have the node execute these lines; returns the session that was opened."""
+    """Send these text protocol lines to the node, and return the id of the opened session."""
     with socket.create_connection(("127.0.0.1", PORT)) as sock, sock.makefile("rw") as file:
         for line in filter(None, lines.splitlines()):
             file.write(line.replace("{session}", str(session)) + "\n")
@@ -181,7 +181,7 @@ def send(*argv: bytes) -> None:
 
 
 def send_batch() -> None:
-    """Increment ``once`` in a batch session, if the node has those. The key ``batch`` has its number."""
+    """Increment ``once`` in a batch session, if supported. Store the batch id in ``batch``."""
     with socket.create_connection(("127.0.0.1", PORT)) as sock, sock.makefile("rb") as replies:
         sock.sendall(encoded(b"ONCE", b"HELLO"))
         if (reply := replies.readline()).startswith(b":"):

@@ -1,13 +1,12 @@
-"""Records a log with an earlier program, and the hashes of the state that it gives.
+"""Records a Raft log with the code of an earlier commit, along with the resulting state hashes.
 
     git worktree add ../earlier COMMIT
     python tests/compatibility/releases/make_log.py ../earlier COMMIT
 
-Nodes compare these hashes, also while a cluster is upgraded. So every later program has to come to the
-same ones, down to which elements of a collection share a block.
+Nodes compare these hashes even during an upgrade, so every later version must reproduce them.
 
-This script imports the modules of 0.10.0 and later. For 0.9.0, use its version in commit 83ae68c7, for 0.8.0
-that in 87558be4, for 0.7.0 that in b0c9e748, and for older releases that in 0b26ef2a.
+This script works for 0.10.0 and later. For 0.9.0, use the script from commit 83ae68c7; for 0.8.0,
+from 87558be4; for 0.7.0, from b0c9e748; and for older releases, from 0b26ef2a.
 """
 
 from __future__ import annotations
@@ -23,20 +22,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-# An entry: its length, and the hash after it or 0. The hash is there for one entry in so many, and for
-# each of ``proposer``.
+# The header of a recorded entry: its length, and the state hash after it (0 if not recorded). The
+# hash is recorded for every HASHED-th entry, and for every entry from ``proposer``.
 RECORD: Final = struct.Struct(">IQ")
 HASHED: Final = 50
 # The prefix of a user's system key. The releases define it in different modules.
 USER: Final = b"user "
 
-_ENTRIES: Final = 2000  # of random commands
+_ENTRIES: Final = 2000  # The number of entries with random commands.
 _BEGIN_MS: Final = 1_700_000_000_000
 Args = Sequence[bytes]
-# Applies an entry of these commands, and returns their replies: see ``proposer``.
+# Applies the given commands as one log entry, and returns their replies. See ``proposer``.
 Propose = Callable[..., list[Any]]
 
-# Each asks for memory while it is applied. RESTORE gets the dump of the key that it names last.
+# Commands that check the memory limit while they are applied. RESTORE's last argument is replaced
+# by the DUMP of the key that it names.
 GUARDED: Final = (
     *("SETRANGE d 1024 x", "SETRANGE d 1025 x", "SETRANGE bits 90000 x", "SETBIT d 800000 1"),
     *("BITFIELD d GET u8 0 SET u8 80000 1", "BITOP NOT d bits", "BITOP XOR d bits missing"),
@@ -49,7 +49,7 @@ GUARDED: Final = (
     *("GEORADIUS zset 0 0 900 km STOREDIST d", "SORT list ALPHA STORE d"),
     "SORT few BY nosort GET bit* STORE d",
 )
-# Each has a result that needs bulk loading.
+# Commands whose results are large enough to be built by bulk loading.
 BULK_LOADED: Final = (
     *("SUNIONSTORE d many few", "SINTERSTORE d many many", "SDIFFSTORE d many few"),
     *("ZUNIONSTORE d 2 ranks many", "ZINTERSTORE d 2 ranks many", "ZDIFFSTORE d 2 ranks few"),
@@ -58,7 +58,7 @@ BULK_LOADED: Final = (
 
 
 def recorded(path: Path) -> Iterator[tuple[bytes, int]]:
-    """The entries of a recorded log, each with the hash after it, or 0."""
+    """Yield each entry of a recorded log, with the state hash after it (0 if not recorded)."""
     data, at = lzma.decompress(path.read_bytes()), 0
     while at < len(data):
         length, state_hash = RECORD.unpack_from(data, at)
@@ -67,7 +67,7 @@ def recorded(path: Path) -> Iterator[tuple[bytes, int]]:
 
 
 def growing(rng: random.Random) -> Iterator[Args]:
-    """Writes to values in blocks: by one element, by many, in order and out of it, and back."""
+    """Yield writes that grow and shrink large values, to exercise their storage in blocks."""
 
     def some(count: int, make: Callable[[int], Args]) -> list[bytes]:
         return [arg for _ in range(count) for arg in make(rng.randrange(3000))]
@@ -94,7 +94,7 @@ def growing(rng: random.Random) -> Iterator[Args]:
             yield b"COPY", b"H", b"H2", b"REPLACE"
             yield b"SUNIONSTORE", b"S", b"S", b"S2"
     yield b"RPUSH", b"L2", b"pivot" * 200, b"end" * 400
-    for number in range(300):  # that all come to the same place
+    for number in range(300):  # Insert many elements at the same position.
         yield b"LINSERT", b"L2", b"BEFORE", b"pivot" * 200, b"%d," % number * 300
     for number in range(40):
         yield b"XADD", b"X2", b"*", b"name %d" % (number % 20), b"1"
@@ -124,7 +124,7 @@ def fill(propose: Propose) -> None:
 
 
 def record_exact_limits(store: Any, propose: Propose) -> None:
-    """Each guarded command with a byte less than each of its checks asks for, and with just enough."""
+    """Run each memory-checked command with one byte too few, and then with just enough."""
     for line in (*GUARDED, *BULK_LOADED):
         argv = line.encode().split()
         if argv[0] == b"RESTORE":
@@ -136,7 +136,7 @@ def record_exact_limits(store: Any, propose: Propose) -> None:
             (reply,) = propose(argv, memory_limit=used_bytes + int(needs[1]))
         assert not isinstance(reply, Exception), (line, reply)
         propose([b"DEL", b"d"])
-    # Small temporary copies are never refused: the set shrinks until its copies count as small.
+    # Shrink the set until its temporary copy is small enough to be exempt from the memory limit.
     propose([b"SET", b"d", b"to be deleted"])
     for number in range(3999, 0, -10):
         propose([b"SREM", b"set", *(b"%d" % (number - each) for each in range(10))])
@@ -145,7 +145,7 @@ def record_exact_limits(store: Any, propose: Propose) -> None:
 
 
 def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
-    """OOM beside other commands of an entry or a transaction, in a session and in a batch session."""
+    """Record OOM errors among other writes: in an entry, a transaction and both session types."""
     from kvstore.state.entry_payload import NO_ENVELOPE, BatchTag, Envelope
     from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
     from kvstore.state.transactions import encode_exec
@@ -176,19 +176,19 @@ def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
             in_session = Envelope(session_tag=(session, serial, serial))
             for envelope in (in_session, Envelope(batch_tag=tag)):
                 propose(argv, envelope=envelope, memory_limit=limit)
-                propose(argv, envelope=envelope, memory_limit=1 << 30)  # a retry, now with room
-        # The earlier commands of a transaction free the memory that it needs, or take it.
+                propose(argv, envelope=envelope, memory_limit=1 << 30)  # Retry with enough memory.
+        # Earlier commands of a transaction first free, and then use up, the memory for a later one.
         propose([b"COPY", b"bitt", b"large"])
         freeing = [b"DEL", b"large"], guarded, [b"DEL", b"d"]
         propose(*freeing, in_exec=True, memory_limit=store.keys.data_bytes)
         taking = [b"COPY", b"bitt", b"large"], guarded, [b"DEL", b"large", b"d"]
         limit = store.keys.data_bytes + store.keys.memory_usage(b"bitt")
         propose(*taking, in_exec=True, memory_limit=limit)
-        propose([b"DEL", b"large", b"d"])  # the transactions may have been refused
+        propose([b"DEL", b"large", b"d"])  # Clean up, in case the transactions were refused.
 
 
 def record_stale_admissions(store: Any, propose: Propose) -> None:
-    """Writes that were admitted before a user changed, or that meet a CLIENT PAUSE."""
+    """Record writes that are applied after an ACL change or during a CLIENT PAUSE."""
     from kvstore.state.entry_payload import BatchTag, Envelope
     from kvstore.state.pause import PAUSE_KEY, Pause
 
@@ -204,31 +204,31 @@ def record_stale_admissions(store: Any, propose: Propose) -> None:
         propose(increment, acl_revision=revision)
         propose(increment, increment, in_exec=True, acl_revision=revision, memory_limit=1 << 30)
         propose([b"SET", b"fast", b"%d" % serial], as_sent=True, acl_revision=revision)
-        for user in (b"bob", b"default"):  # only a change of the entry's own user refuses it
+        for user in (b"bob", b"default"):  # An entry is refused only if its own user has changed.
             propose(increment, acl_revision=revision, user=user)
             propose([b"SET", b"fast", user], as_sent=True, acl_revision=revision, user=user)
         for envelope in Envelope(session_tag=(session, serial, serial)), Envelope(batch_tag=tag):
             propose(increment, envelope=envelope, acl_revision=revision)
 
-    # The user is created, set to the rules that it has, changed, and deleted twice.
+    # Create the user, set the same rules again, change them, and delete the user twice.
     for rules in (b"on nopass ~* +@all", b"on nopass ~* +@all", b"on nopass ~a +get", b"", b""):
         before = store.acl_revision
         set_system(USER + b"bob", rules)
         write(before)
         write(store.acl_revision)
-    for only_writes in (True, False):  # each pause ends between two writes
+    for only_writes in (True, False):  # Each pause is short enough to expire during the writes.
         set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 8, only_writes).encode())
         for _ in range(3):
             write(store.acl_revision)
     set_system(PAUSE_KEY, Pause(store.last_stamp_ms + 60_000, origin="an operator").encode())
     write(store.acl_revision)
-    propose([b"INCR", b"n"])  # a server's own write has no ACL revision
+    propose([b"INCR", b"n"])  # A write by the server itself has no ACL revision.
     set_system(PAUSE_KEY, b"")
     write(store.acl_revision)
 
 
 def record_upgrade(store: Any, propose: Propose) -> None:
-    """A cluster of level 10, in which a command has changed ``default``, rises to the program's level."""
+    """Record an upgrade from feature level 10, after the default user was changed at runtime."""
     from kvstore.state.system_keys import FILE_USER, PEER_AUTH_REQUIRED
     from kvstore.version import PROGRAM
 
@@ -245,7 +245,7 @@ def record_upgrade(store: Any, propose: Propose) -> None:
 
 
 def record_replies(store: Any, propose: Propose) -> None:
-    """The outcome of a script that has published, and reads in a batch, one too large to be kept."""
+    """Record the results of scripts that published, and batched reads, one too large to cache."""
     from kvstore.protocol.batch_tag import PRECEDES_WRITE
     from kvstore.scripts.forward_encoding import HAS_PUBLISHED
     from kvstore.state.entry_payload import BatchTag, Envelope
@@ -263,7 +263,7 @@ def record_replies(store: Any, propose: Propose) -> None:
 
 
 def record_refusals(store: Any, propose: Propose) -> None:
-    """Entries that are refused when they are applied."""
+    """Record entries that are refused when they are applied."""
     fill(propose)
     record_refusals_among_other_writes(store, propose)
     record_exact_limits(store, propose)
@@ -272,7 +272,7 @@ def record_refusals(store: Any, propose: Propose) -> None:
 
 
 def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
-    """Each of its entries is a millisecond later than the last, and is recorded with its hash."""
+    """Return a function that applies commands as one entry, 1 ms later, and records its hash."""
     from kvstore.protocol.fast_path import parse_fast_path_sets
     from kvstore.protocol.resp import encode_request
     from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_set_commands
@@ -301,14 +301,14 @@ def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
 
 
 def random_writes(rng: random.Random) -> Iterator[Args]:
-    """Valid writes of all commands, without end."""
+    """Yield random valid writes of all commands forever."""
     from kvstore.commands.dispatch import validate
     from kvstore.errors import KVError
 
     try:
         from tests.compatibility.redis_replies.histories import HistoryGenerator
     except ModuleNotFoundError:
-        from tests.differential.histories import HistoryGenerator  # its name until 0.12.0
+        from tests.differential.histories import HistoryGenerator  # The module's name until 0.12.0.
 
     writer = HistoryGenerator(1, for_redis=False)
     while True:
@@ -320,7 +320,7 @@ def random_writes(rng: random.Random) -> Iterator[Args]:
 
 
 def main(program: str, commit: str) -> None:
-    """Record the log. All modules of the project that this file imports are that program's own."""
+    """Record the log, importing all project modules from the checkout at ``program``."""
     sys.path.insert(0, program)
     from kvstore.state.entry_payload import (
         IN_DATABASE,
@@ -355,7 +355,7 @@ def main(program: str, commit: str) -> None:
     draw = [(NO_ENVELOPE, [b"SPOP", b"S"]), (NO_ENVELOPE, [b"SADD", b"S", b"back"])]
     apply(encode_batch(now_ms, [(NO_ENVELOPE, encode_exec(draw * 9)), *draw * 9], PROGRAM.level))
     requests = random_writes(rng)
-    for number in range(100):  # batch sessions, some of them fenced, among changes of a user
+    for number in range(100):  # Mix batch session writes with fences and ACL changes.
         now_ms += rng.randrange(50)
         session, batch, name = 1 + number % 7, now_ms * 10**6 + number, USER + b"ada"
         rules = b"on nopass ~%d +@all" % number if number % 5 else b""

@@ -1,20 +1,20 @@
-"""Lists the Python names that each release offered, by reflection, in ``names.txt``.
+"""Writes ``names.txt``, the public Python API of each release, by reflection.
 
     python -m tests.compatibility.releases.make_names
 
-The roots are the names in each ``__all__``, and those of ``offered.txt``. A root class offers its public
-members. So does the class of every object that a call or a field gives, and so on from there. A row has
-the first release that offered the thing, and one of these:
+The search starts from each ``__all__`` and from ``offered.txt``. It lists the public members of
+those classes, and follows return types and field types to further classes. Each line has the first
+release with that name, and one of these forms:
 
     module.Class.member                 a field, a property or a constant
-    module.Class.method(a, b=, *, c=)   a call; the arguments with = may be left out
+    module.Class.method(a, b=, *, c=)   a call; the arguments with = are optional
     module.Class.method->member         a member of what the method returns, or of its elements
     pickle module.Class                 the name under which a value or an error is pickled
 
-Up to 0.12.0, every such name was offered. In a later release, a new name is internal unless
-``offered.txt`` has it, so only those get a row.
+Up to 0.12.0, every such name was public. Since then, a new name is public only if it is in
+``offered.txt``.
 
-This file also runs inside the tree of each release, so it imports only the standard library at its top.
+This file also runs in each release's checkout, so at the top it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ HEADER: Final = "# Written by make_names.py, which explains the rows. Nothing he
 
 LAST_TO_OFFER_ALL_PUBLIC_NAMES: Final = (0, 12, 0)
 
-# The parts of a node. All their members count, but only those in offered.txt lead to further classes:
-# the others would lead to all of the server.
+# These classes are a node's internals. All their members are listed, but only those in offered.txt
+# are followed to further classes. Following all would pull in the whole server.
 INTERNAL: Final = {"KeyValueStore", "RaftNode", "ReplicationLog", "TCPServer"}
 _PROTOCOLS: Final = re.compile(
     r"__(a?enter|a?exit|a?iter|a?next|len|bool|call|contains|(get|set|del)item)__"
@@ -50,7 +50,7 @@ _OURS: Final = re.compile(r"kv|raft|cluster_|example_client|replication_log|stat
 
 
 def resolve(path: str) -> Any:
-    """The module, or the object in one, that has this dotted name. Raises AttributeError."""
+    """Import and return the module or object with this dotted name, or raise AttributeError."""
     first, *names = path.split(".")
     try:
         found = import_module(first)
@@ -77,7 +77,7 @@ def _source(module: str) -> ast.Module:
 
 @cache
 def _fields(cls: type) -> dict[str, str]:
-    """The fields that a class declares or assigns to ``self``, with their annotations if any."""
+    """Map the fields that a class declares or assigns to ``self`` to their annotations."""
     fields: dict[str, str] = {}
     for definition in _source(cls.__module__).body:
         if not (isinstance(definition, ast.ClassDef) and definition.name == cls.__name__):
@@ -97,9 +97,9 @@ def _fields(cls: type) -> dict[str, str]:
 
 
 def members(cls: type) -> dict[str, type]:
-    """The public members of a class and of its instances, each with the class that defines it.
+    """Map each public member of a class or its instances to the class that defines it.
 
-    What is behind ``internal`` is not offered.
+    The attribute ``internal`` is not public API, and is left out.
     """
     return {
         name: owner
@@ -118,21 +118,21 @@ def _classes_in(hint: object) -> Iterator[type]:
 
 
 def _annotated(annotation: object, module: str) -> list[type]:
-    """Our classes that an annotation names."""
+    """Return this project's classes that an annotation mentions."""
     known = vars(sys.modules[module])
     names = re.findall(r"\w+", str(annotation))
     return [cls for name in names for cls in _classes_in(known.get(name))]
 
 
 def returned(function: object) -> list[type]:
-    """Our classes among what a function returns, by its annotation."""
+    """Return this project's classes that a function's return annotation mentions."""
     if not inspect.isfunction(function := inspect.unwrap(typing.cast(Any, function))):
         return []
     return _annotated(function.__annotations__.get("return"), function.__module__)
 
 
 def given_by(cls: type, name: str) -> list[type]:
-    """Our classes among what a method returns, or what a field or a property holds."""
+    """Return this project's classes in a method's return type, or in a field's type."""
     owner = members(cls).get(name, cls)
     member = inspect.getattr_static(owner, name, None)
     if isinstance(member, property | cached_property):
@@ -143,7 +143,7 @@ def given_by(cls: type, name: str) -> list[type]:
 
 
 def parameters(function: Any, owner: type | None = None) -> inspect.Signature | None:
-    """How a function, a method or a class of ours is called; None for anything else."""
+    """Return the signature of a function, method or constructor, or None if none applies."""
     if isinstance(function, type):
         defines = any({"__init__", "__new__"} & {*vars(c)} for c in function.__mro__ if is_ours(c))
         if not defines or issubclass(function, enum.Enum) or vars(function).get("_is_protocol"):
@@ -151,7 +151,7 @@ def parameters(function: Any, owner: type | None = None) -> inspect.Signature | 
     elif not (inspect.isfunction(function) or inspect.ismethod(function)):
         return None
     elif _PROTOCOLS.fullmatch(function.__name__):
-        return None  # Python passes their arguments
+        return None  # Only the interpreter calls dunder methods.
     signature = inspect.signature(function)
     is_static = isinstance(inspect.getattr_static(owner, function.__name__, None), staticmethod)
     takes_self = owner is not None and inspect.isfunction(function) and not is_static
@@ -171,9 +171,10 @@ def _is_value(cls: type) -> bool:
 
 
 def offered(listed: Collection[str]) -> Iterator[str]:
-    """The rows of the tree in the working directory. A class's members come under its shortest path.
+    """Yield the ``names.txt`` rows for the checkout in the working directory.
 
-    ``listed`` are the dotted names in ``offered.txt``.
+    ``listed`` are the dotted names in ``offered.txt``. A class that can be reached in several ways
+    has its members listed under the shortest path.
     """
     queue: deque[tuple[str, type]] = deque()
     results: list[tuple[str, type]] = []
@@ -200,7 +201,7 @@ def offered(listed: Collection[str]) -> Iterator[str]:
 
 
 def _roots(listed: Iterable[str]) -> Iterator[str]:
-    """The public names of the tree in the working directory, and those of ``listed`` that it has."""
+    """Yield each name in an ``__all__`` of this checkout, and the ``listed`` names that exist."""
     for file in sorted(Path().rglob("*.py"), key=lambda file: (len(file.parts), file)):
         if file.parts[0] != "tests" and re.search(r"(?m)^__all__\b", file.read_text()):
             module = ".".join(file.with_suffix("").parts).removesuffix(".__init__")
@@ -217,20 +218,20 @@ def _roots(listed: Iterable[str]) -> Iterator[str]:
 
 
 def reflect(listed: Collection[str]) -> None:
-    """Print the rows of the tree in the working directory."""
+    """Print the ``names.txt`` rows for the checkout in the working directory."""
     sys.stdout.write("\n".join(offered(listed)))
 
 
 def listed_names() -> list[tuple[str, str]]:
-    """The dotted names in ``offered.txt``, each after the commit that first offered it."""
+    """Return (first commit, dotted name) for each Python name in ``offered.txt``."""
     text = NAMES.with_name("offered.txt").read_text()
     return re.findall(r"(?m)^(\w+) +(?:name|call) +([\w.]+)", text)
 
 
 def without_internal(rows: Iterable[str], known: Collection[str]) -> list[str]:
-    """Keep the rows whose name is ``known``, as a row of an earlier release or a name in ``offered.txt``.
+    """Keep only the rows whose name is ``known`` from an earlier release or ``offered.txt``.
 
-    A known call stays even if it has new arguments, and a known class even if it has moved.
+    A known function is kept even if it has new arguments, and a known class even if it has moved.
     """
     paths = {row.partition("(")[0] for row in known}
     classes = {path.rpartition(".")[2] for path in paths}
@@ -243,7 +244,7 @@ def without_internal(rows: Iterable[str], known: Collection[str]) -> list[str]:
 
 
 def all_rows() -> str:
-    """The text of ``names.txt``, from the releases in the git history."""
+    """Build the text of ``names.txt`` from the releases in the git history."""
     from tests.raft.support.released import RELEASED, older_tree
 
     rows = listed_names()

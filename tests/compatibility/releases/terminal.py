@@ -1,8 +1,7 @@
-"""A shell in a checkout of today's code, on a network of its own, where examples run as printed.
+"""Runs the manual's examples as printed, in a shell inside a private network namespace.
 
-The network namespace has the manual's addresses, 10.0.0.1 to 10.0.0.9, and all default ports free.
-Nothing leaves it. It has its own /dev/shm, and absolute paths such as /etc/kv-store lead into the
-working directory instead.
+The namespace has the manual's addresses, 10.0.0.1 to 10.0.0.9, with all ports free and no outside
+access. It has its own /dev/shm. Paths such as /etc/kv-store are moved into the working directory.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ _SYSTEM_PATH: Final = re.compile(r"(?<![\w.])/(?=(etc|var/lib|mnt)/kv-store|srv/
 
 class Terminal:
     def __init__(self, directory: Path) -> None:
-        """Skips the test if this user can't make a network namespace, or a tool is missing."""
+        """Skip the test if a tool is missing, or if this user can't create a network namespace."""
         if missing := [name for name in TOOLS if not shutil.which(name)]:
             pytest.skip(f"not installed: {', '.join(missing)}")
         self._holder = subprocess.Popen(
@@ -64,7 +63,7 @@ class Terminal:
         (programs / "python").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
         (programs / "python").chmod(0o755)
         installed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
-        for name, entry_point in installed.items():  # as pip writes them
+        for name, entry_point in installed.items():  # Write launchers as pip would.
             module, function = entry_point.split(":")
             (programs / name).write_text(
                 f"#!/usr/bin/env python\nimport sys\nsys.path.insert(0, {str(directory)!r})\n"
@@ -78,11 +77,11 @@ class Terminal:
         }
 
     def local(self, text: str) -> str:
-        """The text with system paths moved into the working directory."""
+        """Return the text with system paths moved into the working directory."""
         return _SYSTEM_PATH.sub(f"{self.directory}/", text)
 
     def start(self, command: str) -> tuple[subprocess.Popen[bytes], Path]:
-        """Run a command in the background; returns its process, and the file with its output."""
+        """Start a command in the background, and return its process and its output file."""
         output = self.directory / f"output-{len(self._started)}"
         shell = "bash", "-euo", "pipefail", "-c", self.local(command)
         with output.open("wb") as file:
@@ -97,12 +96,12 @@ class Terminal:
         return process, output
 
     def start_on(self, host: str, command: str) -> None:
-        """Start a server's command as on the machine with this address."""
+        """Start a server as if on the machine ``host``: at that address, in its own directory."""
         own = command.replace("--host 0.0.0.0", f"--host {host}").replace("python ", "python ../")
         self.start(f"mkdir -p {host} && cd {host} && exec {own}")
 
     def run(self, command: str) -> str:
-        """The output of a command, which has to succeed."""
+        """Run a command, assert that it succeeds, and return its output."""
         process, output = self.start(command)
         assert process.wait(2 * WAIT_TIMEOUT_S) == 0, f"{command}\n{output.read_text()}"
         return output.read_text()
@@ -111,7 +110,7 @@ class Terminal:
         return self.run(f"python - <<'END_OF_PROGRAM'\n{program}\nEND_OF_PROGRAM")
 
     def kill(self, containing: str = "") -> None:
-        """Kill the processes of this network whose command lines contain the text."""
+        """Kill the processes in this namespace whose command line contains the given text."""
         own, found = os.readlink(self._namespace), []
         for process in psutil.process_iter():
             with suppress(OSError, psutil.Error):
@@ -133,7 +132,7 @@ class Terminal:
 
 
 def _has_ended(process: psutil.Process) -> bool:
-    """Whether all its threads have exited, so that its ports and files are free."""
+    """Return whether all threads have exited, so that the process's ports and files are free."""
     try:
         return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
     except psutil.NoSuchProcess:

@@ -18,7 +18,7 @@ from raft.requests.pending import PendingRequest
 from raft.util.aliases import MOVED_MODULES, NODE_KEYWORDS, RENAMED, REQUEST_FIELDS, old_keywords
 from tests.support.program import ROOT
 
-# These modules are packages now, and keep only their main class.
+# These modules have become packages, which export only their main class.
 PACKAGES = {"raft.core": "RaftCore", "raft.driver": "Driver"}
 
 
@@ -26,7 +26,8 @@ PACKAGES = {"raft.core": "RaftCore", "raft.driver": "Driver"}
 def test_moved_module_can_still_be_imported_by_its_old_path(old, new):
     old_module, new_module = map(importlib.import_module, (old, new))
     names = [PACKAGES[old]] if old in PACKAGES else [n for n in vars(new_module) if n[0] != "_"]
-    names = [n for n in names if f"{old}.{n}" not in aliases.MOVED_MODULES]  # each has its own case
+    # Submodules have their own test cases.
+    names = [n for n in names if f"{old}.{n}" not in aliases.MOVED_MODULES]
 
     assert names or hasattr(new_module, "__path__")
     assert [n for n in names if getattr(old_module, n) is not getattr(new_module, n)] == []

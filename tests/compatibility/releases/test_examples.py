@@ -1,9 +1,8 @@
 """The examples in the README and the manual of every release run against today's code.
 
-``GROUPS`` assigns each code block to the test that runs it, and ``NOT_RUN`` has the others with their
-reasons. All machines of an example share one network namespace (``terminal.py``), so
-``--host 0.0.0.0`` becomes the machine's own address. Examples from 0.7.0 on join the groups, but for
-shell commands, which ``test_todays_examples.py`` runs in the order of their pages.
+``GROUPS`` assigns each code block to the test that runs it, and ``NOT_RUN`` lists the rest with
+reasons. All machines of an example share one network namespace (``terminal.py``). The shell blocks
+of 0.7.0 and later are run by ``test_todays_examples.py`` instead.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.proof]
 
-# The first pattern that matches decides: see ``matches``.
+# An example belongs to the first pattern, in NOT_RUN and then GROUPS, that ``matches`` it.
 NOT_RUN: Final = {
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"-m pytest|pip install (-q )?\.\n": "tests/project/test_readme.py and tests/project/test_packaging.py install",
@@ -76,7 +75,7 @@ GROUPS: Final = {
 }
 START: Final = "python cluster_manager.py --action start"
 STATUS: Final = "python cluster_manager.py --action status --wait"
-# For groups of old releases' shell commands, each of which starts its own cluster. CI runs one part.
+# Groups that start a cluster for each example are split into parts, of which CI runs one.
 PARTS: Final = 5
 in_parts = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 
@@ -92,7 +91,7 @@ def examples_in_groups() -> list[Example]:
 
 
 def group(name: str) -> list[str]:
-    """The distinct examples of a group, oldest first."""
+    """Return the distinct examples of a group, oldest first."""
     patterns = {**dict.fromkeys(NOT_RUN, ""), **{p: n for n, p in GROUPS.items()}}
     found = [
         each.text
@@ -110,7 +109,7 @@ def test_every_released_doc_example_is_tested_or_explicitly_exempt() -> None:
 
 
 def test_every_released_redis_py_recipe_is_still_tested() -> None:
-    """``tests/compatibility/libraries/recipes`` runs today's and those of 0.7.0. Add a release when one changes."""
+    """Only today's recipes and those of 0.7.0 are run. If one changes, run the old text too."""
     recipes = {each.text for each in all_examples() if matches(RECIPES, each)}
 
     assert recipes
@@ -118,7 +117,7 @@ def test_every_released_redis_py_recipe_is_still_tested() -> None:
 
 
 def test_example_programs_from_earlier_releases_are_all_still_tested() -> None:
-    """Other tests run today's files. When one changes, add its released text to such a test."""
+    """Other tests run today's files. If one changes, a test must run its released text too."""
     released = released_example_files()
     changed = {each.text for each in released if (ROOT / each.page).read_text() != each.text}
 
@@ -141,7 +140,7 @@ def wipe(terminal: Terminal) -> None:
 
 # ---- README and QUICKSTART, from top to bottom ---------------------------------------------------
 
-# What the pages say that a command prints.
+# Maps a pattern for a command to a pattern for the output that the manual promises.
 PRINTS: Final = {
     r"action start$": r"Cluster started successfully!|already",
     r"GET city\\nQUIT\\n' \| nc 127.0.0.1 6379": r'"value": (\{"name": "Berlin"\}|"Berlin")',
@@ -173,7 +172,7 @@ def test_readme_and_quickstart_examples_from_earlier_releases_still_work(
                 check_session_of_kv_client(terminal, text)
             elif text.startswith("kv> "):
                 check_prompt(terminal, text, versions)
-            elif "while True" in text:  # in a second terminal
+            elif "while True" in text:  # The manual runs this loop in a second terminal.
                 _, counted = terminal.start(text)
                 eventually(counted.read_text, "the counter runs")
             else:
@@ -181,34 +180,33 @@ def test_readme_and_quickstart_examples_from_earlier_releases_still_work(
                     last = stop_counter(terminal, counted)
                 functions += "".join(re.findall(r"(?m)^primary\(\).*\n", text))
                 output = run_step(terminal, example.language, functions, text)
-                if "GET counter" in text:  # one more may have been in flight
+                if "GET counter" in text:  # One more increment may have been in flight.
                     assert re.search(rf"(?m)^({last}|{last + 1})$", output), output
 
 
 def run_step(terminal: Terminal, language: str, functions: str, text: str) -> str:
-    script = functions + text.replace("sleep 10", "sleep 1")  # a person needs longer to see it
+    # The long sleep is only for a human who is watching.
+    script = functions + text.replace("sleep 10", "sleep 1")
     output = terminal.python(text) if language == "python" else terminal.run(script)
     for command, printed in PRINTS.items():
         assert not re.search(command, text) or re.search(printed, output), f"{text}\n{output}"
-    if text.splitlines()[-1].startswith(
-        "kill -9"
-    ):  # a person types the next command a second later
+    if text.splitlines()[-1].startswith("kill -9"):  # Wait for the failover, as a reader would.
         terminal.run("redis-cli -p 6380 DBSIZE || redis-cli -p 6381 DBSIZE")
     return output
 
 
 def stop_counter(terminal: Terminal, counted: Path | None) -> int:
-    """Its last number. It has counted through all failures, without a gap or an error."""
+    """Stop the counter loop, check that it had no gap or error, and return its last number."""
     assert counted is not None
-    terminal.kill(containing="python -")  # its shell first, which would report the kill
-    terminal.kill(containing=f"{sys.executable} -")  # which may be named python3
+    terminal.kill(containing="python -")  # Kill the shell first, or it would report the kill.
+    terminal.kill(containing=f"{sys.executable} -")  # The interpreter may be named python3.
     numbers = [line.split()[0] for line in counted.read_text().splitlines()]
     assert numbers == [str(number) for number in range(1, len(numbers) + 1)]
     return len(numbers)
 
 
 def check_prompt(terminal: Terminal, transcript: str, versions: dict[str, str]) -> None:
-    """``versions`` maps the versions of keys that the page shows to the real ones."""
+    """Replay a transcript. ``versions`` maps the key versions that it shows to the real ones."""
 
     def real(text: str) -> str:
         return re.sub(r"\b\d+\b", lambda number: versions.get(number[0], number[0]), text)
@@ -223,7 +221,7 @@ def check_prompt(terminal: Terminal, transcript: str, versions: dict[str, str]) 
 
 
 def check_session_of_kv_client(terminal: Terminal, transcript: str) -> None:
-    """Type all lines at one prompt, on a terminal. The replies come as shown, in that order."""
+    """Type a transcript's commands into kv-client, and check the replies and their order."""
     prompt = r"(?m)^kv(?:\(TX\))?> (.*)\n"
     typed = shlex.join([*re.findall(prompt, transcript), "QUIT"])
     on_terminal = "python -c 'import pty; pty.spawn(\"kv-client\")'"
@@ -234,7 +232,7 @@ def check_session_of_kv_client(terminal: Terminal, transcript: str) -> None:
 
 # ---- Programs ------------------------------------------------------------------------------------
 
-# What a page had imported or assigned above an example.
+# The imports and variables that the manual's snippets assume from earlier on their page.
 CONTEXT: Final = """
 import redis, redis.cache
 from kvstore import KVStoreClient
@@ -248,7 +246,7 @@ assert globals().get("fence", 1) > 0
 
 
 def with_addresses(program: str) -> str:
-    """The program with addresses for the hosts a, b and c."""
+    """Replace the placeholder hosts a, b and c in a program with real addresses."""
     return re.sub(r'\b[abc](?=:6379|", port=)', lambda name: HOSTS["abc".index(name[0])], program)
 
 
@@ -293,7 +291,8 @@ def test_django_settings_from_earlier_manuals_still_work(
     start_machines(terminal)
     *_, task = (text for text in group("django") if "@task" in text)
     if not any(map(pytest.importorskip("django").__version__.startswith, "6789")):
-        task = task.replace("from django.tasks", "from django_tasks")  # as its comment says
+        # The example says to do this before Django 6.
+        task = task.replace("from django.tasks", "from django_tasks")
     settings = "".join(text for text in group("django") if "@task" not in text)
     (terminal.directory / "site_settings.py").write_text(settings.replace("..., ", ""))
     (terminal.directory / "site_tasks.py").write_text(task)
@@ -333,7 +332,7 @@ def without_versions(text: str) -> str:
 
 
 def check_commands(terminal: Terminal, text: str) -> None:
-    """Lines of the form ``COMMAND -> REPLY``, or commands that answer OK."""
+    """Run each line ``COMMAND -> REPLY`` and check the reply. Without an arrow, expect OK."""
     session: dict[str, str] = {}
     for line in text.splitlines():
         command, _, shown = line.partition("->")
@@ -377,7 +376,7 @@ def test_toml_examples_from_earlier_manuals_still_parse(tmp_path: Path) -> None:
 def test_cluster_management_examples_from_earlier_releases_still_work(
     terminal: Terminal, part: int
 ) -> None:
-    """Each on a cluster with a key, which must still be there afterwards."""
+    """Each example runs on a fresh cluster with one key, which must survive."""
     for text in group("manager")[part::PARTS]:
         if not text.startswith(START):
             terminal.run(f"{START} && redis-cli SET k v")
@@ -456,7 +455,7 @@ def test_released_examples_for_migrating_from_and_to_redis_still_work(
                 )
             else:
                 terminal.run("redis-cli SET k ours")
-            # The page says to repeat these lines until the replica is online, and has caught up.
+            # The manual says to repeat these commands until the replica has caught up.
             repeat = r"until \1 | grep state=online; do sleep 0.1; done"
             terminal.run(re.sub(r"(?m)^(.*grep replica) +# repeat.*", repeat, text))
         if "ACL LIST" in text:
@@ -504,7 +503,7 @@ def test_tls_examples_from_earlier_manuals_still_create_a_working_cluster(
     examples = group("tls")
     (certs,) = (text for text in examples if "--action certs" in text)
     (server,) = (text for text in examples if "--tls-cert" in text)
-    # Each machine's /etc/kv-store is a directory named after it.
+    # Fake ssh and scp: each machine's /etc/kv-store is a local directory named after the host.
     copy = 'ssh() { mkdir -p "/etc/kv-store/${1#*@}"; }; scp() { cp "${@:1:$#-1}" /etc/kv-store/$host; }'
     terminal.run(f"{copy}\n{certs}")
     for host in HOSTS:
@@ -573,7 +572,8 @@ def test_examples_from_earlier_manuals_still_restore_a_cluster_from_one_survivin
 @pytest.mark.cluster
 def test_unix_socket_example_from_earlier_manuals_still_works(terminal: Terminal) -> None:
     (text,) = group("socket")
-    _, server, client = text.splitlines()  # the first line makes a directory for two users
+    # Skip the first line, which sets up a directory for two users.
+    _, server, client = text.splitlines()
     terminal.start(f"mkdir -p /run/kv && exec {server}")
 
     terminal.run(f'until [ "$({client})" = PONG ]; do sleep 0.1; done')
@@ -581,7 +581,7 @@ def test_unix_socket_example_from_earlier_manuals_still_works(terminal: Terminal
 
 # ---- raft/README.md ------------------------------------------------------------------------------
 
-# Together they have all released examples but the counter, which runs for each release.
+# These two READMEs contain every released example except the counter, which has its own test.
 RAFT_READMES: Final = ("0.11.0", "0.9.0")
 
 
@@ -596,7 +596,7 @@ def test_every_example_ever_published_for_the_raft_library_is_still_tested() -> 
 def test_counter_example_in_the_raft_readme_keeps_counting_after_the_leader_is_killed(
     terminal: Terminal, version: str
 ) -> None:
-    """Before 0.6.0 only the leader counts. That takes the line of the changelog's upgrade note."""
+    """Examples before 0.6.0 need ``forward=False``, as the changelog's upgrade note says."""
     examples = [each.text for each in on_page(version, "raft/README.md")]
     program = next(text for text in examples if "class Counter" in text)
     only_the_leader = "with raft.Replica" not in program

@@ -1,4 +1,4 @@
-"""A write that a member of an earlier release does not know is not written to its log."""
+"""A new write command or option requires a higher feature level, so old nodes never get it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.usages import requests
 
 
 def known_at(level: int) -> dict[str, set[str]]:
-    """The write commands of a released level, each with its options."""
+    """Return the write commands that a released feature level has, each with its options."""
     lines = Path(__file__).with_name(f"level_{level}.txt").read_text().splitlines()
     return {line.split()[0]: options_in(line) for line in lines if line and line[0] != "#"}
 
@@ -24,7 +24,7 @@ def options_in(usage: str) -> set[str]:
 
 
 def level_of(command: CommandSpec, option: str) -> int:
-    """The lowest level at which a request with this name or option is proposed."""
+    """Return the lowest feature level that allows a request with this command name or option."""
     if command in INTERNAL_TABLE:
         return command.level
     with_option = [argv for argv in requests(command.usage) if option in argv]
@@ -44,6 +44,6 @@ def test_new_write_commands_are_marked_as_unsupported_by_older_releases(level: i
     ]
 
     assert len(writes) > 100
-    assert unknown or level >= 8  # no later level has added a write or an option
+    assert unknown or level >= 8  # No level after 8 has added a write or an option.
     too_low = [(each.name, option) for each, option in unknown if level_of(each, option) <= level]
     assert not too_low, f"new writes and their new options need level={PROGRAM.level}"

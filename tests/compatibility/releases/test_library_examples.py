@@ -19,7 +19,7 @@ from tests.compatibility.libraries.test_proxy_examples import is_installed
 from tests.compatibility.releases.examples import all_examples, example_files, todays_examples
 from tests.compatibility.releases.terminal import HOSTS, Terminal
 
-__all__ = ["node_modules"]  # a fixture
+__all__ = ["node_modules"]  # Re-export the fixture.
 
 PAGE: Final = [each for each in todays_examples() if each.page == "docs/LIBRARIES.md"]
 # Each library's file, and the command that runs it.
@@ -45,7 +45,7 @@ def test_every_sentinel_example_program_has_a_test() -> None:
 
 @pytest.mark.slow
 def test_library_examples_from_earlier_manuals_are_all_still_tested() -> None:
-    """When one changes, run its released text here too."""
+    """If an example changes, add a test that runs its released text."""
     released = {
         each.text
         for each in all_examples()

@@ -32,7 +32,7 @@ from tests.raft.support.root import ROOT
 
 ROWS: Final = NAMES.read_text().splitlines()[1:]
 NEEDS_LIBRARIES: Final = re.compile(r"kvstore\.(django|redis\.celery|redis\.rq)")
-# What was gone before this list existed, and why it can't come back. No page named any of it.
+# Names that were removed before this test existed, and why. The manual never mentioned them.
 GONE: Final = {
     r"0\.1\.0 pickle (cluster_nodes|kv_types|raft_status|raft_types)\.": "0.1.0 had no packages",
     r"0\.[45]\.0 pickle kvstore\.(replies\.|protocol\.replies\.Repeated)": "these replies never leave a node",
@@ -52,7 +52,7 @@ _STARRED: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 def accepts(function: Any, owner: type | None, arguments: str) -> bool:
-    """Whether all calls that these parameters allowed still bind: by position, and by name."""
+    """Return whether every call that the old ``arguments`` allowed still binds correctly."""
     if (signature := parameters(function, owner)) is None:
         return False
     current = signature.parameters
@@ -61,7 +61,7 @@ def accepts(function: Any, owner: type | None, arguments: str) -> bool:
     old = [
         each.replace(name=new) if (new := renamed.get(each.name)) in current else each
         for each in offered.values()
-        if renamed.get(each.name) not in offered  # it was an alias already
+        if renamed.get(each.name) not in offered  # Skip a name that was already an alias then.
     ]
     if {each.kind for each in old} & {*_STARRED} - {each.kind for each in current.values()}:
         return False
@@ -80,7 +80,7 @@ def accepts(function: Any, owner: type | None, arguments: str) -> bool:
 
 
 def targets(path: str) -> Iterator[tuple[Any, type | None]]:
-    """Each thing that the path can lead to, with its class. Raises AttributeError."""
+    """Yield each object that the path can refer to, with its class. May raise AttributeError."""
     first, *steps = path.split("->")
     parent, _, name = first.rpartition(".")
     if isinstance(owner := resolve(parent), type):
@@ -111,10 +111,10 @@ def last_name(path: str) -> str:
 
 
 def owners(path: str) -> list[type]:
-    """Our classes of which the path names a member."""
+    """Return this project's classes that have the member which the path names."""
     try:
         return [cls for _, cls in targets(path) if cls is not None and is_ours(cls)]
-    except AttributeError:  # it is in GONE
+    except AttributeError:  # The name is listed in GONE.
         return []
 
 
@@ -170,7 +170,7 @@ def test_new_python_method_is_not_public_api_unless_it_is_listed() -> None:
 
 @pytest.mark.slow
 def test_every_class_member_named_in_the_manual_is_listed_as_public_api() -> None:
-    """Otherwise it would count as internal, and nothing would notice its removal."""
+    """An unlisted member counts as internal, so no test would notice its removal."""
     manual = "\n".join(
         page.read_text()
         for page in (ROOT / "README.md", ROOT / "raft/README.md", *ROOT.glob("docs/*.md"))

@@ -1,7 +1,7 @@
 """Programs, scripts and data from earlier versions of this repository still work.
 
-``offered.txt`` lists what users were offered. The data directories beside it were written by the
-commits in their names: ``make_data.py`` made them, and shows what is in them.
+``offered.txt`` lists the public interfaces of all releases. ``make_data.py`` recorded the data
+directories, each with the commit in its file name.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ from tests.support.processes.cluster import (
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-# The data of 0.13.0 has all that is in those of 0.9.0 to 0.12.0.
+# CI skips 0.9.0 to 0.12.0, because the data of 0.13.0 covers all that theirs does.
 SAMPLED_COMMITS: Final = sampled(
     COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7", "57ca4047", "5a85b32a"}
 )
 
 
 class Offer(NamedTuple):
-    """A row of the list."""
+    """One line of ``offered.txt``: a public interface, and the commit that introduced it."""
 
     since: str
     kind: str
@@ -72,7 +72,7 @@ OFFERS: Final = [
 
 
 def gone(kind: str, is_there: Callable[[str], bool]) -> list[Offer]:
-    """The rows of this kind that do not hold any more."""
+    """Return the interfaces of this kind for which ``is_there`` is false."""
     rows = [offer for offer in OFFERS if offer.kind == kind]
     assert rows
     return [offer for offer in rows if not is_there(offer.what)]
@@ -82,7 +82,7 @@ def gone(kind: str, is_there: Callable[[str], bool]) -> list[Offer]:
 
 
 def find(path: str) -> Any:
-    """What has this name: a module, or something in one. None if there is nothing."""
+    """Return the module or object with this dotted name, or None."""
     module, *names = path.split(".")
     while (
         names and (ROOT / module.replace(".", "/")).is_dir() and find_spec(f"{module}.{names[0]}")
@@ -95,9 +95,9 @@ def find(path: str) -> Any:
 
 
 def can_be_called(what: str) -> bool:
-    """With all arguments by place, or by name, and without those that may be left out.
+    """Return whether a released signature such as ``f(a, b=)`` can still be called.
 
-    The order counts too.
+    The arguments must work by position in the same order, by name, and without the optional ones.
     """
     path, _, text = what.removesuffix(")").partition("(")
     function = find(path)
@@ -124,7 +124,7 @@ def can_be_called(what: str) -> bool:
 
 
 def is_understood(command_line: str) -> bool:
-    """Whether the program takes these arguments. Nothing is started."""
+    """Return whether the program's parser accepts these arguments. Nothing is started."""
     program, *arguments = shlex.split(command_line)
     try:
         match program:
@@ -142,7 +142,7 @@ def is_understood(command_line: str) -> bool:
 
 
 def is_known(args: str) -> bool:
-    """Whether there is a command of this name, with all these options."""
+    """Return whether the server has this command, with all these options."""
     name, *options = args.split()
     return name in COMMANDS and {*options} <= {*re.findall(r"\w+", COMMANDS[name].usage)}
 
@@ -180,7 +180,7 @@ def test_file_paths_from_earlier_releases_still_exist() -> None:
 
 
 def test_documentation_viewer_still_finds_design_documents_by_their_old_paths(capsys) -> None:
-    """Asking for a file's old name must show an ADR, not what a search for its words finds."""
+    """The old path must open the design document itself, and not a list of search results."""
 
     def is_shown(path: str) -> bool:
         status = cluster_manager.main(["manual", path])
@@ -196,7 +196,7 @@ def test_documentation_viewer_still_finds_design_documents_by_their_old_paths(ca
 def earlier(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, Address]]:
-    """A commit, and a node of today's program on its data."""
+    """Start today's server on an earlier commit's data, and yield (commit, address)."""
     data_dir = tmp_path_factory.mktemp(request.param)
     unpack(request.param, data_dir)
     record = data_dir / "cluster.json"
@@ -211,7 +211,7 @@ def earlier(
 
 @pytest.mark.cluster
 def test_node_reads_data_written_by_an_earlier_version(earlier: tuple[str, Address]) -> None:
-    """What was saved, and what was only in the log."""
+    """Some of these keys are in the saved state, and some only in the log."""
     _, address = earlier
     values = {
         "GET city": {"name": "Berlin", "rent": 19.90},
@@ -384,7 +384,7 @@ def node(single: Cluster) -> Address:
 
 
 def has(answer: dict[str, Any], fields: str) -> bool:
-    """Whether all fields are there. ``members.lag`` is the field of an object, or of a list's first."""
+    """Return whether the reply has all fields. ``a.b`` is field b of a, or of a's first item."""
     for field in fields.split():
         name, _, inner = field.partition(".")
         found = answer.get(name, ())
@@ -428,7 +428,7 @@ def test_metrics_and_status_fields_from_earlier_releases_still_exist(
 def test_released_subcommands_still_exist(node: Address) -> None:
     def are_there(what: str) -> bool:
         name, *args = what.split()
-        if name == "ONCE":  # it is for programs, and has no HELP of its own
+        if name == "ONCE":  # ONCE has no HELP subcommand.
             return {*args} <= {*re.findall("[A-Z]+", str(connection.ask("HELP", name)))}
         usages = cast(list[str], connection.ask(name, "HELP"))
         return {*args} <= {usage.split()[0] for usage in usages}
@@ -439,7 +439,7 @@ def test_released_subcommands_still_exist(node: Address) -> None:
 
 @pytest.mark.cluster
 def test_exit_statuses_are_the_same_as_in_earlier_releases(tmp_path: Path) -> None:
-    """DATA is the directory of a node1, EMPTY an empty one."""
+    """In ``offered.txt``, DATA stands for a node's data directory, and EMPTY for a new one."""
     unpack(COMMITS[0], tmp_path)
     places = {"DATA": str(tmp_path / "node1"), "EMPTY": str(tmp_path / "none")}
 

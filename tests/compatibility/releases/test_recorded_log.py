@@ -1,7 +1,7 @@
-"""The log of an earlier version gives the same state, to the last bit.
+"""Replaying the Raft log of an earlier version gives exactly the same state hashes.
 
-Nodes of two versions compare the hashes of their states while a cluster is upgraded. One that differs
-stops serving. ``make_log.py`` has recorded the logs, with the programs of the commits in their names.
+During an upgrade, nodes of both versions compare state hashes, and a node whose hash differs stops
+serving. ``make_log.py`` recorded each log with the commit in its file name.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from tests.compatibility.releases.make_log import GUARDED, recorded
 
 HERE: Final = Path(__file__).parent
 LOGS: Final = sorted(HERE.glob("*.log.xz"))
-# The log of 0.13.0 has all kinds of entries that are in those of 0.9.0 to 0.12.0.
+# CI skips 0.9.0 to 0.12.0, because the log of 0.13.0 has all their kinds of entries.
 REPEATED: Final = ("87558be4.log.xz", "83ae68c7.log.xz", "57ca4047.log.xz", "5a85b32a.log.xz")
 SAMPLED_LOGS: Final = [
     pytest.param(log, marks=pytest.mark.exhaustive if log.name in REPEATED else ()) for log in LOGS
 ]
-# A FILL_FACTOR above 1 would change nothing: blocks have a limit too.
+# The test doubles most constants, but a fill factor above 1 would change nothing.
 OTHERS: Final = {"FILL_FACTOR": 0.9, "MAP_FILL_FACTOR": 0.9}
 
 
 def differing_entries(log: Path) -> Iterator[int]:
-    """Entries after which this program's state is another one."""
+    """Replay a log, and yield the index of each entry whose state hash differs from the record."""
     store = KeyValueStore()
     for index, (payload, state_hash) in enumerate(recorded(log), 1):
         store.apply(index, payload)
@@ -50,11 +50,11 @@ def test_replaying_the_log_of_an_earlier_version_gives_the_same_state(log: Path)
 
 @pytest.mark.slow
 def test_raft_log_used_in_upgrade_tests_includes_writes_refused_for_lack_of_memory() -> None:
-    """At that level a transaction goes on after an OOM, and a session caches it."""
+    """At this log's feature level, a transaction continues after OOM, and sessions cache OOM."""
     store, found = KeyValueStore(), set()
     for index, (payload, state_hash) in enumerate(recorded(HERE / "b0c9e748.log.xz"), 1):
         if not state_hash and index > 1:
-            break  # the random commands begin
+            break  # Only random commands follow.
         (envelope, argv), *_ = decode_payload(payload)[1]
         (reply, _), *_ = store.apply(index, payload)
         replies = reply if isinstance(reply, list) else [reply]
@@ -114,7 +114,7 @@ def test_replaying_an_old_log_detects_any_changed_constant_of_the_storage_layout
 
 
 def test_constants_for_estimating_memory_usage_have_not_changed():
-    """The recorded log would not show a small change of each."""
+    """Replaying the recorded logs would not detect a small change in these constants."""
     assert {name: value for name, value in vars(memory_constants).items() if name.isupper()} == {
         "KEY_OVERHEADS": (140, 0, 30),
         "LEGACY_KEY_OVERHEADS": (240, 40, 165),

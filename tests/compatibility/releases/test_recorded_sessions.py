@@ -1,6 +1,6 @@
-"""The sessions in the data of each release go on after an upgrade.
+"""The sessions in each release's recorded data still work after an upgrade.
 
-By now they would have expired, so the node runs on the simulator, at the time when it was killed.
+They would have expired by now, so the node runs on the simulator, at the time of the recording.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def node(commit: str) -> Node:
 @pytest.mark.parametrize("commit", COMMITS)
 @simulated
 def test_session_of_an_earlier_version_still_deduplicates_writes(node: Node, commit: str) -> None:
-    """A write whose answer was lost in the upgrade is done once. Sessions of 4b0cb43 may have ended."""
+    """The sessions of the oldest release (4b0cb43) may end at the upgrade instead."""
     with LineConnection(node.address) as connection:
         do = f"SESSION DO {connection.ask('GET session')['value']}"
         for line, value in ((f"{do} 1 1 INCR visits", 42), (f"{do} 2 1 INCRBY visits 8", 50)):
@@ -44,7 +44,6 @@ def test_session_of_an_earlier_version_still_deduplicates_writes(node: Node, com
 @pytest.mark.parametrize("commit", COMMITS[4:])
 @simulated
 def test_write_retried_after_an_upgrade_is_not_executed_twice(node: Node) -> None:
-    """A write whose reply was lost in the upgrade is not repeated."""
     with RespConnection(node.address) as connection:
         batch = connection.ask("GET", "batch")
         connection.ask("ONCE", "HELLO")

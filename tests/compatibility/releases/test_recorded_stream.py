@@ -18,12 +18,12 @@ from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from tests.compatibility.releases.make_log import recorded
 
-# The offset and the checksum that the StreamWriter of 71388c47 reaches for ``payloads``.
+# The stream offset and checksum that 0.7.0 (commit 71388c47) reaches after ``payloads``.
 OF_0_7_0 = (4477020, 3459356075)
 
 
 def payloads():
-    """The recorded log, and then the writes of several commands that it lacks."""
+    """Yield the entries of the recorded log, and then some kinds of writes that it lacks."""
     yield from (payload for payload, _ in recorded(Path(__file__).with_name("71388c47.log.xz")))
     two = [(NO_ENVELOPE, [b"INCR", b"two"])] * 2
     for argv in (
@@ -38,7 +38,8 @@ def payloads():
         b"SET gone 1 PX 1".split(),
     ):
         yield encode_payload(0, argv)
-    yield encode_payload(2**42, encode_exec(two, {(0, b"gone"): 1}))  # its WATCH only deletes
+    # The watched key has expired, so this transaction only deletes that key.
+    yield encode_payload(2**42, encode_exec(two, {(0, b"gone"): 1}))
 
 
 @pytest.mark.slow

@@ -1,8 +1,8 @@
 """The manual's commands upgrade a cluster under systemd, roll it back, and upgrade it for good.
 
-Each machine is a directory. ``ssh``, ``systemctl`` and ``pip`` are stand-ins: the first runs its command
-in that directory, the second runs the unit's ``ExecStart``, and the third does nothing. The new version
-is the commit ``HEAD``, as in the manual.
+Each machine is a directory. A fake ``ssh`` runs its command in that directory, a fake ``systemctl``
+runs the unit's ``ExecStart``, and a fake ``pip`` does nothing. The new version is the commit
+``HEAD``.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def write_program(path: Path, text: str) -> None:
 
 
 def install(terminal: Terminal, commit: str) -> None:
-    """Three machines that run this commit."""
+    """Set up three fake machines, and start a cluster of this commit on them."""
     (exec_start,) = re.findall(
         r"(?m)^ExecStart=(.*)", (ROOT / "deploy/kv-store.service").read_text()
     )
@@ -92,7 +92,8 @@ def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(
     examples = todays_examples() if manual == "today" else on_page(manual, PAGE)
     blocks = (each.text for each in examples if each.page == PAGE)
     upgrade, finish, rollback = (text for text in blocks if text.startswith("deploy"))
-    function = upgrade.rpartition("deploy HEAD")[0]  # which 0.11.0 had in place of the script
+    # The manual of 0.11.0 defines ``deploy`` as a shell function, which the rollback needs too.
+    function = upgrade.rpartition("deploy HEAD")[0]
     (terminal.directory / "deploy").symlink_to(ROOT / "deploy")
     rollback = re.sub(r"\b[0-9a-f]{8}\b", commit, rollback)
     count = 0
@@ -101,7 +102,7 @@ def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(
         return [json.loads(terminal.run(f"redis-cli -h {host} STATUS")) for host in HOSTS]
 
     def check(*versions: str, level: int) -> None:
-        """Each node runs its version, has all writes so far, and takes another one."""
+        """Assert that each node runs its version, has all earlier writes, and accepts more."""
         nonlocal count
         assert tuple(status["version"] for status in statuses()) == versions
         eventually(lambda: {status["level"] for status in statuses()} == {level}, "they agree")

@@ -1,8 +1,8 @@
 """The shell commands of today's manual run as written, in the order of their page.
 
-So do those of a release from 0.7.0 on, on each page that has lost or changed one since.
-Every shell block runs, unless ``NOT_RUN`` has a reason. ``BEFORE`` does what the text around a block
-takes for granted. Python, TOML and transcripts join their groups in ``test_examples.py``.
+Pages of releases since 0.7.0 run too, if their commands have changed since. ``NOT_RUN_TODAY`` lists
+the exceptions, and ``BEFORE`` has the setup that the text around a block assumes.
+``test_examples.py`` runs the blocks in other languages.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ ACCESS: Final = (
     "--cluster-secret-file /etc/kv-store/cluster-secret --password-file /etc/kv-store/password"
 )
 
-# Each machine's /etc/kv-store is a directory named after it.
+# Fake ssh and scp: each machine's /etc/kv-store is a local directory named after the host.
 SSH: Final = (
     'ssh() { mkdir -p "/etc/kv-store/${1#*@}"; }; scp() { cp "${@:1:$#-1}" /etc/kv-store/$host; }'
 )
@@ -44,7 +44,7 @@ NEXT_SECOND: Final = 'now=$(date +%s); until [ "$(date +%s)" != $now ]; do sleep
 
 
 def types(terminal: Terminal, text: str) -> str:
-    """The output of a block. Servers start on their machines, and exported variables stay."""
+    """Run a shell block and return its output. Servers keep running, and exports persist."""
     output = ""
     for part in re.split(r"(?m)^(kv-store-server (?:.*\\\n)*.*)\n?", text):
         if part.startswith("kv-store-server"):
@@ -57,7 +57,7 @@ def types(terminal: Terminal, text: str) -> str:
 
 
 def start_server(terminal: Terminal, command: str) -> None:
-    """Start it on each machine that its flags are meant for, and wait until it listens."""
+    """Start a server on each host that its flags imply, and wait until all are listening."""
     if named := re.search(r"--host (10\S+)", command):
         hosts: tuple[str, ...] = (named[1],)
     elif count := re.search(r"--bootstrap-expect (\d)", command):
@@ -77,7 +77,7 @@ def start_afresh(terminal: Terminal) -> None:
 
 
 def key_is_deleted(host: str) -> str:
-    """Write a key, note the time in the file ``at``, and delete the key."""
+    """Return commands that write a key, save the time in the file ``at``, and delete the key."""
     return (
         f"redis-cli -h {host} SET user:1 old\n"
         f"{NEXT_SECOND}; date +%T > at; {NEXT_SECOND}; redis-cli -h {host} DEL user:1"
@@ -92,7 +92,10 @@ def redis_at(host: str, port: int) -> str:
 
 
 def set_up_as_released(page: str, *patterns: str) -> Callable[[Terminal], None]:
-    """Today's pages leave the set-up to PRODUCTION. Unless nodes run there, type that of a release."""
+    """Return a step that starts nodes with the commands of 0.10.0's page, unless they run.
+
+    Today's pages leave that setup to docs/PRODUCTION.md.
+    """
 
     def set_up(terminal: Terminal) -> None:
         if "runs" not in terminal.run(f"! nc -z {HOSTS[0]} 6379 || echo runs"):
@@ -102,7 +105,7 @@ def set_up_as_released(page: str, *patterns: str) -> Callable[[Terminal], None]:
     return set_up
 
 
-# By page: the steps before each block that a pattern matches. A string is typed.
+# Maps a page and a block's pattern to the setup steps: shell commands, or functions to call.
 BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
     "docs/BACKUPS.md": {
         r"backup monday": ["kv-cluster start --nodes 1 -- --backup-every 6h --backup-to backups"],
@@ -162,16 +165,16 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
         r"cluster_id": [start_afresh, MACHINES],
     },
 }
-# What a reader fills in or repeats, and what stands in for other machines.
+# Substitutions in shell blocks, for what a reader would fill in, repeat, or do on another machine.
 TYPED: Final = {
     r"(?m)^(.*grep replica) +# repeat.*": r"until \1 | grep state=online; do sleep 0.1; done",
     r"(?m)^sleep 60$": "redis-cli -h 10.0.0.9 SET k v",
     r"--at 10:32": "--at $(cat at)",
     r"# on 10\.0\.0\.4: .*": FOURTH.replace("10.0.0.2:6379,", ""),
     r"(?m)^for host .*\n +ssh ": rf"{SSH}\n\g<0>",
-    r"install -d .* /run/kv": "mkdir -p /run/kv",  # its user and group are not here
+    r"install -d .* /run/kv": "mkdir -p /run/kv",  # The example's user and group don't exist here.
 }
-# Output that tells of a failure, though the exit status is 0.
+# Output that means failure even if the exit status is 0.
 FAILURE: Final = re.compile(r"a node is missing|\b0 keys put back|(?m:^(ERR|NOAUTH|LOADING) )")
 
 
@@ -184,7 +187,7 @@ def shell_blocks(version: str = "today") -> dict[str, list[Example]]:
     return pages
 
 
-# tests/project/guides runs today's BACKUPS, and compares its output too.
+# tests/project/guides already runs docs/BACKUPS.md, and checks its output too.
 @pytest.mark.cluster
 @pytest.mark.parametrize("page", [page for page in shell_blocks() if page != "docs/BACKUPS.md"])
 def test_shell_commands_of_each_manual_page_succeed_in_order(terminal: Terminal, page: str) -> None:
@@ -199,7 +202,8 @@ def test_shell_commands_from_earlier_manuals_still_succeed(
     assert shell_blocks(version)
     for page, blocks in shell_blocks(version).items():
         todays = (each.text for each in shell_blocks().get(page, ()))
-        if not all(each.text in todays for each in blocks):  # in the same order
+        # Searching an iterator also checks the order.
+        if not all(each.text in todays for each in blocks):
             with closing(Terminal(tmp_path_factory.mktemp("t"))) as terminal:
                 type_page(terminal, blocks)
 

@@ -1,5 +1,3 @@
-"""The programs of the queue libraries, ready to run."""
-
 from __future__ import annotations
 
 import os
@@ -16,7 +14,7 @@ PROGRAMS = Path(__file__).with_name("programs")
 
 @pytest.fixture(scope="session")
 def programs(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
-    """A directory with the programs, and the libraries that are installed for them alone."""
+    """Return a copy of ``programs/``, with the extra packages that those programs need."""
     directory = shutil.copytree(PROGRAMS, tmp_path_factory.mktemp("queues"), dirs_exist_ok=True)
     pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target=older")
     run_program((*pip, "--requirement=requirements.txt"), directory, os.environ)

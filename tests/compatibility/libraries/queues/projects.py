@@ -1,7 +1,4 @@
-"""Projects that use queues: a worker and a producer, each connected to a node of its own.
-
-Their tasks are in ``programs``, as the documentation of each library shows them.
-"""
+"""Starts a worker and a producer for each task queue library. Their code is in ``programs/``."""
 
 from __future__ import annotations
 
@@ -22,20 +19,20 @@ import psutil
 from kvstore.settings.address import Address
 from tests.support.program import run_program
 
-PACKAGES: Final = {"npm": "npm", "sidekiq": "ruby-sidekiq"}  # Debian's names
+PACKAGES: Final = {"npm": "npm", "sidekiq": "ruby-sidekiq"}  # The Debian package of each program.
 
 
 @dataclass(frozen=True)
 class Library:
-    """The commands of a library's programs."""
+    """The command lines that start a queue library's worker and producer."""
 
-    worker: Sequence[str]  # empty if the producer does the tasks itself
-    producer: Sequence[str]  # ``show`` or ``send`` follows
+    worker: Sequence[str]  # Empty if the producer runs the tasks itself.
+    producer: Sequence[str]  # "show" or "send" is appended.
     environ: Mapping[str, str] = field(default_factory=dict)
-    needs: str = ""  # a program that neither pip nor npm installs
+    needs: str = ""  # A required program that pip and npm don't install.
 
     def missing(self) -> str:
-        """What to install first; empty if nothing is missing."""
+        """Return a message that says what to install, or "" if nothing is missing."""
         if not self.needs or shutil.which(self.needs):
             return ""
         return f"{self.needs} is missing: apt-get install {PACKAGES[self.needs]}"
@@ -79,7 +76,7 @@ _CELERY_WORKER: Final = [
     "--concurrency=1",
     "--without-mingle",
 ]
-# With the jobs of ``programs/full``. Each worker runs one job at a time.
+# These run the jobs in ``programs/full``. Each worker runs one job at a time.
 FOR_FULL_SERVERS: Final = {
     "BullMQ": Library(
         ("node", "full/bullmq_jobs.mjs", "work"), ("node", "full/bullmq_jobs.mjs"), needs="npm"
@@ -90,7 +87,7 @@ FOR_FULL_SERVERS: Final = {
         "full.dramatiq_jobs", "dramatiq", "full.dramatiq_jobs", "--processes=1", "--threads=1"
     ),
     "Huey": _python("full.huey_jobs", "huey.bin.huey_consumer", "full.huey_jobs.huey"),
-    # With several queues, RQ pops its jobs. With one it moves them, which can lose none.
+    # Use two queues to make RQ pop its jobs. With one queue it uses LMOVE, which can't lose a job.
     "RQ": _python("full.rq_jobs", "rq.cli", "worker", "--with-scheduler", "urgent", "default"),
     "Sidekiq": Library(
         ("sidekiq", "--require=./full/sidekiq_jobs.rb", "--concurrency=1"),
@@ -101,7 +98,7 @@ FOR_FULL_SERVERS: Final = {
 
 
 class Process:
-    """A program with its children, until the end of the ``with`` block."""
+    """A subprocess that is killed, with its children, at the end of a ``with`` block."""
 
     def __init__(
         self, argv: Sequence[str], directory: Path, environ: Mapping[str, str], log: Path
@@ -116,7 +113,7 @@ class Process:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 text=True,
-                start_new_session=True,  # so that a kill reaches its children too
+                start_new_session=True,  # This lets killpg reach the children too.
             )
 
     def __enter__(self) -> Self:
@@ -128,30 +125,27 @@ class Process:
         self.kill()
 
     def send(self, numbers: Iterable[int]) -> None:
-        """Write each number on a line of the program's standard input, unless it has ended."""
         with suppress(BrokenPipeError):
             self.popen.stdin.write("".join(f"{number}\n" for number in numbers))
             self.popen.stdin.flush()
 
     def kill(self) -> None:
-        """SIGKILL for the program and its children, unless all have ended."""
         with suppress(ProcessLookupError):
             os.killpg(self.popen.pid, signal.SIGKILL)
         self.popen.communicate()
 
     def family(self) -> set[psutil.Process]:
-        """The program and its children, without those that have ended."""
+        """Return the process and its descendants, or an empty set if it has exited."""
         if self.popen.poll() is not None:
             return set()
         return {self.popen, *self.popen.children(recursive=True)}
 
     def output_lines(self) -> list[str]:
-        """The lines of its output."""
         return self._log.read_text(errors="replace").splitlines()
 
 
 class Project:
-    """One library at work. ``directory`` is empty."""
+    """Runs one queue library's programs, with their logs and ledger in ``directory``."""
 
     def __init__(
         self,
@@ -172,32 +166,33 @@ class Project:
     def _environ(self, node: Address) -> dict[str, str]:
         own = {"REDIS_URL": f"redis://{node}", "LEDGER": str(self.ledger)}
         environ = {**os.environ, **own, **self._library.environ}
-        environ.pop("DJANGO_SETTINGS_MODULE", None)  # of other tests: Celery would look for it
+        # Other tests set this variable, and Celery would try to load those settings.
+        environ.pop("DJANGO_SETTINGS_MODULE", None)
         return environ
 
     def _start(self, argv: Sequence[str], node: Address, log: str) -> Process:
         return Process(argv, self._programs, self._environ(node), self._directory / log)
 
     def work(self) -> AbstractContextManager[Process | None]:
-        """A worker, if the library has any."""
+        """Return a context that runs a worker, unless the library has no separate worker."""
         if not self._library.worker:
             return nullcontext()
         return self._start(self._library.worker, self._for_workers, "worker.log")
 
     def show(self) -> None:
-        """Use what the documentation shows first. Raises AssertionError if a result is wrong."""
+        """Run the library's introductory examples. Raise AssertionError if a result is wrong."""
         argv = (*self._library.producer, "show")
         run_program(argv, self._programs, self._environ(self._for_producers))
 
     def produce(self) -> Process:
-        """A producer, which sends a task for each number on a line of its standard input."""
+        """Start a producer that enqueues a task for each number on its standard input."""
         argv = (*self._library.producer, "send")
         return self._start(argv, self._for_producers, "producer.log")
 
     def attempts(self) -> set[str]:
-        """The jobs of ``programs/full`` that have begun."""
+        """Return the numbers, as file suffixes, of the ``programs/full`` jobs that have started."""
         return {path.suffix for path in self._directory.glob("ledger.[0-9]*")}
 
     def done(self) -> Counter[int]:
-        """How often each task has been done."""
+        """Return how many times each task has run."""
         return Counter(map(int, self.ledger.read_text().split()))

@@ -1,7 +1,7 @@
-"""A full node loses no job that a full Redis keeps: a table of libraries, jobs and limits.
+"""When space runs out, queue libraries lose no more jobs on this store than on Redis.
 
-Each cell runs real workers on both servers. A job is kept if it was done, or is still stored and
-has not been given up as failed. Redis has no limit for the disk, so there its memory is full.
+Each case runs real workers against both servers. A job is lost unless it ran, or is still stored
+and not marked as failed. Redis has no disk limit, so it gets a memory limit in those cases.
 """
 
 from __future__ import annotations
@@ -31,20 +31,22 @@ from tests.support.program import ROOT
 
 KINDS: Final = ("succeeds", "retries", "delayed", "enqueues")
 LIMITS: Final = ("memory", "cache", "disk")
-# Whether the worker starts when the server is full already, or is busy with a job when it fills.
+# "starts": the worker starts on a full server. "runs": the server fills while it runs a job.
 WORKERS: Final = ("starts", "runs")
 
 JOBS: Final = frozenset(range(1, 11))
 DELAY_S: Final = 5
-QUIET_S: Final = 3.0  # a worker that has changed nothing for so long is taken to wait for room
+QUIET_S: Final = 3.0  # A worker that makes no progress for this long is assumed to be stuck.
 START_S: Final = 120.0
-BYTES_MAX: Final = 2 << 20  # half of the other data, so that no job frees enough
+# maxmemory. The filler data is twice as large, so the server stays full whatever the jobs free.
+BYTES_MAX: Final = 2 << 20
 
-_READS: Final = (("LRANGE", "0", "-1"), ("HVALS",), ("ZRANGE", "0", "-1"))  # one fits a key's type
+# Each key is read with all three commands, and the WRONGTYPE errors are ignored.
+_READS: Final = (("LRANGE", "0", "-1"), ("HVALS",), ("ZRANGE", "0", "-1"))
 
 
 class Cell(NamedTuple):
-    """One cell of the table."""
+    """One test case: a library, a kind of job, a resource limit, and when the worker starts."""
 
     library: str
     kind: str
@@ -59,7 +61,7 @@ CELLS: Final = [*map(Cell._make, itertools.product(FOR_FULL_SERVERS, KINDS, LIMI
 
 
 def documented_losses() -> dict[tuple[str, str], str]:
-    """The table in docs/QUEUES.md: what is lost, by library and kind of job."""
+    """Parse the table of possible job losses in docs/QUEUES.md, by library and kind of job."""
     section = (ROOT / "docs/QUEUES.md").read_text().partition("### Which jobs can be lost")[2]
     rows = re.findall(r"^\| (\w[\w ]+) \|(.*)\|$", section.partition("\n#")[0], re.MULTILINE)
     return {
@@ -70,14 +72,14 @@ def documented_losses() -> dict[tuple[str, str], str]:
 
 
 def may_lose(cell: Cell) -> bool:
-    """Whether the manual says that both servers lose jobs in this cell."""
+    """Return whether docs/QUEUES.md says that jobs can be lost in this case."""
     text = documented_losses().get((cell.library, cell.kind), "")
     return text.startswith("lost") and (cell.worker == "runs" or "running" not in text)
 
 
 @contextmanager
 def caching(server: Server) -> Iterator[None]:
-    """An application that goes on caching small values, whatever the replies."""
+    """Keep writing small values with a TTL in the background, ignoring any errors."""
     stopped = threading.Event()
 
     def cache() -> None:
@@ -108,7 +110,7 @@ def full(server: Server, limit: str) -> Iterator[None]:
 
 
 def stored_jobs(server: Server) -> set[int]:
-    """The jobs whose names are in the data. RQ keeps those too that it has given up or dropped."""
+    """Return the jobs still stored. RQ keeps dead jobs too, so count only those it still lists."""
     keys = [key for key in server.operator.call("KEYS", "*") if not key.startswith(b"page:")]
     reads = [(name, key, *rest) for key in keys for name, *rest in _READS]
     values: dict[bytes, list[bytes]] = {
@@ -127,7 +129,7 @@ def stored_jobs(server: Server) -> set[int]:
 
 
 class Bench:
-    """Runs cells on one server. Cells with the same jobs share a producer, which is slow to start."""
+    """Runs test cases on one server, and reuses producers, because they are slow to start."""
 
     def __init__(self, server: Server, programs: Path, paths: pytest.TempPathFactory) -> None:
         self.server, self._programs, self._paths = server, programs, paths
@@ -136,7 +138,7 @@ class Bench:
         self._lost: dict[Cell, set[int]] = {}
 
     def new_project(self, cell: Cell) -> Project:
-        """An empty queue beside much other data, and the backlog of another queue."""
+        """Reset the server to just filler data and an unrelated backlog, and return a project."""
         library = FOR_FULL_SERVERS[cell.library]
         if missing := library.missing():
             pytest.skip(missing)
@@ -162,7 +164,7 @@ class Bench:
         eventually(lambda: accepted_count() == count, "the jobs are accepted", START_S)
 
     def _await_prefetch(self) -> None:
-        """Wait until Celery's queue stands still. Chance would decide about a job that is on its way."""
+        """Wait until Celery stops prefetching. A job in transit would make the result random."""
         last = 0
         while (length := self.server.operator.call("LLEN", "celery")) != last:
             last = length
@@ -178,7 +180,7 @@ class Bench:
             return project.attempts(), project.done(), stored_jobs(self.server)
 
         def has_begun() -> bool:
-            """Huey's worker only moves a delayed job, and says so."""
+            """With delayed jobs, the only sign that Huey has begun is its "to schedule" log line."""
             log = worker.output_lines()
             return bool(project.attempts() or is_refusal(log) or "to schedule" in "".join(log))
 
@@ -239,7 +241,7 @@ def redis(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 def test_job_queue_loses_no_more_jobs_than_on_redis_when_space_runs_out(
     store: Bench, redis: Bench, cell: Cell
 ) -> None:
-    """``-s`` shows the numbers of each cell."""
+    """Run pytest with ``-s`` to see how many jobs each server lost."""
     lost = store.lost_jobs(cell)
     lost_by_redis = redis.lost_jobs(cell._replace(limit="memory") if cell.limit == "disk" else cell)
     sys.stdout.write(f"{cell}: KV Store lost {len(lost)} jobs, and Redis {len(lost_by_redis)}\n")
@@ -254,7 +256,7 @@ def test_job_queue_loses_no_more_jobs_than_on_redis_when_space_runs_out(
 def test_queued_jobs_are_processed_once_a_full_node_has_free_memory_again(
     store: Bench, library: str
 ) -> None:
-    """Their worker is started again, as by a supervisor."""
+    """The worker is restarted after memory is freed, as a supervisor would do."""
     project = store.new_project(Cell(library, "succeeds", "memory", "starts"))
     store.enqueue(JOBS)
     with full(store.server, "memory"), project.work() as worker:

@@ -1,4 +1,4 @@
-"""Queues of tasks, with real workers and producers: each library works, and notices no failover."""
+"""Task queue libraries work with real workers and producers, and notice no failover."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.processes.cluster import Cluster, eventually
 from tests.support.sampling import selected_values
 
 KILLS = 4
-TASKS = 40  # for each library, at each kill
+TASKS = 40  # The tasks that each library sends around each kill of the primary.
 GIVE_UP_S = 60.0
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -35,7 +35,7 @@ def project(
     cluster: Cluster,
     primary: Address,
 ) -> Project:
-    """It knows the two nodes that are not the primary. The store is empty."""
+    """Return a project on an empty store. Its worker and producer each use a secondary."""
     if missing := request.param.missing():
         pytest.skip(missing)
     for_workers, for_producers = map(cluster.address, cluster.secondaries())
@@ -44,14 +44,14 @@ def project(
 
 @pytest.mark.parametrize("project", LIBRARIES.values(), ids=LIBRARIES, indirect=True)
 def test_task_queue_library_runs_its_documented_example(project: Project) -> None:
-    """The program says what it expects, and ends with an error if that is not so."""
+    """The assertions are in the library's program in ``programs/``."""
     with project.work():
         project.show()
 
 
 @pytest.mark.parametrize("project", [LATE], ids=["celery"], indirect=True)
 def test_task_of_a_killed_worker_is_redelivered_to_another_worker(project: Project) -> None:
-    """Celery does so after the visibility timeout, if tasks are acknowledged late."""
+    """With late acknowledgment, Celery redelivers a task after its visibility timeout."""
     with project.produce() as producer:
         with project.work() as worker:
             producer.send([1])
@@ -66,7 +66,7 @@ def test_task_of_a_killed_worker_is_redelivered_to_another_worker(project: Proje
 
 
 class Run:
-    """A project at work, from here to the end of ``until``."""
+    """A project's producer and worker, which run until the exit stack ``until`` closes."""
 
     def __init__(self, project: Project, until: ExitStack) -> None:
         self._project = project
@@ -89,7 +89,7 @@ class Run:
         return set().union(*(program.family() for program in self._programs))
 
     def errors(self) -> list[str]:
-        """The lines in which its programs have reported an error."""
+        """Return the output lines of the producer and the worker that mention an error."""
         return [
             line for program in self._programs for line in program.output_lines() if "Error" in line
         ]
@@ -97,10 +97,10 @@ class Run:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a project."""
+    """The result of running one library's project through the failovers."""
 
-    done: Counter[int]  # how often, by task
-    ended: set[psutil.Process]  # that should not have
+    done: Counter[int]  # How many times each task ran.
+    ended: set[psutil.Process]  # Long-lived processes that exited during the run.
     errors: list[str]
 
 
@@ -111,7 +111,7 @@ def outcomes(
     tmp_path_factory: pytest.TempPathFactory,
     cluster: Cluster,
 ) -> dict[str, Outcome]:
-    """The selected projects work at the same time, at nodes that live, while primaries are killed."""
+    """Run all selected libraries at once against secondaries, while killing the primary."""
     victim = cluster.primary()
     cluster.ask(victim, "FLUSHALL")
     nodes = [cluster.address(node_id) for node_id in cluster.others(victim)]
@@ -125,7 +125,7 @@ def outcomes(
         in_time = list(runs.values())
 
         def do(count: int, meanwhile: Callable[[], None] = lambda: None) -> None:
-            """Let each project do so many tasks. One that is late gets no more: its test fails."""
+            """Send tasks to each project and wait. Drop a late project; its test will fail."""
             for run in in_time:
                 run.send(count)
             meanwhile()
@@ -133,7 +133,7 @@ def outcomes(
                 eventually(lambda: all(run.is_done() for run in in_time), "all is done", GIVE_UP_S)
             in_time[:] = [run for run in in_time if run.is_done()]
 
-        # RQ starts a process for each task. Only processes that are there twice should stay.
+        # RQ forks for each task, so only the processes seen in both samples are expected to last.
         do(1)
         processes = {run: run.processes() for run in runs.values()}
         do(1)
@@ -155,7 +155,6 @@ def outcomes(
 def test_no_task_is_lost_or_done_twice_when_primaries_die(
     name: str, outcomes: dict[str, Outcome]
 ) -> None:
-    """No worker exits, and none reports an error."""
     if missing := LIBRARIES[name].missing():
         pytest.skip(missing)
 

@@ -10,7 +10,7 @@ ADMIN_PASSWORD = "only-for-this-test"
 
 
 def secure_server(directory: Path) -> tuple[Path, list[str]]:
-    """The CA's file and the flags. The files are written into the directory."""
+    """Write certificates and a password file. Return the CA's path and the server's flags."""
     files = make_certificates(directory)
     assert files.authority is not None
     password_file = directory / "password"

@@ -1,7 +1,7 @@
-"""The recipes in examples/redis_py, run as written while their node is killed and the next is frozen.
+"""Runs the recipes in examples/redis_py while one node is killed and then another is frozen.
 
-All recipes run at once on one cluster, each in its own processes. A second cluster has TLS and the
-users of docs/REDIS_PY.md, and there each URL is rewritten as a list with a URL for each node.
+Recipes run concurrently on one cluster, each in its own processes. The "secured" runs add TLS and
+the ACL users from docs/REDIS_PY.md, and rewrite each URL as a list with one URL per node.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ROOT = Path(__file__).parents[4]
 PROGRAMS = Path(__file__).with_name("programs")
 PAGE = (ROOT / "docs" / "REDIS_PY.md").read_text(encoding="utf-8").partition("\n## Recipes\n")[2]
 FILES = example_files("redis_py")
-STEPS = 3  # of each recipe, before and after each fault
+STEPS = 3  # Each recipe must complete this many steps before and after each fault.
 GIVE_UP_S = 120.0
 PASSWORD = "p@ss,w;rd/"
 
@@ -43,15 +43,15 @@ pytest.importorskip("celery")
 
 @dataclass(frozen=True)
 class Recipe:
-    """An example file, and how the test uses it."""
+    """A file in examples/redis_py, and how the test runs it."""
 
     file: str
     workload: str
-    flags: Sequence[str] = ()  # added to the file's command
-    packages: Sequence[str] = ()  # for this recipe alone: they need an older redis-py
+    flags: Sequence[str] = ()  # Appended to the command that the file shows.
+    packages: Sequence[str] = ()  # Installed only for this recipe, to pin older versions.
     has_jobs: bool = False
     subcommand: str = "worker"
-    commands: Sequence[str] = ()  # in place of the file's
+    commands: Sequence[str] = ()  # Run instead of the command that the file shows.
 
 
 def celery_recipe(*packages: str) -> Recipe:
@@ -64,7 +64,7 @@ RECIPES = {
     "django-sessions": Recipe("settings.py", "use_django_sessions"),
     "secure": Recipe("secure.py", "use_secure"),
     "rq": Recipe("rq_app.py", "use_rq", has_jobs=True),
-    # The pool makes a worker's client from its own client's arguments, and the worker a scheduler's.
+    # RQ's pool rebuilds the client from its arguments for each worker, and again for the scheduler.
     "rq-pool": Recipe("rq_app.py", "use_rq_scheduler", has_jobs=True, subcommand="worker-pool"),
     "dramatiq": Recipe("dramatiq_app.py", "use_dramatiq", ["--processes=1"], has_jobs=True),
     "arq": Recipe(
@@ -89,7 +89,7 @@ RECIPES = {
     "lock": Recipe("accounts.py", "use_lock"),
     "fastapi": Recipe("web.py", "use_fastapi", ["--uds=http.sock"]),
 }
-# Which recipes run together, and whether with TLS and users.
+# RUNS maps a run's name to its recipes, and to whether it uses TLS and ACL users.
 _SECURED = {"secure", "django-sessions", "rq-pool", "celery-5.7", "tools-of-celery"}
 RUNS = {
     "as-written": (RECIPES.keys() - _SECURED, False),
@@ -102,7 +102,7 @@ CASES = [(run, name) for run, (names, _) in RUNS.items() for name in sorted(name
 
 
 class Application:
-    """A recipe's workload, and its worker or server, until ``stack`` closes."""
+    """Runs a recipe's workload and its worker or server, until ``stack`` closes."""
 
     def __init__(self, recipe: Recipe, code: str, directory: Path, stack: ExitStack) -> None:
         self._directory = shutil.copytree(PROGRAMS, directory, dirs_exist_ok=True)
@@ -112,7 +112,8 @@ class Application:
             run_program((*pip, "--target=.", *recipe.packages), directory, os.environ)
         environ = {**os.environ, "PYTHONPATH": f"{directory}{os.pathsep}{ROOT}"}
         environ |= {"REDIS_PASSWORD": PASSWORD, "FLOWER_UNAUTHENTICATED_API": "true"}
-        environ.pop("DJANGO_SETTINGS_MODULE", None)  # of other tests: Celery would look for it
+        # Other tests set this variable, and Celery would try to load those settings.
+        environ.pop("DJANGO_SETTINGS_MODULE", None)
         commands = [["workloads", recipe.workload]]
         for line in recipe.commands or re.findall(r"^# \$ (.*)", code, re.MULTILINE):
             program, *args = shlex.split(line.replace(" worker ", f" {recipe.subcommand} "))
@@ -134,24 +135,22 @@ class Application:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a recipe has done."""
-
     steps: list[int]
     jobs: list[int]
-    exit_statuses: list[int | None]  # of the workload, and of the worker or server
+    exit_statuses: list[int | None]  # The workload's comes first; None if still running.
     log: str
 
 
 def for_cluster(code: str, nodes: Sequence[Node], first_database: int) -> str:
-    """The code with real addresses, and with databases that no other recipe uses."""
+    """Rewrite a recipe to use the real addresses, and databases that no other recipe uses."""
     code = re.sub(r"(?<=:6379/)\d", lambda found: str(first_database + int(found[0])), code)
-    code = re.sub(r"&failover_timeout=\d+", "", code)  # a busy machine may need longer
+    code = re.sub(r"&failover_timeout=\d+", "", code)  # A busy machine may need longer.
     addresses = {name: f"{node.host}:{node.port}" for name, node in zip("abc", nodes, strict=True)}
     return re.sub(r"\b([abc]):6379", lambda found: addresses[found[1]], code)
 
 
 def secured(code: str, authority: Path) -> str:
-    """The code with TLS, a user of the page, and a URL for each node."""
+    """Rewrite a recipe to use TLS, an ACL user from the manual, and one URL per node."""
     user = "celery" if "celery" in code else "app"
     separator = '", "' if "LOCATION" in code else ";"
 
@@ -170,7 +169,7 @@ def create_users(cluster: Cluster) -> None:
 
 
 def wait_for_each(running: list[Application], is_done: Callable[[Application], bool]) -> None:
-    """Wait for all, and drop those that are late or have exited: only their tests will fail."""
+    """Wait until all are done. Drop those that time out or exit, so that only their tests fail."""
     until_s = time.monotonic() + GIVE_UP_S
     while time.monotonic() < until_s and not all(is_done(a) or a.has_exited() for a in running):
         time.sleep(0.1)
@@ -210,12 +209,12 @@ def run_recipes(tmp_path_factory: pytest.TempPathFactory, run: str) -> Mapping[s
         running = list(applications.values())
         wait_for_steps(running)
 
-        # Clients use the first node of their URL that has not failed.
+        # Clients use the first healthy node in their URL, so each fault hits the node in use.
         for fault, node in ((cluster.kill, nodes[0]), (cluster.freeze, nodes[1])):
             fault(node)
             wait_for_steps(running)
             cluster.heal()
-        wait_for_steps(running)  # the thawed node now reads the requests that were left with it
+        wait_for_steps(running)  # The thawed node now reads the stale requests in its sockets.
 
         for each in running:
             each.workload.send([0])

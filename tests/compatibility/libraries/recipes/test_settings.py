@@ -1,4 +1,4 @@
-"""Libraries' settings as people write them. The first node is dead, and the second has TLS."""
+"""Common ways to configure Celery, Django and RQ, given one dead node and one live TLS node."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ pytestmark = [
 TRANSPORT = "kvstore.redis.celery:Transport"
 BACKEND = "kvstore.redis.celery:Backend+"
 TLS = {"ssl_ca_certs": "{ca}"}
-# A URL, the transport options, and the TLS settings.
+# Each value is (URL, transport options, TLS settings).
 FORMS = {
     "commas": ("rediss://{login}{dead},{live}/3?ssl_ca_certs={ca}&discover=true", {}, None),
     "semicolons": ("rediss://{login}{dead}/3;rediss://{login}{live}/3", {}, TLS),
@@ -56,7 +56,7 @@ FORMS = {
 
 @pytest.fixture(scope="module")
 def fill(tmp_path_factory):
-    """A function that replaces the placeholders in a setting."""
+    """Yield a function that fills in {login}, {dead}, {live} and {ca} in a setting."""
     authority, args = secure_server(tmp_path_factory.mktemp("tls"))
     with Cluster(1, args=args) as cluster, socket.socket() as dead:
         dead.bind(("127.0.0.1", 0))
@@ -79,7 +79,7 @@ def fill(tmp_path_factory):
 
 @pytest.fixture(params=["by-class", "by-settings"])
 def make_app(request):
-    """Makes an application as the manual does, or as that of 0.7.0 did."""
+    """Return a Celery app factory that follows either the current manual or that of 0.7.0."""
 
     def make_app(url, **settings):
         settings = {"broker_url": url, "result_backend": url, **settings}
@@ -115,7 +115,7 @@ def test_celery_flower_and_redbeat_connect_to_the_second_node_if_the_first_is_de
 
     with app.connection() as connection:
         connection.connect()
-        connection.maybe_switch_next()  # as kombu does after an error
+        connection.maybe_switch_next()  # kombu calls this after a connection error.
         channel = connection.clone().channel()
         channel.client.flushdb()
         app.send_task("job", connection=connection, priority=6, ignore_result=True)
@@ -130,7 +130,7 @@ def test_celery_flower_and_redbeat_connect_to_the_second_node_if_the_first_is_de
         assert asyncio.run(Broker(flower_url).queues(["celery"])) == [
             {"name": "celery", "messages": 1}
         ]
-        stats = {**connection.info(), "password": None}  # as in `celery inspect stats`
+        stats = {**connection.info(), "password": None}  # `celery inspect stats` shows this.
         shown = app.bugreport(), app.backend.as_uri(), connection, stats, maybe_sanitize_url(url)
         assert ADMIN_PASSWORD not in repr(shown)
         channel.close()
@@ -210,7 +210,7 @@ def test_celery_adapter_leaves_other_brokers_backends_and_apps_unchanged():
 def test_copy_of_a_celery_app_keeps_the_backend_settings():
     app = Celery(set_as_current=False, fixups=[], backend="redis://a,b/0")
 
-    rebuilt = copy.copy(app)  # by __reduce__
+    rebuilt = copy.copy(app)  # This uses __reduce__, as pickling for a spawned worker does.
 
     assert rebuilt.backend.client.connection_pool.connection_kwargs["nodes"] == "b"
 
@@ -237,13 +237,13 @@ def test_celery_adapter_asks_for_an_upgrade_if_redbeat_is_too_old():
     ours.redbeat_conf = other.redbeat_conf = conf
 
     with pytest.raises(ImportError, match=r"pip install 'celery-redbeat>=2\.4"):
-        hasattr(ours, "redbeat_redis")  # as RedBeat asks
+        hasattr(ours, "redbeat_redis")  # RedBeat itself makes this check.
     assert other.redbeat_redis is None
 
 
 @pytest.fixture(params=["django", "django-redis"])
 def make_cache(request, monkeypatch):
-    settings = SimpleNamespace()  # Django's own are configured once for a process
+    settings = SimpleNamespace()  # Django's real settings can be configured only once.
     for module in ("django_redis.pool", "django_redis.cache"):
         monkeypatch.setattr(f"{module}.settings", settings)
     backend, option = {

@@ -1,4 +1,4 @@
-"""APScheduler with jobs in Redis. The process that schedules them runs them too."""
+"""APScheduler with a Redis job store. The same process schedules and runs the jobs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from redis.connection import parse_url
 
 
 def start(paused: bool = False) -> BackgroundScheduler:
-    # A job is run however late it is. By default it is skipped after a second.
+    # By default, a job that is more than a second late would be skipped.
     scheduler = BackgroundScheduler(timezone=UTC, job_defaults={"misfire_grace_time": None})
     scheduler.add_jobstore(RedisJobStore(**parse_url(os.environ["REDIS_URL"])))
     scheduler.start(paused)
@@ -29,7 +29,7 @@ def finish(scheduler: BackgroundScheduler) -> None:
 
 
 def show() -> None:
-    """A scheduler that starts later finds the jobs, and runs them in their order."""
+    """Check that a second scheduler finds the stored jobs, and runs them in order of due time."""
     soon = datetime.now(UTC) + timedelta(seconds=1)
     first = start(paused=True)
     for number in (2, 1):

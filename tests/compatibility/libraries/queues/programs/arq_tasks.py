@@ -1,4 +1,4 @@
-"""arq: ``arq arq_tasks.WorkerSettings``."""
+"""Test tasks for arq. Start a worker with ``arq arq_tasks.WorkerSettings``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Celery, set so that no task is lost with its worker: ``celery -A celery_late worker``."""
+"""A Celery app with late acknowledgment, so that a killed worker's task is redelivered."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from celery import Celery
 app = Celery("celery_late", broker=os.environ["REDIS_URL"])
 app.conf.update(
     task_acks_late=True,
-    # A task that is not acknowledged after a second goes to another worker. They look each second.
+    # Redeliver a task that is not acknowledged within a second. Workers check every second.
     broker_transport_options={
         "visibility_timeout": 1,
         "unacked_restore_interval": 1,

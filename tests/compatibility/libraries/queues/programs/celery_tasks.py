@@ -1,4 +1,4 @@
-"""Celery: ``celery -A celery_tasks worker``."""
+"""Test tasks for Celery. Start a worker with ``celery -A celery_tasks worker``."""
 
 from __future__ import annotations
 

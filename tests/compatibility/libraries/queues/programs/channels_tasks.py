@@ -1,4 +1,4 @@
-"""Django Channels' layer in Redis, with a consumer: ``python channels_tasks.py``."""
+"""Tests the Redis channel layer of Django Channels. Run this file to start a consumer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import ledger
 from channels_redis.core import RedisChannelLayer
 
-# The layer waits for 5 s at a time, and redis-py 8 would give up after 5 s.
+# The layer blocks for 5 s at a time, which would hit the 5 s default timeout of redis-py 8.
 SERVER = {"address": os.environ["REDIS_URL"], "socket_timeout": None}
 layer = RedisChannelLayer(hosts=[SERVER], capacity=1000)
 

@@ -1,4 +1,4 @@
-"""Dramatiq: ``dramatiq dramatiq_tasks``."""
+"""Test tasks for Dramatiq. Start a worker with ``dramatiq dramatiq_tasks``."""
 
 from __future__ import annotations
 

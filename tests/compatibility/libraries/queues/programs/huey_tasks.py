@@ -1,4 +1,4 @@
-"""Huey: ``huey_consumer huey_tasks.huey``."""
+"""Test tasks for Huey. Start a worker with ``huey_consumer huey_tasks.huey``."""
 
 from __future__ import annotations
 

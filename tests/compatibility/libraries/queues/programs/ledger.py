@@ -1,4 +1,4 @@
-"""A record of executed tasks, in a file that no store can lose: one line per execution."""
+"""Records each task execution as a line in a file, independently of the store under test."""
 
 from __future__ import annotations
 

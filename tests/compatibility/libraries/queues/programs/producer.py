@@ -1,7 +1,7 @@
-"""Uses the tasks of a module: ``python producer.py celery_tasks show``, or ``send``.
+"""Enqueues the tasks of a module: ``python producer.py celery_tasks show`` (or ``send``).
 
-``show`` uses what the library's documentation shows first, and fails if a result is wrong. ``send``
-sends a task for each number that comes on a line of the standard input, and prints "accepted" with it.
+``show`` runs the library's introductory examples, and fails if a result is wrong. ``send`` enqueues
+a task for each number on standard input, and prints "accepted" and the number.
 """
 
 from __future__ import annotations

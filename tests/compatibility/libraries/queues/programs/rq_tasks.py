@@ -1,4 +1,4 @@
-"""RQ: ``rq worker``."""
+"""Test tasks for RQ. Start a worker with ``rq worker``."""
 
 from __future__ import annotations
 

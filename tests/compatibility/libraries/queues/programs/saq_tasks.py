@@ -1,4 +1,4 @@
-"""SAQ: ``saq saq_tasks.settings``."""
+"""Test tasks for SAQ. Start a worker with ``saq saq_tasks.settings``."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ async def note(ctx: dict[str, object], *, number: int) -> None:
 
 
 queue = Queue.from_url(os.environ["REDIS_URL"])
-# A job that a worker takes while it looks for stuck ones is taken for one of them, and aborted. By
-# default it looks each minute, and always when it starts.
+# SAQ's sweep for stuck jobs wrongly aborts a job that is dequeued during the sweep. So sweep only
+# at startup, and let producers wait for that sweep.
 settings = {"queue": queue, "functions": [add, note], "timers": {"sweep": 3600}}
 
 

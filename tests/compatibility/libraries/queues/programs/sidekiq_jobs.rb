@@ -2,7 +2,7 @@
 
 require "sidekiq"
 
-# When to look for jobs that are due. By default it looks after 10 s for the first time.
+# Poll for scheduled jobs sooner. By default, the first poll comes after 10 s.
 Sidekiq.options[:poll_interval_average] = 1
 
 class Note

@@ -1,4 +1,4 @@
-"""taskiq: ``taskiq worker taskiq_tasks:broker``. BROKER names a class of taskiq-redis."""
+"""Test tasks for taskiq. The variable BROKER names the taskiq-redis broker class to use."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ledger import note
 
 URL = os.environ["REDIS_URL"]
 NAME = os.environ["BROKER"]
-# A worker waits without end, and redis-py 8 would give up after 5 s.
+# A worker blocks indefinitely, which would hit the 5 s default timeout of redis-py 8.
 broker = getattr(taskiq_redis, NAME)(URL, queue_name=NAME, socket_timeout=None)
 broker = broker.with_result_backend(taskiq_redis.RedisAsyncResultBackend(URL))
 note = broker.task(note)

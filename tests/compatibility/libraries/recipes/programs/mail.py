@@ -1,4 +1,4 @@
-"""The job of the recipes. It records each execution in a file, which no failover can affect."""
+"""The job that the recipes enqueue. It records each execution in a file, outside the store."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Uses a recipe until standard input has a line: ``python workloads.py use_rq``.
+"""Exercises one recipe until a line arrives on standard input: ``python workloads.py use_rq``.
 
-Each workload yields 1, 2, 3 and so on, as the store or a worker has reported them. So a lost or
-repeated write breaks the sequence. The numbers go to the file ``steps``.
+Each workload yields 1, 2, 3 and so on, as reported by the store or a worker, so a lost or repeated
+write breaks the sequence. The numbers are appended to the file ``steps``.
 """
 
 from __future__ import annotations
@@ -99,32 +99,32 @@ def use_arq() -> Iterator[int]:
 def use_celery() -> Iterator[int]:
     from celery_app import app, send
 
-    # A result whose notification is lost.
+    # Celery must find a result even if its pub/sub notification never arrives.
     key = app.backend.get_key_for_task("unannounced")
     stored = app.backend.encode({"task_id": "unannounced", "status": "SUCCESS", "result": 0})
     result = app.AsyncResult("unannounced")
     assert result.get(on_interval=lambda: app.backend.client.set(key, stored)) == 0
 
-    # A consumer without an event loop, as in a worker with gevent.
+    # SimpleQueue consumes without an event loop, as a gevent worker does.
     with app.connection() as connection, connection.SimpleQueue("celery-simple") as queue:
         for number in itertools.count(1):
             queue.put(send.delay(number).get())
             message = queue.get()
             message.ack()
-            while not app.control.ping(limit=1):  # pub/sub may lose it, but not for ever
+            while not app.control.ping(limit=1):  # A failover may lose the ping, so retry.
                 pass
             yield message.payload
 
 
 def use_celery_tools() -> Iterator[int]:
-    """RedBeat sends each job, and Flower must see a new task that beat has sent."""
+    """Schedule each job with RedBeat, and check that Flower sees new tasks from Celery beat."""
     from celery_tools_app import app
     from redbeat import RedBeatSchedulerEntry
 
     seen: set[str] = set()
     for number in itertools.count(1):
         entry = RedBeatSchedulerEntry(str(number), "mail.send", 3600, args=[number], app=app)
-        entry.last_run_at = None  # so it is due at once
+        entry.last_run_at = None  # This makes the entry due at once.
         entry.save()
         while str(number) not in Path("sent").read_text().split():
             time.sleep(PAUSE_S)
@@ -164,7 +164,7 @@ def _http(method: str, path: str) -> Any:
             if not client.sock.connect_ex("http.sock"):
                 client.request(method, path)
                 return json.loads(client.getresponse().read())
-        time.sleep(PAUSE_S)  # the server is starting
+        time.sleep(PAUSE_S)  # The server is still starting.
 
 
 def main() -> None:

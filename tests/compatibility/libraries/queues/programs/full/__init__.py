@@ -1,7 +1,7 @@
-"""The jobs of ``test_full_cluster.py``, for the Python libraries. ``KIND`` says what each job does.
+"""The job logic that the Python libraries share in ``test_full_cluster.py``.
 
-A job's argument is a name such as ``job-7.``, by which the test finds it among the stored data. Job 0
-is never delayed, and first keeps its worker busy until the test creates the file ``LEDGER.go``.
+``KIND`` selects what a job does. A job's argument is a name such as ``job-7.``, which lets the test
+find the job in the stored data. Job 0 keeps its worker busy until the file ``LEDGER.go`` exists.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ def name_of(number: int) -> str:
 
 
 def delay_s(number: int) -> int:
-    """Half of the delayed jobs become due while the server is full, and the others much later."""
+    """Return a job's delay. Odd jobs become due while the server is full, and even ones later."""
     if KIND != "delayed" or not number:
         return 0
     return int(os.environ["DELAY_S"]) if number % 2 else 3600
 
 
 def perform(name: str, enqueue: Callable[[str], object]) -> None:
-    """Run a job. One that enqueues another counts as done when that one is."""
+    """Run a job. If it enqueues a child job, only the child records it as done."""
     number = int(name.partition("-")[2].partition(".")[0])
     attempt = Path(f"{LEDGER}.{number}")
     is_first_attempt = not attempt.exists()

@@ -1,4 +1,4 @@
-"""Celery, with its defaults or with late acknowledgment."""
+"""Celery jobs for ``test_full_cluster.py``. ``ACKS_LATE`` turns on late acknowledgment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dramatiq."""
+"""Dramatiq jobs for ``test_full_cluster.py``."""
 
 from __future__ import annotations
 

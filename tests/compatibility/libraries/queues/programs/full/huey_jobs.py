@@ -1,4 +1,4 @@
-"""Huey."""
+"""Huey jobs for ``test_full_cluster.py``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""RQ."""
+"""RQ jobs for ``test_full_cluster.py``."""
 
 from __future__ import annotations
 
