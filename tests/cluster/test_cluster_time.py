@@ -82,8 +82,8 @@ def test_ttls_keep_running_while_all_nodes_are_down() -> None:
 
 
 @simulated
-def test_ttl_stays_correct_after_a_clock_correction_and_a_restart_of_all_nodes() -> None:
-    """The offset of Unix time is only in the log, which a new primary has to apply first."""
+def test_relative_and_unix_expiries_survive_a_clock_correction_and_a_full_restart() -> None:
+    """The clock correction is only in the Raft log, so the new primary must apply that first."""
     cluster = Cluster.found(*SHORT_TIMERS)
     primary, unix_s = cluster.primary(), int(time.time()) + HOUR_S + 600
     assert primary.call("SET", "k", "v", "EX", 1800) == "OK"
@@ -96,3 +96,4 @@ def test_ttl_stays_correct_after_a_clock_correction_and_a_restart_of_all_nodes()
     restart_all(cluster, HOUR_S)
 
     assert 1700 < cluster.primary().call("TTL", "k") <= 1800
+    assert 500 < cluster.primary().call("TTL", "e") <= 600
