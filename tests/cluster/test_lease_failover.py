@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_new_primary_answers_sentinel_queries_that_arrive_during_the_failover() -> None:
+def test_new_primary_answers_sentinel_queries_once_the_old_lease_has_expired() -> None:
     cluster = Cluster.found("--read-mode=lease")
     old, new = cluster.primary(), cluster.secondaries()[0]
     sentinel_client, cluster_client = new.connect(60), new.connect(60)
@@ -25,6 +25,7 @@ def test_new_primary_answers_sentinel_queries_that_arrive_during_the_failover() 
     cluster_client.send("CLUSTER", "SLOTS")
 
     assert sentinel_client.read()[1] == b"%d" % new.port
+    assert new.status()["serving"]
     assert cluster_client.read()[0][:2] == [0, 16383]
 
 
