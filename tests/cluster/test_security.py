@@ -122,6 +122,11 @@ def test_rolling_restart_can_change_the_password(
         manager.restart(lambda _: None)
         # Poll, because with these timers a slow machine may start an election at any moment.
         cluster.eventually(lambda: manager.status().failures_tolerated == 1, "all three are back")
+        for node_id in cluster.node_ids:
+            with redis.Redis(
+                port=cluster.node(node_id).port, password="the new password"
+            ) as client:
+                assert client.ping()
 
 
 @pytest.mark.parametrize("has_crashed", [False, True], ids=["serving", "after a crash"])
@@ -164,7 +169,7 @@ def test_peer_port_ignores_a_vote_request_from_an_unauthenticated_peer(
         assert after["term"] < before + 1000
 
 
-def test_cluster_with_an_expired_certificate_warns_and_keeps_serving(
+def test_cluster_keeps_serving_with_an_expired_certificate_and_loads_the_renewed_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def make(days: float) -> None:
