@@ -591,9 +591,10 @@ def test_acl_denials_can_be_recorded_from_several_threads_at_once(
             future.result()
 
 
-def test_text_protocol_requires_auth_before_get(guarded: TCPServer):
+def test_text_protocol_refuses_reads_writes_and_admin_commands_before_auth(guarded: TCPServer):
     with LineConnection(guarded.socket.getsockname()) as connection:
-        assert connection.ask("GET k")["code"] == "AUTH"
+        for line in ("GET k", "SET k v", "KEYS *", "STATUS", "MEMBER LIST", "BACKUP"):
+            assert connection.ask(line).get("code") == "AUTH", line
         assert connection.ask("AUTH wrong")["code"] == "AUTH"
         assert connection.ask("AUTH pw")["status"] == "OK"
         assert connection.ask("GET k")["status"] == "NOT_FOUND"
