@@ -1,4 +1,4 @@
-"""``python -m tests.fuzzing``."""
+"""The entry point of ``python -m tests.fuzzing``."""
 
 from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
 

@@ -1,7 +1,7 @@
-"""Changes good bytes at random, as a broken sender, a bad disk or an attacker might.
+"""Mutates valid input at random, as a broken sender, a bad disk or an attacker might.
 
-Rule 1: all randomness comes from the given ``random.Random``, so that an input can be reproduced.
-Rule 2: an input stays short, so that thousands can be tried in a second.
+All randomness comes from the given ``random.Random``, so that an input can be reproduced.
+Inputs stay short, so that thousands can be tried in a second.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 INPUT_BYTES_MAX: Final = 256 << 10
 
-# Where lengths, counts and comparisons go wrong.
+# Boundary values, at which code for lengths, counts and comparisons tends to go wrong.
 _NUMBERS: Final = (
     *(0, 1, 2, 3, 7, 8, 127, 128, 255, 256, 511, 512, 1023, 4096, 65535, 65536),
     *(2**31 - 1, 2**31, 2**32 - 1, 2**63 - 1, 2**63, 2**64 - 1),
@@ -22,7 +22,7 @@ Mutation = Callable[[random.Random, bytearray], None]
 
 
 def _somewhere(rng: random.Random, data: bytearray) -> slice:
-    """Draw a part of the data, more often a short one than a long one."""
+    """Return a random slice of the data. Short slices are more likely than long ones."""
     start = rng.randint(0, len(data))
     return slice(start, start + rng.choice((1, 2, 4, 8, 64, 512, 4096)))
 
@@ -52,7 +52,7 @@ def _insert_noise(rng: random.Random, data: bytearray) -> None:
 
 
 def _repeat_part(rng: random.Random, data: bytearray) -> None:
-    # Sometimes thousands of times, to find recursion, and code that does not take linear time.
+    # Thousands of repetitions expose deep recursion, and code that takes more than linear time.
     part = _somewhere(rng, data)
     data[part.stop : part.stop] = data[part] * rng.choice((1, 2, 10, 300, 3000))
 
@@ -75,7 +75,7 @@ def _set_binary_number(rng: random.Random, data: bytearray) -> None:
 
 
 def _set_written_number(rng: random.Random, data: bytearray) -> None:
-    """Replace a number that is written in digits."""
+    """Replace a number that appears in the data as ASCII digits."""
     digits = [at for at, byte in enumerate(data[:4096]) if 0x30 <= byte <= 0x39]
     if not digits:
         return
@@ -95,7 +95,7 @@ _MUTATIONS: Final[tuple[Mutation, ...]] = (
 def mutated(
     rng: random.Random, data: bytes, tokens: Sequence[bytes] = (), changes_max: int = 6
 ) -> bytes:
-    """Make a few random changes. Some of ``tokens`` are inserted as they are."""
+    """Return the data with a few random changes, which may insert some of the ``tokens``."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, changes_max)):
         if tokens and rng.random() < 0.3:

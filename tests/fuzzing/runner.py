@@ -1,15 +1,13 @@
-"""Gives changed bytes to every part of the product that reads bytes: ``make fuzz``.
+"""Feeds mutated input to every part of the product that parses bytes: ``make fuzz``.
 
     python -m tests.fuzzing --target all --seconds 120 --seed 7
     python -m tests.fuzzing --target log --input fuzz-log-7-1234.bin    # replays a failure
 
-Each target of ``tests/fuzzing/targets.py`` says what it may do with an input. If it does anything
-else, the input is saved in a file, and the command that replays it is printed. The exit status is
-then 1.
+``tests/fuzzing/targets.py`` lists the targets and their required behavior. If a target fails, the
+fuzzer saves the input to a file, prints the command that replays it, and exits with status 1.
 
-Coverage guides the inputs: if one reaches a new line of the product, it is kept, and half of the
-later ones are made from those. A live node runs in another process, so that its lines can't be
-seen.
+Fuzzing is coverage-guided: an input that reaches a new line of the product is kept, and half of the
+later inputs are mutations of kept ones. Targets that start a node in another process are unguided.
 """
 
 from __future__ import annotations
@@ -30,34 +28,34 @@ from tests.fuzzing.targets import TARGETS, Target
 from tests.support.program import sources
 
 PRODUCT: Final = frozenset(map(str, sources()))
-# The share of inputs that are made from kept ones.
+# The fraction of inputs that are mutations of earlier inputs which reached new lines.
 _KEPT_SHARE: Final = 0.5
 
 
 class Finding(NamedTuple):
-    """An input with which a target did what it must not do."""
+    """An input that made a target fail, with the error."""
 
-    number: int  # of the execution
+    number: int  # counts the executions of the target
     data: bytes
     error: BaseException
 
 
 class Outcome(NamedTuple):
-    """The result of one target."""
+    """The result of fuzzing one target."""
 
     executions: int
     seconds: float
     finding: Finding | None
-    kept: int = 0  # inputs that reached something new
-    lines: int = 0  # of the product that were reached
+    kept: int = 0  # how many inputs reached a new line
+    lines: int = 0  # how many lines of the product were reached
 
 
 class Coverage:
-    """Counts the lines of some files that this thread reaches while it is ``watching``."""
+    """Records which lines of the given files this thread executes inside ``watching``."""
 
     def __init__(self, files: Iterable[str] = PRODUCT) -> None:
         self._files = frozenset(files)
-        self._missing: dict[CodeType, set[int]] = {}  # by function: lines not reached yet
+        self._missing: dict[CodeType, set[int]] = {}  # each function's lines not reached yet
         self.lines = 0
 
     @contextmanager
@@ -77,7 +75,7 @@ class Coverage:
                 return None
             missing = self._missing[code] = {line for _, _, line in code.co_lines() if line}
             missing.discard(code.co_firstlineno)
-        # A function is not traced any more once all its lines were reached. That makes it fast.
+        # For speed, stop tracing a function once all of its lines have been reached.
         return self._on_line if missing else None
 
     def _on_line(self, frame: FrameType, event: str, _argument: Any) -> Any:
@@ -89,7 +87,7 @@ class Coverage:
 
 
 def make_input(target: Target, seed: int, number: int, kept: Sequence[bytes] = ()) -> bytes:
-    """The input of one execution. The same arguments give the same input."""
+    """Return the input for one execution. The same arguments always give the same input."""
     rng = random.Random(f"{target.name}/{seed}/{number}")
     if kept and rng.random() < _KEPT_SHARE:
         return target.change(rng, rng.choice(kept))
@@ -142,7 +140,7 @@ def report(target: Target, seed: int, finding: Finding, directory: Path) -> None
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the targets; each gets an equal share of the time. Returns 1 if one fails."""
+    """Fuzz each target for an equal share of the time. Return 1 if a target fails."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.fuzzing", description=__doc__.split("\n")[0]
     )

@@ -1,25 +1,25 @@
 """The fuzz targets, each with the behavior that it must show for any input.
 
-| target | the bytes are | it must |
+| target | input | required behavior |
 |---|---|---|
-| commands | what a client sends | answer it in both protocols, and keep the state hash right |
-| replies | what a server sends | give the same replies, or ProtocolError, however they are cut |
-| proxy-requests | what a client sends to kv-proxy | find the requests and the error that a node finds, however they are cut |
-| proxy-replies | what a node sends to kv-proxy | give the same frames, or LinkError, however they are cut |
-| frames | what a peer sends after the handshake | give messages as they were sent, or FrameError |
-| handshakes | a peer's first frame | give a greeting that can be printed, or FrameError |
-| tls | what a caller sends to a port with TLS | receive what was said up to some byte, no other |
-| log | one file of a log's directory | recover the log up to some record, or raise DataDirError |
-| sealed-log | the same, with right checksums | recover a log in order, or raise DataDirError |
-| backup | a backup that was damaged before it was sealed | restore exactly its state, or raise StateDbError |
-| payloads | a log entry with the tags of batch sessions | give commands that encode alike, or ValueError; apply SETs alike on both paths |
-| session-rows | the saved row of a batch session | give a session that is saved alike, or an error |
-| dumps | a value for RESTORE, with a right checksum | refuse it before the log, or keep it |
-| rules | the rules of a user | give a user whose text makes the same user, or an error |
-| client-port | what a client sends to a live node | go on serving others, with no more memory |
-| batches | batches after ONCE HELLO, each sent twice | the same, and execute no write twice |
-| peer-port | what a peer sends to a live node | the same |
-| http-port | what a browser sends to a live node | the same, and know each error |
+| commands | client requests | answer in both protocols, and keep the state hash correct |
+| replies | server replies | return the same replies or ProtocolError, however the input is split |
+| proxy-requests | client requests to kv-proxy | find the same requests and error as a node, however the input is split |
+| proxy-replies | a node's replies to kv-proxy | return the same frames or LinkError, however the input is split |
+| frames | a peer's frames after the handshake | return messages that survive re-encoding, or raise FrameError |
+| handshakes | a peer's first frame | return a handshake that is safe to print, or raise FrameError |
+| tls | a client's TLS records | receive only a prefix of the plaintext that was sent |
+| log | one file in a log's directory | recover the log up to some record, or raise DataDirError |
+| sealed-log | a log file with valid checksums | recover a well-ordered log, or raise DataDirError |
+| backup | a damaged backup with a valid checksum | restore exactly its state, or raise StateDbError |
+| payloads | a log entry with batch tags | decode commands that survive re-encoding, or raise ValueError; apply SETs the same with and without the fast path |
+| session-rows | the saved row of a batch session | return a session that survives saving, or raise an error |
+| dumps | a RESTORE value with a valid checksum | reject the value before it reaches the log, or store it |
+| rules | the ACL rules of a user | return a user that survives saving and parsing, or raise an error |
+| client-port | client bytes to a live node | keep serving other clients, and leak no memory |
+| batches | batches after ONCE HELLO, each sent twice | like client-port, and execute no write twice |
+| peer-port | peer bytes to a live node | like client-port |
+| http-port | HTTP requests to a live node | like client-port, and log no unexpected error |
 """
 
 from __future__ import annotations
@@ -136,12 +136,14 @@ from tests.support.states import (
 
 
 class Target:
-    """One place that reads bytes; open during a ``with`` block."""
+    """A part of the product that parses untrusted bytes. Use a target in a ``with`` block."""
 
     name: ClassVar[str]
-    executions: ClassVar[int] = 150  # that the tests try: about half a second
-    choice_bytes: ClassVar[int] = 0  # the first bytes of an input, which say where the rest goes
-    is_live: ClassVar[bool] = False  # another process reads the input
+    executions: ClassVar[int] = 150  # how many inputs the test suite tries (about 0.5 s)
+    # The number of bytes at the start of an input that select a variant, such as the file to
+    # damage. ``change`` does not mutate these bytes.
+    choice_bytes: ClassVar[int] = 0
+    is_live: ClassVar[bool] = False  # True if the input goes to a node in another process
 
     def __enter__(self) -> Self:
         self.open()
@@ -151,29 +153,28 @@ class Target:
         self.close()
 
     def open(self) -> None:
-        """Prepare the good bytes from which inputs are made."""
+        """Prepare the valid data that ``make`` mutates into inputs."""
 
     def close(self) -> None:
-        """Remove everything."""
+        """Release the files and processes that ``open`` has created."""
 
     def make(self, rng: random.Random) -> bytes:
-        """Make an input."""
         raise NotImplementedError
 
     def change(self, rng: random.Random, data: bytes) -> bytes:
-        """Make another input from one that reached a new line."""
+        """Mutate an input that has reached a new line of the product."""
         return data[: self.choice_bytes] + mutated(rng, data[self.choice_bytes :], changes_max=3)
 
     def run(self, data: bytes) -> None:
-        """Raises if the target does with this input what it must not do."""
+        """Feed the input to the product, and raise an exception if the product misbehaves."""
         raise NotImplementedError
 
     def check(self) -> None:
-        """Raises for damage that only many inputs together have done."""
+        """Raise an exception for damage that builds up over many inputs, such as a memory leak."""
 
 
 class _OnDisk(Target):
-    """A target with a directory of its own."""
+    """A target that has a temporary directory."""
 
     directory: Path
 
@@ -239,21 +240,21 @@ _CLIENT_TOKENS: Final = (
 def _client_bytes(rng: random.Random) -> bytes:
     corpus = rng.choice((_AS_RESP, _AS_LINES))
     if rng.random() < 0.5:
-        # A well-formed request with some arguments from others, which gets further than noise.
+        # Build a well-formed request with arguments from other requests. It gets past the parser,
+        # which random bytes rarely do.
         argv = rng.choice(_REQUESTS).split()
         for _ in range(rng.randint(0, 3)):
             arg = rng.choice(
                 (rng.choice(_CLIENT_TOKENS), rng.choice(rng.choice(_REQUESTS).split()))
             )
             position = rng.randint(1, len(argv))
-            # Before the one there, or in its place.
             argv[position : position + rng.randint(0, 1)] = [arg]
         return _joined(rng, corpus) + encode_request(argv)
     return mutated(rng, _joined(rng, corpus), _CLIENT_TOKENS)
 
 
 class Commands(Target):
-    """The request path of a node: it parses, checks, applies and answers requests."""
+    """Fuzzes a node's request path, which parses, checks, applies and answers requests."""
 
     name = "commands"
     executions = 300
@@ -297,7 +298,7 @@ class Commands(Target):
 
 
 class Replies(Target):
-    """The parser of the client library."""
+    """Fuzzes the client library's reply parser."""
 
     name = "replies"
     executions = 1000
@@ -327,11 +328,12 @@ class Replies(Target):
 # ---- What kv-proxy receives --------------------------------------------------------------------
 
 _BYTEWISE_MAX: Final = 300  # a longer input is not fed byte by byte
-_NO_LIMIT_BYTES: Final = 2**40  # the proxy's scanner leaves the size of a request to its caller
+# The proxy's scanner does not limit a request's size, so the node's scanner must not either.
+_NO_LIMIT_BYTES: Final = 2**40
 
 
 def _splits(data: bytes) -> list[list[bytes]]:
-    """The data whole, in pieces, and byte by byte."""
+    """Return ways to split the data: not at all, into random pieces, and into single bytes."""
     bytewise = [[bytes([byte]) for byte in data]] if len(data) <= _BYTEWISE_MAX else []
     return [[data], _pieces(data), *bytewise]
 
@@ -339,7 +341,7 @@ def _splits(data: bytes) -> list[list[bytes]]:
 def _scan_as_node(
     scanner: RequestScanner, data: bytes
 ) -> tuple[list[ParsedRequest], bytes, str | None]:
-    """The requests, the bytes that are left, and the error as the proxy's scanner has it."""
+    """Run a node's scanner. Return the requests, the unparsed bytes and the error text."""
     items: list[ParsedRequest] = []
     try:
         return items, data[scanner.scan(data, items) :], None
@@ -348,7 +350,7 @@ def _scan_as_node(
 
 
 class ProxyRequests(Target):
-    """The proxy's scanner of requests, beside a node's. A batch's header has the proxy's count."""
+    """Fuzzes the proxy's request scanner, and compares its results with a node's scanner."""
 
     name = "proxy-requests"
     executions = 250
@@ -362,7 +364,7 @@ class ProxyRequests(Target):
 
     def make(self, rng: random.Random) -> bytes:
         data = _joined(rng, (*_AS_RESP, *_AS_LINES), 3)
-        if rng.random() < 0.1:  # a line of about the greatest length
+        if rng.random() < 0.1:
             head = rng.choice((b"", b"*", b"*1\r\n", b"*1\r\n$"))
             line = b"1" * (LINE_BYTES_MAX + rng.randint(-2, 2))
             return data + head + line + rng.choice((b"", b"\r", b"\n", b"\r\n"))
@@ -376,7 +378,10 @@ class ProxyRequests(Target):
 
     @staticmethod
     def _scan(pieces: list[bytes]) -> tuple[list[tuple[bytes, bytes]], str | None]:
-        """The requests and the error, compared with the node's after each piece."""
+        """Return the requests and the error that the proxy's scanner finds in the pieces.
+
+        After each piece, check that a node's scanner agrees.
+        """
         proxy, node = request_scanner.RequestScanner(), RequestScanner(_NO_LIMIT_BYTES)
         found, rest = [], b""
         for piece in pieces:
@@ -400,12 +405,12 @@ class ProxyRequests(Target):
 
 
 class ProxyReplies(Replies):
-    """The proxy's scanner of frames, and its decoder."""
+    """Fuzzes the proxy's scanner and decoder for the replies of a node."""
 
     name = "proxy-replies"
     executions = 400
     _TOKENS = (
-        *(token for token in Replies._TOKENS if token[:1] not in b"|\r"),  # which no node sends
+        *(token for token in Replies._TOKENS if token[:1] not in b"|\r"),
         *(b"*-1\r\n", b"%-1\r\n", b"$0\r\n\r\n", b"$4\r\n\r\n\r\n\r\n", b":-1\r\n", b"-\xff\r\n"),
         *(b"$%022d\r\n\r\n" % 0, b"*%023d\r\n" % 1, b":%b\r\n" % (b"9" * 5000), b"*1\r\n" * 50),
     )
@@ -416,7 +421,7 @@ class ProxyReplies(Replies):
         longest = max((frames for frames, _ in splits), key=len)
         for frames, has_failed in splits:
             assert has_failed == splits[0][1], "cuts change the outcome"
-            # The call that raises returns none of its frames.
+            # A ``feed`` call that raises returns no frames, so a failed scan may find fewer.
             assert frames == (longest[: len(frames)] if has_failed else longest)
         for frame in longest:
             assert reply_scanner.ReplyScanner().feed(frame) == [frame]
@@ -424,7 +429,7 @@ class ProxyReplies(Replies):
                 reply_scanner.decode(frame)
 
     def _scan(self, pieces: list[bytes]) -> tuple[list[bytes], bool]:
-        """The frames, and whether a LinkError has followed them."""
+        """Return the frames in the pieces, and whether the scanner then raised LinkError."""
         scanner, frames = reply_scanner.ReplyScanner(), list[bytes]()
         try:
             for piece in pieces:
@@ -448,7 +453,7 @@ def _resealed(frame: bytes) -> bytes:
 
 
 class Frames(Target):
-    """The decoder of a peer's messages."""
+    """Fuzzes the decoder for messages from peers."""
 
     name = "frames"
     executions = 3000
@@ -458,7 +463,7 @@ class Frames(Target):
         if rng.random() < 0.5:
             return mutated(rng, _joined(rng, self._FRAMES, 4))
         frame = rng.choice(self._FRAMES)
-        # With a wrong header, the decoder would never look at the rest.
+        # Keep the header intact, or the decoder would reject the frame without parsing its body.
         changed = _resealed(frame[:30] + mutated(rng, frame[30:-4]) + bytes(4))
         return rng.choice(self._FRAMES) + changed + rng.choice(self._FRAMES)
 
@@ -483,7 +488,7 @@ class Frames(Target):
 
 
 class Handshakes(Target):
-    """The decoder of a peer's first frame, which may come from anybody."""
+    """Fuzzes the decoder for a peer's first frame, which arrives before any authentication."""
 
     name = "handshakes"
     executions = 5000
@@ -514,7 +519,7 @@ class Handshakes(Target):
 
 
 class Tls(_OnDisk):
-    """A caller's side of a TLS connection. The input decides which of its pieces is changed, and how."""
+    """Fuzzes a TLS server socket. The input seeds how one of the client's sends is corrupted."""
 
     name = "tls"
     executions = 100
@@ -571,7 +576,7 @@ class Tls(_OnDisk):
 
 
 class Log(_OnDisk):
-    """The log's directory with one damaged file, which the input's first two bytes choose."""
+    """Fuzzes log recovery with one damaged file. The input's first two bytes choose the file."""
 
     name = "log"
     choice_bytes = 2
@@ -588,7 +593,8 @@ class Log(_OnDisk):
                 log.append(HardState(2, None), [entry(8, term=2)])
             files = [directory / "identity.json", *segments(directory)]
             self._logs.append((directory, [path.name for path in files]))
-        # The log after each record: the damage may cut off the last records without a trace.
+        # The log's contents after each record. Recovery may return any of these, because damage can
+        # remove the last records without a trace.
         self._tails: list[list[Entry]] = [[]]
         for batch in (*batches, [entry(8, term=2)]):
             self._tails.append([*self._tails[-1][: batch[0].index - 1], *batch])
@@ -634,7 +640,7 @@ class Log(_OnDisk):
 
 
 class SealedLog(Log):
-    """A damaged log with right checksums, as a bug or another program may have written it."""
+    """Fuzzes log recovery with damaged records whose checksums are valid, as after a bug."""
 
     name = "sealed-log"
 
@@ -687,7 +693,7 @@ def _filled_store() -> KeyValueStore:
 
 
 class Backup(_OnDisk):
-    """A backup that was damaged before it was sealed, by the disk of the node that sent it."""
+    """Fuzzes restoring from a backup that was damaged before its checksum was computed."""
 
     name = "backup"
     executions = 40
@@ -735,12 +741,12 @@ class Backup(_OnDisk):
 
 
 def _some_tag(rng: random.Random) -> BatchTag:
-    """A tag with numbers so small that they often meet those of another."""
+    """Return a random tag. Its numbers are small, so that two tags often collide."""
     return BatchTag(rng.randint(1, 5), rng.randint(1, 4), *(rng.randint(0, 1) for _ in range(3)))
 
 
 class Payloads(Target):
-    """The column of tags in a log entry, and tagged fast-path SETs."""
+    """Fuzzes log entries whose commands carry batch tags, which identify retried writes."""
 
     name = "payloads"
     executions = 1000
@@ -771,7 +777,7 @@ class Payloads(Target):
         if not tags or not all(
             tag.session and tag.position < SESSION_BATCH_REQUESTS_MAX for tag in tags
         ):
-            return  # no node makes such tags
+            return  # a node never creates such tags
         assert decode_payload(encode_batch(now_ms, writes, PROGRAM.level)) == (now_ms, writes)
         if decode_set_commands(data):
             with patch.object(batch_sessions, "BATCH_SESSIONS_MAX", self._SESSIONS_MAX):
@@ -791,7 +797,7 @@ class Payloads(Target):
 
 
 class SessionRows(Target):
-    """The row of a batch session, or that of the floor: the input's first byte chooses."""
+    """Fuzzes the decoding of batch sessions from the saved state."""
 
     name = "session-rows"
     executions = 2000
@@ -821,7 +827,7 @@ class SessionRows(Target):
 
 
 class Rules(Target):
-    """The rules of ACL SETUSER."""
+    """Fuzzes the rules of ACL SETUSER."""
 
     name = "rules"
     executions = 1000
@@ -842,7 +848,7 @@ class Rules(Target):
         except KVError:
             return
         again = parse_stored_user("ann", user.stored_text)
-        if user.stored_text == user.text:  # else added rules may replace others that mean the same
+        if user.stored_text == user.text:
             assert again == user, (user.text, again.text)
         assert commands_allowed_by(again.command_rules) == commands_allowed_by(
             user.command_rules
@@ -852,7 +858,7 @@ class Rules(Target):
 
 
 class Dumps(Target):
-    """Values in Redis' format. Whoever can write a checksum can send any."""
+    """Fuzzes RESTORE with damaged values that have valid checksums, as any client can send."""
 
     name = "dumps"
     executions = 1000
@@ -884,7 +890,7 @@ _ENDS: Final = ("read", "half", "drop", "reset")
 
 
 class ClientPort(Target):
-    """One node and many connections. The input's first byte says how its connection ends."""
+    """Fuzzes a live node's client port. The input's first byte picks how the connection ends."""
 
     name = "client-port"
     executions = 50
@@ -910,7 +916,7 @@ class ClientPort(Target):
         self._cluster.close()
 
     def _prepare(self) -> None:
-        """Do everything once: the first time takes memory that the node keeps."""
+        """Warm up the node, so that one-time allocations do not look like a memory leak."""
         for data in (*_AS_RESP, *_AS_LINES):
             self._send(self._address, data, "read")
 
@@ -923,8 +929,8 @@ class ClientPort(Target):
 
     @staticmethod
     def _send(address: tuple[str, int], data: bytes, end: str, first: bytes = b"") -> None:
-        """Send the data in pieces, after the request ``first`` has had its short reply."""
-        # Whoever has sent wrong passwords waits for the next answer.
+        """Send the data in pieces. If ``first`` is given, send it before and await its reply."""
+        # After wrong passwords the node delays its replies, so the timeout allows for that.
         with socket.create_connection(address, timeout=10 + AUTH_THROTTLE_WAIT_S_MAX) as sock:
             if first:
                 sock.sendall(first)
@@ -943,7 +949,8 @@ class ClientPort(Target):
                 pass  # the node may close the connection
 
     def check(self) -> None:
-        self._cluster.primary()  # it may just have stepped down, because its disk was slow
+        # Wait for a primary: the node may just have stepped down because of a slow disk.
+        self._cluster.primary()
         assert self._cluster.ask("node1", "SET after fuzzing")["status"] == "OK"
         self._cluster.ask("node1", "DELETE after")
         with self._cluster.resp("node1") as connection:
@@ -954,7 +961,7 @@ class ClientPort(Target):
 
 
 class Batches(ClientPort):
-    """Connections in session mode. A write that runs without its tag shows as a second increment."""
+    """Sends each batch of INCRs twice in a session, and checks that no INCR runs twice."""
 
     name = "batches"
     executions = 100
@@ -967,7 +974,7 @@ class Batches(ClientPort):
 
     def make(self, rng: random.Random) -> bytes:
         session, lines = rng.randrange(1, 2**62), []
-        for batch in range(1, rng.choice((2, 2, 2, 4))):  # more than one breaks the protocol
+        for batch in range(1, rng.choice((2, 2, 2, 4))):
             requests: list[bytes] = []
             for _ in range(rng.randint(1, 3)):
                 key = b"once:" + bytes(rng.choices(range(ord("a"), ord("z") + 1), k=8))
@@ -996,10 +1003,10 @@ class Batches(ClientPort):
 
 
 class PeerPort(ClientPort):
-    """The peer port of one node. Half of the callers know the cluster id and the member id.
+    """Fuzzes a live node's peer port. Half of the inputs begin with a valid handshake.
 
-    A node believes a peer that has said Hello, because Raft tolerates crashes, not lies. So all
-    valid messages here have term 0, which is older than any other, and has no effect.
+    A node trusts a peer after the handshake, because Raft tolerates crashes but not lies. So all
+    valid messages here have term 0, which makes them stale and harmless.
     """
 
     name = "peer-port"
@@ -1025,7 +1032,7 @@ class PeerPort(ClientPort):
 
     def make(self, rng: random.Random) -> bytes:
         if rng.random() < 0.5:
-            # With an intact greeting, the node also looks at what follows.
+            # Keep the handshake intact, so that the node goes on to parse the mutated frames.
             return rng.randbytes(1) + self._hello + mutated(rng, _joined(rng, self._frames))
         return rng.randbytes(1) + mutated(rng, self._hello + _joined(rng, self._frames))
 
@@ -1035,7 +1042,7 @@ class PeerPort(ClientPort):
 
 
 class HttpPort(ClientPort):
-    """The port for browsers, load balancers and Prometheus."""
+    """Fuzzes a live node's HTTP port, which serves browsers, load balancers and Prometheus."""
 
     name = "http-port"
     executions = 100

@@ -1,6 +1,6 @@
-"""Fuzzes each target for half a second, and shows that a failure is reported.
+"""Fuzzes each target for about half a second, and checks that the fuzzer reports failures.
 
-``make fuzz`` runs for longer. For each failure that it found, the module that was wrong has a test.
+``make fuzz`` runs for longer.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SEED = 20261124
     ],
 )
 def test_fuzz_target_handles_mutated_input_without_a_failure(kind: type[Target]) -> None:
-    """The table at the top of ``tests/fuzzing/targets.py`` says what it may do."""
+    """The table at the top of ``tests/fuzzing/targets.py`` says what counts as a failure."""
     with kind() as target:
         outcome = fuzz(target, SEED, executions=target.executions)
 
@@ -38,7 +38,7 @@ def test_fuzz_target_handles_mutated_input_without_a_failure(kind: type[Target])
 
 
 class Lock(Target):
-    """Fails for one word only, and checks each letter of it in a line of its own."""
+    """A target that fails for only one word, and checks each letter on a separate line."""
 
     name = "lock"
 
@@ -56,7 +56,7 @@ class Lock(Target):
 
 @pytest.mark.proof
 def test_coverage_guided_fuzzing_finds_an_input_that_unguided_fuzzing_misses() -> None:
-    """Without coverage, it would take 16 million random words to find the right one."""
+    """Without coverage feedback, finding the word would take about 16 million random tries."""
     with Lock() as target:
         guided = fuzz(target, 1, executions=60_000, coverage=Coverage([__file__]))
         unguided = fuzz(target, 1, executions=60_000, coverage=Coverage([]))
@@ -70,8 +70,6 @@ def test_coverage_guided_fuzzing_finds_an_input_that_unguided_fuzzing_misses() -
 def test_fuzzer_saves_a_failing_input_and_prints_how_to_replay_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A fuzzer that can't fail proves nothing."""
-
     def trusting(data: bytes, offset: int) -> list[object]:
         raise KeyError(data[offset])
 

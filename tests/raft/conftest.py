@@ -1,6 +1,6 @@
-"""Markers and fixtures for the library's tests, which need nothing but ``raft/`` and this folder.
+"""Markers and fixtures for the Raft library's tests, which need only ``raft/`` and this folder.
 
-Beside the library they use only pytest, pytest-timeout, hypothesis and trustme.
+Their only third-party dependencies are pytest, pytest-timeout, hypothesis and trustme.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MARKERS = (
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the markers that no ``pyproject.toml`` has: a copy of this folder has none."""
+    """Register missing markers, so that this folder also runs without ``pyproject.toml``."""
     known = {line.partition(":")[0] for line in config.getini("markers")}
     for marker in MARKERS:
         if marker.partition(":")[0] not in known:
@@ -32,13 +32,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def make_trio(tmp_path: Path) -> Iterator[Callable[..., Trio]]:
-    """Makes clusters in this process, whose first node leads."""
+    """Yield a factory for running in-process clusters, whose first node is the leader."""
     with making(Trio, tmp_path) as make:
         yield make
 
 
 @pytest.fixture(scope="module")
 def shared_trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Trio]:
-    """One cluster for all tests of a module that leave it as they found it."""
+    """Yield one cluster for a whole module. Tests must leave it as they found it."""
     with making(Trio, tmp_path_factory.mktemp("trio")) as make:
         yield make(ENDLESS)

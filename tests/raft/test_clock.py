@@ -1,4 +1,4 @@
-"""A node's timers follow its clock, and waits for the operating system don't."""
+"""A node's timers follow its injected clock, while waits for the operating system use real time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 
 def test_default_clock_calls_the_monotonic_system_clock_directly() -> None:
-    """A wrapper would cost every request several calls."""
+    """A wrapper function would add several Python calls to every request."""
     assert REAL_CLOCK.now_s is time.monotonic
 
 
@@ -80,7 +80,6 @@ def test_event_loop_keeps_running_if_its_new_thread_starts_unusually_fast() -> N
 
 @pytest.mark.slow
 def test_elections_and_timeouts_follow_a_manually_advanced_clock(tmp_path: Path) -> None:
-    """Writes need no time at all, and cluster time moves by exactly the steps."""
     trio, clock = Trio(tmp_path, ENDLESS), SteppedClock()
     trio.clock = clock
 

@@ -1,4 +1,7 @@
-"""A halt by the hash check outlasts a restart. ``test_node.py`` has the restart that heals a node."""
+"""Tests of nodes that halt because their state hash differs. Such a halt survives a restart.
+
+``test_node.py`` covers the case in which a restart repairs the state.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ def test_diverged_node_stays_halted_across_restarts_until_it_agrees_with_the_lea
 
 
 def test_halted_node_never_resumes_without_a_restart() -> None:
-    """Whatever has damaged the state is still in this process."""
+    """Whatever corrupted the state may still be present in the process."""
     check = HashCheck("a")
     check.halt_reason = "it differs"
 
@@ -139,7 +142,7 @@ def test_two_nodes_that_disagree_stay_halted_until_the_operator_picks_one(
 def test_leadership_is_not_transferred_to_a_halted_node(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """It would not stand, and writes would wait for an election timeout."""
+    """A halted node would not campaign, so writes would wait for an election timeout."""
     trio = make_trio(ENDLESS)
     leader = trio.leader()
     wrong, right = trio.others(leader)
@@ -157,7 +160,7 @@ def test_leadership_is_not_transferred_to_a_halted_node(
 def test_leadership_transfer_prefers_a_follower_that_has_applied_its_log(
     make_trio: Callable[..., Trio], index: int
 ) -> None:
-    """The other has the same log, but has not applied it as far as the leader knows."""
+    """Both followers have the same log. The leader judges their progress by their hash reports."""
     trio = make_trio(ENDLESS)
     leader = trio.leader()
     lagging, prompt = trio.others(leader)[index], trio.others(leader)[1 - index]

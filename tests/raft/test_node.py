@@ -1,4 +1,4 @@
-"""Whole nodes: real threads, sockets and disks around the core (see ``tests/raft/support/trio.py``)."""
+"""Tests of whole nodes, with real threads, sockets and disks (see ``support/trio.py``)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.proof]
 def test_followers_apply_a_write_without_waiting_for_a_heartbeat(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """A follower learns of a commit within milliseconds, not with the next heartbeat."""
     trio = make_trio(NodeConfig(600.0, 1300.0, 1400.0))
 
     trio.await_applied(trio.leader().set("a", "1"))
@@ -53,7 +52,6 @@ def test_followers_apply_a_write_without_waiting_for_a_heartbeat(
 def test_leader_that_cannot_apply_an_unknown_command_steps_down_and_fails_the_write(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """They are committed but never applied here, so waiting for them would not help."""
     leader = make_trio(QUICK).leader()
 
     with pytest.raises(OutcomeUnknownError, match="start the version"):
@@ -65,7 +63,7 @@ def test_leader_that_cannot_apply_an_unknown_command_steps_down_and_fails_the_wr
 
 
 def test_command_too_large_for_a_message_is_refused(shared_trio: Trio) -> None:
-    """Once in the log, it would break the links to the others again and again."""
+    """Once in the log, such a command would break the links to the followers on every resend."""
     node = shared_trio.leader().node
     last_index = node.status().last_index
     with pytest.raises(TooLargeError):
@@ -78,12 +76,12 @@ def test_command_too_large_for_a_message_is_refused(shared_trio: Trio) -> None:
 def test_follower_gives_no_timestamps_until_its_clock_is_synchronized(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """The first versions do not send each other the time, so a node that has just started guesses."""
+    """The first version sends no clock reports, so a restarted follower can only guess the time."""
     trio = make_trio(replace(ENDLESS, program=FIRST_VERSION))
     follower = trio.others(trio.leader())[0]
     follower.stop()
     follower.start()
-    trio.leader()  # it has heard from the leader
+    trio.leader()  # wait until the follower knows the leader
 
     with pytest.raises(NotLeaderError):
         follower.node.stamp_ms()
@@ -92,7 +90,6 @@ def test_follower_gives_no_timestamps_until_its_clock_is_synchronized(
 def test_only_the_leader_proposes_background_writes_such_as_expiry(
     shared_trio: Trio,
 ) -> None:
-    """Only the leader proposes what its state machine wants, such as deleting what has expired."""
     leader = shared_trio.leader()
     index = leader.set("old", "1")
     shared_trio.await_applied(index)
@@ -112,7 +109,7 @@ def test_only_the_leader_proposes_background_writes_such_as_expiry(
 def test_node_keeps_running_when_a_background_write_is_rejected(
     shared_trio: Trio, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    """Cron commands can wait: the state machine asks for them again."""
+    """A rejected background write is harmless, because the state machine asks for it again."""
     leader = shared_trio.leader()
     core, refused = leader.driver.core, threading.Event()
     propose = core.propose
@@ -135,7 +132,7 @@ def test_node_keeps_running_when_a_background_write_is_rejected(
 def test_writes_and_reads_never_wait_for_a_timer_tick(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever makes work due wakes the loop. If it did not, the next tick would hide that."""
+    """Ticks are hours apart here, so a missing wake-up of the event loop makes the test hang."""
     leader = make_trio(NodeConfig(20_000.0, 50_000.0, 60_000.0)).leader()
     monkeypatch.setattr(Ticker, "_sleep_s_locked", lambda ticker: 20_000.0)
 
@@ -151,7 +148,7 @@ def test_writes_and_reads_never_wait_for_a_timer_tick(
 
 
 def test_leader_with_a_stuck_event_loop_is_replaced(make_trio: Callable[..., Trio]) -> None:
-    """It hears no answers any more, and must not keep its clients waiting."""
+    """Such a leader can't process replies, so its clients would wait forever."""
     trio = make_trio()
     old = trio.leader()
     stuck, go_on = threading.Event(), threading.Event()
@@ -174,7 +171,7 @@ def test_leader_with_a_stuck_event_loop_is_replaced(make_trio: Callable[..., Tri
 def test_leader_stays_leader_during_a_command_longer_than_the_election_timeout(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An intersection of two large sets takes seconds, and ends with an answer."""
+    """For example, intersecting two large sets can take seconds."""
     trio = make_trio()
     leader = trio.leader()
     term, apply = leader.status.term, leader.machine.apply
@@ -216,7 +213,7 @@ def test_slow_tasks_in_the_event_loop_are_logged_by_name(
 def test_write_on_a_partitioned_leader_fails_with_unknown_outcome(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """A write that was proposed never gets a definite error (promise G4). Here it is rolled back."""
+    """A proposed write never gets a definite error (guarantee G4), even if it is rolled back."""
     trio = make_trio()
     old = trio.leader()
     trio.isolate(old)
@@ -250,13 +247,13 @@ def test_leadership_transfer_fails_if_another_node_than_its_target_is_elected(
         leader.node.transfer_leadership(target.member_id)
 
 
-# ---- Death -------------------------------------------------------------------------------------
+# ---- Fatal errors and shutdown -------------------------------------------------------------------
 
 
 def test_assertion_failure_in_a_client_thread_is_reported_as_fatal(
     tmp_path: Path,
 ) -> None:
-    """An assertion that fails means a damaged core, whichever thread finds out."""
+    """A failed assertion means that the core is broken, whichever thread hits it."""
     trio = Trio(tmp_path, QUICK, count=1).start()
     server = trio.leader()
 
@@ -275,7 +272,7 @@ def test_assertion_failure_in_a_client_thread_is_reported_as_fatal(
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("during", ["apply", "append", "cron"])
 def test_crash_of_a_node_thread_is_reported_as_fatal(tmp_path: Path, during: str) -> None:
-    """A node that lives on without one of its threads, or without its disk, harms the cluster."""
+    """A node that kept running without one of its threads, or its disk, would harm the cluster."""
     trio = Trio(tmp_path, QUICK, count=1).start()
     server = trio.leader()
     failure = OSError("broken on purpose")
@@ -294,19 +291,19 @@ def test_crash_of_a_node_thread_is_reported_as_fatal(tmp_path: Path, during: str
 
         eventually(lambda: server.fatal, "the process is told to end")
         assert failure in server.fatal
-        # What the dead thread had taken is never free again. The process would be gone by now.
+        # The dead thread never releases what it holds, so do not wait for a clean shutdown.
         patch.setattr(raft.node, "STOP_TIMEOUT_S", 0.0)
         trio.stop()
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_broken_raft_invariant_is_reported_as_fatal(tmp_path, monkeypatch) -> None:
-    """A node with a bug, or with bad memory, ends before it misleads the others."""
+    """A node with a bug or bad memory must stop before it misleads the other nodes."""
     trio = Trio(tmp_path, QUICK, count=1).start()
     server = trio.leader()
     core = server.driver.core
 
-    # Only the check of the invariants objects to this. Another thread could trip over a wrong index first.
+    # Corrupt a value that only the invariant check rejects, so that no other thread fails first.
     monkeypatch.setattr(type(core.log), "last_term", core.term + 1)
 
     eventually(lambda: server.fatal, "the process is told to end")
@@ -320,7 +317,7 @@ def _try_to_set(server: Server) -> None:
 
 
 def never_doubting(server: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
-    """Let no time pass for this node, so that it leads on although nobody answers."""
+    """Disable the node's ticks, so that it stays leader even if no follower replies."""
     monkeypatch.setattr(server.driver.core, "tick", lambda: None)
     return server
 
@@ -328,7 +325,6 @@ def never_doubting(server: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
 def test_shutdown_fails_a_pending_write_with_unknown_outcome(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the writer would wait for a node that has ended."""
     trio = make_trio()
     leader = never_doubting(trio.leader(), monkeypatch)
     trio.isolate(leader)
@@ -343,7 +339,7 @@ def test_shutdown_fails_a_pending_write_with_unknown_outcome(
 
 
 def test_shutdown_fails_each_pending_read_exactly_once(make_trio: Callable[..., Trio]) -> None:
-    """The core still has the read, and may get it confirmed after the stop."""
+    """The core still tracks the read, and may confirm it after the shutdown has failed it."""
     trio = make_trio()
     leader = trio.leader()
     core = leader.driver.core
@@ -368,7 +364,7 @@ def test_shutdown_fails_each_pending_read_exactly_once(make_trio: Callable[..., 
 def test_leader_rejects_an_impossible_peer_message_and_keeps_running(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """The peer loses its connection, and this process goes on. Earlier messages still count."""
+    """The leader closes that peer's connection, but still processes its earlier messages."""
     trio = make_trio()
     leader = trio.leader()
     liar = trio.others(leader)[0].member.member_id
@@ -385,14 +381,13 @@ def test_leader_rejects_an_impossible_peer_message_and_keeps_running(
 def test_entries_for_a_lagging_follower_are_read_from_disk_off_the_event_loop(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The loop must not wait for it."""
     trio = make_trio()
     leader = trio.leader()
     behind = trio.others(leader)[0]
     behind.stop()
     monkeypatch.setattr(leader.driver.core.log, "_window_bytes_max", 0)
     for number in range(10):
-        index = leader.set(f"k{number}", "v" * 400_000)  # more than goes into one append
+        index = leader.set(f"k{number}", "v" * 400_000)  # together, too large for one append
     readers: set[str] = set()
     read = leader.disk.read
 
@@ -408,7 +403,6 @@ def test_entries_for_a_lagging_follower_are_read_from_disk_off_the_event_loop(
 
 
 def test_stopped_node_leaves_no_thread_running(tmp_path: Path) -> None:
-    """A thread that is left could still write to the disk."""
     before = set(threading.enumerate())
     trio = Trio(tmp_path, QUICK).start()
     trio.leader().set("k", "v")
@@ -425,7 +419,7 @@ def test_stopped_node_leaves_no_thread_running(tmp_path: Path) -> None:
 def test_follower_whose_state_hash_differs_from_the_majority_stops_serving(
     make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The majority's state counts. Its log was right all along, so a restart fixes it."""
+    """The follower's log is still correct, so a restart repairs its state."""
     trio = make_trio()
     leader = trio.leader()
     wrong = trio.others(leader)[0]
@@ -444,7 +438,7 @@ def test_follower_whose_state_hash_differs_from_the_majority_stops_serving(
         wrong.node.save_state()
     assert wrong.node.halt_reason
     assert leader.get("k") == b"right"
-    # Each says what it has found, once, however often they compare.
+    # Each node logs the mismatch only once, however many more hash checks run.
     audits = leader.node._cron._next_hash_check_s
     eventually(
         lambda: leader.node._cron._next_hash_check_s > audits + 1.0, "they compare again and again"
@@ -459,7 +453,7 @@ def test_follower_whose_state_hash_differs_from_the_majority_stops_serving(
     eventually(lambda: not wrong.status.trouble, "it serves again")
 
 
-# ---- Modes -------------------------------------------------------------------------------------
+# ---- Asynchronous replication and leases ---------------------------------------------------------
 
 ASYNC = NodeConfig(0.2, 0.8, 1.2, async_replication=True)
 LEASE = NodeConfig(0.3, 1.0, 1.5, lease_reads=True)
@@ -479,7 +473,6 @@ class Clock:
 def test_async_write_is_acknowledged_without_a_majority_and_can_be_lost(
     make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The mode's promise and its price: without a majority such a write is answered, and lost."""
     trio = make_trio(ASYNC)
     old = trio.leader()
     trio.isolate(old)
@@ -500,7 +493,6 @@ def test_async_write_is_acknowledged_without_a_majority_and_can_be_lost(
 
 
 def test_read_sees_a_preceding_async_write(make_trio: Callable[..., Trio]) -> None:
-    """OK came before the commit. A reader that got this OK must find the write all the same."""
     trio = make_trio(ASYNC)
     leader = trio.leader()
 
@@ -512,7 +504,7 @@ def test_read_sees_a_preceding_async_write(make_trio: Callable[..., Trio]) -> No
 def test_read_never_returns_the_old_value_after_an_asynchronous_write_is_acknowledged(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """The read waits for the commit, which never comes here; an old value would be a lie."""
+    """The read must wait for the write to commit, which never happens on this isolated leader."""
     trio = make_trio(replace(LEASE, async_replication=True))
     leader, clock = _with_lease(trio)
     trio.await_applied(leader.set("k", "old"))
@@ -520,7 +512,7 @@ def test_read_never_returns_the_old_value_after_an_asynchronous_write_is_acknowl
     leader.node.propose([command("SET", "k", "new")], ack_before_apply=True)
 
     read = in_thread(lambda: leader.get("k"))
-    wait([read], timeout=0.1)  # it would be answered by now
+    wait([read], timeout=0.1)  # give a wrong, stale read the time to complete
     clock.stands = False
 
     assert isinstance(read.exception(WAIT_TIMEOUT_S), NoLeaderError | NotLeaderError)
@@ -529,7 +521,7 @@ def test_read_never_returns_the_old_value_after_an_asynchronous_write_is_acknowl
 def test_partitioned_leader_without_a_lease_refuses_reads(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """Thesis 6.4: another node may lead by now."""
+    """Another node may have become the leader (thesis 6.4)."""
     trio = make_trio()
     leader = trio.leader()
     leader.set("k", "v")
@@ -542,7 +534,7 @@ def test_partitioned_leader_without_a_lease_refuses_reads(
 def test_partitioned_leader_serves_reads_until_its_lease_expires(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """Thesis 6.4.1: nobody else can lead before the lease ends; after that no read passes."""
+    """No other node can become the leader before the lease expires (thesis 6.4.1)."""
     trio = make_trio(LEASE)
     leader, clock = _with_lease(trio)
     leader.set("k", "v")
@@ -558,11 +550,11 @@ def test_partitioned_leader_serves_reads_until_its_lease_expires(
 def test_lease_expires_while_the_machine_is_suspended(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The others were awake, and may have elected another leader. ``time.monotonic`` stood still."""
+    """``time.monotonic`` stops during a suspend, while the other nodes may elect a new leader."""
     driver, gettime_ns = make_trio(LEASE).leader().driver, time.clock_gettime_ns
 
     def sleep() -> bool:
-        with driver.lock:  # nobody renews the lease meanwhile
+        with driver.lock:  # keeps the lease from being renewed
             was_valid = driver.lease.is_valid()
             with monkeypatch.context() as patch:
                 patch.setattr(time, "clock_gettime_ns", lambda clock: gettime_ns(clock) + 10**13)
@@ -573,7 +565,7 @@ def test_lease_expires_while_the_machine_is_suspended(
 
 
 def _with_lease(trio: Trio) -> tuple[Server, Clock]:
-    """The leader, and the clock of all nodes, which is frozen while the lease is valid."""
+    """Freeze the nodes' lease clock while the lease is valid. Return the leader and the clock."""
     leader = trio.leader()
 
     def stopped() -> Clock | None:
@@ -599,7 +591,7 @@ def _refuses_reads(server: Server) -> bool:
 def test_new_leader_refuses_requests_until_the_old_lease_expires(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """A dead leader is replaced at once, so its lease may still run: nobody may write meanwhile."""
+    """A dead leader is replaced so quickly that its lease may not have expired yet."""
     trio = make_trio(LEASE)
     old = trio.leader()
     old.set("k", "v")
@@ -633,7 +625,7 @@ def put_member(leader: Server, member: Member) -> None:
 def test_snapshot_omits_an_uncommitted_membership_change(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A change that is in progress may yet be rolled back."""
+    """An uncommitted change can still be rolled back."""
     trio = make_trio()
     leader = never_doubting(trio.leader(), monkeypatch)
     founded = leader.node.membership
@@ -650,7 +642,6 @@ def test_snapshot_omits_an_uncommitted_membership_change(
 def test_snapshot_or_state_hash_from_a_deposed_leader_is_ignored(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A deposed leader's state, or its word on another's, is no longer of use."""
     trio = make_trio()
     leader = trio.leader()
     secondary, other = trio.others(leader)
@@ -670,7 +661,7 @@ def test_snapshot_or_state_hash_from_a_deposed_leader_is_ignored(
     )
 
     moved = threading.Event()
-    # Behind the chunk, if that was taken.
+    # This task is queued after the chunk, so once it has run, an accepted chunk would show.
     secondary.driver.snapshotter.transfer_tasks.put(moved.set)
     assert moved.wait(WAIT_TIMEOUT_S)
     assert chunks == []
@@ -680,7 +671,7 @@ def test_snapshot_or_state_hash_from_a_deposed_leader_is_ignored(
 def test_membership_change_based_on_a_stale_membership_is_refused(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """Two operators at once: what the second had in mind was checked against other members."""
+    """With two concurrent changes, the second was validated against an outdated membership."""
     trio = make_trio(count=1)
     leader = trio.leader()
     before = leader.node.settled_membership()
@@ -695,7 +686,6 @@ def test_membership_change_based_on_a_stale_membership_is_refused(
 def test_member_is_dialled_at_its_new_address_once_that_is_in_the_log(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """It need not be heard first: the others may only reach it, not be reached."""
     trio = make_trio()
     leader = trio.leader()
     moved = trio.move(trio.others(leader)[0])
@@ -709,7 +699,7 @@ def test_member_is_dialled_at_its_new_address_once_that_is_in_the_log(
 def test_learner_whose_address_has_changed_stays_reachable_after_promotion(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """The entry that promotes it repeats the old address, which is no news: it was found elsewhere."""
+    """The promotion entry repeats the old address, which must not replace the discovered one."""
     trio = make_trio(count=1)
     leader = trio.leader()
     announced, here = trio.new_member("n9"), trio.new_member("n9")
@@ -719,7 +709,7 @@ def test_learner_whose_address_has_changed_stays_reachable_after_promotion(
     newcomer.start()
 
     def is_promoted() -> bool:
-        # Again and again, as a node does: it lets go of a link to a server that is no member yet.
+        # Reconnect on each attempt, because a node drops its links to servers that are not members.
         newcomer.node.peers.connect_to(leader.member)
         return leader.status.voters == 2
 
@@ -728,7 +718,6 @@ def test_learner_whose_address_has_changed_stays_reachable_after_promotion(
 
 
 def test_peers_stop_dialling_a_removed_member(make_trio: Callable[..., Trio]) -> None:
-    """Once it had the time to hear of it: a thread that dials for ever would be left each time."""
     others = set(threading.enumerate())
     trio = make_trio()
     leader = trio.leader()

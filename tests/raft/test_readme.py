@@ -1,4 +1,4 @@
-"""The library as its users meet it: the README's program beside a copy of ``raft/``, alone."""
+"""Runs the examples in the library's README, with nothing but a copy of ``raft/`` beside them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ COUNTER, ONCE, WITH_TLS, USERS_TEST = re.findall(
 
 
 class Counters:
-    """The README's program on three nodes, each a process with its output in a file."""
+    """Runs the README's counter program as three processes, each logging to its own file."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -38,7 +38,7 @@ class Counters:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, port: str, *others: str) -> None:
-        # -E and -s: no other folder is on the path but that of the program.
+        # -E and -s keep PYTHONPATH and the user's site-packages off the import path.
         command = [sys.executable, "-Es", "counter.py", port, *others]
         with (self.directory / f"{port}.log").open("ab") as output:
             self.processes[port] = subprocess.Popen(
@@ -46,7 +46,7 @@ class Counters:
             )
 
     def kill(self, port: str) -> None:
-        """``kill -9``: no time to save anything."""
+        """Kill the node with SIGKILL, so that it has no chance to save anything."""
         process = self.processes.pop(port)
         process.send_signal(signal.SIGKILL)
         process.wait()
@@ -55,7 +55,7 @@ class Counters:
         return (self.directory / f"{port}.log").read_text()
 
     def leader(self, above: int = 0) -> tuple[str, int]:
-        """Wait until a node leads all three and has counted further than this; it, and its count."""
+        """Return the leader's port and count, once it has three voters and a count > ``above``."""
 
         def found() -> tuple[str, int] | None:
             for port in self.processes:
@@ -69,7 +69,7 @@ class Counters:
         return eventually(found, "a leader counts on")
 
     def count_at(self, port: str) -> int:
-        """The last count that this node has printed, as a leader or not."""
+        """Return the last count that this node has printed."""
         return int((re.findall(r"voters: (\d+)", self.says(port)) or ["0"])[-1])
 
 
@@ -84,7 +84,7 @@ def counters(tmp_path: Path) -> Iterator[Counters]:
 @pytest.mark.cluster
 @pytest.mark.acceptance
 def test_readme_counter_example_keeps_counting_when_leaders_are_killed(counters: Counters) -> None:
-    """No count is lost or given twice, and a node that comes back has all of them."""
+    """No increment is lost or applied twice, and a restarted node catches up."""
     first, *others = counters.ports
     for port in others:
         counters.start(port)

@@ -1,4 +1,4 @@
-"""``raft.Replica``, the library's main API: a state on several nodes, all in one process."""
+"""Tests of ``raft.Replica``, the library's main API, with all nodes in one process."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SHORT_LOG = raft.NodeConfig(0.2, 0.8, 1.2, log_bytes_max=8000)
 
 
 class Words(raft.State):
-    """The commands so far. An empty one is refused."""
+    """A state that keeps a list of all commands, and raises an error for an empty command."""
 
     def __init__(self) -> None:
         self.all: list[str] = []
@@ -50,7 +50,7 @@ class Words(raft.State):
 
 
 class ReplicaFactory:
-    """Starts replicas, each at an address and in a directory of its own."""
+    """Starts replicas, each with its own address and directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -77,7 +77,7 @@ class ReplicaFactory:
     def bootstrapped(
         self, config: raft.NodeConfig = QUICK, **more: Any
     ) -> tuple[raft.Replica, Words]:
-        """The first node of a cluster, which leads."""
+        """Bootstrap a one-node cluster, and wait until its node is the leader."""
         replica, words = self.start(0, found=True, config=config, **more)
         assert replica.wait_for_leader(10.0)
         return replica, words
@@ -93,7 +93,7 @@ def factory(tmp_path: Path) -> Iterator[ReplicaFactory]:
 
 
 def proposed(replica: raft.Replica, word: str) -> object:
-    """The result, once there is a leader that takes it."""
+    """Propose a word, retrying until a leader accepts it, and return the result."""
 
     def attempt() -> object:
         try:
@@ -116,14 +116,13 @@ def admit(replica: raft.Replica, address: str, voters: int) -> None:
 
 
 def test_every_public_name_of_the_raft_package_can_be_imported() -> None:
-    """They are imported when they are first used."""
+    """The package imports its public names lazily, so a broken one shows only when it is used."""
     assert all(getattr(raft, name) is not None for name in raft.__all__)
     with pytest.raises(AttributeError, match="no attribute 'Cluster'"):
         raft.Cluster  # noqa: B018
 
 
 def test_every_error_named_in_the_raft_docs_is_exported() -> None:
-    """In its docstrings, and in the README."""
     texts = [Path(raft.__file__).with_name(name) for name in ("replica.py", "node.py", "README.md")]
     named = {name for text in texts for name in re.findall(r"\b[A-Z]\w+Error\b", text.read_text())}
 
@@ -155,7 +154,7 @@ def test_restarting_with_the_bootstrap_flag_keeps_the_existing_data(
 
 
 def test_replica_start_can_be_retried_after_a_port_in_use_error(factory: ReplicaFactory) -> None:
-    """The directory must not stay locked by a node that does not run."""
+    """The failed start must release the lock on the data directory."""
     host, _, port = factory.addresses[0].rpartition(":")
     with socket.create_server((host, int(port))), pytest.raises(AddressError, match="in use"):
         factory.start(0, found=True)
@@ -168,7 +167,6 @@ def test_replica_start_can_be_retried_after_a_port_in_use_error(factory: Replica
 def test_failed_startup_leaves_no_threads_running(
     factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its other threads would find the log closed, and fail."""
     start, before = threading.Thread.start, set(threading.enumerate())
 
     def start_most(thread: threading.Thread) -> None:
@@ -188,7 +186,7 @@ def test_failed_startup_leaves_no_threads_running(
 def test_state_machine_exception_reaches_the_proposer_and_the_node_survives(
     factory: ReplicaFactory,
 ) -> None:
-    """The node lives on: the same command would end all the others, too."""
+    """If the exception stopped the node, the same command would stop all other nodes too."""
     replica, words = factory.bootstrapped()
     assert proposed(replica, "a") == 1
 
@@ -227,7 +225,6 @@ def test_state_machine_that_cannot_be_saved_and_reloaded_is_refused_at_startup(
 def test_node_not_yet_in_a_cluster_tells_callers_to_use_add_member(
     factory: ReplicaFactory,
 ) -> None:
-    """It waits, and bootstraps no cluster by itself."""
     replica, _ = factory.start(1)
 
     with pytest.raises(raft.NoLeaderError, match=rf"add_member\('{factory.addresses[1]}'\)"):
@@ -239,7 +236,6 @@ def test_node_not_yet_in_a_cluster_tells_callers_to_use_add_member(
 def test_new_member_gets_a_snapshot_when_the_log_is_compacted(
     factory: ReplicaFactory,
 ) -> None:
-    """The state has all that the log has dropped, and travels as a whole."""
     first, words = factory.bootstrapped(SHORT_LOG)
     for number in range(40):
         proposed(first, f"{number}" * 200)
@@ -256,7 +252,7 @@ def test_new_member_gets_a_snapshot_when_the_log_is_compacted(
 def test_member_that_lost_its_data_directory_rejoins_under_a_new_id(
     factory: ReplicaFactory,
 ) -> None:
-    """As a new member: the old one's votes and promises are forgotten."""
+    """The node must not reuse its id, because it has forgotten its votes and acknowledgements."""
     first, words = factory.bootstrapped()
     proposed(first, "a")
     factory.start(1)
@@ -286,7 +282,6 @@ def _lives(replica: raft.Replica, address: str) -> bool:
 
 @pytest.mark.slow
 def test_snapshot_file_with_any_corrupt_byte_is_refused(tmp_path: Path) -> None:
-    """To go on from a damaged state would spread it."""
     machine = StateFile(tmp_path, Words())
     machine.begin_save(machine.position)()
     good = (tmp_path / "state").read_bytes()
@@ -302,7 +297,7 @@ def test_snapshot_file_with_any_corrupt_byte_is_refused(tmp_path: Path) -> None:
 def test_snapshot_received_on_a_full_disk_leaves_the_current_state_intact(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``finish`` may fail: the leader sends the state again. To fail in ``install`` ends the node."""
+    """The error must come from ``finish``, because an error in ``install`` stops the node."""
     other, words = Words(), Words()
     other.apply(b"new")
     for name in ("sender", "receiver"):
@@ -350,7 +345,7 @@ def test_node_with_the_wrong_cluster_secret_cannot_be_added(
 
 
 def test_node_of_another_cluster_cannot_be_added_as_a_member(factory: ReplicaFactory) -> None:
-    """Most likely it has lost its directory, and was started as at the very first time."""
+    """This typically happens when a node loses its directory and is bootstrapped again."""
     first, _ = factory.bootstrapped()
     factory.start(1, found=True)
 
@@ -365,7 +360,7 @@ def test_node_of_another_cluster_cannot_be_added_as_a_member(factory: ReplicaFac
 def test_new_node_refuses_to_join_a_cluster_with_a_different_secret(
     factory: ReplicaFactory, known: tuple[bytes, ...]
 ) -> None:
-    """It would belong to that cluster permanently, and its own could never admit it."""
+    """The node would belong to the wrong cluster for good, and could never join its own."""
     new, _ = factory.start(1, secret="ours")
     identity = new._disk.identity
     assert identity is not None
@@ -384,7 +379,7 @@ def test_new_node_refuses_to_join_a_cluster_with_a_different_secret(
 def test_secret_and_tls_can_be_enabled_by_rolling_restarts(
     factory: ReplicaFactory, tmp_path: Path
 ) -> None:
-    """In two rounds, as the README says. Afterwards a node without a certificate is refused."""
+    """This takes two rounds of restarts, as the README describes."""
     tls = make_certificates(tmp_path)
     nodes = [factory.bootstrapped()[0], factory.start(1)[0], factory.start(2)[0]]
     admit(nodes[0], factory.addresses[1], voters=2)
@@ -438,7 +433,6 @@ def test_replica_rejects_invalid_arguments_before_writing_to_disk(
 def test_fatal_error_stops_the_replica_but_not_the_process(
     factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
-    """Its caller hears of it. Half a command is not saved, and the directory can be used again."""
     before = set(threading.enumerate())
     replica, words = factory.bootstrapped()
     proposed(replica, "a")
@@ -474,7 +468,6 @@ def test_fatal_error_stops_the_replica_but_not_the_process(
 def test_fatal_error_during_shutdown_leaves_no_threads_running(
     factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They would wait for the command that is being applied."""
     before, is_applying = set(threading.enumerate()), threading.Event()
     replica, words = factory.bootstrapped()
     node = replica._node
@@ -514,7 +507,7 @@ def test_snapshot_of_a_newer_protocol_is_refused_with_its_version_number(
 def test_follower_rejects_every_request_if_forwarding_is_off(
     factory: ReplicaFactory,
 ) -> None:
-    """As in 0.5.0, whose programs find the leader by this error."""
+    """Programs written for 0.5.0 rely on NotLeaderError to find the leader."""
     leader, _ = factory.bootstrapped(forward=False)
     follower, words = factory.start(1, forward=False)
     admit(leader, factory.addresses[1], 2)

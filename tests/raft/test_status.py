@@ -1,4 +1,4 @@
-"""The status that a node gives: why nothing is served, and how many more may fail."""
+"""Tests of a node's status: the reason for an outage, and how many more failures are tolerated."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ REFUSED = "Connection refused"
 
 
 def follower() -> RaftCore:
-    """Server a, which hears leader b of the three."""
+    """Return server a as a follower of b, in a cluster of three."""
     core = server()
     core.step(append(1, heartbeat=1))
     flush(core)
@@ -21,7 +21,7 @@ def follower() -> RaftCore:
 
 
 def test_status_reports_no_outage_while_a_leader_has_a_majority() -> None:
-    """One that is gone costs the failure that is tolerated, and nothing else."""
+    """Losing one of three nodes lowers the number of tolerated failures, but is no outage."""
     for core in (lead(), follower()):
         assert outage_reason(core, {}, core.log.commit_index) == ""
         assert outage_reason(core, {"c": REFUSED}, core.log.commit_index) == ""
@@ -30,7 +30,6 @@ def test_status_reports_no_outage_while_a_leader_has_a_majority() -> None:
 
 
 def test_status_names_the_missing_voters_when_the_majority_is_lost() -> None:
-    """The survivor used to say that all was well, and that one more might fail."""
     gone = {"b": REFUSED, "c": "timed out"}
     text = (
         "no majority of the 3 voters can be reached. Missing: b (Connection refused), c (timed out)"
@@ -43,7 +42,6 @@ def test_status_names_the_missing_voters_when_the_majority_is_lost() -> None:
 
 
 def test_status_reports_an_outage_until_a_leader_is_elected() -> None:
-    """All are there, and still nobody serves."""
     assert outage_reason(server(), {}, 0) == "no leader is known: one is yet to be elected"
     assert failures_tolerated(server(), {}) == 0
 
@@ -53,7 +51,7 @@ def test_status_says_when_no_leader_has_ever_contacted_the_node() -> None:
 
 
 def test_leader_reports_an_outage_when_a_majority_stops_answering() -> None:
-    """Suspended processes keep their connections; a heartbeat tells."""
+    """A suspended process keeps its connections open, so only missed heartbeats reveal it."""
     core = lead()
     for _ in range(3 * core.config.heartbeat_ticks):
         core.tick()
@@ -66,7 +64,6 @@ def test_leader_reports_an_outage_when_a_majority_stops_answering() -> None:
 
 @pytest.mark.parametrize("state", ["elected", "hands over", "applies"])
 def test_status_explains_why_a_leader_cannot_serve_yet(state: str) -> None:
-    """Its clients wait, or are held."""
     core = elect(server()) if state == "elected" else lead()
     applied_index = core.log.commit_index
     if state == "hands over":

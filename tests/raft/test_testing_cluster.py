@@ -1,4 +1,4 @@
-"""The library as its users test it: whole clusters of ``raft.testing``, which need no port."""
+"""Tests of ``raft.testing``, which gives the library's users clusters that need no ports."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ def cluster() -> Iterator[Cluster[Counter]]:
 
 @pytest.fixture
 def patient_cluster() -> Iterator[Cluster[Counter]]:
-    """A cluster in which no timeout ends before the test does: neither an election's nor a call's."""
+    """Yield a cluster whose election and request timeouts never fire during a test."""
     with Cluster(Counter, config=raft.NodeConfig(0.1, 3000.0, 4000.0)) as cluster:
         yield cluster
 
 
 def count(cluster: Cluster[Counter], number: int) -> int:
-    """The count at this node, as soon as it reaches a majority."""
+    """Read the counter through this node, retrying until the node reaches a leader."""
 
     def read() -> list[int]:
         with suppress(raft.NoLeaderError, raft.NotLeaderError):
@@ -58,7 +58,7 @@ def count(cluster: Cluster[Counter], number: int) -> int:
 
 @pytest.mark.slow
 def test_every_node_accepts_both_writes_and_reads(cluster: Cluster[Counter]) -> None:
-    """A read sees what any node has answered. An exception of the state reaches the one who asked."""
+    """Reads see the writes of all nodes, and a state machine's exception reaches the caller."""
     for number, replica in cluster.replicas.items():
         assert replica.propose(b"1") == number + 1
         assert count(cluster, (number + 1) % 3) == number + 1
@@ -71,8 +71,7 @@ def test_every_node_accepts_both_writes_and_reads(cluster: Cluster[Counter]) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["crash", "stop", "isolate"])
 def test_writes_through_followers_apply_exactly_once_across_a_leader_failure(end: str) -> None:
-    """No error, no command lost, and none done twice."""
-    # A call waits for twice the longest timeout, which has to do on a busy machine too.
+    # A request times out after twice the maximum election timeout. Allow for a busy machine.
     with Cluster(Counter, config=replace(QUICK, election_timeout_max_s=4.0)) as cluster:
         leader = cluster.leader()
         others = [replica for number, replica in cluster.replicas.items() if number != leader]
@@ -121,7 +120,7 @@ def test_state_survives_the_crash_of_all_nodes(cluster: Cluster[Counter]) -> Non
 def test_members_can_be_added_and_removed_through_a_follower(
     patient_cluster: Cluster[Counter],
 ) -> None:
-    """The leader's objections reach the one who asked."""
+    """If the leader rejects the change, its error reaches the caller on the follower."""
     cluster = patient_cluster
     follower = cluster.replicas[(cluster.leader() + 1) % 3]
     with pytest.raises(raft.BusyError, match="start it first"):
@@ -145,7 +144,7 @@ def test_members_can_be_added_and_removed_through_a_follower(
 def test_add_member_waits_until_the_new_node_learns_of_its_promotion(
     patient_cluster: Cluster[Counter], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Three of four voters commit the promotion, so the new one need not have heard of it."""
+    """Three of the four voters can commit the promotion before the new node hears of it."""
     step, lost = RaftCore.step, []
 
     def step_or_lose(core: RaftCore, message: Message) -> None:
@@ -169,7 +168,7 @@ def test_add_member_waits_until_the_new_node_learns_of_its_promotion(
 
 @pytest.mark.slow
 def test_leader_that_is_removed_hands_over(patient_cluster: Cluster[Counter]) -> None:
-    """The others would wait for longer than the test does."""
+    """No election timeout fires in this cluster, so only a handover can produce a new leader."""
     leader = patient_cluster.leader()
 
     patient_cluster.replicas[(leader + 1) % 3].remove_member(f"node{leader}")
@@ -178,6 +177,6 @@ def test_leader_that_is_removed_hands_over(patient_cluster: Cluster[Counter]) ->
 
 
 def test_isolating_a_node_that_never_ran_raises_an_error(cluster: Cluster[Counter]) -> None:
-    """The test would pass without any partition."""
+    """If a wrong node number were ignored, a user's test would pass without any partition."""
     with pytest.raises(ValueError, match="no node 3"):
         cluster.isolate(3)

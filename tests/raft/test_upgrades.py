@@ -1,4 +1,4 @@
-"""Programs on ``raft.Replica`` of the released versions are upgraded, one node after the other."""
+"""Tests rolling upgrades of programs that use ``raft.Replica``, from each released version."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from tests.raft.support.waits import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-# Answers each line with what that expression gives. Its log is short, so states are saved and sent.
+# This program evaluates each input line as a Python expression, and prints the result. Its log is
+# kept short, so that snapshots are saved and sent.
 PROGRAM: Final = """
 import sys
 import raft
@@ -46,7 +47,7 @@ LONG_BYTES: Final = 3 << 20
 
 
 class Nodes:
-    """Processes of that program, by their numbers."""
+    """The processes that run ``PROGRAM``, indexed by node number."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -87,7 +88,7 @@ class Nodes:
         return eventually(found, "one leads")[0]
 
     def propose(self, number: int, size_bytes: int) -> None:
-        """It is applied once, and all nodes that run come to know it."""
+        """Propose a command through this node, and check that all running nodes apply it once."""
         self.sum += size_bytes
         assert self.ask(number, f"replica.propose(bytes({size_bytes}))") == str(self.sum)
         eventually(
@@ -108,7 +109,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 def test_rolling_upgrade_from_each_released_version_works(
     nodes: Nodes, tmp_path: Path, version: str
 ) -> None:
-    """Each version follows the other, and reads its states. Then every node takes calls."""
+    """Old and new versions must follow each other's leaders, and read each other's snapshots."""
     old = older_tree(tmp_path / "old", version)
     is_older_protocol = RELEASED[version].level < CHUNKS_PROTOCOL
     for number in range(3):
@@ -129,7 +130,7 @@ def test_rolling_upgrade_from_each_released_version_works(
         if number == 1:
             is_refused = nodes.ask(1, "replica.propose(b'')").startswith("NotLeaderError")
             assert is_refused == is_older_protocol
-            # A node may go back as long as another one is not upgraded.
+            # A node can be downgraded as long as some other node still runs the old version.
             nodes.ask(1, "replica.close()")
             nodes.kill(1)
             nodes.start(1, old)

@@ -1,4 +1,4 @@
-"""Two replicas and a witness, as a user of the library runs them."""
+"""Tests of two replicas and a witness, through the library's public API."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SHORT_LOG = replace(QUICK, log_bytes_max=64 * 1024)
 
 
 class Hosts:
-    """Replicas by the names of their hosts. Those whose names begin with w are witnesses."""
+    """Starts and tracks replicas by host name. A name that begins with "w" is a witness."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -45,7 +45,7 @@ class Hosts:
         replica.close()
 
     def outrun_log(self, name: str) -> None:
-        """Write there until no log has what was written before."""
+        """Write through this replica until every running node has compacted all earlier entries."""
         last_index = self.running[name].status().last_index
 
         def is_dropped() -> bool:

@@ -1,4 +1,4 @@
-"""``python -m tests.project.mutants``."""
+"""The entry point of ``python -m tests.project.mutants``."""
 
 from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
 

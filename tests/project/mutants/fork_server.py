@@ -1,10 +1,10 @@
-"""Runs Python modules, each in a fork of this process: ``ForkRunner`` in ``runner.py`` starts it.
+"""Runs Python modules, each in a fork of this process. ``ForkRunner`` in ``runner.py`` starts it.
 
-A fork need not import pytest and its plugins, which takes longer than most tests that catch a
-mutant. Nothing of the store is imported here: each run takes it from its own tree.
+Forking saves the time to import pytest and its plugins, which is longer than most tests take. This
+process imports nothing of the store, so each run imports the store from its own source tree.
 
-Each line of the input is a run, as JSON: the tree, a file for the output, and the arguments that
-would follow ``python -m``. The answer is the exit status.
+Each line on stdin requests one run, as JSON: the source tree, a file for the output, and the
+arguments that would follow ``python -m``. The reply is the run's exit status.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from importlib.metadata import entry_points
 
-# What tests import besides the store.
+# Preload the third-party packages that tests use, so that forks need not import them.
 import hypothesis.strategies  # noqa: F401
 import psutil  # noqa: F401
 import rich.progress  # noqa: F401
@@ -24,7 +24,7 @@ import rich.progress  # noqa: F401
 
 def main() -> None:
     """Run one module after the other, until the input ends."""
-    os.nice(5)  # it only computes: clusters of other tests come first
+    os.nice(5)  # leave the CPU to the timing-sensitive clusters of other tests
     for plugin in entry_points(group="pytest11"):
         plugin.load()
     for line in sys.stdin:
@@ -39,7 +39,7 @@ def main() -> None:
 
 
 def run(tree: str, output: str, args: Sequence[str]) -> None:
-    """What ``python -m`` does in that tree."""
+    """Act like ``python -m ARGS`` in the directory ``tree``, and write to the file ``output``."""
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(os.open(output, os.O_WRONLY), 1)
     os.dup2(1, 2)

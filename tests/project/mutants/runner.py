@@ -1,13 +1,12 @@
-"""Breaks the store on purpose, and checks that the tests notice: ``make mutants``.
+"""Plants bugs in the store, and checks that the tests catch them: ``make mutants``.
 
     python -m tests.project.mutants --only vote-not-saved --only truncated-always
 
-Each mutant of ``tests/project/mutants/table.py`` changes one place of the source in a copy of the tree.
-There the simulation runs until one history breaks an invariant, or a named test, or both. Each has
-to fail; before that, each has to pass on a copy without a change.
+Each mutant in ``tests/project/mutants/table.py`` is applied to its own copy of the source tree. The
+mutant's test, its simulation seed, or both must fail there, and must pass on an unchanged copy.
 
-Rule 1: only what CI runs catches a mutant: the cases that ``tests/ci_list.py`` keeps, and the
-histories of ``CI_SEEDS``.
+Rule 1: only what CI runs can catch a mutant: the tests that ``tests/ci_list.py`` selects, and the
+simulation with the seeds in ``CI_SEEDS``.
 Rule 2: only a test that runs and fails catches a mutant. If the changed file can't be imported, or
 uses a name that does not exist, the mutant itself is broken and proves nothing.
 """
@@ -44,7 +43,7 @@ HISTORIES_MAX: Final = 600
 RUN_SECONDS_MAX: Final = 900
 TEST_SECONDS_MAX: Final = 300
 
-# Errors of a mutant that is itself broken.
+# These errors mean that the mutant itself is broken, so a test failure proves nothing.
 _BROKEN: Final = re.compile(
     r"\b(AttributeError|ImportError|IndentationError|KeyError|ModuleNotFoundError|NameError"
     r"|SyntaxError|TypeError|UnboundLocalError)\b"
@@ -55,38 +54,37 @@ class Verdict(NamedTuple):
     """The verdict of the simulation, or of a test, on one mutant."""
 
     caught: bool
-    by: str  # the test or the broken invariant; if it was not caught, why not
+    by: str  # the failed test or the violated invariant, or why the mutant was not caught
 
 
 # ---- The tree ----------------------------------------------------------------------------------
 
 
 def apply(mutant: Mutant, tree: Path) -> None:
-    """Change the source in ``tree``. Raises ValueError or SyntaxError unless the mutant fits there."""
+    """Apply the mutant to ``tree``. Raise ValueError or SyntaxError if it does not fit."""
     path, changed = tree / mutant.file, mutant.mutate_source(tree)
     ast.parse(changed, filename=mutant.file)
-    path.unlink()  # it may be a link to the file of another tree
+    path.unlink()  # the file may be a hard link that other trees share
     path.write_text(changed)
     Path(cache_from_source(path)).unlink(missing_ok=True)
 
 
 def copy_tree(to: Path, tree: Path = ROOT) -> Path:
-    """Copy what the tests need; by default from this working tree.
+    """Copy the product and its tests to the directory ``to``, and compile them to bytecode.
 
-    It is compiled: importing it from its source takes longer than many a test. What pytest has compiled
-    for itself comes along with the tests.
+    Compiling once saves time, because an import from source takes longer than many tests.
     """
     copy_program(to, tree)
     shutil.copy(tree / "pyproject.toml", to)
-    shutil.copytree(tree / ".ci", to / ".ci")  # which has the seed
+    shutil.copytree(tree / ".ci", to / ".ci")
     shutil.copytree(tree / "tests", to / "tests")
-    # A benchmark that runs has its nodes in ``data``.
+    # Skip ``data``, where a running benchmark keeps the files of its nodes.
     shutil.copytree(tree / "benchmarks", to / "benchmarks", ignore=shutil.ignore_patterns("data"))
     compileall.compile_dir(to, quiet=2)
     return to
 
 
-# ---- What has to notice it ---------------------------------------------------------------------
+# ---- Running tests and simulations ---------------------------------------------------------------
 
 
 class RunResult(NamedTuple):
@@ -97,7 +95,7 @@ class RunResult(NamedTuple):
 
 
 class ForkRunner:
-    """Runs modules of any tree. Threads may do so at the same time."""
+    """Runs Python modules in any source tree, through fork servers. It is thread-safe."""
 
     def __init__(self) -> None:
         self._servers: list[subprocess.Popen[str]] = []
@@ -111,7 +109,7 @@ class ForkRunner:
             server.communicate()
 
     def run(self, tree: Path, *args: str) -> RunResult:
-        """Like ``python -m`` with these arguments. A program that does not exit fails."""
+        """Run ``python -m ARGS`` in ``tree``. A program that hangs counts as failed."""
         try:
             server = self._idle.get_nowait()
         except Empty:
@@ -141,7 +139,7 @@ class ForkRunner:
 
 
 def run_simulation(programs: ForkRunner, tree: Path, seed: int) -> Verdict:
-    """Run the one history that is known to show the mutant, then others, to name a new one."""
+    """Simulate the seed that is known to catch the mutant. If it does not, try other seeds."""
     for first, count in ((seed, 1), (0, HISTORIES_MAX)):
         done = programs.run(
             tree, "tests.simulated.consensus", f"--seed={first}", f"--count={count}"
@@ -167,7 +165,7 @@ def run_tests(programs: ForkRunner, tree: Path, *tests: str) -> Verdict:
         return Verdict(False, f"passed: {' '.join(tests)}")
     if done.status != pytest.ExitCode.TESTS_FAILED or failed is None:
         return Verdict(False, f"broken: {done.output[-600:]}")
-    # The traceback has the error in full; the summary leaves it out where a test's name is long.
+    # Search the traceback, because pytest's summary line omits the error if a test's name is long.
     for error in re.findall(r"^E  .*", done.output, re.MULTILINE):
         if _BROKEN.search(error):
             return Verdict(False, f"broken: {error.removeprefix('E').strip()}")
@@ -178,7 +176,7 @@ def run_tests(programs: ForkRunner, tree: Path, *tests: str) -> Verdict:
 
 
 def judge(mutant: Mutant, unmutated: Path, programs: ForkRunner) -> list[Verdict]:
-    """Apply a mutant to a copy of this tree beside it, and see what notices it there."""
+    """Apply a mutant to a copy of the tree, and run the mutant's simulation and test there."""
     tree = unmutated.with_name(mutant.name)
     shutil.copytree(unmutated, tree, copy_function=os.link)
     apply(mutant, tree)
@@ -189,7 +187,7 @@ def judge(mutant: Mutant, unmutated: Path, programs: ForkRunner) -> list[Verdict
 
 
 def failure_without_a_mutant(mutants: Sequence[Mutant], tree: Path, programs: ForkRunner) -> str:
-    """What fails on an unchanged tree, though only mutants should; "" if nothing does."""
+    """Run the mutants' tests and seeds on an unchanged tree. Return the first failure, or ""."""
     tests = sorted({mutant.test for mutant in mutants} - {""})
     if tests and not (verdict := run_tests(programs, tree, *tests)).by.startswith("passed"):
         return verdict.by
@@ -215,7 +213,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _judge_all(chosen: Sequence[Mutant], directory: Path, programs: ForkRunner, jobs: int) -> int:
-    # One copy for all, so that the working tree may change meanwhile.
+    # Copy the working tree once, so that edits during the run do not affect the results.
     unmutated = copy_tree(directory / "unmutated")
     if failure := failure_without_a_mutant(chosen, unmutated, programs):
         print(f"this fails without a mutant: {failure}")

@@ -1,8 +1,7 @@
-"""The mutants: mistakes that somebody made once, or could make, each as a change of one place.
+"""The table of mutants. A mutant is a plausible bug, written as one text replacement in the source.
 
-``tests/project/mutants/runner.py`` says how they are judged. A change of the source that moves a mutant's
-place has to change its row here too; ``tests/project/mutants/test_table.py`` names the rows that no
-longer fit.
+``tests/project/mutants/runner.py`` runs them. If you edit a line that a mutant replaces, update the
+mutant too. ``tests/project/mutants/test_table.py`` names the mutants that no longer match.
 """
 
 from __future__ import annotations
@@ -12,21 +11,21 @@ from typing import Final, NamedTuple
 
 
 class Mutant(NamedTuple):
-    """One mistake, and what has to notice it: a test, the simulation, or both."""
+    """A deliberate bug, and what must catch it: a test, the simulation, or both."""
 
     name: str
     what: str  # the mistake, as a sentence
     file: str
-    old: str  # stands once in the file
+    old: str  # the text to replace, which must occur exactly once in the file
     new: str
-    test: str = ""  # as pytest takes it
-    # The history that shows it, if the simulation has to notice it too; CI runs it. A change of
-    # the core may make it another one, which ``make mutants`` prints. A mistake that few histories
-    # show needs a test.
+    test: str = ""  # a pytest node id
+    # A seed with which the simulation must catch the mutant. CI runs these seeds. After a change to
+    # the Raft core another seed may be needed, which ``make mutants`` prints. If only few seeds
+    # catch a mutant, give it a test.
     seed: int | None = None
 
     def mutate_source(self, tree: Path) -> str:
-        """The text of its file in ``tree``, with its change. Raises ValueError unless it fits there."""
+        """Return the file's text with the mutation. Raise ValueError if it can't be applied."""
         source = (tree / self.file).read_text()
         count = source.count(self.old)
         if count != 1:
@@ -294,7 +293,7 @@ MUTANTS: Final = (
         "        return self.shared_count > 0 or ",
         "tests/kvstore/proxy/test_pool_dials.py::test_workers_do_not_take_the_last_connection_of_full_nodes",
     ),
-    # ---- Restores to a moment ----
+    # ---- Point-in-time restores ----
     Mutant(
         "restore-stops-too-early",
         "a restore leaves out the writes of the very moment",
@@ -1359,7 +1358,7 @@ MUTANTS: Final = (
         "        if not frame:\n",
         "tests/raft/transport/test_frames.py::test_frame_decoder_error_names_the_invalid_field",
     ),
-    # ---- States: saved, sent, installed ----
+    # ---- Snapshots ----
     Mutant(
         "log-cut-before-the-state-is-saved",
         "the log is cut before the state that replaces it is on disk",
@@ -1768,7 +1767,7 @@ MUTANTS: Final = (
         "may_batch and shortcut",
         "tests/kvstore/execution/test_pipelines.py::test_pipelined_requests_get_the_same_replies_as_separate_ones",
     ),
-    # ---- Who gets in ----
+    # ---- Authentication and access control ----
     Mutant(
         "secret-not-needed",
         "a node talks to others that do not know the cluster's secret",
@@ -1826,7 +1825,7 @@ MUTANTS: Final = (
         "if False:",
         "tests/kvstore/scripts/test_scheduler.py::test_script_reruns_after_a_conflicting_concurrent_write",
     ),
-    # ---- Long commands in parts ----
+    # ---- Chunked commands ----
     Mutant(
         "part-counted-twice",
         "a part that is proposed again is joined twice",
@@ -2050,7 +2049,7 @@ MUTANTS: Final = (
         "entry.index == placed[0].next_index",
         "tests/raft/requests/test_pending_writes.py::test_write_whose_log_entry_was_replaced_does_not_get_the_wrong_result",
     ),
-    # ---- Clients that wait for an element ----
+    # ---- Blocked clients ----
     Mutant(
         "wait-begun-too-early",
         "a client waits although its node does not have all that was written before",
@@ -2104,7 +2103,7 @@ MUTANTS: Final = (
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
         "test_node_requeues_popped_elements_that_may_not_have_been_delivered",
     ),
-    # ---- Clients that keep what they read ----
+    # ---- Client-side caching ----
     Mutant(
         "change-told-before-the-reply",
         "a client hears that a key has changed before it has the old value",
@@ -2249,7 +2248,7 @@ MUTANTS: Final = (
         "tests/kvstore/state/test_levels.py::test_state_hash_stays_correct_after_a_cluster_upgrade",
         seed=17,
     ),
-    # ---- Replicas of other makers ----
+    # ---- Redis replicas ----
     Mutant(
         "replica-offset-guessed",
         "a node that does not know the offset of the stream for replicas begins at 0",

@@ -1,6 +1,6 @@
-"""Every mutant is caught; and a mutant that does no harm is not.
+"""Checks that every mutant is caught, and that a harmless or broken one does not count as caught.
 
-``make mutants`` does the same from the command line, and prints what caught each of them.
+``make mutants`` runs the mutants from the command line, and prints what caught each.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def unmutated(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def verdicts(
     request: pytest.FixtureRequest, unmutated: Path, programs: ForkRunner
 ) -> Iterator[Mapping[str, Future[list[Verdict]]]]:
-    """The verdicts on the mutants that this run of pytest asks for; two are judged at a time."""
+    """Run the mutants that pytest has selected, two at a time. Yield their future verdicts."""
     chosen = [mutant for mutant in selected_values(request, "mutant") if mutant in MUTANTS]
     with ThreadPoolExecutor(2) as pool:
         yield {mutant.name: pool.submit(judge, mutant, unmutated, programs) for mutant in chosen}
@@ -44,7 +44,6 @@ def verdicts(
 def test_each_planted_bug_is_caught_by_the_tests_listed_for_it(
     mutant: Mutant, verdicts: Mapping[str, Future[list[Verdict]]]
 ) -> None:
-    """A test that can't fail proves nothing."""
     for verdict in verdicts[mutant.name].result():
         assert verdict.caught, verdict.by
 
@@ -81,7 +80,6 @@ CORE = Mutant(
 def test_harmless_or_broken_mutant_does_not_count_as_caught(
     unmutated: Path, programs: ForkRunner, mutant: Mutant, new: str, caught: bool, by: str
 ) -> None:
-    """A mutant that can't run proves nothing, and one that does no harm must be reported."""
     mutant = mutant._replace(new=f"        {new}\n")
 
     (verdict,) = judge(mutant, unmutated, programs)
@@ -93,7 +91,6 @@ def test_harmless_or_broken_mutant_does_not_count_as_caught(
 def test_mutation_testing_refuses_an_edit_that_does_not_match_exactly_one_place(
     tmp_path: Path,
 ) -> None:
-    """It would change nothing, or more than it says."""
     (tmp_path / "a.py").write_text("x = 1\nx = 1\n")
 
     for old in ("x = 1\n", "y = 1\n"):

@@ -1,4 +1,4 @@
-"""The table of mutants fits today's source and tests, and CI runs its seeds."""
+"""Checks that the table of mutants matches the current source and tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.program import ROOT
 
 
 def test_patch_of_every_planted_bug_still_matches_the_source() -> None:
-    """A change of the source that moves a mutant's place has to change the mutant too."""
+    """If this fails after you edited the source, update the mutant in ``table.py``."""
     misfits = []
     for mutant in MUTANTS:
         try:
@@ -43,5 +43,4 @@ def test_every_test_listed_for_a_planted_bug_exists() -> None:
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", CI_SEEDS)
 def test_unmutated_simulation_passes_on_the_seeds_that_catch_mutants(seed: int) -> None:
-    """These histories are known to show mistakes, so they are the ones that CI runs."""
     run(seed)

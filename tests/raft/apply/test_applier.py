@@ -1,4 +1,4 @@
-"""Entries applied in several steps: nobody else gets the state machine halfway through one."""
+"""Tests of the applier. No other thread may see the state machine with a half-applied entry."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 
 class SteppedMachine(StateMachine):
-    """A state machine whose entries take several steps each. Its results are their indexes."""
+    """A state machine that needs several steps for each entry, and returns the entry's index."""
 
     def __init__(self, first: int, steps: Sequence[int]) -> None:
         self.position = Snapshot(first - 1, 1, Membership(), 0)
@@ -62,7 +62,10 @@ def finish_all(done: Sequence[PendingRequest]) -> None:
 
 
 class ApplierHarness:
-    """An applier whose log has an entry for each of ``steps``, committed and proposed here."""
+    """An applier with one committed entry for each number in ``steps``.
+
+    The number says how many steps the state machine needs to apply that entry.
+    """
 
     def __init__(self, *steps: int, data: bytes = b"x") -> None:
         core = lead(server("a", "a"))
@@ -77,7 +80,7 @@ class ApplierHarness:
         self.pending = PendingRequest(core.term, 1e9, lambda _: self.ended.set(), commands)
         writes.record_appended(self.pending, self.first, core.term)
         self.clock = SteppedClock()
-        # The thread raft-applier reads from the disk if it finds the state machine just released.
+        # The applier thread may read entries from disk, so this fake disk serves the core's log.
         disk = SimpleNamespace(read=lambda first, _, size: core.entries_to_apply(first, size))
         self.save_is_overdue = threading.Event()
         self.applier = Applier(
@@ -94,7 +97,7 @@ class ApplierHarness:
             on_halt=lambda _: None,
             on_save_overdue=self.save_is_overdue.set,
         )
-        self.polled = threading.Event()  # the thread raft-applier has polled for work
+        self.polled = threading.Event()  # set once the applier thread has polled for work
         self.thread = threading.Thread(target=self.applier.run, args=(self._poll,))
 
     def _poll(self) -> float:
@@ -125,7 +128,6 @@ def test_event_loop_applies_a_medium_sized_entry_without_a_helper_thread() -> No
 
 
 def test_event_loop_does_not_spin_while_another_thread_applies_a_large_entry() -> None:
-    """Otherwise it would spin until that thread wakes."""
     applying = ApplierHarness(1, data=bytes(STEP_ITEM_BYTES_MAX + 1))
 
     applying.applier.apply_committed()
@@ -151,7 +153,7 @@ def test_proposer_gets_all_results_of_entries_applied_in_several_steps() -> None
 def test_snapshot_waits_for_a_half_applied_entry_to_finish(
     goes: tuple[int, ...],
 ) -> None:
-    """After a restart, the commands of that half would be done again."""
+    """A snapshot of a half-applied entry would make a restart apply that half twice."""
     applying = ApplierHarness(*goes)
     applier, machine = applying.applier, applying.machine
     saved: list[Future[bool]] = []
@@ -174,7 +176,7 @@ def test_snapshot_waits_for_a_half_applied_entry_to_finish(
 
 
 def test_node_finishes_applying_the_current_entry_before_it_shuts_down() -> None:
-    """Otherwise the state could not be saved any more."""
+    """A state with a half-applied entry could not be saved at shutdown."""
     applying = ApplierHarness(3)
     begun, go_on = threading.Event(), threading.Event()
 
@@ -202,7 +204,7 @@ def test_node_finishes_applying_the_current_entry_before_it_shuts_down() -> None
 def test_periodic_tasks_keep_running_while_a_backlog_is_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Cron evicts and expires keys, which is most urgent under load."""
+    """Periodic tasks evict and expire keys, which is most urgent under load."""
     applying, calls = ApplierHarness(1, 1, 1), list[str]()
     monkeypatch.setattr("raft.apply.applier.APPEND_BYTES_MAX", 1)
     applying.machine.on_apply = lambda: calls.append("apply")
@@ -224,7 +226,7 @@ def test_periodic_tasks_keep_running_while_a_backlog_is_applied(
 def test_overdue_snapshot_starts_before_more_entries_are_applied(
     monkeypatch: pytest.MonkeyPatch, wish: str, begins_in_loop: bool
 ) -> None:
-    """With that batch, the save might not fit on the disk."""
+    """After another batch of entries, the snapshot might no longer fit on the disk."""
     applying, saved = ApplierHarness(1, 1, data=bytes(STEP_BYTES_MAX)), threading.Event()
     applier, machine = applying.applier, applying.machine
     monkeypatch.setattr("raft.apply.applier.APPEND_BYTES_MAX", STEP_BYTES_MAX)

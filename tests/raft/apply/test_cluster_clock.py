@@ -1,4 +1,4 @@
-"""Cluster time goes on whatever happens to wall clocks, and is the same on all members."""
+"""Cluster time advances steadily despite wall clock jumps, and is the same on all members."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 from raft.apply.cluster_clock import STEP_MS, ClusterClock
 
 HOUR_MS = 3_600_000
-BOOT_MS = 50_000  # how long the machine has run when a test begins
+BOOT_MS = 50_000  # the machine's uptime when a test begins
 UNIX_MS = 1_700_000_000_000
 
 
 class Server:
-    """A cluster clock over two clocks that a test moves."""
+    """A ``ClusterClock`` whose monotonic clock and wall clock are set by the test."""
 
     def __init__(
         self, name: str = "a", *, last_stamp_ms: int = 0, offset_ms: int = 0, wall_ms: int = UNIX_MS
@@ -36,7 +36,6 @@ class Server:
 
 
 def test_cluster_time_ignores_wall_clock_jumps() -> None:
-    """Neither the jump nor the way back changes it: two seconds last two seconds."""
     server = Server()
     server.clock.become_authoritative(["a"])
     begun_ms = server.clock.now_ms()
@@ -51,10 +50,7 @@ def test_cluster_time_ignores_wall_clock_jumps() -> None:
 
 
 def test_time_does_not_jump_back_when_the_new_leader_has_a_slow_clock() -> None:
-    """The new leader's wall clock is a minute behind.
-
-    Locks must not last a minute longer for that.
-    """
+    """The new leader's wall clock is a minute behind. Keys must not expire a minute late."""
     old, new = Server("a"), Server("b", wall_ms=UNIX_MS - 60_000)
     old.clock.become_authoritative(["a", "b"])
     old.send_report(new)
@@ -67,7 +63,7 @@ def test_time_does_not_jump_back_when_the_new_leader_has_a_slow_clock() -> None:
 
 
 def test_restarted_node_trusts_the_clock_of_the_leader_more_than_its_own() -> None:
-    """Its wall clock may be ahead. If it led, everybody's locks would end early."""
+    """The restarted node's wall clock is an hour ahead, which would expire keys early."""
     sure, new = Server("a"), Server("b", last_stamp_ms=UNIX_MS - 7, wall_ms=UNIX_MS + HOUR_MS)
     sure.clock.become_authoritative(["a", "b"])
     assert new.clock.now_ms() == UNIX_MS + HOUR_MS
@@ -79,7 +75,6 @@ def test_restarted_node_trusts_the_clock_of_the_leader_more_than_its_own() -> No
 
 
 def test_cluster_time_after_a_full_outage_is_the_median_of_the_wall_clocks() -> None:
-    """The time that has passed counts, by most of the clocks and not by the leader's alone."""
     last_ms = UNIX_MS - 10_000
     walls = {"a": UNIX_MS + HOUR_MS, "b": UNIX_MS, "c": UNIX_MS + 5}
     servers = {
@@ -95,7 +90,7 @@ def test_cluster_time_after_a_full_outage_is_the_median_of_the_wall_clocks() -> 
 
 
 def test_cluster_time_follows_a_wall_clock_correction_before_the_first_election() -> None:
-    """A machine that lost power may start with a wrong time, and get the right one later."""
+    """A machine that lost power may boot with a wrong time, and have it corrected later."""
     servers = [Server(name, wall_ms=UNIX_MS - HOUR_MS) for name in "ab"]
 
     for server in servers:
@@ -118,14 +113,12 @@ def test_cluster_time_after_a_restart_is_never_before_the_last_applied_timestamp
 
 
 def test_restarted_node_corrects_its_clock_by_the_last_agreed_offset() -> None:
-    """Unix time minus the offset is what the others would say."""
     server = Server(last_stamp_ms=UNIX_MS - HOUR_MS - 500, offset_ms=HOUR_MS)
 
     assert server.clock.now_ms() == UNIX_MS - HOUR_MS
 
 
 def test_restarted_node_prefers_the_newer_timestamp_in_the_log_to_the_snapshot() -> None:
-    """The saved state may have an older one. Here all clocks were years behind at the bootstrap."""
     founded_ms = 1000
     leader = Server(last_stamp_ms=founded_ms)
 
@@ -138,10 +131,6 @@ def test_restarted_node_prefers_the_newer_timestamp_in_the_log_to_the_snapshot()
 
 
 def test_majority_of_clocks_overrules_a_wrong_leader_clock_after_a_full_outage() -> None:
-    """It only guessed the time when it heard the others' clocks.
-
-    Now it knows better, and that counts.
-    """
     leader = Server("a", wall_ms=UNIX_MS + HOUR_MS)
     for name in "bc":
         Server(name).send_report(leader)
@@ -155,17 +144,17 @@ def test_majority_of_clocks_overrules_a_wrong_leader_clock_after_a_full_outage()
 @pytest.mark.parametrize(
     ("ahead_ms", "due_ms"),
     [
-        ({"a": 0, "b": -HOUR_MS, "c": -HOUR_MS}, -HOUR_MS),  # someone has corrected the machines
+        ({"a": 0, "b": -HOUR_MS, "c": -HOUR_MS}, -HOUR_MS),  # the majority of the clocks has moved
         ({"a": HOUR_MS, "b": 0, "c": 0}, None),
-        ({"a": 0, "b": HOUR_MS}, None),  # no majority of clocks: the one that is as agreed is right
-        ({"a": HOUR_MS, "b": None, "c": None}, None),  # who has heard nobody can't decide alone
+        ({"a": 0, "b": HOUR_MS}, None),  # a tie keeps the current offset
+        ({"a": HOUR_MS, "b": None, "c": None}, None),  # one clock of three is no majority
         ({"a": HOUR_MS}, HOUR_MS),
     ],
 )
 def test_cluster_uses_the_median_wall_clock_of_its_nodes(
     ahead_ms: dict[str, int | None], due_ms: int | None
 ) -> None:
-    """The offset decides what an expiry in Unix time means, and so when keys expire."""
+    """``due_ms`` is the new offset between cluster time and Unix time. None means no change."""
     leader = Server("a")
     leader.clock.become_authoritative(ahead_ms)
     for name, ms in ahead_ms.items():
@@ -178,9 +167,8 @@ def test_cluster_uses_the_median_wall_clock_of_its_nodes(
 
 
 def test_wall_clock_jump_is_reported_once() -> None:
-    """The others learn it at once, because the next expiry in Unix time may depend on it."""
     server = Server()
-    assert server.clock.poll_wall_clock_jump()  # it was never told
+    assert server.clock.poll_wall_clock_jump()  # the first poll always reports a jump
     assert not server.clock.poll_wall_clock_jump()
 
     server.passed_ms += HOUR_MS
@@ -191,7 +179,6 @@ def test_wall_clock_jump_is_reported_once() -> None:
 
 
 def test_delayed_message_is_not_mistaken_for_clock_drift() -> None:
-    """A slow network must not look like a clock that goes back."""
     leader, other = Server("a"), Server("b")
     leader.clock.become_authoritative("ab")
     leader.send_report(other)
@@ -206,7 +193,7 @@ def test_delayed_message_is_not_mistaken_for_clock_drift() -> None:
 def test_rounding_errors_do_not_make_cluster_time_run_fast(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Members tell each other whole milliseconds. The rounding must not add up."""
+    """Members exchange times in whole milliseconds, and the rounding errors must not add up."""
     passed_ns = ahead_ns = 0
     monkeypatch.setattr(time, "clock_gettime_ns", lambda _: passed_ns + ahead_ns)
     one, other = (ClusterClock(name, 0, 0, wall=lambda: UNIX_MS) for name in "ab")
@@ -214,10 +201,10 @@ def test_rounding_errors_do_not_make_cluster_time_run_fast(
     begun_ms = one.now_ms()
 
     for second in range(1000):
-        passed_ns = second * 1_000_100_000  # at each moment within a millisecond
+        passed_ns = second * 1_000_100_000  # varies the fraction of a millisecond
         for sender, to, to_ahead_ns in ((one, other, 500_000), (other, one, 0)):
             report = sender.report("", 1)
-            ahead_ns = to_ahead_ns  # the milliseconds of the other machine begin at another moment
+            ahead_ns = to_ahead_ns
             to.on_report(report)
             to.advance_to(report.cluster_ms)
 
@@ -225,8 +212,8 @@ def test_rounding_errors_do_not_make_cluster_time_run_fast(
 
 
 def test_clock_does_not_run_ahead_if_the_process_stalls_while_reading_it() -> None:
-    """Otherwise a restore to the present moment lacks a write that was answered before it."""
-    readings_ms = count(step=10)  # each reading of a clock takes that long
+    """If cluster time ran ahead, a point-in-time restore to "now" would miss the last writes."""
+    readings_ms = count(step=10)  # each reading of a clock takes 10 ms
     clock = ClusterClock(
         "a", 0, 0, steady=lambda: next(readings_ms), wall=lambda: UNIX_MS + next(readings_ms)
     )

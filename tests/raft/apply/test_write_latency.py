@@ -1,4 +1,4 @@
-"""Where the time of a slow write went."""
+"""Tests of the trace that breaks a slow write's latency down into phases."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.raft.support.clock import SteppedClock
 
 
 def traced(*events):
-    """A trace of events such as ``(1.0, "write_began", 7)``: the time, the kind and an index."""
+    """Return a trace of events such as ``(1.0, "write_began", 7)``: time, kind and log index."""
     now_s = 0.0
     trace = LatencyTrace(Clock(lambda: now_s))
     for now_s, kind, *index in events:  # noqa: B007  # the clock reads it
@@ -43,14 +43,14 @@ def test_write_committed_before_the_local_fsync_shows_no_replication_delay(later
 
 @pytest.mark.parametrize("later", [[], [BEGAN], [BEGAN, WRITTEN]], ids=len)
 def test_wait_for_an_already_committed_entry_is_reported_as_queueing_delay(later):
-    """A secondary can learn of an entry and of its commit at once, after a long script."""
+    """After a long script, a follower can learn of an entry and of its commit at the same time."""
     trace = traced((0.75, "committed", 7), *later)
 
     assert trace.phases(7, began_s=0.25, ended_s=4.0) == WritePhases(0.5, 0.0, 0.0, 3.25)
 
 
 def test_refused_write_has_no_latency_statistics() -> None:
-    """A write that was refused has no entry. Its client may have written before, or never (index 0)."""
+    """A refused write has no entry. The index is that of the client's previous write, or 0."""
     trace = traced(BEGAN, WRITTEN, (3.0, "committed", 7))
 
     assert trace.phases(7, began_s=2.0, ended_s=9.0) is None

@@ -1,6 +1,7 @@
-"""Transfers that a leader starts by itself: for a hung disk, slowness, a cut link or a preference.
+"""Tests of the leadership transfers that a leader starts by itself.
 
-Times are those of ``tests/raft/support/timed_cluster.py``: simulated, with the default timers.
+The causes are a hung disk, slowness, a cut link or a preferred leader. Time is simulated, with the
+default timeouts (see ``tests/raft/support/timed_cluster.py``).
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from tests.raft.support.timed_cluster import TimedCluster
 
 pytestmark = pytest.mark.slow
 
-SLOW_MS = 100  # each way
+SLOW_MS = 100  # the added network delay in each direction
 SICK_S, PREFERRED_S = SICK_MS // 1000, PREFERRED_MS // 1000
 
 
 def wait(cluster: TimedCluster, seconds: int) -> None:
-    """Let a long time pass, with ticks only at its beginning and end."""
+    """Let a long time pass cheaply: the servers tick only in the first and the last second."""
     cluster.run(1)
     cluster.skip(seconds - 2)
     cluster.run(1)
@@ -58,7 +59,7 @@ def test_leader_with_a_hung_disk_transfers_leadership_without_waiting_for_the_di
 
 
 def test_leader_steps_down_if_its_leadership_transfer_stalls_for_a_second() -> None:
-    """The driver calls it at each tick, which must not prolong the transfer."""
+    """The driver calls ``resign`` at every tick, and that must not extend the transfer."""
     cluster = with_hung_leader()
     cluster["b"].may_campaign = cluster["c"].may_campaign = False
 
@@ -108,7 +109,7 @@ def test_slow_leader_steps_down_if_the_leadership_transfer_fails() -> None:
 
 
 def test_leader_that_is_slow_from_load_keeps_leadership() -> None:
-    """The next one would be as slow. Late answers from the busy time do not count afterwards."""
+    """Under the same load, the next leader would be just as slow."""
     cluster = TimedCluster()
     cluster.report("a", is_busy=True)
     cluster.slow_ms["a"] = SLOW_MS
@@ -126,7 +127,6 @@ def test_leader_that_is_slow_from_load_keeps_leadership() -> None:
 def test_leader_stays_in_office_unless_it_is_slower_than_its_followers(
     slow: str, found: str
 ) -> None:
-    """A slow server finds all peers late, and accuses none."""
     cluster = TimedCluster()
 
     cluster.slow_ms = dict.fromkeys(slow, SLOW_MS)
@@ -141,7 +141,7 @@ def test_leader_keeps_leadership_if_only_a_minority_finds_it_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = TimedCluster()
-    # To c, the leader has always been this far away.
+    # Make c consider the leader's latency normal, so that only b finds the leader slow.
     monkeypatch.setattr(cluster["c"].detector.peers["a"], "late_seconds", lambda *_: set())
 
     cluster.slow_ms["a"] = SLOW_MS
@@ -161,7 +161,7 @@ def test_leader_with_constantly_high_latency_keeps_leadership() -> None:
 
 
 def test_leader_keeps_leadership_after_two_short_stalls() -> None:
-    """One stall is one late second, however many pings it holds up."""
+    """A stall counts as one slow second, however many pings it delays."""
     cluster = TimedCluster(suspicion_ticks_min=100)
 
     for _ in range(2):
@@ -178,7 +178,7 @@ def test_leader_keeps_leadership_after_two_short_stalls() -> None:
 def test_leader_cut_off_from_one_voter_transfers_to_a_fully_connected_voter(
     clients: str,
 ) -> None:
-    """The leader may never hear from the only server that has requests."""
+    """The transfer must also happen if only the cut-off voter has client requests."""
     cluster = TimedCluster(clients=clients)
     cluster.run(2)
 
@@ -217,7 +217,7 @@ def test_leader_with_a_broken_link_stays_leader_if_nobody_can_take_over() -> Non
     assert len(cluster.events) == 1
 
 
-# ---- The leadership settles ----------------------------------------------------------------------
+# ---- Backoff between transfers -------------------------------------------------------------------
 
 
 def cut_leader_from_b(cluster: TimedCluster) -> None:
@@ -226,7 +226,7 @@ def cut_leader_from_b(cluster: TimedCluster) -> None:
 
 
 def test_backoff_between_repeated_automatic_leadership_transfers_doubles() -> None:
-    """Each pause binds the next leader too. After a long calm it is short again."""
+    """Each new leader inherits the backoff, which resets after a long time without faults."""
     cluster = TimedCluster(clients="abc")
     cut_leader_from_b(cluster)
     cluster.seconds_until_replaced()
@@ -308,7 +308,7 @@ def test_unhealthy_preferred_leader_does_not_take_over(fault: str) -> None:
 
 
 def test_preferred_leader_does_not_take_over_soon_after_it_was_unresponsive() -> None:
-    """A machine that flaps would get the leadership, and lose it with an outage."""
+    """A flapping machine would keep gaining the leadership and losing it with an outage."""
     cluster = TimedCluster(preferred_leader="c")
     wait(cluster, PREFERRED_S - 10)
     cluster.freeze("c", 2.5)
@@ -319,7 +319,6 @@ def test_preferred_leader_does_not_take_over_soon_after_it_was_unresponsive() ->
 
 
 def test_slow_preferred_leader_loses_leadership_for_ten_minutes() -> None:
-    """Sickness outranks the preference."""
     cluster = TimedCluster(preferred_leader="a")
     cluster.slow_ms["a"] = SLOW_MS
     cluster.seconds_until_replaced()

@@ -1,4 +1,4 @@
-"""Long commands that are split into chunks, and joined again."""
+"""Tests of splitting long commands into chunks, and of reassembling them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LONG = b"0123456789"
 
 
 def cut(*commands: bytes, write_id: int = 1) -> tuple[list[bytes], list[bytes]]:
-    """Above 5 bytes a command goes in chunks of 4."""
+    """Split commands over 5 bytes into 4-byte chunks. Return the chunks and the other entries."""
     its_parts, rest = chunks.split_commands(write_id, commands, long_bytes=5, chunk_bytes=4)
     return [*its_parts], rest
 
@@ -27,7 +27,7 @@ def stamped(command: bytes, now_ms: int) -> bytes:
 
 
 class Server:
-    """Its state is the commands that it has applied; each has itself as its result."""
+    """A state machine that records the commands it applies, and returns each as its result."""
 
     def __init__(self, saved: Iterable[bytes] = ()) -> None:
         self.parts = ChunkAssembler(saved)
@@ -58,7 +58,7 @@ def test_chunked_write_applies_its_commands_in_order() -> None:
 
 
 def test_chunk_assembler_tolerates_duplicates_and_rejects_gaps() -> None:
-    """So a node that does not know the outcome of a chunk can propose it again."""
+    """A node that does not know whether a chunk was committed can thus propose it again."""
     (first, second, third), (end,) = cut(LONG)
     server = Server()
 
@@ -84,7 +84,6 @@ def test_chunked_command_with_missing_chunks_is_not_applied(what: str) -> None:
 
 
 def test_write_split_over_several_entries_gets_the_timestamp_of_the_last_entry() -> None:
-    """Other entries stay as they are. Without a time, so does the command."""
     its_parts, (end,) = cut(LONG)
     log = [chunks.with_timestamp(EntryChunk(each), 77) for each in (*its_parts, end)]
     server = Server()
@@ -98,7 +97,7 @@ def test_write_split_over_several_entries_gets_the_timestamp_of_the_last_entry()
 def test_large_write_is_rejected_while_other_large_writes_use_too_much_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its whole size counts from its first chunk on, so what has begun can be finished."""
+    """A write reserves its whole size with its first chunk, so a started write can finish."""
     monkeypatch.setattr(chunks, "INCOMPLETE_BYTES_MAX", 19)
     (mine, *_), _ = cut(LONG)
     (other, *_), _ = cut(LONG, write_id=2)
@@ -113,7 +112,7 @@ def test_large_write_is_rejected_while_other_large_writes_use_too_much_memory(
 def test_restart_does_not_change_how_a_large_write_is_rebuilt_from_its_pieces(
     data: st.DataObject,
 ) -> None:
-    """Chunks of two writes come in any order, also twice, with drops between them."""
+    """The chunks of two writes arrive in any order, with duplicates and drop markers."""
     one, other = cut(LONG, b"x", b"abcdefg"), cut(b"ABCDEFGHI", write_id=2)
     whole = [*one[0], *other[0], *one[1], *other[1]]
     log = [*whole]
@@ -150,7 +149,7 @@ def test_large_write_is_rebuilt_from_its_pieces_only_once() -> None:
 
 
 def test_node_that_needs_an_upgrade_keeps_the_large_write_that_it_cannot_apply() -> None:
-    """The state is saved before that entry, and the log may no longer have the chunks."""
+    """The upgraded node needs the chunks in its saved state, as the log may be compacted."""
     its_parts, (end,) = cut(LONG)
     older = Server()
     older.apply(its_parts)
@@ -165,7 +164,6 @@ def test_node_that_needs_an_upgrade_keeps_the_large_write_that_it_cannot_apply()
 
 
 def test_malformed_pieces_of_a_large_write_are_rejected() -> None:
-    """At the peer port, and in a saved state: to apply them would end the node."""
     (first, second, _), (end,) = cut(LONG)
     for good in (first, end, chunks.drop_marker(1)):
         chunks.validate_chunk(good)
@@ -185,7 +183,6 @@ def test_malformed_pieces_of_a_large_write_are_rejected() -> None:
 
 
 def test_log_format_for_the_pieces_of_a_large_write_does_not_change() -> None:
-    """Logs hold them."""
     (_, _, last), (end,) = cut(LONG, write_id=0xAB)
 
     assert last.hex(" ", -4) == "00000000 00000000 ab000000 08000000 0a3839"

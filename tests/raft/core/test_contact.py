@@ -1,6 +1,6 @@
-"""A server knows within a second that it is cut off, and takes nothing else for that.
+"""A server detects within a second that it is partitioned, and raises no false alarms.
 
-Times are those of ``tests/raft/support/timed_cluster.py``: simulated, with the default timers.
+Time is simulated, with the default timeouts (see ``tests/raft/support/timed_cluster.py``).
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def test_only_the_partitioned_nodes_detect_isolation_within_a_second(
 
     cut(cluster)
 
-    # An election meanwhile shifts the ticks, which costs one tick of 0.01 s.
+    # Allow one extra tick of 0.01 s, because a concurrent election shifts the ticks.
     waited_s = round(cluster.seconds_until(lambda: cut_off(cluster) == names) - 0.01, 2)
     assert waited_s <= 0.8 + 0.2 * len(names[1:])
     assert ever_cut_off(cluster, 1.5) == {*names}

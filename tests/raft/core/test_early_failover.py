@@ -1,6 +1,6 @@
-"""The failure detector: a silent leader is replaced within a second, and a working one is not.
+"""Tests of the failure detector: a silent leader is replaced within a second, a working one is not.
 
-Times are those of ``tests/raft/support/timed_cluster.py``: simulated, with the default timers.
+Time is simulated, with the default timeouts (see ``tests/raft/support/timed_cluster.py``).
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ from raft.core.peer_health import PeerHealth
 from tests.raft.support.raft_servers import membership
 from tests.raft.support.timed_cluster import TimedCluster
 
-# The election timer can't end sooner after a fault: its minimum, less a heartbeat interval.
+# The earliest that an election timeout can fire after a fault: the minimum timeout minus one
+# heartbeat interval.
 TIMER_S_MIN = 3
 
 
 def stall_unnoticed(cluster: TimedCluster, seconds: float) -> None:
-    """Let the followers measure a stall of the leader, which they don't hold against it."""
+    """Stall the leader after it has announced long work, so that no election starts."""
     cluster.report("a", is_in_long_work=True)
     cluster.run(0.2)
     cluster.freeze("a", seconds)
@@ -47,7 +48,7 @@ def stall_unnoticed(cluster: TimedCluster, seconds: float) -> None:
 def test_silent_leader_is_replaced_in_under_a_second(
     setup: dict[str, Any],
 ) -> None:
-    """Requests on one server are enough: the others join in its pings."""
+    """It is enough that one server has client requests: the others then start pinging too."""
     cluster = TimedCluster(**setup)
 
     cluster.cut("a")
@@ -62,7 +63,7 @@ def test_silent_leader_is_replaced_in_under_a_second(
 def test_leader_of_an_older_version_is_replaced_only_after_the_election_timeout(
     setup: dict[str, Any],
 ) -> None:
-    """A leader of an older version answers no ping, however well it is."""
+    """Early failover is also off in an idle cluster, and if the setting disables it."""
     cluster = TimedCluster(**setup)
     cluster.run(2)
     assert cluster.is_undisturbed
@@ -74,7 +75,7 @@ def test_leader_of_an_older_version_is_replaced_only_after_the_election_timeout(
 
 @pytest.mark.parametrize("lost", [("ba", "ca"), ("ab", "ac")], ids=["receives", "sends"])
 def test_leader_behind_a_one_way_partition_is_replaced(lost: tuple[str, ...]) -> None:
-    """The appends of a leader that hears nothing must not end each campaign."""
+    """A leader that can send but not receive must not block elections with its appends."""
     cluster = TimedCluster()
     cluster.has_writes = True
 
@@ -99,7 +100,7 @@ def test_followers_accept_the_leader_again_if_it_recovers_before_an_election() -
 def test_leader_that_recovers_just_too_late_is_replaced_before_the_election_timeout(
     voters: str, candidate: str
 ) -> None:
-    """The others follow it again, and ignore the candidate. But the candidate's term deposes it."""
+    """The other voters follow the old leader again, but the candidate's higher term deposes it."""
     cluster = TimedCluster(voters)
     cluster.has_writes, cluster.hung_disks = True, candidate
     others = [cluster[name] for name in voters if name not in ("a", candidate)]
@@ -141,7 +142,7 @@ def test_leader_detects_that_it_is_cut_off_from_the_majority() -> None:
 
 @pytest.mark.parametrize(("voters", "minority"), [("abc", "b"), ("abcde", "bc"), ("abc", "bd")])
 def test_minority_that_suspects_the_leader_cannot_depose_it(voters: str, minority: str) -> None:
-    """Among three voters d is a learner, which does not count."""
+    """In the cases with three voters, d is a learner, whose suspicion does not count."""
     cluster = TimedCluster(voters, learners="" if "d" in voters else "d", clients=minority)
 
     cluster.cut("a", minority)
@@ -153,7 +154,7 @@ def test_minority_that_suspects_the_leader_cannot_depose_it(voters: str, minorit
 
 
 def test_pause_of_all_servers_causes_no_election() -> None:
-    """Time in which a server did not run accuses nobody."""
+    """A server must not count the time in which it was frozen as the leader's silence."""
     cluster = TimedCluster()
 
     cluster.freeze("abc", 2.5)
@@ -164,7 +165,7 @@ def test_pause_of_all_servers_causes_no_election() -> None:
 
 @pytest.mark.parametrize("working", ["a", "bc"])
 def test_stall_causes_no_election_if_a_node_warned_that_it_would_be_busy(working: str) -> None:
-    """The leader can't answer then, and followers can't read its answers."""
+    """A busy leader can't answer pings, and a busy follower can't read the answers."""
     cluster = TimedCluster()
     for name in working:
         cluster.report(name, is_in_long_work=True)
@@ -188,7 +189,7 @@ def test_leader_under_high_load_is_not_replaced_for_a_two_second_stall(is_busy: 
 
 
 def test_one_slow_follower_link_does_not_delay_the_failover_of_a_busy_leader() -> None:
-    """That was the follower's link, and not the leader's load."""
+    """Late replies to only one follower point to that follower's link, not to the leader's load."""
     cluster = TimedCluster()
     cluster.report("a", is_busy=True)
     cluster.slow_ms["c"] = 1000
@@ -204,7 +205,6 @@ def test_one_slow_follower_link_does_not_delay_the_failover_of_a_busy_leader() -
 def test_leader_that_keeps_committing_is_not_deposed_for_missed_pings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It has a majority, though its answers may be queued behind entries."""
     cluster = TimedCluster()
     cluster.has_writes = True
 
@@ -247,7 +247,6 @@ def test_failover_is_fast_again_after_a_slow_link_has_healed() -> None:
 
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_slow_replies_of_a_busy_leader_are_not_blamed_on_the_network(is_busy: bool) -> None:
-    """Batches overlap only for distance. Under load that would make them small and costly."""
     cluster = TimedCluster(early_failover=False)
     cluster.report("a", is_busy=is_busy)
     before_ms = cluster["b"].detector.network_delay_ms
@@ -272,7 +271,6 @@ def test_slow_replies_of_a_busy_leader_are_not_blamed_on_the_network(is_busy: bo
 def test_failure_detector_waits_longer_for_a_leader_that_was_recently_slow(
     stall_s: float, calm_s: int, wait_s: float
 ) -> None:
-    """A stall also holds up the ping that was sent 0.1 s before it."""
     cluster = TimedCluster()
     stall_unnoticed(cluster, stall_s)
     cluster.run(calm_s)
@@ -302,7 +300,7 @@ def test_failure_detector_timeout_is_never_below_the_configured_minimum(wait_s: 
 
 
 def test_overloaded_followers_do_not_replace_a_leader_that_stalls_briefly() -> None:
-    """The leader's answers may be waiting to be read."""
+    """The leader's replies may be waiting unread in an overloaded follower's socket."""
     cluster = TimedCluster()
     for name in "bc":
         cluster.report(name, is_loop_late=True)
@@ -329,7 +327,6 @@ def test_failover_stays_fast_when_successive_leaders_hang(hang_s: float, is_busy
 
 @pytest.mark.slow
 def test_cluster_learns_to_tolerate_a_leader_that_often_stalls_briefly() -> None:
-    """No server is deposed twice for the same noise."""
     cluster = TimedCluster(clients="abc")
 
     for _ in range(8):
@@ -348,7 +345,6 @@ def test_cluster_learns_to_tolerate_a_leader_that_often_stalls_briefly() -> None
 def test_round_trip_estimate_ignores_pings_that_span_a_process_freeze(
     frozen: str, clients: str
 ) -> None:
-    """Neither for the server that was frozen nor for the others, and not the second time either."""
     cluster = TimedCluster(early_failover=False)
     detectors = [core.detector for core in cluster.cores.values()]
 
@@ -385,7 +381,7 @@ def test_round_trip_estimate_counts_ping_replies_that_arrive_in_bursts() -> None
 
 @pytest.mark.slow
 def test_failure_detector_sends_nothing_while_the_cluster_is_idle() -> None:
-    """Also after it was active: servers must not keep each other pinging."""
+    """Once client requests stop, the servers must not keep each other pinging."""
     cluster = TimedCluster(clients="")
     assert cluster.pings == []
     cluster.clients = "b"
@@ -408,7 +404,6 @@ def test_pings_go_only_to_voters_whose_version_supports_them() -> None:
 
 
 def test_unanswered_ping_is_resent_after_a_reconnect() -> None:
-    """Otherwise a server that has become idle would await the lost answer."""
     cluster = TimedCluster()
     detector = cluster["b"].detector
     cluster.cut("a", "b")
@@ -420,7 +415,7 @@ def test_unanswered_ping_is_resent_after_a_reconnect() -> None:
 
 
 def test_health_check_with_a_higher_term_does_not_depose_the_leader() -> None:
-    """Its sender may not have that term on disk."""
+    """The sender of a ping may not have saved its term to disk yet."""
     cluster = TimedCluster()
 
     for name in "ab":
@@ -434,7 +429,6 @@ def test_health_check_with_a_higher_term_does_not_depose_the_leader() -> None:
 
 
 def test_follower_with_a_hung_disk_still_advances_its_commit_index() -> None:
-    """But it acknowledges none of them."""
     cluster = TimedCluster()
     synced_index = cluster["c"].log.last_index
     cluster.has_writes, cluster.hung_disks = True, "c"
@@ -466,7 +460,7 @@ def test_follower_that_cannot_save_a_new_term_reports_itself_as_stalled() -> Non
 
 
 def test_follower_does_not_report_itself_as_stalled_while_the_leader_is_unreachable() -> None:
-    """No other server would do better, so its requests wait for the next leader."""
+    """Other servers could not serve the requests either, so they wait for the next leader."""
     cluster = TimedCluster(early_failover=False)
     cluster.has_writes, cluster.hung_disks, cluster.pipelines = True, "c", False
     cluster.run(0.5)
@@ -495,7 +489,7 @@ def test_leader_detects_a_cut_link_between_two_followers() -> None:
 
 
 def test_leader_ignores_a_report_of_a_broken_link_from_a_node_to_itself() -> None:
-    """A peer that lacks a change of the membership reports by the old positions."""
+    """Peers report links by voter position, so a peer with an old membership can name itself."""
     cluster = TimedCluster(clients="")
 
     cluster["a"].on_ping(Ping("b", "a", 1, 0, unreachable_bits=0b010), cluster.now_ms)
@@ -515,7 +509,7 @@ def test_leader_ignores_a_report_of_a_broken_link_from_a_node_to_itself() -> Non
         ("abcde", "", "abcde", [], 2),
         ("abcde", "", "abcde", ["bc"], 2),
         ("abcde", "", "abcde", ["bc", "bd"], 1),
-        ("abcde", "e", "abcde", ["bc"], 1),  # of b, c and e, only the witness reaches both
+        ("abcde", "e", "abcde", ["bc"], 1),
         ("abcde", "", "abcd", ["bc"], 1),
         ("a", "", "a", [], 0),
     ],

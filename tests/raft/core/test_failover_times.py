@@ -1,4 +1,4 @@
-"""A planned failover ends at its successor, and an election that fails is soon repeated."""
+"""A planned failover elects the chosen successor, and a failed election is soon retried."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from tests.raft.support.raft_servers import (
 
 
 def sent(core: RaftCore) -> list[Message]:
-    """The messages that the core has ready now."""
+    """Take and return the messages that the core is ready to send."""
     ready = core.ready()
     if ready is None:
         return []
@@ -43,7 +43,7 @@ def test_leadership_transfer_to_an_up_to_date_follower_starts_at_once() -> None:
 
 
 def test_leadership_transfer_skips_a_voter_that_is_unfit_to_lead() -> None:
-    """Otherwise all writes would be refused until the leader gives up waiting for it."""
+    """An unfit target would not campaign, so writes would be refused until a timeout."""
     for unfit, fit in ("b", "c"), ("c", "b"):
         core = lead()
         core.detector.local = LocalHealth(unfit_peers={unfit})
@@ -69,7 +69,7 @@ def test_leadership_transfer_prefers_a_voter_that_does_not_lag_in_applying() -> 
 
 
 def test_leadership_transfer_waits_until_the_target_has_all_entries() -> None:
-    """Otherwise the outcome of a write in flight would be unknown."""
+    """An earlier transfer would leave the outcome of in-flight writes unknown."""
     core = lead()
     core.propose([b"x"])
     flush(core)
@@ -86,7 +86,7 @@ def test_leadership_transfer_waits_until_the_target_has_all_entries() -> None:
 
 
 def test_leadership_transfer_proceeds_once_the_leader_finishes_its_disk_write() -> None:
-    """No later message may come that would make the leader check again."""
+    """The disk write itself must trigger the transfer, because no further message may arrive."""
     core = lead()
     core.propose([b"x"])
     ready = core.ready()
@@ -102,7 +102,7 @@ def test_leadership_transfer_proceeds_once_the_leader_finishes_its_disk_write() 
 
 
 def test_leader_rejects_writes_and_membership_changes_during_a_leadership_transfer() -> None:
-    """Otherwise the target might never catch up."""
+    """If the log kept growing, the target might never catch up."""
     core = lead()
     core.transfer_leadership_to("b")
 
@@ -115,7 +115,6 @@ def test_leader_rejects_writes_and_membership_changes_during_a_leadership_transf
 
 
 def test_leader_accepts_writes_again_after_a_leadership_transfer_times_out() -> None:
-    """It accepts writes again after a minimum election timeout. Reads were never refused."""
     core = lead()
     core.transfer_leadership_to("b")
 
@@ -173,7 +172,9 @@ def test_timeout_now_message_from_an_older_term_is_ignored() -> None:
 
 
 def test_vote_request_of_a_leadership_transfer_overrides_leader_stickiness() -> None:
-    """Without the ``transfer`` mark they would not even answer (thesis 4.2.3)."""
+    """Without the ``transfer`` flag, a server with a live leader ignores the request (thesis
+    4.2.3).
+    """
     core = lead()
     term, last = core.term + 1, core.log.last_index
     core.step(VoteRequest("b", "a", term, last, core.log.last_term, False))
@@ -194,7 +195,7 @@ def test_leader_that_steps_down_temporarily_may_run_for_election_again() -> None
     assert core.may_campaign
 
 
-# ---- To a disk with free space -----------------------------------------------------------------
+# ---- Transfers because of a full disk ------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -205,7 +206,7 @@ def test_leader_that_steps_down_temporarily_may_run_for_election_again() -> None
             DiskSpace.LOW,
             (DiskSpace.PLENTY, DiskSpace.LOW),
             "",
-        ),  # it would have to refuse the same writes
+        ),
         (DiskSpace.NONE, (DiskSpace.NONE, DiskSpace.LOW, DiskSpace.PLENTY, DiskSpace.PLENTY), "de"),
         (DiskSpace.LOW, (None, None), ""),  # a new leader knows nothing about the others' disks
     ],
@@ -213,7 +214,7 @@ def test_leader_that_steps_down_temporarily_may_run_for_election_again() -> None
 def test_leader_low_on_disk_hands_over_only_if_a_majority_has_free_space(
     own: DiskSpace, others: Sequence[DiskSpace | None], heirs: str
 ) -> None:
-    """Otherwise the cluster would refuse writes although a majority has free disk space."""
+    """``heirs`` names the acceptable successors. It is empty if no transfer should start."""
     core = elect(server(voters="abcde"[: 1 + len(others)]))
     core.propose([b"x"])
     flush(core)

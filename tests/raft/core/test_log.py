@@ -1,4 +1,4 @@
-"""The log as the core sees it: its terms, the window of entries in memory, its way to the disk."""
+"""Tests of the core's log: its terms, its cache, and which entries are durable."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ def make_log(*terms: int, window_bytes_max: int = 1 << 20) -> RaftLog:
 
 @pytest.mark.parametrize("index", [-1, 3])
 def test_asking_for_the_term_of_a_missing_entry_raises_an_error(index: int) -> None:
-    """The log must not guess the term of an entry that it does not hold."""
     with pytest.raises(IndexError):
         make_log(1, 1).term_at(index)
 
@@ -41,7 +40,6 @@ def test_last_term_matters_more_than_length_when_logs_are_compared(
 
 
 def test_log_returns_entries_up_to_the_byte_limit_but_at_least_one() -> None:
-    """Batches are bounded, but an entry that is larger than the bound must travel all the same."""
     log = make_log(1, 1, 1)
     size_bytes = entry_bytes(log_of(1)[0])
 
@@ -52,7 +50,6 @@ def test_log_returns_entries_up_to_the_byte_limit_but_at_least_one() -> None:
 
 
 def test_finished_disk_write_does_not_mark_replaced_entries_as_durable() -> None:
-    """If the entries of a write are replaced before it ends, it says nothing about the new ones."""
     log = RaftLog()
     log.append(log_of(1, 1))
     (_, last) = log.take_unwritten()
@@ -68,7 +65,7 @@ def test_finished_disk_write_does_not_mark_replaced_entries_as_durable() -> None
 
 
 def test_log_cache_keeps_entries_that_are_not_yet_durable_or_applied() -> None:
-    """An entry leaves memory only when it is on disk and in the state machine."""
+    """An entry may leave the cache only when it is both on disk and applied."""
     log = make_log(1, 1, 1, 1, window_bytes_max=30)
     log.append([Entry(5, 1, EntryKind.COMMAND, b"not durable")])
 
@@ -82,7 +79,6 @@ def test_log_cache_keeps_entries_that_are_not_yet_durable_or_applied() -> None:
 
 
 def test_log_cache_evicts_nothing_while_under_its_size_limit() -> None:
-    """A follower that lags a little gets its entries from memory."""
     log = make_log(1, 1, 1)
 
     log.trim(3)
@@ -90,11 +86,11 @@ def test_log_cache_evicts_nothing_while_under_its_size_limit() -> None:
     assert log.entries(1, 100) is not None
 
 
-# ---- Without its beginning (paper section 7) ---------------------------------------------------
+# ---- Compaction (paper section 7) ----------------------------------------------------------------
 
 
 def compacted_log() -> RaftLog:
-    """Entries 4, 5 and 6 of the terms 2, 4 and 4; the base is 3, of term 2."""
+    """Return a log with entries 4 to 6, of terms 2, 4 and 4. Compacted entry 3 had term 2."""
     log = make_log(1, 2, 2, 2, 4, 4)
     log.commit_to(6)
     log.compact(4)
@@ -102,7 +98,7 @@ def compacted_log() -> RaftLog:
 
 
 def test_consistency_check_passes_for_any_index_that_was_compacted_away() -> None:
-    """All entries before the base were committed. At the base and after it the terms decide.
+    """Compacted entries were committed, so every leader has them.
 
     Source: paper figure 3 (leader completeness).
     """
@@ -121,12 +117,10 @@ def test_consistency_check_passes_for_any_index_that_was_compacted_away() -> Non
 def test_search_for_the_last_entry_of_a_term_stops_at_the_compaction_point(
     index: int, term: int, expected: int
 ) -> None:
-    """It goes back to the base at most: the terms before it are not known."""
     assert compacted_log().last_index_up_to_term(index, term) == expected
 
 
 def test_log_compaction_never_drops_an_entry_that_is_not_on_disk() -> None:
-    """An entry that is not on disk has no other copy. A smaller first index is old news."""
     log = compacted_log()
     log.append([Entry(7, 4, EntryKind.COMMAND, b"not durable")])
 
@@ -142,7 +136,7 @@ def test_log_compaction_never_drops_an_entry_that_is_not_on_disk() -> None:
 
 @pytest.mark.parametrize("index", [3, 6])
 def test_committed_entry_is_never_truncated(index: int) -> None:
-    """Neither before the base nor after it. Source: paper figure 3 (state machine safety)."""
+    """Source: paper figure 3 (state machine safety)."""
     with pytest.raises(AssertionError, match="committed"):
         compacted_log().truncate_from(index)
 
@@ -153,7 +147,6 @@ def test_committed_entry_is_never_truncated(index: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_raft_log_matches_a_list_model_under_random_operations(seed: int) -> None:
-    """Random appends, commits, truncations, writes, trims and compactions, against a list."""
     rng = random.Random(seed)
     log, model, stable, base = RaftLog(window_bytes_max=200), list[Entry](), 0, 0
     for _ in range(200):

@@ -1,6 +1,6 @@
-"""Raft by chapter 4 of the thesis: members that join, learn, vote, move and leave.
+"""Tests of membership changes (thesis chapter 4): members join, are promoted, move and leave.
 
-Stories: ``scenarios/learner*.txt`` and ``scenarios/removal*.txt``.
+See also ``scenarios/learner*.txt`` and ``scenarios/removal*.txt``.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def tick(core: RaftCore, count: int) -> None:
 
 
 def tick_heard(core: RaftCore, count: int, *heard: str) -> None:
-    """Time passes, and these followers answer everything that they are sent."""
+    """Tick ``count`` times, while the followers in ``heard`` acknowledge the whole log."""
     for _ in range(count):
         core.tick()
         flush(core)
@@ -68,7 +68,7 @@ def decoded(entry: Entry) -> Membership:
 
 
 def leader_with_learner() -> RaftCore:
-    """The voters are a, b and c. The learner d was just added, and has no entries."""
+    """Return the leader of voters a, b and c, just after it has added the empty learner d."""
     core = lead()
     put_member(core, member("d", voter=False))
     flush(core)
@@ -94,18 +94,17 @@ def test_learner_and_non_member_never_campaign(voters: str, learners: str) -> No
 
 
 def test_learner_without_a_leader_probes_the_voters_with_pre_votes() -> None:
-    """By a pre-vote, which changes nothing. A leader that has removed it meanwhile will tell it."""
+    """If the learner was removed meanwhile, the pre-vote prompts the leader to tell it so."""
     asking, fresh = server("d", learners="d"), server("d", "")
 
     tick(asking, CONFIG.election_ticks_max)
-    tick(fresh, CONFIG.election_ticks_max)  # it knows no one to ask
+    tick(fresh, CONFIG.election_ticks_max)  # a server without a membership has nobody to ask
 
     assert flush(asking) == [VoteRequest("d", to, 1, 0, 0, True) for to in "abc"]
     assert flush(fresh) == []
 
 
 def test_votes_of_learners_and_non_members_are_not_counted() -> None:
-    """Only voters make a majority."""
     core = server(learners="d")
     assert {message.to for message in time_out(core)} == {"b", "c"}
 
@@ -120,7 +119,7 @@ def test_votes_of_learners_and_non_members_are_not_counted() -> None:
 
 
 def test_server_accepts_vote_requests_and_appends_from_unknown_members() -> None:
-    """This server may not have received the membership that the sender is in (thesis 4.1)."""
+    """The server may not yet have the membership that includes the sender (thesis 4.1)."""
     fresh = server("z", "")
 
     assert replies(fresh, VoteRequest("q", "z", 1, 0, 0, False)) == [
@@ -132,7 +131,6 @@ def test_server_accepts_vote_requests_and_appends_from_unknown_members() -> None
 
 
 def test_learner_is_not_promoted_during_a_leadership_transfer() -> None:
-    """No change is proposed then. Proposing one once ended the leader's process."""
     core = leader_with_learner()
     core.transfer_leadership_to("b")
     acknowledge(core, "b", "c", "d")
@@ -147,7 +145,7 @@ def test_learner_is_not_promoted_during_a_leadership_transfer() -> None:
 
 
 def test_learner_with_an_incomplete_log_is_not_promoted() -> None:
-    """It answers at once. But a round of catching up ends where the log ended when the round began.
+    """A catch-up round ends only when the learner has all entries that existed at its start.
 
     Source: thesis 4.2.1.
     """
@@ -162,9 +160,9 @@ def test_learner_with_an_incomplete_log_is_not_promoted() -> None:
 
 
 def test_learner_that_died_after_catching_up_is_not_promoted() -> None:
-    """It caught up while another change was in progress, and has been silent since."""
+    """The learner caught up while another change was pending, and has been silent since."""
     core = leader_with_learner()
-    put_member(core, member("e", voter=False))  # not committed: nothing else may change
+    put_member(core, member("e", voter=False))  # this pending change blocks d's promotion
     flush(core)
     acknowledge(core, "d")
     for _ in range(CONFIG.election_ticks_min + 1):
@@ -172,13 +170,12 @@ def test_learner_that_died_after_catching_up_is_not_promoted() -> None:
         core.tick()
 
     acknowledge(core, "b", "c")
-    tick(core, 3)  # nothing new to catch up with, and no word from it
+    tick(core, 3)  # d is caught up, but now silent
 
     assert not core.membership.is_voter("d")
 
 
 def test_permanent_learner_is_neither_promoted_nor_dropped() -> None:
-    """It never counts, however close it follows. It may be away for a weekend, too."""
     config = replace(CONFIG, learner_ticks_max=50, catch_up_ticks_max=200)
     core = lead(server(config=config))
     put_member(core, member("d", voter=False, stays_learner=True))
@@ -197,7 +194,7 @@ SHORT_LEARNER_TIMEOUT = replace(CONFIG, learner_ticks_max=50)
 
 
 def leader_with_silent_learner(learner: Member) -> RaftCore:
-    """The learner's silence is one tick shorter than the leader's timeout."""
+    """Return a leader whose learner has been silent for one tick less than the timeout."""
     core = lead(server(config=SHORT_LEARNER_TIMEOUT))
     put_member(core, learner)
     flush(core)
@@ -208,7 +205,7 @@ def leader_with_silent_learner(learner: Member) -> RaftCore:
 
 @pytest.mark.parametrize("sign", ["an append reply", "a snapshot reply"])
 def test_lagging_learner_is_not_removed_while_it_still_replies(sign: str) -> None:
-    """A large state takes long."""
+    """Catching up can take long if the state is large."""
     core = leader_with_silent_learner(member("d", voter=False))
     if sign == "an append reply":
         acknowledge(core, "d", index=0)
@@ -222,7 +219,7 @@ def test_lagging_learner_is_not_removed_while_it_still_replies(sign: str) -> Non
 
 
 def test_learner_that_replies_but_never_catches_up_is_eventually_dropped() -> None:
-    """Otherwise it would keep its name, and cost the leader work, for ever (thesis 4.2.1)."""
+    """Such a learner would cost the leader work forever (thesis 4.2.1)."""
     timeout_ticks = 200
     core = lead(server(config=replace(SHORT_LEARNER_TIMEOUT, catch_up_ticks_max=timeout_ticks)))
     put_member(core, member("d", voter=False))
@@ -243,7 +240,7 @@ CATCH_UP_TICKS = 200
 
 
 def send_long_snapshot(core: RaftCore) -> None:
-    """The learner d installs a snapshot, which takes longer than it has to catch up."""
+    """Have the learner d install a snapshot, which takes longer than the catch-up timeout."""
     core.leadership.progress["d"].become_snapshot()
     core.leadership.snapshot_started("d")
     for _ in range(CATCH_UP_TICKS + 1):
@@ -280,7 +277,7 @@ def test_learner_that_repeatedly_needs_a_snapshot_is_removed() -> None:
 
 
 def test_unresponsive_learner_is_not_removed_during_another_membership_change() -> None:
-    """One change at a time (thesis 4.1)."""
+    """Only one membership change may be pending at a time (thesis 4.1)."""
     core = leader_with_silent_learner(member("d", voter=False))
     put_member(core, member("b")._replace(port=1))
 
@@ -299,7 +296,7 @@ def test_unresponsive_learner_is_not_removed_during_another_membership_change() 
 
 
 def test_membership_takes_effect_when_it_is_appended() -> None:
-    """Not when it is committed. This holds for leaders and followers."""
+    """Neither the leader nor a follower waits for the entry to be committed."""
     leader = lead()
     put_member(leader, member("d", voter=False))
     assert leader.membership == membership("abc", "d")
@@ -315,7 +312,6 @@ def test_membership_takes_effect_when_it_is_appended() -> None:
 
 
 def test_membership_is_rolled_back_when_its_entry_is_truncated() -> None:
-    """It was never committed, so the one before counts again."""
     core = server()
     entry = Entry(1, 1, EntryKind.MEMBERSHIP, membership("abc", "d").encode())
     core.step(AppendEntries("b", "a", 1, 0, 0, (entry,), 0, 1))
@@ -328,7 +324,7 @@ def test_membership_is_rolled_back_when_its_entry_is_truncated() -> None:
 
 
 def test_new_leader_must_commit_an_entry_before_it_changes_the_membership() -> None:
-    """Otherwise two leaders could use majorities that have no server in common (thesis 4.1)."""
+    """Without this rule, two leaders could use disjoint majorities (thesis 4.1)."""
     core = elect(server())
     with pytest.raises(BusyError):
         put_member(core, member("d", voter=False))
@@ -339,7 +335,6 @@ def test_new_leader_must_commit_an_entry_before_it_changes_the_membership() -> N
 
 
 def test_only_one_membership_change_may_be_pending_at_a_time() -> None:
-    """The next change waits until this one is committed."""
     core = lead()
     put_member(core, member("d", voter=False))
     flush(core)
@@ -352,7 +347,7 @@ def test_only_one_membership_change_may_be_pending_at_a_time() -> None:
 
 
 def test_new_leader_promotes_a_learner_that_an_earlier_leader_added() -> None:
-    """Two of three were enough; with four voters it takes three."""
+    """The promotion raises the quorum at once, from two of three voters to three of four."""
     core = lead(server(learners="d"))
 
     core.tick()
@@ -366,7 +361,6 @@ def test_new_leader_promotes_a_learner_that_an_earlier_leader_added() -> None:
 
 
 def test_member_can_change_its_address() -> None:
-    """It is the same member at another place. The voters stay the same."""
     core = lead()
     moved = member("b")._replace(host="10.0.0.2", port=1, peer_port=2)
 
@@ -378,11 +372,10 @@ def test_member_can_change_its_address() -> None:
     assert decoded(entry) == core.membership
 
 
-# ---- Objections --------------------------------------------------------------------------------
+# ---- Refused changes -----------------------------------------------------------------------------
 
 
 def test_new_member_is_refused_if_its_name_or_address_is_taken() -> None:
-    """A name and an address belong to one member."""
     members = membership("abc")
 
     assert "the name a is taken" in members.reason_not_to_add(member("x")._replace(node_id="a"))
@@ -391,7 +384,7 @@ def test_new_member_is_refused_if_its_name_or_address_is_taken() -> None:
 
 
 def test_two_members_cannot_have_the_same_address() -> None:
-    """It may keep its own name and its own port."""
+    """A member that moves does not conflict with its own name or address."""
     alone = Membership((member("a"), member("b")._replace(port=1)))
 
     assert alone.reason_not_to_add(member("a")._replace(peer_port=9)) == ""
@@ -399,7 +392,6 @@ def test_two_members_cannot_have_the_same_address() -> None:
 
 
 def test_eighth_voter_is_refused() -> None:
-    """Every commit waits for a majority. But one more learner is fine."""
     full = Membership(tuple(member(f"n{i}")._replace(port=i) for i in range(VOTERS_MAX)))
 
     assert "at most 7 voters" in full.reason_not_to_add(member("x", voter=False))
@@ -408,7 +400,6 @@ def test_eighth_voter_is_refused() -> None:
 
 
 def test_removing_a_non_member_or_the_only_voter_is_refused() -> None:
-    """The first is a typing error, the second would end the cluster."""
     members = membership("a", "d")
 
     assert "no member x" in members.reason_not_to_remove("x")
@@ -417,7 +408,6 @@ def test_removing_a_non_member_or_the_only_voter_is_refused() -> None:
 
 
 def test_membership_is_decoded_from_both_the_current_and_the_older_format() -> None:
-    """A membership from before learners could stay learners is understood, too."""
     members = membership("a", "d").with_member(member("e", voter=False, stays_learner=True))
     older = members.encode().replace(b'"stays_learner": false, ', b"")
 
@@ -432,7 +422,7 @@ def test_membership_is_decoded_from_both_the_current_and_the_older_format() -> N
 def test_removed_member_leaves_the_quorum_as_soon_as_the_entry_is_appended(
     removed: str, left: str
 ) -> None:
-    """Two of three voters are left, and both are needed; the leader may have removed itself."""
+    """Both remaining voters are needed for a commit, even if the leader removed itself."""
     core = lead()
     index = remove_member(core, removed)
     flush(core)
@@ -446,7 +436,7 @@ def test_removed_member_leaves_the_quorum_as_soon_as_the_entry_is_appended(
 
 
 def test_leader_that_removes_itself_steps_down_when_that_is_committed() -> None:
-    """Not earlier, because it may be the only server that can commit its removal."""
+    """The leader must stay until then, as it may be the only server that can commit the entry."""
     core = lead()
     remove_member(core, "a")
     flush(core)
@@ -464,12 +454,12 @@ def test_leader_that_removes_itself_steps_down_when_that_is_committed() -> None:
 
 
 def test_leader_that_removes_itself_no_longer_counts_itself_in_the_quorum() -> None:
-    """Only the voters that are left count for check-quorum and reads (thesis 4.2.2, 6.2, 6.4)."""
+    """Only the remaining voters count for check-quorum and reads (thesis 4.2.2, 6.2, 6.4)."""
     core = lead(server(voters="ab"))
     remove_member(core, "a")
     reads = Readers(core)
     reads.add("r")
-    assert reads.take() == []  # its own word is not enough any more
+    assert reads.take() == []  # the leader alone can no longer confirm a read
 
     tick(core, CONFIG.election_ticks_min)
 
@@ -490,10 +480,7 @@ def test_leader_that_removes_itself_no_longer_counts_itself_in_the_quorum() -> N
 def test_cluster_is_out_of_disk_space_if_the_leader_or_a_majority_is(
     own: DiskSpace, others: tuple[DiskSpace, DiskSpace], left: DiskSpace
 ) -> None:
-    """And on its own disk.
-
-    Followers say with each answer how much theirs can take, so no disk runs full by surprise.
-    """
+    """Followers report their free disk space in every append reply."""
     core = lead()
     core.disk_space = own
 
@@ -508,7 +495,6 @@ def test_cluster_is_out_of_disk_space_if_the_leader_or_a_majority_is(
 
 
 def test_follower_reports_its_free_disk_space_with_each_reply() -> None:
-    """Even with a refusal."""
     core = server()
     core.disk_space = DiskSpace.LOW
 
@@ -519,10 +505,7 @@ def test_follower_reports_its_free_disk_space_with_each_reply() -> None:
 
 
 def test_pending_read_completes_when_the_member_it_waits_for_is_removed() -> None:
-    """The removed member's answer is no longer needed. The leader alone is a majority now.
-
-    Source: thesis 4.2.2, 6.4.
-    """
+    """After the removal, the leader alone is a majority. Source: thesis 4.2.2, 6.4."""
     core = lead(server(voters="ab"))
     reads = Readers(core)
     reads.add("r")
@@ -534,7 +517,7 @@ def test_pending_read_completes_when_the_member_it_waits_for_is_removed() -> Non
 
 
 def test_member_removal_that_would_leave_no_live_majority_is_refused() -> None:
-    """It would be in force at once. Then it could neither be committed nor taken back.
+    """The removal would take effect at once, and could then be neither committed nor undone.
 
     Source: thesis 4.1 (a change takes effect when it is appended).
     """
@@ -547,11 +530,11 @@ def test_member_removal_that_would_leave_no_live_majority_is_refused() -> None:
     assert remove_member(core, "c") == core.log.last_index
 
 
-# ---- The removed server learns it (thesis 4.2.2) -----------------------------------------------
+# ---- Notifying the removed server (thesis 4.2.2) -------------------------------------------------
 
 
 def leader_that_removed_c() -> RaftCore:
-    """The removal is committed, and c has not answered since."""
+    """Return a leader that has committed the removal of c, and has not heard from c since."""
     core = lead()
     remove_member(core, "c")
     flush(core)
@@ -560,14 +543,14 @@ def leader_that_removed_c() -> RaftCore:
 
 
 def follower_c() -> RaftCore:
-    """c has the no-op of a's term."""
+    """Return follower c, whose log holds only the no-op of leader a."""
     core = server("c", log=[Entry(1, 1, EntryKind.NOOP, b"")])
     replies(core, AppendEntries("a", "c", 1, 1, 1, (), 1, 1))
     return core
 
 
 def bring_up_to_date(leader: RaftCore, follower: RaftCore) -> None:
-    """This follower gets everything that the leader has for it."""
+    """Exchange appends and replies until the follower has the leader's log."""
     for _ in range(6):
         for message in appends(leader, follower.member_id):
             for reply in replies(follower, message):
@@ -575,7 +558,7 @@ def bring_up_to_date(leader: RaftCore, follower: RaftCore) -> None:
 
 
 def test_leader_stops_replicating_to_a_removed_server_after_a_timeout() -> None:
-    """It may be gone permanently. Most often that is why it was removed."""
+    """A removed server is often gone for good, so the leader must not keep trying."""
     core = leader_that_removed_c()
     tick_heard(core, CONFIG.election_ticks_max * 2 - 1, "b")
     assert "c" in core.leadership.progress
@@ -587,7 +570,6 @@ def test_leader_stops_replicating_to_a_removed_server_after_a_timeout() -> None:
 
 
 def test_leader_replicates_to_a_removed_server_until_the_removal_commits() -> None:
-    """Before that its removal is not certain."""
     core = lead()
     remove_member(core, "c")
     for _ in range(CONFIG.election_ticks_max * 3):
@@ -599,7 +581,6 @@ def test_leader_replicates_to_a_removed_server_until_the_removal_commits() -> No
 
 
 def test_removed_server_keeps_getting_entries_while_it_is_catching_up() -> None:
-    """It needs all entries up to the one that removes it."""
     core = lead(server(log=log_of(*[1] * 8)))
     core.leadership.progress["c"].match_index = 2
     remove_member(core, "c")
@@ -618,7 +599,7 @@ def test_removed_server_keeps_getting_entries_while_it_is_catching_up() -> None:
 
 @pytest.mark.parametrize("sign", ["it campaigns", "it connects"])
 def test_removed_server_that_returns_later_learns_of_its_removal(sign: str) -> None:
-    """The leader notices it by its requests for votes, or by its new connection (thesis 4.2.3)."""
+    """The leader notices the server by its vote request or its new connection (thesis 4.2.3)."""
     leader, removed = leader_that_removed_c(), follower_c()
     tick_heard(leader, CONFIG.election_ticks_max * 2, "b")
     assert "c" not in leader.leadership.progress
@@ -637,7 +618,6 @@ def test_removed_server_that_returns_later_learns_of_its_removal(sign: str) -> N
 
 
 def test_removed_server_behind_the_compacted_log_is_sent_a_snapshot() -> None:
-    """It needs the log after the state too, so it keeps getting that for a while."""
     core = leader_that_removed_c()
     core.compacted_to(3)
     core.leadership.on_connected("c")
@@ -659,7 +639,6 @@ def test_removed_server_behind_the_compacted_log_is_sent_a_snapshot() -> None:
 
 
 def test_server_learns_of_its_removal_from_a_snapshot_that_omits_it() -> None:
-    """It was a member once, and the cluster went on without it."""
     core = follower_c()
     core.restore(Snapshot(9, 1, membership("ab"), 7))
 
@@ -667,7 +646,7 @@ def test_server_learns_of_its_removal_from_a_snapshot_that_omits_it() -> None:
 
 
 def test_server_not_yet_added_does_not_consider_itself_removed() -> None:
-    """The memberships from before it came do not name it either, in the log and in a state."""
+    """The memberships from before a server joined omit it too, but they are not a removal."""
     fresh = server("d", "")
     assert not fresh.is_removed
     founded = change(1, 1, membership("abc"))
@@ -685,7 +664,7 @@ def test_server_not_yet_added_does_not_consider_itself_removed() -> None:
 
 
 def test_server_does_not_consider_itself_removed_until_the_removal_commits() -> None:
-    """It may still be rolled back, and here it is (thesis 4.1)."""
+    """An uncommitted removal can be rolled back, as happens here (thesis 4.1)."""
     core = follower_c()
     replies(core, AppendEntries("a", "c", 1, 1, 1, (change(2, 1, membership("ab")),), 1, 1))
     assert core.membership == membership("ab")
@@ -700,7 +679,7 @@ def test_server_does_not_consider_itself_removed_until_the_removal_commits() -> 
 
 @pytest.mark.parametrize("by", ["the log", "a state"])
 def test_server_whose_addition_was_rolled_back_does_not_consider_itself_removed(by: str) -> None:
-    """Only a committed change has really happened (thesis 4.1)."""
+    """The addition was never committed, so the server was never a member (thesis 4.1)."""
     core = server("d", "")
     founded = change(1, 1, membership("abc"))
     added = change(2, 1, membership("abc", "d"))
@@ -726,7 +705,6 @@ def test_server_remembers_its_removal_after_log_compaction() -> None:
 
 
 def test_leader_does_not_forget_a_member_that_connected_before_being_added() -> None:
-    """It gets the log as long as it is a member. A new server may connect before it is added."""
     core, follower = lead(), server()
     core.leadership.on_connected("d")
     put_member(core, member("d", voter=False, stays_learner=True))
@@ -742,7 +720,6 @@ def test_leader_does_not_forget_a_member_that_connected_before_being_added() -> 
 
 
 def test_removed_server_learns_of_its_removal_from_the_next_leader() -> None:
-    """The leader that removed it may be gone."""
     removed = follower_c()
     log = [Entry(1, 1, EntryKind.NOOP, b""), change(2, 1, membership("ab"))]
     leader = lead(server("b", "abc", log=log, term=1))

@@ -1,8 +1,8 @@
-"""Raft by the paper: the rules of terms, elections, replication and safety.
+"""Tests of the Raft paper's rules for terms, elections, replication and safety.
 
-Durability and the size of messages are in ``tests/raft/core/test_ready.py``; what the thesis adds
-(pre-vote, check-quorum, reads, membership) in ``tests/raft/core/test_thesis_rules.py``. The ordinary course
-of all this is told by ``tests/raft/scenarios``, and not repeated here.
+``tests/raft/core/test_ready.py`` covers durability and message sizes, and
+``tests/raft/core/test_thesis_rules.py`` covers pre-vote, check-quorum and reads. The normal,
+fault-free cases are in ``tests/raft/scenarios``.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def votes_for(core: RaftCore, request: VoteRequest) -> bool:
 
 
 def candidate(name: str = "a", voters: str = "abc") -> RaftCore:
-    """A candidate of term 1. Its own vote is on disk, and its requests are sent."""
+    """Return a candidate in term 1 that has saved its own vote and sent its vote requests."""
     core = server(name, voters)
     time_out(core)
     for voter in core.membership.voters:
@@ -65,7 +65,6 @@ def candidate(name: str = "a", voters: str = "abc") -> RaftCore:
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
 def test_server_of_any_role_follows_a_newer_term(role: Role) -> None:
-    """A server that sees a newer term takes it over and becomes a follower."""
     core = server() if role is Role.FOLLOWER else candidate()
     if role is Role.LEADER:
         core = lead()
@@ -86,7 +85,6 @@ def test_reply_to_a_stale_request_carries_the_current_term() -> None:
 
 
 def test_replies_of_an_older_term_are_ignored() -> None:
-    """An answer to an earlier leadership says nothing about this one."""
     core = elect(server(log=log_of(1, 1, 1)))
 
     core.step(AppendReply("b", "a", core.term - 1, True, core.log.last_index, 9))
@@ -101,7 +99,6 @@ def test_replies_of_an_older_term_are_ignored() -> None:
 
 
 def test_leader_sends_heartbeats_to_all_at_each_interval() -> None:
-    """Heartbeats without entries hold the leadership."""
     core = lead()
     acknowledge(core, "b", "c")
 
@@ -116,7 +113,7 @@ def test_leader_sends_heartbeats_to_all_at_each_interval() -> None:
 
 
 def test_election_timeout_is_randomized_again_for_every_election() -> None:
-    """Timeouts lie in the interval and differ, so a split vote is soon resolved."""
+    """Different timeouts resolve a split vote quickly."""
     core = server()
     campaigns = [0]
     for now in range(1, 4000):
@@ -129,7 +126,7 @@ def test_election_timeout_is_randomized_again_for_every_election() -> None:
 
 
 def test_stepping_down_within_a_term_keeps_the_vote() -> None:
-    """If it forgot its vote, it could vote twice, and a term could have two leaders."""
+    """A server that forgot its vote could vote twice, and a term could have two leaders."""
     core = candidate()
     core.step(append(1, sender="c"))
     flush(core)
@@ -142,7 +139,7 @@ def test_stepping_down_within_a_term_keeps_the_vote() -> None:
 
 
 def test_election_timer_resets_on_a_granted_vote_but_not_on_a_refused_one() -> None:
-    """Only a candidate that may become the leader gets time to win (paper figure 2)."""
+    """Source: paper figure 2."""
 
     def ticks_left(request: VoteRequest) -> int:
         core = server(log=log_of(1))
@@ -155,7 +152,7 @@ def test_election_timer_resets_on_a_granted_vote_but_not_on_a_refused_one() -> N
                 return ticks
         raise AssertionError("never campaigned")
 
-    undisturbed = ticks_left(request_vote(1))  # its log is too short: refused
+    undisturbed = ticks_left(request_vote(1))  # refused: the candidate's log is too short
     granted = ticks_left(request_vote(2, 1, 1))
 
     assert granted == undisturbed + CONFIG.election_ticks_min - 1
@@ -178,7 +175,7 @@ def test_election_timer_resets_only_on_appends_from_the_current_leader() -> None
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
 def test_candidate_wins_with_the_votes_of_a_majority(size: int) -> None:
-    """Its own vote counts."""
+    """The candidate's own vote counts toward the majority."""
     core = candidate(voters="abcde"[:size])
 
     for voter in "bcde"[: size // 2]:
@@ -189,7 +186,7 @@ def test_candidate_wins_with_the_votes_of_a_majority(size: int) -> None:
 
 
 def test_single_node_cluster_elects_itself_after_one_tick() -> None:
-    """No other leader can be alive, so it need not wait. Its vote is synced all the same."""
+    """No other leader can exist, so the node need not wait. It still syncs its vote first."""
     core = server(voters="a", log=log_of(3))
 
     core.tick()
@@ -212,7 +209,6 @@ def test_votes_are_counted_by_voter_not_by_message() -> None:
 
 
 def test_candidate_refused_by_a_majority_is_a_follower_again() -> None:
-    """It can't win this term any more."""
     core = candidate()
 
     core.step(VoteReply("b", "a", 1, False, False))
@@ -223,7 +219,7 @@ def test_candidate_refused_by_a_majority_is_a_follower_again() -> None:
 
 
 def test_candidate_that_hears_the_leader_of_its_term_follows_it() -> None:
-    """Another server has won. A late vote does not change that."""
+    """A vote that arrives after another server has won must not elect the candidate."""
     core = candidate()
 
     answer(core, append(1, *log_of(1), sender="c"))
@@ -233,7 +229,7 @@ def test_candidate_that_hears_the_leader_of_its_term_follows_it() -> None:
 
 
 def test_append_from_a_second_leader_in_the_same_term_is_rejected() -> None:
-    """A majority has elected the first one, and votes only once (paper figure 3)."""
+    """Each term has at most one leader (paper figure 3)."""
     follower, leader = server(), lead()
     follower.step(append(1, sender="b"))
 
@@ -246,7 +242,7 @@ def test_append_from_a_second_leader_in_the_same_term_is_rejected() -> None:
 
 
 def test_leader_rejects_an_acknowledgement_of_something_it_never_sent() -> None:
-    """Neither the commit index nor a read may rest on it."""
+    """Such an acknowledgement must neither advance the commit index nor confirm a read."""
     core = lead()
     core.propose([b"x"])
     reads = Readers(core)
@@ -265,7 +261,7 @@ def test_leader_rejects_an_acknowledgement_of_something_it_never_sent() -> None:
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
 def test_entry_is_committed_once_a_majority_holds_it(size: int) -> None:
-    """The leader's own copy counts."""
+    """The leader's own copy counts toward the majority."""
     core = elect(server(voters="abcde"[:size]))
     index = core.propose([b"x"])
     flush(core)
@@ -290,7 +286,7 @@ def test_only_committed_entries_are_handed_to_the_state_machine() -> None:
 
 
 def test_restarted_server_applies_nothing_until_it_learns_the_commit_index() -> None:
-    """The commit index is volatile. An entry that is only on disk may still be replaced.
+    """The commit index is not persisted, and an uncommitted entry on disk may still be replaced.
 
     Source: paper figure 2 (state).
     """
@@ -300,11 +296,10 @@ def test_restarted_server_applies_nothing_until_it_learns_the_commit_index() -> 
 
     assert core.entries_to_apply(1, 1 << 20) == ()
     core.step(append(1, after=(3, 1), commit=1, heartbeat=1))
-    assert core.entries_to_apply(1, 1 << 20) is None  # committed, but to be read from disk
+    assert core.entries_to_apply(1, 1 << 20) is None  # None means: read the entry from disk
 
 
 def test_follower_refuses_leader_only_operations_and_names_the_leader() -> None:
-    """The error names the leader, as soon as the follower knows it."""
     core = server()
     for request in (
         lambda: core.propose([b"x"]),
@@ -326,16 +321,16 @@ def test_follower_refuses_leader_only_operations_and_names_the_leader() -> None:
 @pytest.mark.parametrize(
     ("prev", "hint"),
     [
-        ((7, 3), (5, 3)),  # beyond the end: may agree at the end
-        ((5, 5), (5, 3)),  # our term is older there: may agree there
-        ((5, 2), (2, 1)),  # our terms are newer: skip all of them
+        ((7, 3), (5, 3)),  # past the follower's log: the hint is its last entry
+        ((5, 5), (5, 3)),  # the follower's term there is older: the hint is that entry
+        ((5, 2), (2, 1)),  # the follower's terms are newer: the hint skips those entries
         ((3, 1), (2, 1)),
     ],
 )
 def test_follower_rejects_a_mismatching_append_with_a_conflict_hint(
     prev: tuple[int, int], hint: tuple[int, int]
 ) -> None:
-    """This is the consistency check. The hint lets the leader skip whole terms."""
+    """The hint is an (index, term) at which the logs may match. It lets the leader skip terms."""
     core = server(log=log_of(1, 1, 3, 3, 3), term=5)
 
     reply = answer(core, append(5, Entry(prev[0] + 1, 5, EntryKind.NOOP, b""), after=prev))
@@ -346,7 +341,7 @@ def test_follower_rejects_a_mismatching_append_with_a_conflict_hint(
 
 
 def test_follower_truncates_its_log_from_the_first_conflicting_entry() -> None:
-    """The leader's log is right. Source: paper 5.3, figure 2 (AppendEntries, receiver 3 and 4)."""
+    """Source: paper 5.3, figure 2 (AppendEntries, receiver 3 and 4)."""
     core = server(log=log_of(1, 1, 2, 2))
     new = Entry(3, 4, EntryKind.COMMAND, b"new")
 
@@ -360,16 +355,16 @@ def test_follower_truncates_its_log_from_the_first_conflicting_entry() -> None:
 @pytest.mark.parametrize(
     ("after", "entries", "leader_commit", "expected"),
     [
-        ((2, 1), 0, 9, 2),  # a heartbeat verifies up to its previous entry
+        ((2, 1), 0, 9, 2),  # a heartbeat proves a match only up to its previous index
         ((1, 1), 1, 9, 2),
         ((4, 1), 0, 3, 3),
-        ((4, 1), 0, 0, 1),  # never lower
+        ((4, 1), 0, 0, 1),  # the commit index never decreases
     ],
 )
 def test_follower_commits_only_entries_known_to_match_the_leader(
     after: tuple[int, int], entries: int, leader_commit: int, expected: int
 ) -> None:
-    """To min(leaderCommit, index of last new entry), and never back (paper figure 2)."""
+    """The commit index rises to min(leaderCommit, index of last new entry) (paper figure 2)."""
     log = log_of(1, 1, 1, 1)
     core = server(log=log)
     answer(core, append(2, after=(1, 1), commit=1, heartbeat=1))
@@ -381,7 +376,7 @@ def test_follower_commits_only_entries_known_to_match_the_leader(
 
 
 def test_committed_entry_is_never_replaced() -> None:
-    """A leader that tries this is broken, so it is not believed (paper figure 3)."""
+    """Only a broken leader would try this, so the follower rejects the append (paper figure 3)."""
     core = server()
     answer(core, append(1, *log_of(1), commit=1))
 
@@ -392,7 +387,7 @@ def test_committed_entry_is_never_replaced() -> None:
 
 
 def test_match_index_never_goes_back() -> None:
-    """Replies may arrive in another order, but what was on a follower's disk is still there."""
+    """Replies can be reordered, but entries that a follower has acknowledged stay on its disk."""
     core = lead()
     index = core.propose([b"x", b"y"]) + 1
     appends(core, "b")
@@ -405,7 +400,7 @@ def test_match_index_never_goes_back() -> None:
 
 
 def test_stale_append_rejection_does_not_lower_next_index() -> None:
-    """It was sent before the follower acknowledged the entries that it refused."""
+    """The follower sent this rejection before it acknowledged the same entries."""
     core = lead()
     match_index = core.leadership.progress["b"].match_index
 
@@ -416,16 +411,15 @@ def test_stale_append_rejection_does_not_lower_next_index() -> None:
 
 
 def test_leader_raises_an_alarm_for_a_follower_that_lost_acknowledged_entries() -> None:
-    """It has lost entries: an old copy of its directory was put back, or its disk lied.
+    """A follower loses entries if an old copy of its directory is restored, or its disk lies.
 
-    Its vote may have elected a leader without committed entries already. And entries were committed
-    by what it acknowledged, so its match index has to stay.
+    Its match index must not go back, because entries were committed on its acknowledgement.
     """
     core = lead()
     match_index = core.leadership.progress["b"].match_index
     refusal = AppendReply("b", "a", core.term, False, 0, core.leadership.round, match_index, 0, 0)
     core.step(refusal)
-    # Sent before "b" acknowledged, perhaps.
+    # This rejection may be older than b's acknowledgement, so it proves nothing.
     assert (core.take_log_events(), core.leadership.alarms) == ([], {})
 
     for _ in range(core.config.heartbeat_ticks):
@@ -442,7 +436,6 @@ def test_leader_raises_an_alarm_for_a_follower_that_lost_acknowledged_entries() 
 
 
 def test_reply_of_a_non_member_is_ignored() -> None:
-    """A server that is no member has no say."""
     core = lead()
 
     core.step(AppendReply("z", "a", core.term, True, 1, 1))
@@ -451,7 +444,7 @@ def test_reply_of_a_non_member_is_ignored() -> None:
 
 
 def test_leader_backtracks_by_whole_terms_after_a_rejected_append() -> None:
-    """Hundreds of different entries in two terms take only a few messages (paper 5.3)."""
+    """Repairing hundreds of conflicting entries takes only a few messages (paper 5.3)."""
     leader = elect(server("a", log=log_of(*[1] * 3, *[4] * 300)))
     follower = server("b", log=log_of(*[1] * 3, *[2] * 200, *[3] * 200))
 
@@ -477,10 +470,7 @@ FIGURE_7 = {
 
 @pytest.mark.parametrize("case", FIGURE_7)
 def test_leader_repairs_every_follower_log_of_raft_paper_figure_7(case: str) -> None:
-    """Whether entries are missing, extra, or both: in the end the logs are equal.
-
-    Source: paper figure 7.
-    """
+    """Source: paper figure 7."""
     leader_log = log_of(1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     leader = elect(server("a", "abc", log=leader_log, term=7))
     follower = server("b", "abc", log=log_of(*FIGURE_7[case]), term=7)
@@ -504,7 +494,7 @@ def test_leader_repairs_every_follower_log_of_raft_paper_figure_7(case: str) -> 
 def test_vote_is_denied_to_a_log_that_is_less_up_to_date(
     last_index: int, last_term: int, granted: bool
 ) -> None:
-    """So every leader holds all committed entries (paper 5.4.1)."""
+    """This rule ensures that every leader has all committed entries (paper 5.4.1)."""
     core = server(log=log_of(1, 2))
 
     assert votes_for(core, request_vote(4, last_index, last_term)) is granted
@@ -512,9 +502,7 @@ def test_vote_is_denied_to_a_log_that_is_less_up_to_date(
 
 
 def test_leader_does_not_commit_entries_of_older_terms_by_counting_replicas() -> None:
-    """An old entry may still be replaced, even on a majority.
-
-    An entry of the own term commits it too.
+    """An entry of an older term can still be replaced, even if a majority has it.
 
     Source: paper 5.4.2, figure 8.
     """
@@ -528,6 +516,6 @@ def test_leader_does_not_commit_entries_of_older_terms_by_counting_replicas() ->
 
 
 def test_heartbeat_interval_must_be_shorter_than_the_election_timeout() -> None:
-    """Heartbeats must come more often than election timeouts (paper 5.6)."""
+    """Source: paper 5.6."""
     with pytest.raises(ValueError, match="heartbeat"):
         RaftConfig(heartbeat_ticks=10, election_ticks_min=10, election_ticks_max=20)

@@ -1,4 +1,4 @@
-"""Appends to a follower whose answer is late: more are sent, within limits."""
+"""Tests of pipelining: while a follower's reply is late, the leader sends further appends."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.raft.support.raft_servers import acknowledge, elect, flush, lead, ser
 
 
 def sends(core: RaftCore, data: bytes = b"x", *, is_late: bool = True) -> list[int]:
-    """Propose an entry, and return the indexes of those that then go to b."""
+    """Propose an entry, and return the indexes of the entries that the leader then sends to b."""
     core.propose([data])
     flush(core)
     due = core.leadership.next_append_for_follower("b", send_commit=False, is_late=is_late)
@@ -35,7 +35,7 @@ def test_leader_sends_more_entries_without_waiting_if_a_follower_replies_late() 
 def test_leader_limits_how_many_appends_are_unacknowledged(
     limit: str, value: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The follower keeps in memory what its disk has not taken."""
+    """The limit bounds a follower's memory, where entries wait until its disk has them."""
     monkeypatch.setattr(leadership, limit, value)
     core, data = lead(), bytes(1000)
 

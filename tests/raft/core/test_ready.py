@@ -1,6 +1,7 @@
-"""The work that the core hands out, and when: nothing before it is durable, nothing without a limit.
+"""Tests of ``Ready``, the work that the core hands to its driver.
 
-The rules of elections and replication are in ``tests/raft/core/test_paper_rules.py``.
+No message may leave before the state that it depends on is durable, and every batch is bounded. The
+rules of elections and replication are in ``tests/raft/core/test_paper_rules.py``.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from tests.raft.support.raft_servers import (
 
 
 def test_candidate_persists_its_own_vote_before_sending_vote_requests() -> None:
-    """No message of a term leaves before the term is durable (paper figure 2)."""
+    """No message of a term may be sent before that term is durable (paper figure 2)."""
     core = server()
     time_out(core)
     core.step(VoteReply("b", "a", 1, True, True))
@@ -49,10 +50,10 @@ def test_candidate_persists_its_own_vote_before_sending_vote_requests() -> None:
 
 
 def test_leader_counts_itself_toward_a_commit_only_once_the_entry_is_on_disk() -> None:
-    """It may send an entry before it has written it. The others may even commit it first."""
+    """The leader may send an entry before writing it, and the followers alone may commit it."""
     core = lead()
     index = core.propose([b"x"])
-    assert appends(core, "b")  # in parallel with the own write
+    assert appends(core, "b")  # sent while the leader's own write is pending
 
     acknowledge(core, "b")
     assert core.log.commit_index == index - 1
@@ -77,7 +78,7 @@ def test_single_node_leader_commits_only_once_the_entry_is_on_disk() -> None:
 
 
 def test_follower_persists_entries_before_acknowledging_them() -> None:
-    """The reply leaves in the same Ready that writes what it claims (paper figure 2)."""
+    """The acknowledgement is in the same Ready as the entries to write (paper figure 2)."""
     core = server()
     core.step(append(1, *log_of(1, 1)))
 
@@ -90,7 +91,7 @@ def test_follower_persists_entries_before_acknowledging_them() -> None:
 
 
 def test_duplicate_append_is_not_acknowledged_before_the_entry_is_on_disk() -> None:
-    """The second one writes nothing new, but its answer has to wait for the first write."""
+    """The duplicate has nothing new to write, but its reply must wait for the first write."""
     core = server()
     core.step(append(1, *log_of(1)))
     writing = core.ready()
@@ -106,7 +107,6 @@ def test_duplicate_append_is_not_acknowledged_before_the_entry_is_on_disk() -> N
 
 
 def test_disk_write_of_an_overwritten_entry_does_not_make_its_replacement_durable() -> None:
-    """A slow disk's report about an old entry says nothing about the new one."""
     core = server()
     core.step(append(1, *log_of(1, 1)))
     writing = core.ready()
@@ -122,7 +122,7 @@ def test_disk_write_of_an_overwritten_entry_does_not_make_its_replacement_durabl
 
 
 def test_follower_applies_the_committed_entry_and_not_a_stale_entry_from_disk() -> None:
-    """The others have committed it, but this server's disk still holds the old one.
+    """The new entry is committed, but this follower's disk still holds the entry it replaces.
 
     Source: paper figure 3 (state machine safety).
     """
@@ -133,7 +133,7 @@ def test_follower_applies_the_committed_entry_and_not_a_stale_entry_from_disk() 
 
     assert core.log.commit_index == 3
     assert core.entries_to_apply(1, 1 << 20) is None
-    assert core.log.stable_index == 2  # the driver reads up to here
+    assert core.log.stable_index == 2  # the driver reads from disk only up to this index
     assert core.entries_to_apply(3, 1 << 20) == (new,)
 
 
@@ -142,7 +142,7 @@ def test_follower_applies_the_committed_entry_and_not_a_stale_entry_from_disk() 
 
 @pytest.fixture
 def window(monkeypatch: pytest.MonkeyPatch) -> int:
-    """How many appends may be in flight to one follower in these tests."""
+    """Allow four appends in flight to each follower, and return that number."""
     monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
     return leadership.INFLIGHT_MESSAGES_MAX
 
@@ -152,7 +152,6 @@ def small_batches(bytes_max: int) -> RaftConfig:
 
 
 def test_leader_sends_entries_in_contiguous_batches_of_limited_size(window: int) -> None:
-    """One message takes everything that has gathered, up to the limit (thesis 10.2.2)."""
     size_bytes = entry_bytes(log_of(1)[0])
     core = lead(server(config=small_batches(size_bytes * 4)))
     core.propose([b"%d" % i for i in range(8)])
@@ -163,10 +162,7 @@ def test_leader_sends_entries_in_contiguous_batches_of_limited_size(window: int)
 
 
 def test_appends_in_flight_to_a_follower_are_limited_by_a_window(window: int) -> None:
-    """A slow follower must not cost unlimited memory. Its answer opens the window again.
-
-    Source: thesis 10.2.1.
-    """
+    """A slow follower must not cost unlimited memory. Source: thesis 10.2.1."""
     core = lead(server(config=small_batches(1)))
     first = core.propose([b"x"] * 100)
 
@@ -178,7 +174,7 @@ def test_appends_in_flight_to_a_follower_are_limited_by_a_window(window: int) ->
 
 
 def test_new_commit_index_can_be_piggybacked_on_the_next_entries() -> None:
-    """While writes flow, a message of its own would cost more than it tells.
+    """While writes flow, a separate message for each new commit index would be wasteful.
 
     Source: the commit index of an append, paper figure 2; docs/adr/0018.
     """
@@ -196,7 +192,7 @@ def test_new_commit_index_can_be_piggybacked_on_the_next_entries() -> None:
 
 
 def test_follower_whose_log_is_not_known_yet_is_probed_with_one_message(window: int) -> None:
-    """More messages would be useless until it answers. The next heartbeat probes again.
+    """Until the follower replies, the leader can't know which entries to send.
 
     Source: thesis 10.2.1.
     """
@@ -221,9 +217,9 @@ def test_leader_resends_lost_entries_after_a_heartbeat_reveals_the_gap() -> None
     core = lead()
     follower = server("b", log=[core.log.entries(1, 99)[0]])  # type: ignore[index]
     core.propose([b"x", b"y"])
-    appends(core, "b")  # lost
+    appends(core, "b")  # this append is never delivered
     core.propose([b"z"])
-    appends(core, "b")  # lost
+    appends(core, "b")
     for _ in range(CONFIG.heartbeat_ticks):
         core.tick()
 
@@ -244,7 +240,7 @@ def test_leader_resends_in_flight_entries_after_a_reconnect() -> None:
     lost = appends(core, "b")
 
     core.leadership.on_connected("b")
-    core.leadership.on_connected("z")  # a non-member's connection concerns no one
+    core.leadership.on_connected("z")  # a connection from a non-member is ignored
 
     (again,) = appends(core, "b")
     assert again.entries == lost[0].entries
@@ -278,10 +274,7 @@ def test_write_right_after_a_reconnect_does_not_wait_for_the_next_heartbeat() ->
 
 
 def test_leader_reads_old_entries_from_disk_for_a_lagging_follower() -> None:
-    """The core says which ones. If they are no longer needed when they come, it drops them.
-
-    Source: thesis 10.2.1.
-    """
+    """The core names the entries, and the driver reads them. Source: thesis 10.2.1."""
     entries = log_of(1, 1, 1)
     log = RaftLog(3, [(1, 1)], entries[2:])
     memberships = [(0, membership("abc"))]
@@ -292,19 +285,17 @@ def test_leader_reads_old_entries_from_disk_for_a_lagging_follower() -> None:
     assert core.leadership.next_append_for_follower("b") == DiskReadNeeded(1, 4)
     assert core.leadership.append_from_disk_entries("b", []) is None
     assert core.leadership.append_from_disk_entries("z", entries[:1]) is None
-    assert (
-        core.leadership.append_from_disk_entries("b", entries[1:2]) is None
-    )  # not what comes next
-    # Another log's.
+    assert core.leadership.append_from_disk_entries("b", entries[1:2]) is None
     assert core.leadership.append_from_disk_entries("b", [Entry(1, 9, EntryKind.NOOP, b"")]) is None
     message = core.leadership.append_from_disk_entries("b", entries[:2])
     assert message is not None
     assert (message.prev_index, message.entries) == (0, tuple(entries[:2]))
-    assert core.leadership.append_from_disk_entries("b", entries[:2]) is None  # one probe at a time
+    # only one probe may be in flight
+    assert core.leadership.append_from_disk_entries("b", entries[:2]) is None
 
 
 def test_leader_refuses_proposals_while_too_many_bytes_are_uncommitted() -> None:
-    """Without a majority, the leader's memory would grow for ever. A commit frees space."""
+    """Without this limit, a leader that has lost its majority would use ever more memory."""
     core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
     core.propose([bytes(200)])
     with pytest.raises(BusyError):
@@ -317,7 +308,7 @@ def test_leader_refuses_proposals_while_too_many_bytes_are_uncommitted() -> None
 
 
 def test_uncommitted_entries_of_an_earlier_term_do_not_block_new_proposals() -> None:
-    """They may have been replaced, and then no commit would ever take them off the sum."""
+    """Those entries may have been replaced, so no commit would ever release their bytes."""
     core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
     core.propose([bytes(200)])
     flush(core)
@@ -329,7 +320,7 @@ def test_uncommitted_entries_of_an_earlier_term_do_not_block_new_proposals() -> 
 
 
 def test_follower_that_applies_nothing_does_not_keep_the_whole_log_in_memory() -> None:
-    """It may be slow, or its version too old for an entry. Its disk has them all."""
+    """The follower may be slow, or too old for an entry. It can reread entries from disk."""
     disk = SimDisk(membership("abc"))
     core = disk.start("a", CONFIG, random.Random(1), window_bytes_max=1000)
     for index in range(1, 101):
@@ -362,7 +353,7 @@ def test_message_still_arriving_from_the_leader_resets_the_election_timer() -> N
 
 
 def test_follower_counts_as_alive_while_it_is_still_sending_a_large_message() -> None:
-    """Its answers stand behind a long proposal. A leader that needs it for a majority must not step down."""
+    """A follower's replies can queue behind its large message, which must not fail check-quorum."""
     core = lead()
 
     for _ in range(3 * core.config.election_ticks_max):

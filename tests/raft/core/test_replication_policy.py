@@ -1,4 +1,8 @@
-"""When a leader sends entries and commit indexes: at once to those that a commit needs."""
+"""Tests of when a leader sends entries and commit indexes to each follower.
+
+Followers that the quorum needs get entries at once. The others (spares) get them in delayed
+batches.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +18,11 @@ from raft.core.messages import AppendEntries, CommitSubscription
 from raft.core.replication_policy import DELAY_S, LATE_S
 from tests.raft.support.raft_servers import acknowledge, flush, lead, server
 
-STEP_S = 0.0007  # between two events of a prompt cluster; it divides no timeout
+STEP_S = 0.0007  # the time between two events in a fast cluster; no timeout is a multiple
 
 
 class Leader:
-    """The leader a, at a time that the test sets."""
+    """Leader a with its replication policy, on a clock that the test controls."""
 
     def __init__(self, voters: str = "abc", witness: str = "") -> None:
         self.core = lead(server("a", voters, witness=witness))
@@ -34,7 +38,7 @@ class Leader:
         return sent
 
     def sleep(self) -> dict[str, AppendEntries]:
-        """Iterate when the policy has asked for it."""
+        """Advance the clock to the wake-up time that the policy asked for, and run an iteration."""
         assert self.now_s < self.next_s < math.inf
         self.now_s = self.next_s
         return self.iterate()
@@ -55,7 +59,10 @@ class Leader:
         return sent
 
     def write(self, fastest_first: str = "bc", took_s: float = STEP_S) -> str:
-        """Commit an entry, and return who was sent it. ``notified`` is who was sent the commit."""
+        """Commit an entry, and return the followers that it was sent to.
+
+        ``notified`` is set to the followers that were then sent the commit index.
+        """
         sent = self.propose()
         acknowledge(self.core, *(name for name in fastest_first if name in sent))
         assert self.core.log.commit_index == self.core.log.last_index
@@ -86,7 +93,7 @@ def test_leader_sends_a_new_commit_index_at_intervals_rather_than_per_write() ->
 
 
 def test_reconnected_follower_gets_the_current_commit_index_without_delay() -> None:
-    """Otherwise a node that has just started would take itself for caught up."""
+    """With a stale commit index, a restarted node would wrongly consider itself caught up."""
     leader = Leader()
     assert [leader.write() for _ in range(2)] == ["bc", "b"]
 
@@ -145,7 +152,7 @@ def test_slow_disk_or_network_makes_the_leader_replicate_to_all_followers(
 
 
 def test_slow_commits_make_the_leader_replicate_to_all_followers_immediately() -> None:
-    """On slow disks, or far apart, the first answer of all is worth its messages."""
+    """With slow disks or links, the extra messages pay off: the fastest reply commits."""
     leader = Leader()
 
     assert [leader.write(took_s=1.1 * LATE_S) for _ in range(3)] == ["bc"] * 3
@@ -265,7 +272,7 @@ def test_leader_sends_no_more_entries_over_a_congested_link() -> None:
 def test_all_followers_eventually_learn_the_latest_commit_index(
     seed: int,
 ) -> None:
-    """Whatever came before, the loop does not go to sleep while something is held back."""
+    """After any sequence of events, the leader must not go idle while it holds a message back."""
     rng, voters = random.Random(seed), "abcde"[: 3 + seed % 3]
     leader, followers, known_commits, unanswered = Leader(voters), voters[1:], {}, []
 

@@ -1,10 +1,8 @@
-"""Stories about Raft that read as prose, each with the trace that it must give.
+"""Runs the Raft scenarios in ``scenarios/*.txt``, and compares each with its expected trace.
 
-A scenario in ``scenarios/*.txt`` has comments (``#``) and sentences. Under each sentence, indented,
-A scenario in ``scenarios/*.txt`` has comments (``#``) and sentences. Under each sentence, indented,
-stands what happens then. The patterns of the sentences are in ``Stage`` below. Servers work at
-once, and so do their disks, unless a sentence stalls them. Messages wait until a sentence delivers
-or loses them.
+A scenario consists of comments (``#``) and sentences, whose patterns are listed in ``Stage``. The
+expected trace of a sentence is indented below it. Servers and their disks act instantly, unless a
+sentence stalls them. Messages stay queued until a sentence delivers or drops them.
 
 After an intended change, ``REGENERATE=1 pytest tests/raft/core/test_scenarios.py`` rewrites the
 traces. Read the difference before you commit it.
@@ -47,7 +45,7 @@ INDENT = "    "
 
 
 class Server:
-    """A core, its disk, and what the trace already says about it."""
+    """A Raft core with its disk, and a record of what the trace has reported about it so far."""
 
     def __init__(self, name: str, disk: SimDisk, config: RaftConfig) -> None:
         self.name = name
@@ -57,7 +55,7 @@ class Server:
         self.start()
 
     def start(self) -> None:
-        """A server as its disk left it."""
+        """Start the core from the contents of the disk."""
         rng = random.Random(self.name)
         self.core: RaftCore | None = self.disk.start(self.name, self.config, rng)
         self.writing: Ready | None = None
@@ -76,7 +74,7 @@ class Stage:
         self.trace: list[str] = []
         self._reads: dict[RaftCore, Readers] = {}
         self.sent_states: list[SimState] = []
-        self.silent = False  # events are printed, messages are not
+        self.silent = False  # if True, the trace omits messages
         self.sentences: list[tuple[str, Callable[..., None]]] = [
             (r"servers ([\w ]+)(, one entry a message)?(, long timeouts)?", self.bootstrap),
             (r"(\w) in term (\d+) holds entries of terms ([\d ]+)", self.hold_entries),
@@ -106,7 +104,7 @@ class Stage:
         ]
 
     def play(self, sentence: str) -> list[str]:
-        """Do what the sentence says, and return what happened."""
+        """Execute one sentence of a scenario, and return the trace lines that it produces."""
         self.trace = []
         for pattern, action in self.sentences:
             if match := re.fullmatch(pattern, sentence):
@@ -122,7 +120,7 @@ class Stage:
         return core
 
     def _work(self, server: Server) -> None:
-        """Let the server write and send, and add what is new to the trace."""
+        """Let the server do its pending writes and sends, and add its changes to the trace."""
         core = server.core
         assert core is not None
         while not server.stalled and (ready := server.writing or core.ready()) is not None:
@@ -178,7 +176,7 @@ class Stage:
             self._work(server)
 
     def _start_sending(self, server: Server, core: RaftCore, peer: str) -> None:
-        """Send the whole state as one chunk."""
+        """Send the whole snapshot to the peer as one chunk."""
         core.leadership.snapshot_started(peer)
         self.sent_states.append(server.disk.state)
         number = len(self.sent_states)
@@ -200,21 +198,21 @@ class Stage:
     # ---- Sentences: servers ----
 
     def bootstrap(self, names: str, small: str | None, slow: str | None) -> None:
-        """Bootstrap a cluster of these voters; nothing is written yet."""
+        """Create a cluster of these voters, with empty logs."""
         config = replace(CONFIG, append_bytes_max=1) if small else CONFIG
-        if slow:  # so that servers that have just started have the time to ask all voters
+        if slow:  # long timeouts give freshly started servers the time to poll all voters
             config = replace(config, election_ticks_min=100, election_ticks_max=200)
         for name in names.split():
             self.servers[name] = Server(name, SimDisk(membership(names.split())), config)
 
     def hold_entries(self, name: str, term: str, terms: str) -> None:
-        """Start the server again with this log."""
+        """Restart the server in this term, with a log whose entries have the given terms."""
         server = self.servers[name]
         server.disk.write(HardState(int(term), None), log_of(*map(int, terms.split())))
         server.start()
 
     def elect(self, name: str) -> None:
-        """This server times out first, and all messages arrive."""
+        """Let this server time out first, and deliver all messages until the election is over."""
         self.silent = True
         self.time_out(name)
         self.deliver_all()
@@ -222,7 +220,7 @@ class Stage:
         self.trace = [line for line in self.trace if "LEADER" in line or "commits" in line]
 
     def time_out(self, name: str) -> None:
-        """Time passes only for this server, until it campaigns."""
+        """Tick only this server, until it campaigns."""
         core, server = self._core(name), self.servers[name]
         core.tick()
         while core.role is Role.FOLLOWER or not core.has_ready:
@@ -230,7 +228,7 @@ class Stage:
         self._work(server)
 
     def send_heartbeats(self, name: str) -> None:
-        """Time passes only for this leader, until a round begins."""
+        """Tick only this leader, until it starts a heartbeat round."""
         core = self._core(name)
         begun = core.leadership.round
         while core.leadership.round == begun and core.role is Role.LEADER:
@@ -238,7 +236,7 @@ class Stage:
         self._work(self.servers[name])
 
     def pass_ticks(self, ticks: str) -> None:
-        """Time passes for all servers, and messages take less than a tick."""
+        """Tick all servers. Every message is delivered before the next tick."""
         self.silent = True
         for _ in range(int(ticks)):
             for server in self.servers.values():
@@ -249,12 +247,11 @@ class Stage:
         self.silent = False
 
     def crash(self, name: str) -> None:
-        """Everything is lost that it has not synced, or has sent and nobody received."""
+        """Crash the server. Its unsynced writes and its undelivered messages are lost."""
         self.servers[name].core = None
         self.waiting = [m for m in self.waiting if m.sender != name]
 
     def restart(self, name: str) -> None:
-        """The server starts again from its disk."""
         server = self.servers[name]
         server.start()
         for other in self.servers.values():
@@ -263,17 +260,16 @@ class Stage:
                 self._work(other)
 
     def stall(self, name: str) -> None:
-        """The disk syncs nothing for a while."""
+        """Make the server's disk hang until ``resume`` is called."""
         self.servers[name].stalled = True
 
     def resume(self, name: str) -> None:
-        """The disk goes on."""
         server = self.servers[name]
         server.stalled = False
         self._work(server)
 
     def save(self, name: str) -> None:
-        """The server saves its state."""
+        """Have the server take a snapshot of everything that it has applied."""
         server, core = self.servers[name], self._core(name)
         index = len(server.applied)
         membership_index, members = core.membership_at(index)
@@ -281,54 +277,51 @@ class Stage:
         server.disk.save(SimState(snapshot, tuple(server.applied)))
 
     def drop(self, name: str, first: str) -> None:
-        """The server drops the beginning of its log."""
+        """Compact the server's log, so that it begins at index ``first``."""
         self.servers[name].disk.drop_before(int(first))
         self._core(name).compacted_to(int(first))
         self._work(self.servers[name])
 
     def notify_of_death(self, name: str, dead: str) -> None:
-        """The server learns that the other's process is gone."""
+        """Tell the server that the process of the server ``dead`` has exited."""
         self._core(name).on_leader_died(dead)
         self._work(self.servers[name])
 
     def join(self, name: str, leader: str) -> None:
-        """The leader adds a new server as a learner."""
         self.servers[name] = Server(name, SimDisk(Membership()), CONFIG)
         put_member(self._core(leader), member(name, voter=False))
         self._work(self.servers[leader])
 
     def remove(self, name: str, leader: str) -> None:
-        """The leader removes a member."""
         remove_member(self._core(leader), name)
         self._work(self.servers[leader])
 
     # ---- Sentences: messages ----
 
     def deliver_all(self) -> None:
-        """Deliver messages in the order in which they were sent, until none waits."""
+        """Deliver messages in the order in which they were sent, until none is left."""
         while self.waiting:
             self._deliver(self.waiting.pop(0))
 
     def deliver_link(self, sender: str, to: str) -> None:
-        """Deliver the messages that wait on this link now, and nothing that follows from them."""
+        """Deliver the messages that are queued on this link, but not the replies to them."""
         for message in self._take(sender, to):
             self._deliver(message)
 
     def lose_link(self, sender: str, to: str) -> None:
-        """Lose the messages that wait on this link."""
+        """Drop the messages that are queued on this link."""
         self.trace += [f"lost: {describe(message)}" for message in self._take(sender, to)]
 
     def repeat_link(self, sender: str, to: str) -> None:
-        """The messages that wait on this link arrive twice, the second time after all others."""
+        """Duplicate the messages that are queued on this link, and move them to the queue's end."""
         taken = self._take(sender, to)
         self.waiting += taken + taken
 
     def cut(self, name: str, others: str) -> None:
-        """No message gets through between them."""
+        """Cut the links between this server and the ``others``, in both directions."""
         self.cuts |= {frozenset((name, other)) for other in others.split()}
 
     def heal(self) -> None:
-        """All links work."""
         self.cuts.clear()
 
     # ---- Sentences: clients ----
@@ -368,7 +361,7 @@ class Stage:
 
 
 def perform(text: str) -> str:
-    """The scenario, with the trace that it gives now."""
+    """Run a scenario, and return its text with the actual trace under each sentence."""
     stage = Stage()
     lines: list[str] = []
     for line in text.splitlines():
@@ -382,14 +375,13 @@ def perform(text: str) -> str:
 
 @pytest.fixture(autouse=True)
 def window(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Several appends may be in flight to one follower in these scenarios."""
+    """Allow four appends in flight to each follower."""
     monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_raft_scenario_produces_its_expected_trace(path: Path) -> None:
-    """Under each sentence stands exactly what happens, in order."""
     expected = path.read_text()
     happened = perform(expected)
     if os.environ.get("REGENERATE"):
@@ -399,6 +391,5 @@ def test_raft_scenario_produces_its_expected_trace(path: Path) -> None:
 
 
 def test_scenario_with_a_mistyped_step_is_rejected() -> None:
-    """A typing error must not pass as a step."""
     with pytest.raises(ValueError, match="no sentence"):
         perform("servers a b c\na tmes out\n")

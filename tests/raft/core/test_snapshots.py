@@ -1,6 +1,6 @@
-"""Raft by section 7 of the paper: snapshots that replace the beginning of the log.
+"""Tests of snapshots, which replace the beginning of the log (paper section 7).
 
-A story: ``scenarios/snapshot.txt``.
+See also ``scenarios/snapshot.txt``.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def chunk(term: int = 1, offset: int = 0, sender: str = "b") -> SnapshotChunk:
 def restored(
     index: int = 5, term: int = 1, *, name: str = "a", log: Sequence[Entry] = ()
 ) -> RaftCore:
-    """A follower that has restored a state and written everything that this asks for."""
+    """Return a follower that has installed a snapshot and finished the resulting disk writes."""
     core = server(name, log=log, term=term)
     core.step(chunk(term))
     core.restore(snapshot_at(index, term))
@@ -63,14 +63,14 @@ def restored(
 
 
 def compacted_leader(first: int = 4) -> RaftCore:
-    """Leader a of term 2 has committed entries up to 5. Its log begins at ``first``."""
+    """Return leader a of term 2, with commit index 5 and a log that begins at ``first``."""
     core = lead(server(log=log_of(1, 1, 1, 1)))
     core.compacted_to(first)
     return core
 
 
 def leader_that_lacks_what_c_needs() -> RaftCore:
-    """The same leader, after c has refused an append because it has nothing at all."""
+    """Return a leader with a compacted log, whose empty follower c has rejected an append."""
     core = compacted_leader()
     core.leadership.on_connected("c")
     appends(core, "c")
@@ -92,7 +92,7 @@ def ticks_until_campaign(core: RaftCore) -> int:
 
 
 def test_snapshot_chunk_of_an_older_term_is_rejected_with_the_current_term() -> None:
-    """A stale leader learns the new term, and nothing of its state is taken (paper figure 13)."""
+    """Source: paper figure 13."""
     core = server(term=5)
     stale = chunk(4)
 
@@ -103,7 +103,7 @@ def test_snapshot_chunk_of_an_older_term_is_rejected_with_the_current_term() -> 
 
 
 def test_every_snapshot_chunk_resets_the_election_timer() -> None:
-    """The receiver does not campaign, however long the transfer takes."""
+    """The follower must not campaign, however long the transfer takes."""
     core = server()
     for _ in range(CONFIG.election_ticks_max * 3):
         core.tick()
@@ -117,7 +117,7 @@ def test_every_snapshot_chunk_resets_the_election_timer() -> None:
 
 
 def test_snapshot_ahead_of_the_log_empties_the_log() -> None:
-    """The log goes on after the state, which is committed and applied (paper figure 13)."""
+    """Source: paper figure 13."""
     core = restored(5, log=log_of(1, 1))
 
     assert (core.log.first_index, core.log.last_index, core.log.commit_index) == (6, 5, 5)
@@ -128,7 +128,7 @@ def test_snapshot_ahead_of_the_log_empties_the_log() -> None:
 
 
 def test_follower_keeps_its_log_if_it_already_matches_the_snapshot() -> None:
-    """This server has acknowledged those entries, so a leader may count on them.
+    """The follower has acknowledged the entries after the snapshot, so a leader may rely on them.
 
     Source: paper figure 13 (receiver 6).
     """
@@ -137,11 +137,11 @@ def test_follower_keeps_its_log_if_it_already_matches_the_snapshot() -> None:
     core.restore(snapshot_at(3, 2))
 
     assert (terms(core), core.log.commit_index) == ([1, 1, 2, 2], 3)
-    assert core.ready() is None  # nothing to write, above all no log to empty
+    assert core.ready() is None
 
 
 def test_log_that_conflicts_with_a_snapshot_is_emptied() -> None:
-    """An entry there was never committed, so none after it was (paper figure 13)."""
+    """The conflicting entry was never committed, so no later entry was (paper figure 13)."""
     core = server(log=log_of(1, 1, 1, 1), term=2)
 
     core.restore(snapshot_at(3, 2))
@@ -151,9 +151,9 @@ def test_log_that_conflicts_with_a_snapshot_is_emptied() -> None:
 
 
 def test_former_leader_reports_a_rollback_when_a_snapshot_replaces_its_entries() -> None:
-    """As a leader with asynchronous replication, it had answered OK for those entries.
+    """With asynchronous replication, the former leader may have acknowledged those entries.
 
-    For any other server this is normal: it was behind.
+    A server that was only a follower acknowledged nothing to clients, so it reports nothing.
     """
     old_leader = server(log=log_of(1, 2, 2, 2), term=2, voted_for="a")
     follower = server(log=log_of(1, 2, 2, 2), term=2, voted_for="b")
@@ -167,7 +167,6 @@ def test_former_leader_reports_a_rollback_when_a_snapshot_replaces_its_entries()
 
 @pytest.mark.parametrize("index", [1, 3])
 def test_snapshot_at_or_below_the_commit_index_is_ignored(index: int) -> None:
-    """A server never goes back to before its commit index."""
     core = server()
     answer(core, append(1, *log_of(1, 1, 1, 1), commit=3))
 
@@ -178,7 +177,6 @@ def test_snapshot_at_or_below_the_commit_index_is_ignored(index: int) -> None:
 
 
 def test_follower_discards_its_old_log_on_disk_before_acknowledging_a_snapshot() -> None:
-    """First the state, then the log, then the answer that says so."""
     core = server(log=log_of(1))
     last = chunk()
     core.step(last)
@@ -197,7 +195,6 @@ def test_follower_discards_its_old_log_on_disk_before_acknowledging_a_snapshot()
 
 
 def test_log_write_that_finishes_after_a_snapshot_install_is_ignored() -> None:
-    """The disk was busy with entries that are gone. The log is emptied after that write."""
     core = server()
     core.step(append(1, *log_of(1, 1)))
     writing = core.ready()
@@ -215,7 +212,7 @@ def test_log_write_that_finishes_after_a_snapshot_install_is_ignored() -> None:
 
 
 def test_overwritten_membership_change_is_rolled_back_to_the_members_in_the_snapshot() -> None:
-    """A state brings its membership along. Source: paper section 7 ("the latest configuration")."""
+    """A snapshot includes its membership. Source: paper section 7 ("the latest configuration")."""
     core = server("z", "")
     core.restore(Snapshot(5, 1, membership("abz"), 3))
     assert core.membership == membership("abz")
@@ -230,7 +227,7 @@ def test_overwritten_membership_change_is_rolled_back_to_the_members_in_the_snap
 
 
 def test_conflicting_snapshot_discards_an_uncommitted_membership_change() -> None:
-    """It was never committed. A server that still used it could take a minority for a majority."""
+    """A server that kept the discarded membership could mistake a minority for a majority."""
     change = Entry(4, 1, EntryKind.MEMBERSHIP, membership("abcd").encode())
     core = server(log=[*log_of(1, 1, 1), change], term=2)
     assert core.membership == membership("abcd")
@@ -242,7 +239,6 @@ def test_conflicting_snapshot_discards_an_uncommitted_membership_change() -> Non
 
 
 def test_membership_entry_after_the_snapshot_index_stays_in_force() -> None:
-    """The state's is the older one."""
     core = server()
     entry = Entry(3, 1, EntryKind.MEMBERSHIP, membership("abc", "d").encode())
     core.step(append(1, *log_of(1, 1), entry))
@@ -254,7 +250,6 @@ def test_membership_entry_after_the_snapshot_index_stays_in_force() -> None:
 
 
 def test_candidate_can_install_a_snapshot_and_still_win_the_election() -> None:
-    """A state holds only committed entries, whatever has happened since it was sent."""
     core = server()
     time_out(core)
     replies(core, VoteReply("b", "a", 1, True, True))
@@ -266,34 +261,34 @@ def test_candidate_can_install_a_snapshot_and_still_win_the_election() -> None:
     assert (core.role, core.log.last_index) == (Role.LEADER, 6)
 
 
-# ---- A log without its beginning ---------------------------------------------------------------
+# ---- A compacted log -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("log", "first_index", "last"),
     [
-        ((1, 1, 2, 2), 1, (4, 2)),  # it goes on after the state, and is kept
-        ((1, 1), 4, (3, 2)),  # it ends before the state
-        ((1, 1, 1, 1), 4, (3, 2)),  # an entry was never committed
+        ((1, 1, 2, 2), 1, (4, 2)),  # the log matches the snapshot, and is kept
+        ((1, 1), 4, (3, 2)),  # the log ends before the snapshot
+        ((1, 1, 1, 1), 4, (3, 2)),  # the log conflicts with the snapshot
     ],
 )
 def test_restart_discards_a_log_that_does_not_connect_to_the_snapshot(
     log: tuple[int, ...], first_index: int, last: tuple[int, int]
 ) -> None:
-    """It crashed after a state was installed and before the log was emptied (paper figure 13)."""
+    """The server crashed after installing a snapshot, before emptying its log (paper figure 13)."""
     disk = SimDisk(membership("abc"))
     disk.write(HardState(2, None), log_of(*log))
     disk.save(SimState(snapshot_at(3, 2), tuple(log_of(1, 1, 2))))
 
     core = disk.start("a", CONFIG, random.Random(1))
 
-    assert core.log.commit_index == 3  # a leader has to say which later entries are committed
+    assert core.log.commit_index == 3  # only a leader can say if later entries are committed
     assert core.log.first_index == first_index
     assert (core.log.last_index, core.log.last_term) == last
 
 
 def test_candidate_with_an_empty_log_campaigns_with_its_snapshots_index_and_term() -> None:
-    """Otherwise nobody would vote for it (paper 5.4.1 and section 7)."""
+    """With index 0 and term 0, the candidate would get no votes (paper 5.4.1 and section 7)."""
     sent = time_out(restored(5, 3))
 
     assert {(m.last_index, m.last_term) for m in sent if isinstance(m, VoteRequest)} == {(5, 3)}
@@ -302,15 +297,15 @@ def test_candidate_with_an_empty_log_campaigns_with_its_snapshots_index_and_term
 @pytest.mark.parametrize(
     ("after", "count", "match_index"),
     [
-        ((0, 0), 0, 0),  # a heartbeat while a snapshot travels
-        ((1, 1), 2, 3),  # wholly before the base
-        ((3, 1), 4, 7),  # across it
+        ((0, 0), 0, 0),
+        ((1, 1), 2, 3),
+        ((3, 1), 4, 7),
     ],
 )
 def test_append_that_overlaps_the_snapshot_adds_only_the_new_entries(
     after: tuple[int, int], count: int, match_index: int
 ) -> None:
-    """Committed entries are the same in every leader's log, so only new ones are added.
+    """The snapshot covers only committed entries, which are the same in every leader's log.
 
     Source: paper figure 3 (leader completeness).
     """
@@ -327,7 +322,7 @@ def test_append_that_overlaps_the_snapshot_adds_only_the_new_entries(
 
 
 def test_leader_can_replicate_from_the_first_entry_of_its_compacted_log() -> None:
-    """It still knows the term before its first entry (paper section 7)."""
+    """The leader remembers the term of the last compacted entry (paper section 7)."""
     core = compacted_leader(first=4)
     core.leadership.progress["c"].match_index = 0
     core.leadership.progress["c"].probe_from(6)
@@ -343,10 +338,7 @@ def test_leader_can_replicate_from_the_first_entry_of_its_compacted_log() -> Non
 def test_follower_that_needs_compacted_entries_is_sent_a_snapshot(
     hint: tuple[int, int],
 ) -> None:
-    """The log begins after the entries that it needs, or after the place where the two could agree.
-
-    Source: paper section 7.
-    """
+    """Source: paper section 7."""
     core = compacted_leader()
     core.leadership.progress["c"].match_index = 0
     core.leadership.progress["c"].probe_from(6)
@@ -357,12 +349,13 @@ def test_follower_that_needs_compacted_entries_is_sent_a_snapshot(
 
 
 def test_follower_gets_a_snapshot_if_the_entries_it_needs_were_compacted() -> None:
-    """It was slow, and the leader keeps only a part of the log (paper section 7)."""
+    """Source: paper section 7."""
     core = lead()
     index = core.propose([b"x", b"y"])
     flush(core)
     acknowledge(core, "b")
-    assert core.leadership.next_append_for_follower("c") is not None  # in flight, and lost
+    # this append is never delivered
+    assert core.leadership.next_append_for_follower("c") is not None
 
     core.compacted_to(index + 2)
     core.leadership.on_connected("c")
@@ -372,7 +365,7 @@ def test_follower_gets_a_snapshot_if_the_entries_it_needs_were_compacted() -> No
 
 
 def test_follower_that_is_receiving_a_snapshot_counts_as_alive() -> None:
-    """A follower that is busy with a state is alive. Source: thesis 6.2 (check-quorum)."""
+    """Source: thesis 6.2 (check-quorum)."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
 
@@ -385,7 +378,6 @@ def test_follower_that_is_receiving_a_snapshot_counts_as_alive() -> None:
 
 
 def test_follower_gets_a_second_snapshot_if_the_log_was_compacted_during_the_first() -> None:
-    """The driver notices it by the second request, and should keep more of the log."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
     core.compacted_to(6)
@@ -396,7 +388,6 @@ def test_follower_gets_a_second_snapshot_if_the_log_was_compacted_during_the_fir
 
 
 def test_leader_probes_the_follower_again_after_a_failed_snapshot_transfer() -> None:
-    """It may have another log by now, or none."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
 
@@ -410,7 +401,6 @@ def test_leader_probes_the_follower_again_after_a_failed_snapshot_transfer() -> 
 
 
 def test_outdated_snapshot_result_does_not_lower_the_match_index_of_a_follower() -> None:
-    """Its success is still true. Its failure says nothing."""
     core = compacted_leader()
     core.leadership.snapshot_ended("z", 4)
     core.leadership.snapshot_ended("c", None)
@@ -422,7 +412,7 @@ def test_outdated_snapshot_result_does_not_lower_the_match_index_of_a_follower()
 
 
 def test_log_compaction_does_not_interrupt_a_snapshot_transfer() -> None:
-    """Otherwise a slow transfer would begin again and again, and never end."""
+    """If compaction restarted the transfer, a slow transfer would never finish."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
 
@@ -432,7 +422,6 @@ def test_log_compaction_does_not_interrupt_a_snapshot_transfer() -> None:
 
 
 def test_snapshot_transfer_continues_when_the_follower_reconnects() -> None:
-    """The driver repeats the chunk. The core only repeats the heartbeat."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
     for _ in range(CONFIG.heartbeat_ticks):
@@ -448,10 +437,6 @@ def test_snapshot_transfer_continues_when_the_follower_reconnects() -> None:
 
 
 def test_leader_sends_a_snapshot_if_entries_are_compacted_while_read_from_disk() -> None:
-    """Reading took too long, and the log was dropped meanwhile.
-
-    Now the follower needs the state.
-    """
     entries = log_of(1, 1, 1, 1)
     disk = SimDisk(membership("abc"))
     disk.write(HardState(1, None), entries)

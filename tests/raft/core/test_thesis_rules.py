@@ -1,7 +1,8 @@
-"""Raft by the thesis: pre-vote, stickiness, check-quorum, linearizable reads.
+"""Tests of what the Raft thesis adds: pre-vote, leader stickiness, check-quorum, linearizable
+reads.
 
-One thing is our own: the shorter pause when the leader's process is known to be dead. The paper's
-rules are in ``tests/raft/core/test_paper_rules.py``, changes of membership in
+This project adds a shorter election timeout for when the leader's process is known to be dead. The
+paper's rules are in ``tests/raft/core/test_paper_rules.py``, and membership changes in
 ``tests/raft/core/test_membership_changes.py``.
 """
 
@@ -56,7 +57,7 @@ def follower_of_b(voters: str = "abc", name: str = "a", learners: str = "") -> R
 
 
 def test_granting_a_pre_vote_changes_nothing() -> None:
-    """The term, the vote, the role and the timer stay. Several servers may get a pre-vote."""
+    """The term, vote, role and election timer stay, so several servers can get a pre-vote."""
     core, undisturbed = server(), server()
     tick(core, 9)
     tick(undisturbed, 9)
@@ -88,7 +89,6 @@ def test_pre_vote_is_denied_to_a_log_that_is_less_up_to_date(
 
 @pytest.mark.parametrize("term", [3, 4])
 def test_pre_vote_of_an_older_term_is_rejected_with_the_current_term(term: int) -> None:
-    """Without an answer it would ask for ever."""
     core = server(term=4)
 
     (reply,) = replies(core, pre_vote(term))
@@ -101,7 +101,6 @@ def test_pre_vote_of_an_older_term_is_rejected_with_the_current_term(term: int) 
 
 
 def test_pre_candidate_refused_by_a_majority_becomes_a_follower_again() -> None:
-    """The server tries again after the next timeout."""
     core = server(term=3)
     time_out(core)
 
@@ -113,7 +112,6 @@ def test_pre_candidate_refused_by_a_majority_becomes_a_follower_again() -> None:
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE])
 def test_late_pre_vote_elects_no_one(role: Role) -> None:
-    """A granted pre-vote is not a vote."""
     core = server(voters="abcde")
     if role is Role.CANDIDATE:
         time_out(core)
@@ -129,7 +127,6 @@ def test_late_pre_vote_elects_no_one(role: Role) -> None:
 
 
 def test_pre_vote_granted_for_an_earlier_term_is_not_counted() -> None:
-    """The answer names the term of its question."""
     core = server(term=3)
     time_out(core)
 
@@ -139,7 +136,7 @@ def test_pre_vote_granted_for_an_earlier_term_is_not_counted() -> None:
 
 
 def test_pre_candidate_may_still_vote() -> None:
-    """It has not voted for itself yet, so it votes for the first candidate of the term."""
+    """A pre-candidate has not voted for itself yet."""
     core = server(term=3)
     time_out(core)
 
@@ -153,7 +150,7 @@ def test_pre_candidate_may_still_vote() -> None:
 
 @pytest.mark.parametrize("is_pre_vote", [True, False])
 def test_follower_ignores_vote_requests_while_it_hears_from_its_leader(is_pre_vote: bool) -> None:
-    """Within the minimum timeout a server does not even take over the newer term, nor answer."""
+    """Within the minimum election timeout, the follower neither replies nor adopts the term."""
     core = follower_of_b()
     request = VoteRequest("c", "a", 7, 5, 5, is_pre_vote)
     tick(core, CONFIG.election_ticks_min - 1)
@@ -166,7 +163,7 @@ def test_follower_ignores_vote_requests_while_it_hears_from_its_leader(is_pre_vo
 
 
 def test_leader_is_not_disturbed_by_a_vote_request() -> None:
-    """If another server had won, the followers would tell this leader."""
+    """If another server had won an election, the followers' replies would tell this leader."""
     core = lead()
 
     assert replies(core, VoteRequest("b", "a", 9, 9, 9, False)) == []
@@ -176,7 +173,7 @@ def test_leader_is_not_disturbed_by_a_vote_request() -> None:
 
 
 def test_server_that_may_not_campaign_still_votes_once_its_leader_is_silent() -> None:
-    """It can't lead, but its vote is needed. So it must not stay loyal to a dead leader.
+    """The server can't lead, but the others need its vote to replace a dead leader.
 
     Source: thesis 4.2.3 (stickiness ends with the minimum timeout).
     """
@@ -198,7 +195,7 @@ def test_server_that_may_not_campaign_still_votes_once_its_leader_is_silent() ->
 
 
 def test_leader_without_a_quorum_steps_down_within_the_minimum_election_timeout() -> None:
-    """Clients must not wait for a leader that is cut off. It keeps its term and its vote."""
+    """Clients must not keep waiting on a partitioned leader."""
     core = lead()
 
     tick(core, CONFIG.election_ticks_min - 1)
@@ -207,18 +204,18 @@ def test_leader_without_a_quorum_steps_down_within_the_minimum_election_timeout(
 
     assert (core.role, core.term, core.voted_for) == (Role.FOLLOWER, 1, "a")
     assert core.leader_id is None
-    tick(core, CONFIG.election_ticks_min - 1)  # a whole timeout begins
+    tick(core, CONFIG.election_ticks_min - 1)  # stepping down restarts the election timer
     assert flush(core) == []
 
 
 each_quorum = pytest.mark.parametrize(
     ("voters", "learners", "answering", "is_majority"),
     [
-        ("a", "", "", True),  # alone it is its own majority
+        ("a", "", "", True),  # a single voter is its own majority
         ("abc", "", "b", True),
         ("abcde", "", "b", False),
         ("abcde", "", "be", True),
-        ("abc", "de", "de", False),  # learners don't elect leaders, so their answers prove nothing
+        ("abc", "de", "de", False),  # replies from learners do not count
     ],
 )
 
@@ -227,10 +224,7 @@ each_quorum = pytest.mark.parametrize(
 def test_leader_keeps_leadership_only_while_a_majority_answers(
     voters: str, learners: str, answering: str, is_majority: bool
 ) -> None:
-    """Any answer of its term shows that the follower still follows, even a refusal.
-
-    Source: thesis 6.2, 4.2.1.
-    """
+    """Any reply in the leader's term counts, even a rejection. Source: thesis 6.2, 4.2.1."""
     core = elect(server(voters=voters, learners=learners))
 
     for _ in range(CONFIG.election_ticks_max * 2):
@@ -244,7 +238,7 @@ def test_leader_keeps_leadership_only_while_a_majority_answers(
 
 
 def test_leader_that_steps_down_permanently_never_runs_for_election_again() -> None:
-    """Its state machine can't be trusted to answer clients. Its log still helps the others."""
+    """The server still replicates the log as a follower."""
     core = lead()
 
     core.step_down_permanently()
@@ -287,7 +281,7 @@ def ticks_between_campaigns(core: RaftCore, count: int) -> list[int]:
 
 
 def test_followers_campaign_one_after_the_other_soon_after_the_leaders_death() -> None:
-    """They all learn of it at the same time. Chance alone would often let two of them collide."""
+    """All followers learn of the death at once, so random timeouts alone would often collide."""
     first, second = follower_with_evidence("a"), follower_with_evidence("c")
     assert (first.role, first.leader_id) == (Role.FOLLOWER, None)
 
@@ -297,7 +291,7 @@ def test_followers_campaign_one_after_the_other_soon_after_the_leaders_death() -
     assert first.role is second.role is Role.PRE_CANDIDATE
     assert 2 <= first_pause <= 5
     assert 10 + 2 <= second_pause <= 10 + 5
-    # If "a" is the dead one, "b" is the first of those that are left.
+    # The dead leader "a" is left out of the order, so "b" campaigns first.
     [pause] = ticks_between_campaigns(follower_with_evidence("b", leader_id="a"), 1)
     assert 2 <= pause <= 5
 
@@ -309,7 +303,6 @@ def test_followers_campaign_one_after_the_other_soon_after_the_leaders_death() -
 def test_follower_campaigns_sooner_if_another_candidate_cannot_win(
     voters: str, candidates_last: tuple[int, int], rank: int
 ) -> None:
-    """A spare lacks the last entries under load, and must not delay the failover."""
     core = server("c", voters, log=log_of(1, 1), config=FAST)
     replies(core, heartbeat(sender="b", to="c", last=(2, 1)))
     core.on_leader_died("b")
@@ -321,7 +314,7 @@ def test_follower_campaigns_sooner_if_another_candidate_cannot_win(
 
 
 def test_candidate_backs_off_after_repeated_failed_elections() -> None:
-    """A vote may take long. After some attempts the evidence is worth no more than silence."""
+    """The pause grows with each failed election, and ends up as the normal election timeout."""
     first = ticks_between_campaigns(follower_with_evidence("a"), DEAD_LEADER_ATTEMPTS_MAX + 2)
     second = ticks_between_campaigns(follower_with_evidence("c"), DEAD_LEADER_ATTEMPTS_MAX + 2)
 
@@ -335,21 +328,20 @@ def test_candidate_backs_off_after_repeated_failed_elections() -> None:
 
 
 def test_follower_grants_a_pre_vote_immediately_if_it_knows_the_leader_is_dead() -> None:
-    """A server with evidence no longer protects the leader. All others still do (thesis 4.2.3)."""
+    """Leader stickiness (thesis 4.2.3) ends as soon as a follower knows that the leader died."""
     core = follower_with_evidence()
     assert replies(core, pre_vote(2)) == [VoteReply("a", "c", 2, True, True)]
 
     without = server(config=FAST)
     without.step(heartbeat())
     flush(without)
-    without.on_leader_died("c")  # someone else's death
+    without.on_leader_died("c")  # c is not the leader
 
     assert replies(without, pre_vote(2)) == []
     assert without.leader_id == "b"
 
 
 def test_leader_does_not_step_down_when_told_that_it_has_died() -> None:
-    """It knows that it lives."""
     core = lead()
 
     core.on_leader_died("a")
@@ -358,10 +350,7 @@ def test_leader_does_not_step_down_when_told_that_it_has_died() -> None:
 
 
 def test_heartbeat_stops_a_follower_from_believing_that_the_leader_died() -> None:
-    """The follower goes back to the normal timeout.
-
-    With the short one it would campaign between two heartbeats.
-    """
+    """If the follower kept its shortened timeout, it would campaign between two heartbeats."""
     core = follower_with_evidence()
     core.step(heartbeat())
     flush(core)
@@ -375,7 +364,7 @@ def test_heartbeat_stops_a_follower_from_believing_that_the_leader_died() -> Non
 
 
 def started(voters: str = "abc", **state: Any) -> RaftCore:
-    """A server that has just started, and has asked all others for the first time."""
+    """Return a server that has just started and has sent its first pre-vote requests."""
     core = server(voters=voters, config=FAST, **state)
     asked = time_out(core)
     assert [type(message) for message in asked] == [VoteRequest] * (len(voters) - 1)
@@ -383,7 +372,7 @@ def started(voters: str = "abc", **state: Any) -> RaftCore:
 
 
 def test_freshly_restarted_majority_does_not_depose_a_live_leader() -> None:
-    """ "b" has started too, and has forgotten "c", which leads and does not answer."""
+    """Servers a and b have just restarted, and have not yet heard from c, which still leads."""
     core = started(log=log_of(1))
     for _ in range(FAST.election_ticks_min - 2 * FAST.startup_prevote_ticks):
         core.step(VoteReply("b", "a", 2, True, True))
@@ -397,7 +386,7 @@ def test_freshly_restarted_majority_does_not_depose_a_live_leader() -> None:
 
 
 def test_node_retries_a_failed_pre_vote_quickly_at_startup() -> None:
-    """A voter that was behind in terms, or knew a leader that has died since, may now agree."""
+    """A voter that refused may agree soon, for example once it learns that its leader died."""
     core = started("abcd")
     for voter, granted in (("b", True), ("c", True), ("d", False)):
         core.step(VoteReply(voter, "a", 1 if granted else 0, granted, True))
@@ -406,7 +395,7 @@ def test_node_retries_a_failed_pre_vote_quickly_at_startup() -> None:
     [pause] = ticks_between_campaigns(core, 1)
     assert pause <= 2 * FAST.startup_prevote_ticks
     core.step(VoteReply("d", "a", 1, True, True))
-    assert core.role is Role.PRE_CANDIDATE  # the others have to answer again
+    assert core.role is Role.PRE_CANDIDATE  # pre-votes of the first attempt no longer count
     core.step(VoteReply("b", "a", 1, True, True))
     core.step(VoteReply("c", "a", 1, True, True))
 
@@ -414,7 +403,7 @@ def test_node_retries_a_failed_pre_vote_quickly_at_startup() -> None:
 
 
 def test_freshly_started_server_repeats_its_pre_vote_at_short_intervals() -> None:
-    """Links come up one by one. A voter that is permanently down costs no more than the timeout."""
+    """At startup, links come up one by one. A dead voter delays the election by one timeout."""
     core = server(config=FAST)
     pauses = []
     while core.role is not Role.CANDIDATE:
@@ -426,11 +415,11 @@ def test_freshly_started_server_repeats_its_pre_vote_at_short_intervals() -> Non
     assert min(short) >= FAST.startup_prevote_ticks
     assert sum(short) >= FAST.election_ticks_min - 2 * FAST.startup_prevote_ticks
     assert len(pauses) - len(short) <= 1
-    assert len(set(short)) > 1  # or two servers could collide each time
+    assert len(set(short)) > 1  # equal pauses would let two servers collide every time
 
 
 def test_freshly_started_server_does_not_campaign_right_after_voting() -> None:
-    """To ask at once would end the campaign that it supports, or its own."""
+    """A new campaign would disrupt the election in which the server has just voted."""
     voter = server(config=FAST)
     voter.step(VoteRequest("b", "a", 1, 0, 0, False))
     candidate = started()
@@ -445,7 +434,6 @@ def test_freshly_started_server_does_not_campaign_right_after_voting() -> None:
 
 
 def test_freshly_started_server_stops_campaigning_once_it_hears_a_leader() -> None:
-    """From then on silence is silence."""
     core = started()
     core.step(heartbeat())
     flush(core)
@@ -456,7 +444,6 @@ def test_freshly_started_server_stops_campaigning_once_it_hears_a_leader() -> No
 
 
 def test_former_leader_waits_a_full_election_timeout_before_campaigning() -> None:
-    """It has cost the cluster one leadership; now others may try."""
     core = lead(started())
     core.step_down_temporarily()
 
@@ -466,7 +453,6 @@ def test_former_leader_waits_a_full_election_timeout_before_campaigning() -> Non
 
 
 def test_node_that_is_not_allowed_to_lead_starts_no_election_at_startup() -> None:
-    """It could not lead."""
     learner = server("d", learners="d", config=FAST)
     unfit = server(config=FAST)
     unfit.may_campaign = False
@@ -480,22 +466,22 @@ def test_node_that_is_not_allowed_to_lead_starts_no_election_at_startup() -> Non
 
 
 def test_read_waits_until_the_leader_commits_an_entry_of_its_term() -> None:
-    """Step 1: before that the leader may not know the cluster's commit index."""
+    """Until then, the leader may not know the cluster's commit index (thesis 6.4, step 1)."""
     core = elect(server(log=log_of(1), term=1))
     reads = Readers(core)
     reads.add("r")
     acknowledge(core, "b", index=1)
-    assert core.leadership.confirmed_round == 1  # the round alone is not enough
+    assert core.leadership.confirmed_round == 1  # leadership is confirmed, but the read must wait
     assert reads.take() == []
 
-    acknowledge(core, "b")  # the no-op
+    acknowledge(core, "b")  # commits the leader's no-op
     assert core.committed_in_own_term
 
     assert reads.take() == [(2, ["r"])]
 
 
 def test_read_waits_for_a_heartbeat_round_that_started_after_it_arrived() -> None:
-    """Steps 2 and 3: an answer to an earlier round only proves that the server led before."""
+    """Replies to an earlier round prove only that the server led before the read arrived."""
     core = lead()
     tick(core, CONFIG.heartbeat_ticks)
     earlier = core.leadership.round
@@ -512,10 +498,7 @@ def test_read_waits_for_a_heartbeat_round_that_started_after_it_arrived() -> Non
 
 
 def test_read_index_is_the_commit_index_at_the_reads_arrival() -> None:
-    """A read need not see later commits. The driver waits until the index is applied.
-
-    Source: thesis 6.4 (steps 2, 4 and 5).
-    """
+    """A read need not see later commits. Source: thesis 6.4 (steps 2, 4 and 5)."""
     core = lead()
     reads = Readers(core)
     reads.add("r")
@@ -549,7 +532,7 @@ def test_reads_that_arrive_during_a_heartbeat_round_share_the_next_round() -> No
 def test_read_needs_the_answers_of_a_majority_of_the_voters(
     voters: str, learners: str, answering: str, is_majority: bool
 ) -> None:
-    """Only they prove that no other leader was elected (thesis 6.4)."""
+    """Only a majority of the voters proves that no other leader was elected (thesis 6.4)."""
     core = lead(server(voters=voters, learners=learners))
     reads = Readers(core)
     reads.add("r")
@@ -560,10 +543,10 @@ def test_read_needs_the_answers_of_a_majority_of_the_voters(
 
 
 def test_reply_to_a_stale_append_does_not_confirm_a_read() -> None:
-    """The answer is of the new term, but the append was of an old one."""
+    """The rejection carries the new term, although it answers an append of an old term."""
     follower = server("b", term=5)
     (refusal,) = replies(follower, AppendEntries("a", "b", 1, 7, 1, (), 7, 50))
-    core = lead(server(term=4))  # the sender of that append, leader again, now of term 5
+    core = lead(server(term=4))  # the sender of that append, re-elected in term 5
     reads = Readers(core)
     reads.add("r")
 
@@ -575,7 +558,6 @@ def test_reply_to_a_stale_append_does_not_confirm_a_read() -> None:
 
 @pytest.mark.parametrize("end", ["newer term", "check-quorum", "step_down"])
 def test_reelected_leader_does_not_reuse_read_confirmations_of_its_earlier_term(end: str) -> None:
-    """No read may rest on a round of before, not even if the same server leads again."""
     core = lead(server(log=log_of(1)))
     core.leadership.round_for_read()
     acknowledge(core, "b")

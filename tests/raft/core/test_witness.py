@@ -1,4 +1,4 @@
-"""A witness votes and keeps the log, but has no state: it leads only to hand over."""
+"""Tests of the witness, a voter that keeps the log but no data, and leads only to hand over."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ REFUSED = "Connection refused"
 
 
 def one_of_three(name: str, entries: int = 3) -> RaftCore:
-    """Server a, b or the witness w."""
+    """Return a server of the cluster that consists of a, b and the witness w."""
     return server(name, "abw", witness="w", log=log_of(*[1] * entries))
 
 
@@ -64,7 +64,7 @@ def handed_to(messages: list[Message]) -> list[str]:
 
 
 def tick(core: RaftCore, *answering: str, times: int) -> list[Message]:
-    """Let time pass, while these followers answer. Returns what the server sends after its disk."""
+    """Tick while these followers reply, and return the messages that the server then sends."""
     for _ in range(times):
         core.tick()
         for follower in answering:
@@ -72,7 +72,7 @@ def tick(core: RaftCore, *answering: str, times: int) -> list[Message]:
     return flush(core)
 
 
-# ---- It votes, and leads only to hand over ----
+# ---- Voting and handing over ----
 
 
 @pytest.mark.parametrize(("last_index", "is_granted"), [(2, False), (3, True)])
@@ -104,7 +104,6 @@ def test_witness_hands_over_leadership_as_soon_as_a_follower_catches_up() -> Non
 
 
 def test_elected_witness_hands_over_leadership_even_before_anything_is_committed() -> None:
-    """Of five voters two are gone, and one needs a state, which a witness can't send."""
     core = elect(server("w", "abcdw", witness="w"))
 
     acknowledge(core, "b")
@@ -132,7 +131,7 @@ def test_witness_hands_over_leadership_even_while_it_is_being_removed() -> None:
 
 
 def test_witness_campaigns_after_the_other_voters_when_the_leader_dies() -> None:
-    """Its id comes first here."""
+    """The witness is named "a" here, so in the order of ids it would campaign first."""
     ticks = {}
     for name in "ac":
         core = server(name, "abc", witness="a")
@@ -148,7 +147,7 @@ def test_leadership_is_never_transferred_to_a_witness() -> None:
     core.step(AppendReply("w", "a", core.term, True, 4, 0, disk_space=DiskSpace.PLENTY))
     core.step(AppendReply("b", "a", core.term, True, 0, 0, disk_space=DiskSpace.PLENTY))
     assert core.leadership.voters_with_disk_space(DiskSpace.NONE) == []
-    tick(core, "w", times=CONFIG.election_ticks_min)  # nothing is heard of b
+    tick(core, "w", times=CONFIG.election_ticks_min)  # b stays silent
 
     for target in (None, "w"):
         with pytest.raises(BusyError, match="no other voter"):
@@ -185,7 +184,7 @@ def apply_all(core: RaftCore, clock: ClusterClock, directory: Path) -> None:
 
 
 def test_witness_never_acts_as_the_time_source_of_the_cluster(tmp_path: Path) -> None:
-    """It has not applied how far Unix time is ahead: by its guess, keys would expire too early."""
+    """A witness applies no entries, so it does not know cluster time's offset from Unix time."""
     clock = ClusterClock("w", 0, 0)
 
     apply_all(lead(one_of_three("w")), clock, tmp_path)
@@ -194,7 +193,7 @@ def test_witness_never_acts_as_the_time_source_of_the_cluster(tmp_path: Path) ->
 
 
 def test_leader_ignores_the_witness_clock_when_estimating_cluster_time(tmp_path: Path) -> None:
-    """After a power cut it may be far behind: expired keys would come back."""
+    """After a power loss the witness's clock may be far behind, which would revive expired keys."""
     clock = ClusterClock("a", 0, 0, steady=lambda: 0.0, wall=lambda: 9000)
     clock.on_report(ClockReport("w", "a", 1, 0, 1000, False))
 
@@ -203,11 +202,11 @@ def test_leader_ignores_the_witness_clock_when_estimating_cluster_time(tmp_path:
     assert clock.now_ms() == 9000
 
 
-# ---- Its log ----
+# ---- The witness's log ----
 
 
 def with_stranded_follower() -> RaftCore:
-    """The witness leads, its log begins with entry 6, and that of b ends with entry 2."""
+    """Return a leading witness whose log begins at index 6, while b's log ends at index 2."""
     core = one_of_three("w", entries=8)
     core.step(append(1, after=(8, 1), commit=8, sender="a"))
     core.compacted_to(6)
@@ -236,7 +235,6 @@ def test_lagging_follower_tells_the_operator_which_node_to_start_to_end_an_outag
 
 
 def test_leading_witness_sends_entries_to_a_follower_that_caught_up_by_snapshot() -> None:
-    """The last leader had sent all of that state before it died."""
     core = with_stranded_follower()
     for _ in range(CONFIG.heartbeat_ticks):
         core.tick()
@@ -301,7 +299,7 @@ def test_membership_without_a_witness_is_encoded_in_the_older_format() -> None:
 def test_last_voter_with_all_the_data_cannot_be_removed() -> None:
     core = elect(one_of_three("a"))
     acknowledge(core, "w")
-    acknowledge(core, "b", index=1)  # far behind, but alive
+    acknowledge(core, "b", index=1)  # b is alive, but far behind
 
     with pytest.raises(BusyError, match="has all the data"):
         remove_member(core, "a")
@@ -320,7 +318,7 @@ def test_cluster_with_a_witness_tolerates_no_failure_while_a_replica_needs_a_sna
 
 
 def test_witness_gives_no_fault_tolerance_while_the_follower_is_far_behind() -> None:
-    """The witness may have dropped what it lacks."""
+    """The witness may have compacted the entries that the follower lacks."""
     core = elect(one_of_three("a"))
     for _ in range(2 * CONFIG.election_ticks_min):
         acknowledge(core, "w")
@@ -334,7 +332,7 @@ def test_witness_gives_no_fault_tolerance_while_the_follower_is_far_behind() -> 
 
 
 def test_leader_halts_when_the_two_data_nodes_of_a_witness_cluster_diverge() -> None:
-    """The witness never answers, so nobody can wait for it to decide."""
+    """A witness has no data to hash, so it can't break the tie."""
     hash_check = HashCheck("a")
     hash_check.start_check(1, "bw", 7, 111)
 

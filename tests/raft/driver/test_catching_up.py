@@ -1,4 +1,4 @@
-"""When a node that has started counts as caught up. It does not depend on when anybody asks."""
+"""Tests of when a freshly started node counts as caught up."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_new_leader_trusts_its_commit_index_only_after_a_commit_in_its_term() ->
 
 
 def test_follower_is_not_caught_up_until_the_new_leader_has_committed() -> None:
-    """After a restart of all nodes it is that of the leader's saved state, with a log to replay."""
+    """After a full restart, a new leader's commit index is only that of its snapshot."""
     core = server()
     core.step(append(2, *log_of(1, 1, 2), commit=1))
     flush(core)
@@ -39,7 +39,7 @@ def test_follower_is_not_caught_up_until_the_new_leader_has_committed() -> None:
 def test_node_still_counts_as_caught_up_while_it_applies_a_new_entry(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So it is under load, and for a state machine that asks while it applies an entry."""
+    """Under constant load, a node is nearly always in the middle of applying an entry."""
     monkeypatch.setattr(Driver, "has_caught_up", False)
     trio = make_trio(ENDLESS)
     leader, answers = trio.leader(), []
@@ -58,7 +58,7 @@ def test_node_still_counts_as_caught_up_while_it_applies_a_new_entry(
 
 
 def read_wait_s(backlog_count: int, commits_per_s: int, applies_per_s: int) -> float:
-    """The seconds that a read would wait when the backlog first counts as applied."""
+    """Return how many seconds a read would wait at the moment the node counts as caught up."""
     backlog = Backlog()
     for step in range(100_000):
         now_s = step / 100
@@ -79,7 +79,7 @@ def test_node_counts_as_caught_up_only_when_its_remaining_lag_is_short(
 
 
 def test_node_under_constant_heavy_load_eventually_counts_as_caught_up() -> None:
-    """Otherwise a rolling restart of a saturated cluster would never go on."""
+    """A rolling restart waits for each node to catch up, and must not hang under full load."""
     assert read_wait_s(10_000, 5000, 5000) == pytest.approx(2, abs=0.01)
 
 

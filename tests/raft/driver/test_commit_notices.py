@@ -1,4 +1,4 @@
-"""Real nodes whose clock stands still: whatever completes has waited for no timer."""
+"""Tests that followers learn of commits without a timer. The nodes' clock is frozen to prove it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def trio(tmp_path: Path) -> Iterator[Trio]:
 
 
 def write_and_await(leader: Server, *followers: Server) -> None:
-    """Write twice, because only the first write finds out who is a spare."""
+    """Write twice, because the leader delays appends to a follower only from the second write."""
     for value in "12":
         leader.trio.await_applied(leader.set("k", value), followers)
 

@@ -1,4 +1,4 @@
-"""What a leader's cron proposes: batch by batch, and never too much at a time."""
+"""Tests of a leader's background writes (cron), which it proposes one batch at a time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raft.driver.cron import BATCH_POLL_INTERVAL_S, INTERVAL_S, Cron
 
 
 class Leader(SimpleNamespace):
-    """The parts of a driver that are asked, with a log of its own."""
+    """A stub of a leader's driver, which records proposals in a list."""
 
     def __init__(self) -> None:
         self.log: list[bytes] = []
@@ -56,7 +56,6 @@ def test_background_task_waits_for_its_earlier_writes_before_proposing_more(lead
 
 
 def test_background_task_proposes_its_writes_again_after_a_leader_change(leader: Any) -> None:
-    """Its log may never be as long again."""
     cron = Cron(leader, due)
     cron()
     leader.core.role = Role.FOLLOWER
@@ -70,7 +69,6 @@ def test_background_task_proposes_its_writes_again_after_a_leader_change(leader:
 
 
 def test_background_task_stops_polling_rapidly_after_the_leader_steps_down(leader: Any) -> None:
-    """It may stay in its term for days."""
     cron = Cron(leader, due)
     cron()
     leader.core.role = Role.FOLLOWER

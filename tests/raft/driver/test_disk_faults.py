@@ -1,4 +1,4 @@
-"""The driver and its disk: full, read-only, hanging, read from (see ``tests/raft/support/trio.py``)."""
+"""Tests of whole nodes whose disk is full, read-only or hung."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.proof
 def test_node_with_a_full_disk_refuses_writes_but_serves_reads(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A definite refusal before it is quite full, so that what was accepted still fits."""
+    """Writes are refused before the disk is completely full, so accepted writes still fit."""
     leader = make_trio(count=1).leader()
     leader.set("k", "before")
 
@@ -50,7 +50,6 @@ def test_leader_with_a_full_disk_hands_over_to_a_node_with_free_space(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """All writes were refused for as long as it was full. With space again it takes nothing back."""
     trio = make_trio()
     old = trio.leader()
 
@@ -66,7 +65,8 @@ def test_leader_with_a_full_disk_hands_over_to_a_node_with_free_space(
                 "two of three are full: nobody could do better",
             )
             assert new.node.is_leader
-        # First the leader's, or it would hand over to the other.
+        # Wait for the leader first. If the other node recovered first, the leader would hand over
+        # to it.
         eventually(lambda: not new.status.trouble, "the leader has room again")
 
     eventually(lambda: not old.status.trouble, "both have room again")
@@ -80,7 +80,7 @@ def test_leader_with_a_full_disk_hands_over_to_a_node_with_free_space(
 def test_leader_refuses_writes_when_a_majority_of_disks_is_full(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else both secondaries would run into the end of theirs, and nothing would be served."""
+    """Further writes would fill both followers' disks, and the cluster would stop serving."""
     trio = make_trio()
     leader = trio.leader()
     leader.set("k", "before")
@@ -100,7 +100,6 @@ def test_leader_refuses_writes_when_a_majority_of_disks_is_full(
 def test_follower_with_a_full_disk_still_redirects_writes_to_the_leader(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its own disk is irrelevant to a write that the leader does: a refusal would be no redirect."""
     trio = make_trio()
     leader = trio.leader()
     victim = trio.others(leader)[0]
@@ -117,7 +116,6 @@ def test_follower_with_a_full_disk_still_redirects_writes_to_the_leader(
 def test_follower_resumes_writing_its_log_when_its_read_only_disk_recovers(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Full at once, or read-only: the others go on, and there is nothing to be started again."""
     trio = make_trio()
     leader = trio.leader()
     victim = trio.others(leader)[0]
@@ -131,7 +129,7 @@ def test_follower_resumes_writing_its_log_when_its_read_only_disk_recovers(
         index = leader.set("k", "v")
         eventually(lambda: "read-only" in victim.status.trouble, "it says so")
         index = leader.set("k", "w")
-        trio.await_applied(index)  # from memory
+        trio.await_applied(index)  # the follower applies the entry from memory
         assert victim.driver.core.log.stable_index < index
 
     eventually(lambda: victim.driver.core.log.stable_index == index, "it writes again")
@@ -141,7 +139,7 @@ def test_follower_resumes_writing_its_log_when_its_read_only_disk_recovers(
 def test_single_node_serves_reads_while_its_log_write_is_stuck(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody else could lead; and what is read is in memory."""
+    """No other node could take over, and reads need only memory."""
     trio = make_trio(count=1)
     server = trio.leader()
     server.set("k", "v")
@@ -164,10 +162,7 @@ def test_single_node_serves_reads_while_its_log_write_is_stuck(
 def test_term_is_persisted_before_a_snapshot_of_that_term_resets_the_log(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """A log can't begin in a term that it has not heard of.
-
-    (A disk that had hung while the leadership changed left a node that could not start again.)
-    """
+    """A node could not start from a log whose first term is newer than the saved term."""
     trio = make_trio()
     server = trio.others(trio.leader())[0]
     trio.isolate(server)
@@ -177,7 +172,7 @@ def test_term_is_persisted_before_a_snapshot_of_that_term_resets_the_log(
     def restored() -> Ready | None:
         with driver.lock:
             if core.is_writing:
-                return None  # another thread has a Ready, and there is one at a time
+                return None  # another thread is writing a Ready, and only one may be pending
             core.step(AppendEntries("f" * 16, core.member_id, term, 0, 0, (), 0, 0))
             core.restore(Snapshot(1000, term, core.membership, 1))
             driver.applier.applied_index = 1000
@@ -195,7 +190,10 @@ def test_term_is_persisted_before_a_snapshot_of_that_term_resets_the_log(
 def hang(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[threading.Event, threading.Event]:
-    """Let the node's disk hang; the first event says that it does, the second lets it answer."""
+    """Make the node's log writes hang, and return two events.
+
+    The first is set once a write hangs. The test sets the second to let the writes continue.
+    """
     hangs, answers, append = threading.Event(), threading.Event(), server.disk.append
 
     def append_late(hard_state: HardState | None, entries: Sequence[Entry]) -> None:
@@ -210,7 +208,6 @@ def hang(
 def test_leader_with_a_hung_disk_is_replaced(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Though its heartbeats still flow; when its disk answers again it follows."""
     trio = make_trio()
     old = trio.leader()
     _, answers = hang(old, monkeypatch)
@@ -231,7 +228,7 @@ def test_leader_with_a_hung_disk_is_replaced(
 def test_follower_pauses_its_election_timer_while_its_own_disk_hangs(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Messages that the leader has sent meanwhile may lie unread in its socket."""
+    """While the disk hangs, the leader's heartbeats may be waiting unread in the socket."""
     trio = make_trio()
     leader = trio.leader()
     slow = trio.others(leader)[0]
@@ -256,14 +253,15 @@ def test_follower_pauses_its_election_timer_while_its_own_disk_hangs(
 def test_follower_never_reads_past_the_durable_end_of_its_log(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where others have committed what it has yet to write, its disk may hold something else."""
+    """Past its durable end, the file may still hold old entries that have since been replaced."""
     trio = make_trio()
     leader = trio.leader()
     late = trio.others(leader)[0]
     for number in range(20):
         leader.set(f"k{number}", "v")
     trio.await_applied(leader.status.last_index)
-    monkeypatch.setattr(late.driver.snapshotter, "save", lambda: None)  # it will have all to apply
+    # Without a snapshot, the restarted node has to apply its whole log.
+    monkeypatch.setattr(late.driver.snapshotter, "save", lambda: None)
     late.stop()
     index = leader.set("k", "last")
     monkeypatch.setattr(
@@ -308,7 +306,7 @@ def _refuses_for_space(server: Server) -> bool:
 def test_slow_or_large_commands_are_applied_off_the_network_thread(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that is deaf meanwhile is taken for dead, or takes the others for that."""
+    """A blocked network thread would make the node and its peers consider each other dead."""
     trio = make_trio()
     leader = trio.leader()
     leader.set("k", "before")
@@ -325,10 +323,10 @@ def test_slow_or_large_commands_are_applied_off_the_network_thread(
     monkeypatch.setattr(leader.machine.keys, "apply", slow)
     for _ in range(5):
         leader.node.propose([command("SET", "quick", "1")])
-    in_thread(lambda: leader.node.propose([command("SET", "slow", "1")] * 20))  # may be given up
+    in_thread(lambda: leader.node.propose([command("SET", "slow", "1")] * 20))
     eventually(lambda: len(by["slow"]) == 20, "all of them are applied")
     leader.node.propose([command("SET", "large", "1" * STEP_ITEM_BYTES_MAX)])
 
     assert set(by["slow"][1:]) == set(by["large"]) == {"raft-applier"}
-    assert set(by["quick"]) != {"raft-applier"}  # which is what makes them quick
+    assert set(by["quick"]) != {"raft-applier"}
     assert leader.status.term == term

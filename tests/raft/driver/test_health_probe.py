@@ -1,4 +1,4 @@
-"""What a node tells its failure detector about itself."""
+"""Tests of the health probe, which reports a node's own load and links to its failure detector."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raft.util.clock import Clock
 
 
 class Node:
-    """A probe, a stub of its driver, and both clocks."""
+    """A health probe with a stub driver, a fake monotonic clock and a fake CPU clock."""
 
     def __init__(self) -> None:
         self.driver = Mock(long_work_count=0, unfit_voters_locked=set, clock=Clock(lambda: 0.0))
@@ -44,7 +44,6 @@ def node() -> Node:
 
 
 def test_node_reports_busy_when_its_recent_cpu_share_is_high(node: Node) -> None:
-    """A starved process gets less, however much it has to do."""
     enough_s = BUSY_SHARE * LOAD_WINDOW_S
 
     assert node.after(LOAD_WINDOW_S, 1.1 * enough_s).is_busy
@@ -53,7 +52,7 @@ def test_node_reports_busy_when_its_recent_cpu_share_is_high(node: Node) -> None
 
 
 def test_health_check_reads_the_cpu_clock_only_once_per_interval(node: Node) -> None:
-    """The kernel adds it up over all threads, and an application may have thousands."""
+    """Reading the CPU clock is costly, because the kernel sums it over all threads."""
     node.cpu_clock.reset_mock()
 
     for _ in range(64):
@@ -63,7 +62,7 @@ def test_health_check_reads_the_cpu_clock_only_once_per_interval(node: Node) -> 
 
 
 def test_node_counts_as_busy_while_its_outgoing_traffic_is_high(node: Node) -> None:
-    """Its pings wait behind that, and so would those of the next leader."""
+    """Pings queue behind the outgoing traffic, so their delay does not indicate a fault."""
     link = Mock(sent_bytes=2 * BUSY_BYTES_PER_S * LOAD_WINDOW_S)
     node.driver.links.items = {"b": link}.items
 

@@ -1,4 +1,4 @@
-"""What a follower keeps of the legacy chunks that a leader of an older version sends."""
+"""Tests of the buffer in which a follower reassembles large entries from an older leader."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ def test_follower_reports_its_progress_on_a_large_entry_to_a_legacy_leader() -> 
 
 
 def test_entry_received_in_pieces_is_discarded_if_its_checksum_is_wrong() -> None:
-    """A reference must never bring in other bytes than the leader's."""
     held = LegacyChunkBuffer()
     (piece,) = legacy_chunks_of(b"0123")
 
@@ -39,7 +38,7 @@ def test_entry_received_in_pieces_is_discarded_if_its_checksum_is_wrong() -> Non
 
 
 def test_follower_eventually_frees_unused_pieces_of_large_entries() -> None:
-    """Leaders that die in the middle must not fill a follower's memory."""
+    """Leaders that die in the middle of a transfer must not fill a follower's memory."""
     held = LegacyChunkBuffer(bytes_max=9)
     oldest, used, unused = (legacy_chunks_of(data)[0] for data in (b"aaaa", b"bbbb", b"cccc"))
     for piece in (oldest, used, unused):

@@ -1,4 +1,6 @@
-"""The send window on modelled links: it fills a long link, and does not flood a slow one."""
+"""Tests of the snapshot send window: it saturates a high-latency link, and does not flood a slow
+one.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +20,12 @@ CHUNKS = 1000
 class Transfer(NamedTuple):
     bytes_per_s: float
     longest_queue_s: float  # the longest time that a chunk was queued
-    median_wait_s: float  # how long an append waits that is sent right after a chunk
+    median_wait_s: float  # the queueing delay of an append sent right after a chunk
     chunk_sizes: list[int]
 
 
 def transfer(round_trip_s, bytes_per_s, delay_s=lambda: 0.0):
-    """Send a snapshot through one bottleneck."""
+    """Simulate sending a snapshot over a link with this round-trip time and bandwidth."""
     window, replies, waits, sizes = SendWindow(CHUNK_BYTES), deque(), [], []
     now_s = link_free_s = longest_queue_s = 0.0
     while window.acknowledged_bytes < CHUNKS * CHUNK_BYTES:
@@ -95,7 +97,7 @@ def send_all(window, now_s):
 
 
 def test_number_of_snapshot_chunks_in_flight_grows_up_to_a_limit():
-    """A follower refuses a transfer whose first chunk it has missed."""
+    """The window starts at one chunk, as a follower rejects a transfer if it misses the first."""
     window, counts = SendWindow(1), []
     for now_s in range(20):
         counts.append(send_all(window, now_s))

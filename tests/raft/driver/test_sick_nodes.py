@@ -1,4 +1,7 @@
-"""Early failover with real threads and sockets. ``tests/raft/core/test_early_failover.py`` has its rules."""
+"""Tests of early failover with real threads and sockets.
+
+``tests/raft/core/test_early_failover.py`` tests the rules in simulated time.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ REFUSING = replace(ENDLESS, refuse_when_stalled=True)
 def test_pending_write_speeds_up_the_replacement_of_a_partitioned_leader(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """No election timeout passes in this test."""
+    """The election timeout is too long to fire here, so only early failover can elect a leader."""
     trio = make_trio(EARLY)
     old = trio.leader()
     follower = trio.others(old)[0]
@@ -43,7 +46,7 @@ def test_pending_write_speeds_up_the_replacement_of_a_partitioned_leader(
 def test_partitioned_leader_stops_acknowledging_async_writes(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """The others may have elected another leader, which would drop it."""
+    """The other nodes may have elected a new leader, which would discard those writes."""
     trio = make_trio(replace(EARLY, async_replication=True))
     leader = trio.leader()
     core = leader.driver.core
@@ -53,7 +56,7 @@ def test_partitioned_leader_stops_acknowledging_async_writes(
     eventually(lambda: core.detector.is_cut_off, "it notices")
     done: list[PendingRequest] = []
 
-    for _ in range(2):  # the second sync comes after the first one's replies
+    for _ in range(2):  # once the second write is synced, any reply to the first was sent
         leader.node.propose_later([command("SET", "k", "v")], done.append, ack_before_apply=True)
         eventually(lambda: core.log.stable_index == core.log.last_index, "its disk has the write")
 
@@ -86,7 +89,7 @@ def test_follower_with_a_hung_disk_keeps_applying_entries_for_a_while(
 def test_follower_with_a_stalled_disk_can_be_configured_not_to_forward_writes(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So the error is definite, also for a write that came while the stall was only suspected."""
+    """A write that was never forwarded can fail with a definite error, and is safe to retry."""
     trio = make_trio(REFUSING)
     leader = trio.leader()
     sick = trio.others(leader)[0]
@@ -128,7 +131,7 @@ def test_follower_with_a_stalled_disk_delays_client_writes_by_default(
 def test_status_shows_that_a_connected_follower_is_lagging(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A rolling update would otherwise stop the next node."""
+    """If the follower seemed caught up, a rolling update would go on to stop the next node."""
     trio = make_trio(ENDLESS)
     leader = trio.leader()
     behind = trio.others(leader)[0]
@@ -150,7 +153,7 @@ def test_status_shows_that_a_connected_follower_is_lagging(
 def test_ping_is_not_sent_to_a_peer_too_old_to_understand_it(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch, protocol: int
 ) -> None:
-    """An older peer would end the connection."""
+    """An older peer would close the connection on receiving a ping."""
     trio = make_trio(replace(ENDLESS, program=PeerVersion(1, "any", protocol)))
     leader = trio.leader()
     trio.await_applied(leader.set("k", "v"))

@@ -1,4 +1,4 @@
-"""The snapshotter in isolation: how it saves, sends and receives a state."""
+"""Tests of the snapshotter in isolation: how it saves, sends and receives snapshots."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.raft.support.waits import eventually
 @pytest.fixture
 def kept(tmp_path: Path) -> Iterator[SnapshotterHarness]:
     machine = KeysMachine(tmp_path)
-    machine.begin_save(machine.position)()  # so that there is a state to send
+    machine.begin_save(machine.position)()  # save a snapshot, so that there is one to send
     kept = SnapshotterHarness(tmp_path, machine)
     yield kept
     kept.disk.close()
@@ -34,7 +34,6 @@ def kept(tmp_path: Path) -> Iterator[SnapshotterHarness]:
 def test_snapshot_send_is_retried_after_a_disk_full_error(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The thread lives on, and with it the primary; the follower gets its state later."""
     monkeypatch.setattr(snapshots, "POLL_S", 0.01)
     kept.snapshotter.set_leader_term(1)
     kept.snapshotter.request_snapshot("follower", 0)
@@ -57,7 +56,7 @@ def test_snapshot_send_is_retried_after_a_disk_full_error(
 def test_snapshot_transfer_reports_progress_while_the_snapshot_is_being_prepared(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That takes minutes for a large state. Without progress, the status calls it down."""
+    """Preparing can take minutes, during which the status must not show the follower as down."""
     seen, open_snapshot = [], kept.machine.open_snapshot
 
     def open_and_stop() -> SnapshotReader:
@@ -78,7 +77,7 @@ def test_snapshot_transfer_reports_progress_while_the_snapshot_is_being_prepared
 def test_snapshot_transfer_to_a_silent_follower_times_out(
     kept: SnapshotterHarness,
 ) -> None:
-    """Who died, and was removed meanwhile, would keep a copy of the state and the log for ever."""
+    """A dead follower must not pin a copy of the state, and the log, forever."""
     kept.snapshotter.set_leader_term(1)
     kept.snapshotter._begin_sending("follower")
     assert kept.snapshotter.progress()
@@ -96,7 +95,7 @@ def test_snapshot_transfer_to_a_silent_follower_times_out(
 def test_slow_snapshot_preparation_does_not_time_out_a_transfer(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, copied_for: str
 ) -> None:
-    """Otherwise no full sync of so large a state could ever succeed."""
+    """If preparation counted toward the timeout, a very large state could never be sent."""
     open_snapshot = kept.machine.open_snapshot
 
     def open_slowly() -> SnapshotReader:
@@ -116,7 +115,7 @@ def test_slow_snapshot_preparation_does_not_time_out_a_transfer(
 
 
 def test_snapshot_transfer_is_aborted_when_the_leader_steps_down(kept: SnapshotterHarness) -> None:
-    """Nobody answers a former leader: its copies of the state would stay open for ever."""
+    """Nobody replies to a former leader, so its snapshot files would stay open forever."""
     kept.snapshotter.set_leader_term(1)
     kept.snapshotter._begin_sending("follower")
     reader = kept.snapshotter._outgoing["follower"].reader
@@ -144,7 +143,7 @@ def _is_closed(reader: SnapshotReader) -> bool:
 def test_follower_that_needs_back_to_back_snapshots_is_reported_as_too_slow(
     kept: SnapshotterHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """To install one takes longer than the log behind it lasts: it would go on for ever."""
+    """If the log is compacted faster than a follower installs snapshots, it never catches up."""
     follower = Member("follower", "node2", "127.0.0.1", 1, 2, voter=True)
     members = Membership((follower,))
     kept.snapshotter.set_leader_term(1)
@@ -152,9 +151,7 @@ def test_follower_that_needs_back_to_back_snapshots_is_reported_as_too_slow(
     assert kept.snapshotter.left_behind(members) == ()
     kept.let_follower_install()
 
-    kept.snapshotter.request_snapshot(
-        "follower", 1
-    )  # it had made progress before it fell behind again
+    kept.snapshotter.request_snapshot("follower", 1)
     assert kept.snapshotter.left_behind(members) == ()
     kept.snapshotter.request_snapshot("follower", 0)
 
@@ -179,7 +176,7 @@ def test_first_snapshot_request_after_boot_does_not_flag_a_follower_as_too_slow(
 def test_log_compaction_pauses_briefly_after_a_follower_installs_a_snapshot(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between "installed" and the first append a save must not drop what comes next."""
+    """The follower still needs the entries that come right after the snapshot."""
     kept.snapshotter.set_leader_term(1)
     kept.let_follower_install()
     kept.disk.append(HardState(1, None), [Entry(i, 1, EntryKind.NOOP, b"") for i in range(1, 30)])
@@ -191,7 +188,7 @@ def test_log_compaction_pauses_briefly_after_a_follower_installs_a_snapshot(
     kept.clock.advance(snapshots.PINNED_AFTER_S)
     kept.snapshotter._compact_log()
 
-    assert kept.host.dropped == [25]  # the tail is bounded in entries, however small they are
+    assert kept.host.dropped == [25]  # only the last TAIL_ENTRIES_MAX entries are kept
 
 
 def _append(kept: SnapshotterHarness, count: int, size_bytes: int = 0) -> None:
@@ -244,7 +241,7 @@ def test_log_may_grow_beyond_its_usual_size_during_a_snapshot_transfer(
 def test_log_compaction_keeps_fewer_entries_when_disk_space_is_low(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, free_kib: int, kept_kib: int
 ) -> None:
-    """The log's usual size is 1 MiB, of which it keeps half."""
+    """The log's size limit is 1 MiB here, and compaction normally keeps half of that."""
     monkeypatch.setattr(kept.disk, "bytes_free", lambda: free_kib << 10)
     monkeypatch.setattr(kept.disk, "tail_start", lambda bytes_max: bytes_max >> 10)
     kept.snapshotter._saved_index = 1000
@@ -257,12 +254,12 @@ def test_log_compaction_keeps_fewer_entries_when_disk_space_is_low(
 def test_snapshot_threshold_is_randomized_so_nodes_do_not_save_at_once(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If all saved at once, no majority would be free to answer clients meanwhile."""
+    """If all nodes saved at once, no majority would be free to answer clients."""
     log_bytes = 0
     monkeypatch.setattr(ReplicationLog, "size_bytes", property(lambda _: log_bytes))
     monkeypatch.setattr(random, "uniform", lambda low, _: low)
     kept.snapshotter.save()
-    due_at = (1 << 20) / 2 * snapshots.SAVE_SHARE_MIN  # of the fixture's log
+    due_at = (1 << 20) / 2 * snapshots.SAVE_SHARE_MIN
 
     log_bytes = int(due_at)
     assert not kept.snapshotter._is_save_due()
@@ -279,7 +276,7 @@ def test_snapshot_threshold_is_randomized_so_nodes_do_not_save_at_once(
 def test_at_most_two_snapshot_transfers_run_at_a_time(
     kept: SnapshotterHarness,
 ) -> None:
-    """Each is a copy of the state on this node's disk."""
+    """Each transfer needs a copy of the state on the leader's disk."""
     kept.snapshotter.set_leader_term(1)
     for name in "abcd":
         kept.snapshotter.request_snapshot(name, 0)
@@ -291,7 +288,7 @@ def test_at_most_two_snapshot_transfers_run_at_a_time(
 
 
 class InterposingLock:
-    """A lock, of which another thread always makes use just before."""
+    """A lock that calls ``before`` ahead of each acquisition, to simulate a racing thread."""
 
     def __init__(self, lock: threading.Lock, before: Callable[[], None]) -> None:
         self._lock, self._before, self._is_before = lock, before, False
@@ -310,7 +307,7 @@ class InterposingLock:
 def test_snapshot_is_installed_only_once_despite_a_race_between_threads(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was whole for the installer before it was handed over, and was then handed over again."""
+    """The installer runs at every point where ``on_chunk`` takes the lock for the last chunk."""
     data = kept.snapshot()
     kept.snapshotter.on_chunk(SnapshotChunk("leader", "me", 1, 5, 0, data[:10], False))
     meddled = InterposingLock(kept.snapshotter._lock, kept.snapshotter._install_received)
@@ -323,7 +320,7 @@ def test_snapshot_is_installed_only_once_despite_a_race_between_threads(
 
 
 def test_backup_waits_for_a_snapshot_install_to_finish(kept: SnapshotterHarness) -> None:
-    """To save in between would write rows of one state under the index of another."""
+    """A backup during the install would label one state's data with another state's index."""
     data = kept.snapshot()
     backed_up: list[bool] = []
 
@@ -349,7 +346,7 @@ def test_backup_waits_for_a_snapshot_install_to_finish(kept: SnapshotterHarness)
 def test_slow_snapshot_install_does_not_time_out_the_transfer(
     kept: SnapshotterHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise it gets the next state, for which it needs as long, and so on for ever."""
+    """After a timeout the follower would get another snapshot, just as slow, and so on forever."""
     (tmp_path / "follower").mkdir()
     leader, follower = (
         kept,
@@ -396,7 +393,7 @@ def _make_moves(kept: SnapshotterHarness) -> None:
 def test_partial_snapshot_is_discarded_when_its_sender_goes_silent(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next leader may still have the log, and send none. It takes as much space as all the data."""
+    """A partial snapshot can be as large as the data, and the next leader may never replace it."""
     monkeypatch.setattr(snapshots, "POLL_S", 0.01)
     kept.snapshotter.on_chunk(SnapshotChunk("leader", "me", 1, 7, 0, b"half", is_last=False))
     kept.snapshotter._abort_stalled_incoming()
@@ -420,7 +417,7 @@ def test_partial_snapshot_is_discarded_when_its_sender_goes_silent(
 def test_chunks_of_an_unfinished_large_command_do_not_trigger_a_snapshot(
     kept: SnapshotterHarness,
 ) -> None:
-    """They would be written to the state only to be deleted there soon after."""
+    """A snapshot would have to store the chunks, which are deleted again soon after."""
     parts, _ = split_commands(1, [bytes(1 << 20)], 0, 1 << 18)
     entries = [Entry(index, 1, EntryKind.CHUNK, part) for index, part in enumerate(parts, 1)]
     kept.disk.append(HardState(1, None), entries)
@@ -434,7 +431,7 @@ def test_chunks_of_an_unfinished_large_command_do_not_trigger_a_snapshot(
 def test_follower_saves_its_own_state_before_installing_a_snapshot(
     kept: SnapshotterHarness,
 ) -> None:
-    """A state machine can go back to its own state only if that is on disk."""
+    """If the install fails, the state machine falls back to the state that it saved."""
     steps = []
 
     def refuse() -> None:

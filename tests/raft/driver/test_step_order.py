@@ -1,8 +1,4 @@
-"""The order of steps, in the driver and where it moves states.
-
-Most of these were found missing by a mutant that no other test noticed (see
-``tests/project/mutants/table.py``).
-"""
+"""Tests that the driver does its steps in a safe order, such as syncing before it sends."""
 
 from __future__ import annotations
 
@@ -38,7 +34,7 @@ from tests.raft.support.waits import eventually
 
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[Trio]:
-    """Three nodes that have not started."""
+    """Yield a cluster of three nodes that have not been started."""
     trio = Trio(tmp_path, QUICK)
     yield trio
     trio.stop()
@@ -49,12 +45,12 @@ def trio(tmp_path: Path) -> Iterator[Trio]:
 
 
 def _broken_promise(server: Server, message: Message) -> str:
-    """A claim of the message that the disk of its sender does not hold; "" if it holds all."""
+    """Describe what the message claims that its sender's disk does not hold, or return ""."""
     saved, held = server.disk.hard_state, server.disk.last_index
     if isinstance(message, VoteRequest | VoteReply) and message.pre_vote:
         return ""
     if type(message) in _NOT_FOR_THE_CORE:
-        return ""  # nobody adopts the term of a clock report, or of a report of free disk space
+        return ""  # receivers do not adopt the term of these messages
     if message.term > saved.term:
         return f"term {message.term}, on disk {saved.term}"
     if isinstance(message, AppendReply) and message.success and message.match_index > held:
@@ -69,7 +65,7 @@ def _broken_promise(server: Server, message: Message) -> str:
 def test_raft_state_is_on_disk_before_any_message_depends_on_it(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Terms, votes and entries, at the instant of each message. Source: thesis 3.8."""
+    """Checks the term, vote and log on disk as each message is sent. Source: thesis 3.8."""
     broken: list[str] = []
     seen: set[type[Message]] = set()
     put = PeerLink.put
@@ -99,7 +95,7 @@ def test_raft_state_is_on_disk_before_any_message_depends_on_it(
 def test_appends_are_sent_in_order_even_if_sender_threads_race(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower refuses an append whose entry before it is still to come, and gets all again."""
+    """A follower rejects an append that arrives early, and the leader must then resend entries."""
     leader = trio.start().leader()
     trio.await_applied(leader.set("k", "1"))
     refused: list[AppendEntries] = []
@@ -129,8 +125,8 @@ def test_appends_are_sent_in_order_even_if_sender_threads_race(
 def test_event_loop_does_not_sleep_while_a_callback_is_pending(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may leave work for the hook: a message to flush, or writes that waited for its batch."""
-    # A slow iteration would be left to a new thread.
+    """A callback can leave work for the next iteration, such as a message to flush."""
+    # Keep the loop on one thread: a slow iteration would make a new thread take over.
     monkeypatch.setattr("raft.transport.event_loop.STEP_S_MAX", math.inf)
     node = trio.servers[0].start()
     timeouts_s: SimpleQueue[float | None] = SimpleQueue()
@@ -156,12 +152,11 @@ def test_event_loop_does_not_sleep_while_a_callback_is_pending(
 def test_leader_announces_the_commit_of_a_forwarded_write_before_applying_it(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So both apply at the same time."""
     leader = trio.start().leader()
     follower, other = trio.others(leader)
     trio.await_applied(leader.set("k", "1"))
     log = leader.driver.core.log
-    index = log.last_index + 2  # behind its mark
+    index = log.last_index + 2  # a forwarded write takes two entries: a marker and the command
     steps: list[str] = []
     put, apply = PeerLink.put, leader.machine.apply
 
@@ -178,7 +173,8 @@ def test_leader_announces_the_commit_of_a_forwarded_write_before_applying_it(
     def after_the_leader(
         append: Callable[..., None], state: HardState | None, entries: Sequence[Entry]
     ) -> None:
-        if entries:  # so the commit comes with a reply, and not in the middle of a loop iteration
+        # Let the leader's disk finish first, so that a follower's reply causes the commit.
+        if entries:
             eventually(lambda: log.stable_index >= index, "the leader has written it")
         append(state, entries)
 
@@ -197,7 +193,7 @@ def test_leader_announces_the_commit_of_a_forwarded_write_before_applying_it(
 def test_follower_acknowledges_a_written_entry_without_waiting_for_the_raft_lock(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The commit waits for that message, and the lock's holder may be slow."""
+    """The commit waits for this acknowledgement, and another thread may hold the lock for long."""
     leader = trio.start().leader()
     core = trio.others(leader)[0].driver.core
     acknowledged = [0]
@@ -226,7 +222,7 @@ def test_follower_acknowledges_a_written_entry_without_waiting_for_the_raft_lock
 def test_only_the_log_writer_thread_writes_the_log(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So no client waits for a disk that its request does not need."""
+    """A client's thread must never block on a disk write that its request does not need."""
     leader = trio.start().leader()
     threads: set[str] = set()
 
@@ -293,7 +289,7 @@ def test_leader_with_a_hung_disk_commits_through_its_followers(
 def test_follower_writes_all_pending_entries_to_disk_at_shutdown(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the next start would reset the log, whose entries would miss the archive."""
+    """A restart resets a log that ends before the snapshot, leaving a gap in the log archive."""
     leader = trio.start().leader()
     follower = trio.others(leader)[0]
     trio.await_applied(leader.set("k", "0"))
@@ -307,7 +303,7 @@ def test_follower_writes_all_pending_entries_to_disk_at_shutdown(
     monkeypatch.setattr(follower.disk, "append", held)
     monkeypatch.setattr(follower.driver.writer, "stop", lambda: (stop(), is_stopping.set()))
     try:
-        for value in "12":  # the second waits behind the first
+        for value in "12":  # the second entry queues behind the blocked write of the first
             trio.await_applied(index := leader.set("k", value))
         assert follower.disk.last_index < index
 
@@ -318,14 +314,14 @@ def test_follower_writes_all_pending_entries_to_disk_at_shutdown(
     assert follower.disk.last_index >= index
 
 
-# ---- States: what is old, repeated or not saved ------------------------------------------------
+# ---- Snapshots and the log -----------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_snapshot_older_than_the_applied_state_is_not_installed(
     trio: Trio,
 ) -> None:
-    """A snapshot that was in flight for long must not take the node back."""
+    """A snapshot that was delayed in transit must not roll the node's state back."""
     server = trio.start().leader()
     server.set("k", "v")
     old = Snapshot(1, 1, server.node.membership, 1)
@@ -340,9 +336,9 @@ def test_snapshot_older_than_the_applied_state_is_not_installed(
 def test_startup_discards_a_log_that_is_older_than_the_snapshot(
     tmp_path: Path,
 ) -> None:
-    """Entries that a majority of others holds may be applied, and saved, before the own log has them.
+    """A follower can apply and snapshot committed entries before its own log has them.
 
-    A crash then leaves a state of a term that the log has not heard of.
+    A crash at that moment leaves a snapshot whose term is newer than the log's.
     """
     with open_log(tmp_path) as log:
         log.append(HardState(2, "b" * 16), [entry(index, 2) for index in range(1, 4)])
@@ -356,10 +352,7 @@ def test_startup_discards_a_log_that_is_older_than_the_snapshot(
 
 
 def test_startup_resets_a_log_that_conflicts_with_the_snapshot(tmp_path: Path) -> None:
-    """A crash came between the state's arrival and the reset of a log that it contradicts.
-
-    No entry after one that was never committed was committed either.
-    """
+    """The node crashed after installing a snapshot, before it reset its conflicting log."""
     with open_log(tmp_path) as log:
         log.append(HardState(2, None), [entry(index) for index in range(1, 6)])
 

@@ -1,6 +1,7 @@
-"""Writes and reads through any node, whoever leads: the parts of ``raft/`` together.
+"""Tests that any node accepts writes and reads, whichever node is the leader.
 
-``tests/simulated/consensus`` tries what can happen to messages, ``tests/cluster/test_any_node.py`` real servers.
+``tests/simulated/consensus`` covers message faults, and ``tests/cluster/test_any_node.py`` covers
+real server processes.
 """
 
 from __future__ import annotations
@@ -32,10 +33,7 @@ LEASES = replace(QUICK, lease_reads=True)
 
 
 def increment(server: Server) -> object:
-    """Through this node, whoever leads, as soon as somebody does.
-
-    On a busy machine an election may take longer than a caller waits.
-    """
+    """Send INCR through this node, and return the reply. Retry until there is a leader."""
     while True:
         with suppress(AskAgainError, NoLeaderError):
             (reply,) = server.node.propose([command("INCR", "n")], forward_to_leader=True).results
@@ -70,7 +68,7 @@ def test_large_forwarded_write_gets_a_longer_timeout(
 def test_write_pending_during_a_failover_is_applied_exactly_once(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """At the old leader and at a follower: both have clients that wait."""
+    """Clients are waiting both at the old leader and at a follower."""
     trio = make_trio(QUICK)
     old = trio.leader()
     follower = trio.others(old)[0]
@@ -107,11 +105,11 @@ def test_follower_read_succeeds_after_a_leader_change(make_trio: Callable[..., T
 def test_each_read_completes_exactly_once_during_a_leadership_transfer(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """That one can't have its timestamp yet, and is retried. The others are in flight meanwhile."""
+    """One read needs a timestamp and is retried, while two other reads are in flight."""
     trio = make_trio(ENDLESS)
     leader, target, _ = trio.servers
     callers, core = leader.driver.tracker, leader.driver.core
-    trio.isolate(target)  # so it does not take over, and the transfer goes on
+    trio.isolate(target)  # the target can't take over, so the transfer stays pending
     ended: list[PendingRequest] = []
 
     def read(*, needs_timestamp: bool = False) -> PendingRequest:
@@ -142,7 +140,7 @@ def test_each_read_completes_exactly_once_during_a_leadership_transfer(
 def test_new_leader_answers_a_read_that_arrived_before_it_was_elected(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """Its thread may have had to wait for the lock, and the election needed that too."""
+    """A client's thread can be waiting for the node's lock while the election completes."""
     leader = make_trio(ENDLESS).leader()
     callers, core = leader.driver.tracker, leader.driver.core
     ended: list[PendingRequest] = []
@@ -159,7 +157,6 @@ def test_new_leader_answers_a_read_that_arrived_before_it_was_elected(
 def test_write_without_a_majority_fails_with_unknown_outcome(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """After a time in which an election would have ended."""
     trio = make_trio(QUICK)
     leader = trio.leader()
     for other in trio.others(leader):
@@ -173,7 +170,6 @@ def test_write_without_a_majority_fails_with_unknown_outcome(
 def test_follower_refuses_a_write_when_all_disks_are_full(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its client gets a definite error, and the reason is known there before it asks."""
     trio = make_trio(ENDLESS)
     leader = trio.leader()
     follower = trio.others(leader)[0]
@@ -188,7 +184,6 @@ def test_follower_refuses_a_write_when_all_disks_are_full(
 def test_write_is_queued_while_the_leader_has_too_many_uncommitted_bytes(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """Its caller is not asked again and again meanwhile."""
     trio = make_trio(ENDLESS)
     leader = trio.leader()
     calls = Counter[str]()
@@ -219,7 +214,6 @@ def test_write_is_queued_while_the_leader_has_too_many_uncommitted_bytes(
 def test_write_is_rejected_if_permissions_changed_after_it_was_authorized(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """Neither the leader nor a follower that has yet to learn why."""
     trio = make_trio(ENDLESS)
     leader = trio.leader()
     follower = trio.others(leader)[0]
@@ -251,7 +245,7 @@ def test_write_is_rejected_if_permissions_changed_after_it_was_authorized(
 def test_new_leader_acknowledges_writes_only_after_the_old_lease_expires(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """The old leader may answer reads until its lease has run out, and must not miss an answered write."""
+    """The old leader may serve reads until its lease expires, and would miss those writes."""
     trio = make_trio(LEASES)
     old = trio.leader()
     follower = trio.others(old)[0]
@@ -266,7 +260,7 @@ def test_new_leader_acknowledges_writes_only_after_the_old_lease_expires(
 def test_request_timeout_shrinks_the_longer_the_cluster_has_no_leader(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """Those that come together with the outage wait for an election, and no one for two."""
+    """The timeout counts from the start of the outage, but never falls below a tenth."""
     trio = make_trio(ENDLESS)
     callers = trio.leader().driver.tracker
     timeout_s = 2 * ENDLESS.election_timeout_max_s

@@ -1,4 +1,4 @@
-"""Long commands between real nodes: they reach all states, and never as one long entry."""
+"""Tests of long commands, which real nodes replicate as several small entries (chunks)."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
-VALUE = "".join(f"{number:07} " for number in range(160_000))  # five chunks
+VALUE = "".join(f"{number:07} " for number in range(160_000))  # long enough for five chunks
 LONG = command("SET", "long", VALUE)
 
 
 @pytest.fixture
 def trio(make_trio: Callable[..., Trio]) -> Trio:
-    """The first node leads, and all have agreed on this protocol."""
+    """Return a cluster, led by its first node, that has agreed on the current protocol version."""
     trio = make_trio(ENDLESS)
     trio.await_applied(trio.servers[0].node.propose([AgreedProtocol(b"%d" % PROTOCOL)]).last_index)
     return trio
@@ -55,7 +55,7 @@ class PausedWrite:
         eventually(has_come_so_far, "its first parts are applied")
 
     def resume(self) -> PendingRequest:
-        """Returns when it has ended."""
+        """Let the write continue, and return its request once it has finished."""
         del self._writes.advance
         self._server.node.loop.wake()
         return self._done.get(timeout=WAIT_TIMEOUT_S)
@@ -70,7 +70,6 @@ def kinds_and_sizes(server: Server) -> list[tuple[EntryKind, int]]:
 def test_large_commands_are_replicated_to_all_nodes_in_small_entries(
     trio: Trio, at: int, *, preserve_order: bool
 ) -> None:
-    """Their caller gets a result for each command, as ever."""
     done: SimpleQueue[PendingRequest] = SimpleQueue()
     commands = [command("INCR", "n"), LONG, command("INCR", "n"), command("SET", "b", VALUE[::-1])]
 
@@ -90,7 +89,7 @@ def test_large_commands_are_replicated_to_all_nodes_in_small_entries(
 def test_chunked_command_is_timestamped_when_its_last_chunk_is_sent(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it said when it set out may be a minute old, and a key would end that much too early."""
+    """The transfer can take a minute. With an earlier timestamp, a key would expire too soon."""
     leader = trio.servers[0]
     monkeypatch.setattr(leader.machine, "stamped", lambda _, now_ms: b"SET at %d" % now_ms)
     write = PausedWrite(leader, [LONG])
@@ -104,7 +103,7 @@ def test_chunked_command_is_timestamped_when_its_last_chunk_is_sent(
 def test_large_command_is_not_chunked_until_all_members_support_chunks(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """An older version would take a chunk for damage."""
+    """An older version would treat a chunk as corruption."""
     trio = make_trio(ENDLESS)
     leader, follower, _ = trio.servers
 
@@ -119,7 +118,6 @@ def test_large_command_is_not_chunked_until_all_members_support_chunks(
 def test_chunked_write_interrupted_by_a_leader_change_must_be_retried(
     trio: Trio,
 ) -> None:
-    """The caller may have given up, and written something newer. If not, the old chunks take no space."""
     leader, follower, _ = trio.servers
     write = PausedWrite(follower, [LONG])
     assert follower.node.propose([command("INCR", "n")], forward_to_leader=True).results == [1]
@@ -128,13 +126,13 @@ def test_chunked_write_interrupted_by_a_leader_change_must_be_retried(
 
     assert isinstance(write.resume().error, AskAgainError)
     assert follower.holds("long") is None
-    trio.leader()  # the follower may not have heard from the new one yet
+    trio.leader()  # wait until the follower knows the new leader
     assert follower.node.propose([LONG], forward_to_leader=True).results == ["OK"]
     assert follower.machine.parts.saved() == []
 
 
 def test_all_queued_large_writes_fail_when_the_first_times_out() -> None:
-    """Or each would wait for as long as all before it, and be done when nobody expects it any more."""
+    """Otherwise each queued write would wait for the timeouts of all the writes before it."""
     sent: list[PendingRequest] = []
     writes = ChunkedWrites(ENDLESS.in_ticks(), Random(1), sent.append, lambda size_bytes: 0.0)
     for _ in range(3):
@@ -148,7 +146,7 @@ def test_all_queued_large_writes_fail_when_the_first_times_out() -> None:
 
 
 def test_leftover_chunks_are_cleaned_up_even_after_two_failed_writes() -> None:
-    """Otherwise all nodes would keep them until the leader takes the write for stalled."""
+    """Without the cleanup, all nodes would keep the chunks until the leader times the write out."""
     write = Mock()
     writes = ChunkedWrites(ENDLESS.in_ticks(), Random(1), write, lambda size_bytes: 0.0)
 
@@ -166,9 +164,9 @@ def test_leftover_chunks_are_cleaned_up_even_after_two_failed_writes() -> None:
     assert not writes.advance()
     apply_chunk()
     write.side_effect = BusyError("refused")
-    writes.advance()[0].finish()  # fails with one chunk applied
+    writes.advance()[0].finish()  # the first write fails after one chunk was applied
     add_write()
-    writes.advance()[0].finish()  # fails before its first chunk
+    writes.advance()[0].finish()  # the second write fails before its first chunk
 
     write.side_effect = None
     add_write()
@@ -186,7 +184,7 @@ def test_follower_refuses_a_large_write_unless_asked_to_forward_it(trio: Trio) -
 
 @pytest.mark.parametrize("state", ["its own", "the leader's"])
 def test_snapshot_taken_during_a_chunked_write_includes_its_chunks(trio: Trio, state: str) -> None:
-    """A node that starts from it, or is sent it, does not apply the first chunks again."""
+    """A node that starts from the snapshot never sees the log entries of the first chunks."""
     leader, follower, other = trio.servers
     if state == "the leader's":
         other.stop()
@@ -196,7 +194,7 @@ def test_snapshot_taken_during_a_chunked_write_includes_its_chunks(trio: Trio, s
     if state == "its own":
         other.stop()
     else:
-        leader.disk._segment_bytes_max = 1  # so the next entry begins a segment
+        leader.disk._segment_bytes_max = 1  # makes the next entry start a new segment
         leader.set("k", "w")
         leader.node.save_state()
         leader.driver.compact_log(index + 1)
@@ -219,7 +217,7 @@ def test_snapshot_taken_during_a_chunked_write_includes_its_chunks(trio: Trio, s
 def test_stalled_chunked_write_is_dropped_with_an_error_to_its_caller(
     trio: Trio, commands: list[bytes], parts_count: int, error: type[Exception]
 ) -> None:
-    """Its node may be dead. If other commands of the write are done, it is not "refused"."""
+    """If an earlier command of the write was applied, the error must be "outcome unknown"."""
     leader, follower, _ = trio.servers
     write = PausedWrite(follower, commands, parts_count)
     follower.driver.tracker._chunked_writes.advance = lambda: ()  # type: ignore[method-assign]

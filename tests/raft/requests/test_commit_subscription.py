@@ -1,4 +1,4 @@
-"""A follower's subscription to commits: sent rarely, renewed in time, repeated to a new leader."""
+"""Tests of the subscription with which a follower asks its leader to report commits at once."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from tests.raft.support.raft_servers import append, flush, server
 
 
 def follower(term: int = 1) -> RaftCore:
-    """Server a, which follows b."""
+    """Return server a as a follower of b."""
     core = server()
     core.step(append(term, sender="b"))
     flush(core)
@@ -17,21 +17,20 @@ def follower(term: int = 1) -> RaftCore:
 
 
 def asking(core: RaftCore | None = None, last_number: int = 0) -> ReadIndexClient:
-    """The read index requests of a follower at which a read has arrived."""
+    """Return the ``ReadIndexClient`` of a follower, with one read registered."""
     questions = ReadIndexClient(core or follower(), last_number)
     assert questions.register_read() == last_number + 1
     return questions
 
 
 def reply_to(question: ReadIndexRequest | None, *, term: int | None = None) -> ReadIndexReply:
-    """The leader's answer."""
     assert question is not None
     term = question.term if term is None else term
     return ReadIndexReply("b", "a", term, question.number, read_index=7, cluster_ms=1000)
 
 
 def test_read_index_request_covers_only_reads_that_arrived_before_it() -> None:
-    """A later read must see writes that the leader may not have known when it took the index."""
+    """A later read must see writes that may have committed after the leader chose the index."""
     reads = asking()
     assert reads.register_read() == 1
     first = reads.next_request()
@@ -48,7 +47,6 @@ def test_read_index_request_covers_only_reads_that_arrived_before_it() -> None:
 
 
 def test_unanswered_read_index_request_is_resent() -> None:
-    """It or its answer was lost, or only takes long: then the answer to the first copy will do."""
     reads = asking()
     question = reads.next_request()
     reads.tick(RESEND_TICKS - 1)
@@ -63,7 +61,7 @@ def test_unanswered_read_index_request_is_resent() -> None:
 
 
 def test_read_index_request_waits_until_the_new_term_is_on_disk() -> None:
-    """It may prove to the leader that this server has reached the term, also after a crash."""
+    """The request reveals the follower's term to the leader, so the term must survive a crash."""
     core = server()
     core.step(append(3, sender="b"))
     reads = asking(core=core)
@@ -75,7 +73,7 @@ def test_read_index_request_waits_until_the_new_term_is_on_disk() -> None:
 
 
 def test_read_index_reply_is_ignored_right_after_a_term_change() -> None:
-    """It came in one piece with the message that began the new term, such as a TimeoutNow."""
+    """The reply can arrive in the same batch as the message that starts the new term."""
     core = follower()
     reads = asking(core=core)
     question = reads.next_request()
@@ -85,7 +83,6 @@ def test_read_index_reply_is_ignored_right_after_a_term_change() -> None:
 
 
 def test_read_index_reply_for_an_earlier_term_or_process_is_ignored() -> None:
-    """Much may have been written since."""
     core = follower()
     reads = asking(core=core, last_number=100)
     question = reads.next_request()
@@ -104,7 +101,7 @@ def test_read_index_reply_for_an_earlier_term_or_process_is_ignored() -> None:
 
 
 def test_follower_requests_a_timestamp_from_the_leader_only_for_reads_that_need_it() -> None:
-    """It costs an entry of the log."""
+    """Each timestamp costs the leader a log entry."""
     reads = asking()
     first = reads.next_request()
     reads.register_read(needs_timestamp=True)

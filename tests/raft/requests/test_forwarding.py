@@ -1,4 +1,4 @@
-"""Proposals between a follower and its leader: none is taken twice, and none is lost for ever."""
+"""Tests of forwarding writes from a follower to its leader: none is appended twice, or lost."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def follow(core: RaftCore, term: int, leader: str = "b") -> None:
 
 
 class Follower:
-    """Server a, which follows b in term 2, and what its callers want."""
+    """Server a as a follower of b in term 2, with its forwarder and its pending writes."""
 
     def __init__(self) -> None:
         self.core = server()
@@ -37,7 +37,7 @@ class Follower:
         self.forwarding = Forwarder(self.core, self.writes, BOOT)
 
     def submit(self, *commands: bytes) -> Sequence[Proposal]:
-        """Each is a caller's; returns what is sent then."""
+        """Submit each command as a separate write, and return the proposals that are then sent."""
         for command in commands:
             self.writes.add(
                 PendingRequest(0, 100.0, lambda _: None, [command], forward_to_leader=True)
@@ -45,7 +45,7 @@ class Follower:
         return self.forwarding.next_messages()
 
     def ask(self) -> Proposal:
-        """Let it ask the leader, for whatever reason."""
+        """Make the follower ask the leader which batches have arrived, and return that query."""
         self.forwarding.resync()
         (question,) = self.forwarding.next_messages()
         return question
@@ -53,13 +53,13 @@ class Follower:
     def receive_reply(
         self, to: Proposal, taken: int, refusal: RejectReason = RejectReason.NONE
     ) -> Sequence[PendingRequest]:
-        """The leader answers this proposal."""
+        """Deliver the leader's reply to the proposal ``to``: it has accepted ``taken`` batches."""
         reply = ProposalReply("b", "a", to.term, to.boot, to.stream, taken, refusal)
         return self.forwarding.on_reply(reply)
 
 
 def sent(proposals: Sequence[Proposal]) -> list[tuple[int, bytes]]:
-    """Their numbers and commands."""
+    """Return the number and the joined commands of each proposal."""
     return [(proposal.number, b"+".join(proposal.commands)) for proposal in proposals]
 
 
@@ -91,7 +91,7 @@ def test_forwarded_writes_carry_the_log_index_of_their_oldest_permission_check()
 
 
 def test_forwarded_write_is_not_blindly_resent_to_a_new_leader() -> None:
-    """The next leader may have it in its log."""
+    """The new leader may already have the write in its log."""
     follower = Follower()
     follower.submit(b"x")
     follow(follower.core, 3, "c")
@@ -109,7 +109,7 @@ def test_follower_queues_writes_while_it_has_no_leader() -> None:
 
 
 def test_follower_limits_its_batches_in_flight() -> None:
-    """Until one of them is found in the log, writes gather."""
+    """At the limit, new writes queue until one of the batches appears in the log."""
     follower = Follower()
     proposals = [
         proposal for _ in range(INFLIGHT_BATCHES_MAX + 2) for proposal in follower.submit(b"x")
@@ -119,7 +119,6 @@ def test_follower_limits_its_batches_in_flight() -> None:
 
 
 def test_follower_pauses_forwarding_until_the_leader_says_what_it_received() -> None:
-    """By then the leader takes nothing from before, so the rest may be forwarded again."""
     follower = Follower()
     follower.submit(b"x")
     follower.submit(b"y")
@@ -135,7 +134,6 @@ def test_follower_pauses_forwarding_until_the_leader_says_what_it_received() -> 
 
 
 def test_follower_ignores_a_stale_acknowledgement_of_its_forwarded_writes() -> None:
-    """What it says may no longer be true."""
     follower = Follower()
     follower.submit(b"x")
     first = follower.ask()
@@ -155,7 +153,7 @@ def test_follower_ignores_a_stale_acknowledgement_of_its_forwarded_writes() -> N
 
 
 def test_follower_keeps_asking_whether_its_forwarded_writes_arrived() -> None:
-    """A full queue drops messages though the link is up; the question may be dropped, too."""
+    """A full send queue drops messages while the link stays up, and can drop the query too."""
     follower = Follower()
     follower.forwarding.tick(RESYNC_TICKS)
     assert follower.submit() == [], "it waits for nothing"
@@ -183,7 +181,7 @@ def test_follower_forwards_a_write_again_after_a_temporary_rejection() -> None:
 
 
 def test_full_disk_fails_only_the_forwarded_writes_that_were_not_yet_accepted() -> None:
-    """The refused batch may have come twice, and was taken the second time."""
+    """A rejected batch may have been delivered twice, and accepted the second time."""
     follower = Follower()
     (taken,) = follower.submit(b"x")
     follower.submit(b"y")
@@ -199,7 +197,6 @@ def test_full_disk_fails_only_the_forwarded_writes_that_were_not_yet_accepted() 
 
 
 def test_node_stops_forwarding_writes_once_it_is_the_leader() -> None:
-    """Once it leads, its driver proposes what waits."""
     follower = Follower()
     follower.core = lead()
     forwarding = Forwarder(follower.core, follower.writes, BOOT)
@@ -212,7 +209,7 @@ def test_node_stops_forwarding_writes_once_it_is_the_leader() -> None:
 
 
 class Leader:
-    """Server a, which leads, and what it has taken from others."""
+    """Server a as the leader, with a receiver for forwarded writes."""
 
     def __init__(self) -> None:
         self.core = lead()
@@ -223,7 +220,7 @@ class Leader:
     def get(
         self, number: int, *, stream: int = 0, boot: int = BOOT, term: int | None = None
     ) -> tuple[int, RejectReason] | None:
-        """A proposal arrives; returns the answer, if there is one."""
+        """Deliver a proposal with this number, and return the reply, if there is one."""
         commands = (b"%d" % number,) if number else ()
         in_term = self.core.term if term is None else term
         proposal = Proposal("b", "a", in_term, boot, stream, number, commands)
@@ -242,7 +239,7 @@ class Leader:
 
 
 def test_leader_accepts_each_forwarded_batch_once_and_in_order() -> None:
-    """Messages may come late, or twice."""
+    """Messages can be delayed or duplicated."""
     leader = Leader()
 
     assert [leader.get(number) for number in (2, 1, 1, 3, 2, 1, 3)] == [None] * 7
@@ -251,7 +248,7 @@ def test_leader_accepts_each_forwarded_batch_once_and_in_order() -> None:
 
 
 def test_leader_ignores_a_late_forwarded_write_that_it_has_reported_as_missing() -> None:
-    """So the follower may give the next number to something else."""
+    """The follower may already have reused that batch number for other writes."""
     leader = Leader()
     leader.get(1)
 
@@ -265,7 +262,6 @@ def test_leader_ignores_a_late_forwarded_write_that_it_has_reported_as_missing()
 
 
 def test_leader_tells_a_follower_when_none_of_its_writes_arrived() -> None:
-    """All before it may be lost. What comes late is not taken."""
     leader = Leader()
 
     assert leader.get(0, stream=3) == (0, RejectReason.NONE)
@@ -284,7 +280,6 @@ def test_leader_tells_a_follower_when_none_of_its_writes_arrived() -> None:
 def test_leader_does_not_let_later_forwarded_writes_overtake_a_rejected_write(
     error: RaftError, refusal: RejectReason
 ) -> None:
-    """The writes of a caller stay in order."""
     leader = Leader()
     leader.get(1)
     leader.error = error
@@ -297,7 +292,7 @@ def test_leader_does_not_let_later_forwarded_writes_overtake_a_rejected_write(
 
 
 def test_leader_ignores_writes_that_were_forwarded_in_another_term() -> None:
-    """A batch for an earlier leader may be in flight to another one by now."""
+    """The follower may since have resent the same writes to another leader."""
     leader = Leader()
 
     assert leader.get(1, term=leader.core.term - 1) is None
@@ -308,7 +303,7 @@ def test_leader_ignores_writes_that_were_forwarded_in_another_term() -> None:
 
 
 def test_writes_from_a_restarted_follower_are_not_mistaken_for_duplicates() -> None:
-    """One that starts again has forgotten its numbers."""
+    """A restarted follower numbers its batches from 1 again."""
     leader = Leader()
     leader.get(1)
     leader.get(2)
@@ -321,12 +316,12 @@ def test_writes_from_a_restarted_follower_are_not_mistaken_for_duplicates() -> N
     ]
 
 
-# ---- Both ----------------------------------------------------------------------------------------------
+# ---- Follower and leader together ----------------------------------------------------------------
 
 
 @pytest.mark.parametrize("arrives", [False, True])
 def test_forwarded_batch_is_appended_exactly_once_across_a_broken_link(arrives: bool) -> None:
-    """The follower can't know whether it has arrived, and it may still do so later."""
+    """When the link breaks, the follower can't know whether the batch has arrived or still will."""
     follower, taken = Follower(), list[bytes]()
     leader = lead(server("b", term=2))
     follow(follower.core, leader.term)
@@ -350,7 +345,7 @@ def test_forwarded_batch_is_appended_exactly_once_across_a_broken_link(arrives: 
 
 
 def test_follower_does_not_resend_a_write_that_has_timed_out() -> None:
-    """Its caller has been told that the outcome is unknown, and may have sent it again."""
+    """The caller was told that the outcome is unknown, and may have retried the write itself."""
     follower = Follower()
     follower.submit(b"x")
     (late,) = follower.writes.fail_timed_out(200.0, OutcomeUnknownError(), NoLeaderError())

@@ -1,4 +1,4 @@
-"""Reads that wait in the driver: each gets one answer, whatever happens first."""
+"""Tests of the queue of pending reads. Each read must get exactly one answer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_read_waits_until_leadership_is_confirmed_and_its_index_is_applied() -> 
 
 
 def test_lease_read_does_not_wait_behind_reads_that_need_a_heartbeat_round() -> None:
-    """A lease, or the leader's answer, stands for its round."""
+    """A read with round 0 needs no heartbeat round, because its leadership is already confirmed."""
     reads = reads_of(read(5, 3))
     assert reads.take_ready(4, 3) == []
 
@@ -42,7 +42,7 @@ def test_lease_read_does_not_wait_behind_reads_that_need_a_heartbeat_round() -> 
 
 
 def test_cancelled_read_is_not_answered_when_the_leader_later_confirms_it() -> None:
-    """To finish it twice would answer its client twice."""
+    """Finishing a read twice would send its client two replies."""
     first, second = read(1, 3), read(1, 3)
     reads = reads_of(first, second)
 
@@ -53,7 +53,7 @@ def test_cancelled_read_is_not_answered_when_the_leader_later_confirms_it() -> N
 
 
 def test_read_retried_in_a_new_term_waits_for_new_heartbeat_replies() -> None:
-    """That one counts from 1 again."""
+    """Heartbeat rounds are numbered from 1 again in each term."""
     reader = read(2, 3)
     reads = reads_of(reader)
     assert reads.take_ready(1, 3) == []

@@ -1,4 +1,4 @@
-"""Writes that wait in the driver: each is done once, and has one answer, whoever leads."""
+"""Tests of the table of pending writes. Each write runs at most once, and gets one answer."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def early_ack_write(*commands: bytes) -> PendingRequest:
 
 
 def placed(*writes: PendingRequest, first: int = 1, term: int = 1) -> PendingWrites:
-    """These stand in the log, one after another."""
+    """Return a ``PendingWrites`` in which these writes were appended to the log in order."""
     all_writes = PendingWrites()
     place(all_writes, *writes, first=first, term=term)
     return all_writes
@@ -58,7 +58,7 @@ def place(all_writes: PendingWrites, *writes: PendingRequest, first: int, term: 
 
 
 def with_batches_in_flight(*batches: tuple[int, int, Sequence[PendingRequest]]) -> PendingWrites:
-    """These forwarded batches are in flight: term, number and writes of each."""
+    """Return a ``PendingWrites`` with forwarded batches, each given as (term, number, writes)."""
     all_writes = PendingWrites()
     for batch in batches:
         all_writes.record_forwarded(ForwardedBatch(*batch))
@@ -78,7 +78,7 @@ def mark(index: int, term: int, number: int, boot: int = BOOT) -> Entry:
 
 
 def applied(writes: PendingWrites, *entries: Entry) -> list[PendingRequest]:
-    """The result of each entry is its index."""
+    """Report the entries as applied, with their indexes as results. Return the finished writes."""
     results = [entry.index for entry in entries]
     return writes.on_applied(entries, results, BOOT.to_bytes(8, "big"))
 
@@ -88,7 +88,7 @@ def errors(*writes: PendingRequest) -> list[RaftError | None]:
 
 
 def waiting(writes: PendingWrites) -> list[PendingRequest]:
-    """All that wait for a leader; this takes them."""
+    """Remove and return all writes that are queued for a leader."""
     found = []
     while writes.queued:
         found.append(writes.take_first())
@@ -99,7 +99,6 @@ def waiting(writes: PendingWrites) -> list[PendingRequest]:
 
 
 def test_multi_command_write_is_answered_once_all_its_commands_are_applied() -> None:
-    """Commands that were proposed together are answered together."""
     whole, next_one = write(*[b"w"] * 4), write()
     writes = placed(whole, next_one)
 
@@ -111,7 +110,7 @@ def test_multi_command_write_is_answered_once_all_its_commands_are_applied() -> 
 
 
 def test_write_acknowledged_before_it_is_fully_applied_returns_no_partial_results() -> None:
-    """With a part of them, its client's other writes would be taken for reads, and done again."""
+    """Given partial results, the caller would execute the remaining commands a second time."""
     half = early_ack_write(b"1", b"2")
     writes = placed(half)
     assert applied(writes, *commands(1, 1)) == []
@@ -122,7 +121,6 @@ def test_write_acknowledged_before_it_is_fully_applied_returns_no_partial_result
 
 
 def test_async_write_is_acknowledged_once_it_is_on_the_leaders_disk() -> None:
-    """And no other; what follows on the same log is not."""
     done, seeing, later = early_ack_write(), write(), early_ack_write()
     writes = placed(done, seeing, later)
 
@@ -131,7 +129,7 @@ def test_async_write_is_acknowledged_once_it_is_on_the_leaders_disk() -> None:
 
 
 def test_deposed_leader_does_not_acknowledge_an_uncommitted_async_write() -> None:
-    """The next leader may put other entries there. This node may lead again before it knows."""
+    """The next leader may overwrite the entry, so the local disk write no longer suffices."""
     pending, forwarded = early_ack_write(), early_ack_write()
     writes = placed(pending, first=5, term=2)
     writes.on_step_down(4, UNKNOWN)
@@ -142,7 +140,7 @@ def test_deposed_leader_does_not_acknowledge_an_uncommitted_async_write() -> Non
 
 
 def test_timed_out_write_has_an_unknown_outcome_unless_it_was_never_sent() -> None:
-    """Unless no leader has it: then it is certain that it was not done (promise G4)."""
+    """A write that no leader has received fails with a definite error (guarantee G4)."""
     in_log, on_its_way, unsent = (write(deadline_s=10.0) for _ in range(3))
     new = write(deadline_s=20.0)
     writes = placed(in_log, new)
@@ -157,7 +155,7 @@ def test_timed_out_write_has_an_unknown_outcome_unless_it_was_never_sent() -> No
 
 
 def test_uncommitted_write_that_cannot_be_forwarded_fails_when_the_leader_steps_down() -> None:
-    """It may be in the log of the next leader. What is committed will be applied all the same."""
+    """The outcome is unknown, because the next leader may have the entry in its log."""
     committed, partly, pending = (write(*[b"w"] * count, may_follow=False) for count in (2, 2, 1))
     anywhere = write()
     writes = placed(committed, partly, pending, anywhere)
@@ -174,7 +172,7 @@ def test_uncommitted_write_that_cannot_be_forwarded_fails_when_the_leader_steps_
 
 
 def test_write_superseded_by_an_entry_of_a_later_term_is_requeued() -> None:
-    """Terms never fall along the log, so it is certainly not done."""
+    """Terms never decrease along the log, so the write can no longer be committed."""
     of_own_leadership, on_its_way, new = write(), write(), write()
     writes = placed(of_own_leadership, first=5, term=2)
     writes.record_forwarded(ForwardedBatch(3, 1, [on_its_way]))
@@ -188,7 +186,7 @@ def test_write_superseded_by_an_entry_of_a_later_term_is_requeued() -> None:
 
 
 def test_only_the_uncommitted_commands_of_a_batch_are_resent() -> None:
-    """A leader may die when a majority has half of them."""
+    """A leader can die when only some commands of a batch have reached a majority."""
     pending = write(b"1", b"2", b"3")
     writes = placed(pending, first=5, term=2)
     applied(writes, *commands(5, 5, term=2), noop(6, 3))
@@ -201,7 +199,6 @@ def test_only_the_uncommitted_commands_of_a_batch_are_resent() -> None:
 
 
 def test_write_that_is_retried_after_a_leader_change_gets_a_new_timestamp() -> None:
-    """Else a key that lives for a second would have lived for a part of it before it was written."""
     stamped = write()
     assert not stamped.needs_timestamp
     writes = placed(stamped, first=5, term=2)
@@ -211,7 +208,7 @@ def test_write_that_is_retried_after_a_leader_change_gets_a_new_timestamp() -> N
 
 
 def test_write_whose_log_entry_was_replaced_does_not_get_the_wrong_result() -> None:
-    """The leader of term 3 has revived the entries of term 1 (paper, figure 8)."""
+    """The leader of term 3 has restored the entries of term 1 (paper figure 8)."""
     pending = write()
     writes = placed(pending, first=6, term=2)
 
@@ -223,7 +220,7 @@ def test_write_whose_log_entry_was_replaced_does_not_get_the_wrong_result() -> N
 
 
 def test_follower_that_becomes_leader_still_completes_the_writes_it_had_forwarded() -> None:
-    """A new leader proposes before it has applied what the last one left."""
+    """A new leader proposes writes before it has applied the entries of the previous leader."""
     of_old_leader, own, later = write(), write(), write()
     writes = with_batches_in_flight((2, 1, [of_old_leader]))
     writes.record_appended(own, 8, 3)
@@ -236,7 +233,7 @@ def test_follower_that_becomes_leader_still_completes_the_writes_it_had_forwarde
 
 
 def test_lost_write_of_an_old_term_does_not_block_a_newer_write() -> None:
-    """The log has been cut meanwhile, so the newer one has the lower index."""
+    """The log was truncated between the two writes, so the newer write has the lower index."""
     lost, new = write(), write()
     writes = placed(lost, first=20, term=4)
     writes.record_appended(new, 14, 6)
@@ -245,7 +242,7 @@ def test_lost_write_of_an_old_term_does_not_block_a_newer_write() -> None:
     assert waiting(writes) == [lost]
 
 
-# ---- Marks -------------------------------------------------------------------------------------------
+# ---- Finding forwarded batches in the log --------------------------------------------------------
 
 
 def test_each_forwarded_write_gets_its_own_result() -> None:
@@ -263,7 +260,6 @@ def test_each_forwarded_write_gets_its_own_result() -> None:
     "foreign", [mark(5, 2, 1, boot=8), mark(5, 2, 2), mark(5, 1, 1)], ids=["node", "number", "term"]
 )
 def test_forwarded_write_never_gets_the_result_of_an_unrelated_write(foreign: Entry) -> None:
-    """Of another process, or of writes whose callers have long been answered."""
     writes = with_batches_in_flight((2, 1, [write()]))
 
     assert applied(writes, foreign, *commands(6, 6, term=2)) == []
@@ -294,11 +290,11 @@ def test_write_batch_respects_the_byte_limit_but_holds_at_least_one_write() -> N
     assert writes.queued_bytes == 0
 
 
-# ---- A state in place of entries ---------------------------------------------------------------------
+# ---- Installed snapshots -------------------------------------------------------------------------
 
 
 def test_write_covered_by_an_installed_snapshot_has_an_unknown_outcome() -> None:
-    """Nobody applies them here any more, so it would wait for its deadline, and hold up the rest."""
+    """This node will never apply those entries, so it can't learn the write's result."""
     covered, half_covered, later = write(b"1", b"2"), write(b"3", b"4", b"5"), write()
     writes = placed(covered, half_covered, later)
 
@@ -309,7 +305,7 @@ def test_write_covered_by_an_installed_snapshot_has_an_unknown_outcome() -> None
 
 
 def test_forwarded_write_has_an_unknown_outcome_only_if_a_snapshot_may_contain_it() -> None:
-    """It has no entry of a later term than its own."""
+    """A snapshot can't contain a write that was forwarded in a later term than the snapshot's."""
     maybe, still_under_way = write(), write()
     writes = with_batches_in_flight((2, 1, [maybe]), (4, 1, [still_under_way]))
 
@@ -320,7 +316,7 @@ def test_forwarded_write_has_an_unknown_outcome_only_if_a_snapshot_may_contain_i
 
 
 def test_write_is_retried_if_a_snapshot_proves_that_it_never_committed() -> None:
-    """The log goes on in the state's term, so what was to stand there never will."""
+    """Entries after a snapshot have at least its term, so an older term's write can't commit."""
     lost, covered = write(), write()
     writes = placed(lost, first=20, term=4)
     writes.record_appended(covered, 14, 6)
@@ -333,7 +329,7 @@ def test_write_is_retried_if_a_snapshot_proves_that_it_never_committed() -> None
 
 
 def test_write_that_fails_halfway_is_reported_with_an_unknown_outcome() -> None:
-    """A definite error would say that nothing was done."""
+    """A definite error would wrongly tell the client that no command was executed."""
     half, none = write(b"1", b"2"), write()
     writes = placed(half, none, first=5, term=2)
     applied(writes, *commands(5, 5, term=2), noop(6, 3))
@@ -345,7 +341,7 @@ def test_write_that_fails_halfway_is_reported_with_an_unknown_outcome() -> None:
 
 
 def test_queued_writes_are_rejected_if_permissions_changed_after_they_were_authorized() -> None:
-    """It may have been allowed by rules that hold no more."""
+    """The rules that authorized a queued write may no longer allow it."""
     half, old, new, on_its_way = (
         write(b"1", b"2", admitted_index=8),
         write(admitted_index=8),

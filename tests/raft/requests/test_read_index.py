@@ -1,4 +1,4 @@
-"""Whom a leader asks before it answers a read, and its lease, by a clock that the test moves."""
+"""Tests of how a leader confirms reads: by heartbeat rounds, or by a lease."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TIMEOUT_S = 10.0
 
 
 def leader() -> RaftCore:
-    """Leads b and c, which have answered everything so far."""
+    """Return a leader whose followers b and c have acknowledged everything."""
     core = server()
     lead(core)
     for name in ("b", "c"):
@@ -22,19 +22,19 @@ def leader() -> RaftCore:
 
 
 def reply(core: RaftCore, name: str) -> None:
-    """This follower answers the present round."""
+    """Deliver this follower's reply to the current heartbeat round."""
     core.step(AppendReply(name, "a", core.term, True, core.log.last_index, core.leadership.round))
 
 
 def asked(core: RaftCore) -> list[str]:
-    """The followers that are sent something now."""
+    """Return the followers to which the leader has an append to send."""
     return [
         name for name in ("b", "c") if core.leadership.next_append_for_follower(name) is not None
     ]
 
 
 def test_leader_contacts_only_a_bare_majority_to_confirm_a_read() -> None:
-    """There may be thousands of rounds a second."""
+    """There can be thousands of rounds a second, so every message counts."""
     core = leader()
 
     reads = Readers(core)
@@ -46,7 +46,6 @@ def test_leader_contacts_only_a_bare_majority_to_confirm_a_read() -> None:
 
 
 def test_leader_confirms_a_read_with_another_follower_if_one_is_silent() -> None:
-    """After a tick or two, and not only with the next heartbeat. The next read asks who answers."""
     core = leader()
     reads = Readers(core)
     reads.add("r")
@@ -64,7 +63,7 @@ def test_leader_confirms_a_read_with_another_follower_if_one_is_silent() -> None
 
 
 def test_continuous_reads_do_not_starve_any_follower_of_heartbeats() -> None:
-    """A follower that is not asked for its answer still has to know that its leader lives."""
+    """A follower that is not asked to confirm reads must still hear that its leader is alive."""
     core = leader()
     heard = {"b": 0, "c": 0}
 
@@ -79,10 +78,7 @@ def test_continuous_reads_do_not_starve_any_follower_of_heartbeats() -> None:
 
 
 class Leading:
-    """A leader of three with its lease.
-
-    The test moves time, rounds and answers, as the node does.
-    """
+    """The lease of a leader of three. The test drives the time, heartbeat rounds and replies."""
 
     def __init__(self, *, enabled: bool = True) -> None:
         self.now_s = 100.0
@@ -111,7 +107,7 @@ class Leading:
 
 
 def test_lease_counts_from_the_start_of_the_confirmed_heartbeat_round() -> None:
-    """From then on, and not from its answers, the majority votes for nobody else (thesis 6.4.1)."""
+    """A follower's promise not to vote starts when the heartbeat arrives (thesis 6.4.1)."""
     leading = Leading()
     leading.begin_round()
     leading.after(3.0)
@@ -126,7 +122,7 @@ def test_lease_counts_from_the_start_of_the_confirmed_heartbeat_round() -> None:
 
 
 def test_lease_expires_without_a_new_heartbeat_round() -> None:
-    """Nobody promises anything between two rounds, however often the node checks."""
+    """Checking the lease repeatedly must not renew it."""
     leading = Leading()
     leading.begin_round()
     leading.answer()
@@ -152,7 +148,6 @@ def test_late_reply_to_an_old_heartbeat_does_not_renew_the_lease() -> None:
 
 
 def test_read_lease_becomes_invalid_when_the_leader_steps_down() -> None:
-    """Another server may lead now."""
     leading = Leading()
     leading.begin_round()
     leading.answer()
@@ -169,7 +164,7 @@ def test_read_lease_becomes_invalid_when_the_leader_steps_down() -> None:
 
 
 def test_new_leader_waits_for_the_old_leaders_lease_to_expire() -> None:
-    """It waits longer than any old lease lasts: one may have been renewed just before."""
+    """The old leader may have renewed its lease just before the election."""
     leading = Leading()
     assert leading.lease.must_wait()
     leading.after(TIMEOUT_S - 0.1)

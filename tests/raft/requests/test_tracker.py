@@ -21,7 +21,7 @@ STOP = b"stop"
 
 
 class Leader:
-    """The parts around ``RequestTracker`` on a leader with asynchronous replication."""
+    """A ``RequestTracker`` on a mock leader with asynchronous replication."""
 
     def __init__(self) -> None:
         self.log = SimpleNamespace(last_index=0, commit_index=0)
@@ -56,7 +56,7 @@ class Leader:
         return int(self.log.last_index) + 1 - len(commands)
 
     def is_done_by_its_disk(self, command: bytes = b"set") -> bool:
-        """Whether an ``ack_before_apply`` write that comes now is answered before it is applied."""
+        """Submit an ``ack_before_apply`` write. Return whether the local disk write finishes it."""
         pending = PendingRequest(1, 100.0, lambda _: None, [command])
         pending.ack_before_apply = True
         self.tracker.write(pending)
@@ -71,7 +71,7 @@ def leader() -> Leader:
 def test_write_is_not_acknowledged_early_if_a_preceding_entry_could_make_it_fail(
     leader: Leader,
 ) -> None:
-    """Else a client would have OK for a write that is then refused."""
+    """A client must not get OK for a write that the state machine later refuses."""
     assert leader.is_done_by_its_disk()
     leader.tracker.write(PendingRequest(1, 100.0, lambda _: None, [STOP]))
     assert not leader.is_done_by_its_disk(), "the stop is in the log"
@@ -99,7 +99,7 @@ def test_new_leader_acknowledges_no_write_early_until_it_has_applied_its_log(
 
 
 def test_leader_delays_forwarded_writes_while_it_has_many_unapplied_entries(leader: Leader) -> None:
-    """The leader evicts by its own state. Followers must not get far ahead of that."""
+    """The leader decides evictions from its applied state, which must not lag far behind."""
     leader.tracker._proposal_receiver = mock.Mock()
     leader.tracker.proposals.append(mock.Mock())
 

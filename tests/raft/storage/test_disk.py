@@ -16,12 +16,12 @@ from raft.util import libc
 
 @pytest.mark.skipif(not libc.IS_LINUX, reason="only Linux has sync_file_range")
 def test_kernel_error_while_flushing_a_file_is_raised(tmp_path: Path) -> None:
-    """The sync that follows might not report it again."""
+    """The kernel reports a write error only once, so a later fsync might succeed."""
     path = tmp_path / "file"
     path.write_bytes(b"x" * 10_000)
     with path.open("rb") as file:
         libc.write_back(file.fileno(), 4096)
-    fd = os.open(path, os.O_PATH)  # has a size, and can't be written back
+    fd = os.open(path, os.O_PATH)  # fstat works on this descriptor, but flushing fails
     try:
         with pytest.raises(OSError, match="Bad file descriptor"):
             libc.write_back(fd, 4096)
@@ -32,7 +32,7 @@ def test_kernel_error_while_flushing_a_file_is_raised(tmp_path: Path) -> None:
 def test_creating_a_private_file_does_not_follow_a_planted_symlink(
     tmp_path: Path,
 ) -> None:
-    """Others may write to the directory, as in /tmp. And only the owner may read the file."""
+    """In a shared directory such as /tmp, another user can plant a symlink."""
     (tmp_path / "theirs").write_text("before")
     path = tmp_path / "backup.partial"
     path.symlink_to("theirs")
@@ -54,7 +54,7 @@ def test_creating_a_private_file_does_not_follow_a_planted_symlink(
 def test_synchronous_write_flag_is_avoided_on_unreliable_file_systems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, type_of: int, is_used: bool
 ) -> None:
-    """FUSE, 9p and SMB take RWF_DSYNC, and may leave the data in the memory of the other side."""
+    """FUSE, 9p and SMB accept RWF_DSYNC, but may leave the data in the server's memory."""
     types = {str(tmp_path): type_of}
     monkeypatch.setattr(disk, "file_system_type", types.__getitem__)
 
@@ -65,7 +65,6 @@ def test_synchronous_write_flag_is_avoided_on_unreliable_file_systems(
 
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="Linux has it")
 def test_file_system_is_identified_by_its_magic_number() -> None:
-    """The numbers stand in statfs(2)."""
     assert libc.file_system_type("/proc") == 0x9FA0
     assert libc.file_system_type("/no/such/folder") == 0
 
@@ -73,7 +72,7 @@ def test_file_system_is_identified_by_its_magic_number() -> None:
 def test_unsupported_directory_fsync_logs_one_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Shared folders of virtual machines answer EINVAL. A disk that fails is another matter."""
+    """Shared folders of virtual machines return EINVAL. Other errors must still be raised."""
     disk.log_once.cache_clear()
 
     def refuse(code: int) -> Callable[[int], None]:
@@ -98,7 +97,7 @@ def test_synced_write_works_on_a_python_built_without_rwf_dsync(
 ) -> None:
     assert getattr(os, "RWF_DSYNC", libc._RWF_DSYNC) == libc._RWF_DSYNC
     monkeypatch.delattr(os, "RWF_DSYNC", raising=False)
-    monkeypatch.setattr(disk, "file_system_type", lambda _path: 0xEF53)  # as ext4
+    monkeypatch.setattr(disk, "file_system_type", lambda _path: 0xEF53)  # ext4's magic number
     write, path = disk.disk_ops_for(tmp_path).pwrite_durably, tmp_path / "log"
     assert write is not None
 

@@ -1,4 +1,4 @@
-"""How much free space a disk has, whether it is slow or stuck, and what is logged about it."""
+"""Tests of how a node detects and logs that its disk is full, slow or stuck."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.raft.support.clock import SteppedClock
 @pytest.mark.parametrize(
     ("total_mib", "free_mib", "disk_space"),
     [
-        (64, 60, DiskSpace.PLENTY),  # /dev/shm of a container
+        (64, 60, DiskSpace.PLENTY),  # the size of /dev/shm in a container
         (64, 15, DiskSpace.LOW),
         (64, 3, DiskSpace.LOW),
         (64, 1, DiskSpace.NONE),
@@ -42,7 +42,7 @@ from tests.raft.support.clock import SteppedClock
 def test_node_reserves_less_free_space_on_a_small_disk(
     total_mib: int, free_mib: int, disk_space: DiskSpace
 ) -> None:
-    """A reserve as large as the disk would refuse every write."""
+    """With a reserve as large as the disk, the node would refuse every write."""
     disk = Mock(bytes_total=lambda: total_mib << 20, bytes_free=lambda: free_mib << 20)
     watch = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize), SteppedClock())
 
@@ -54,7 +54,7 @@ def test_node_reserves_less_free_space_on_a_small_disk(
 def test_node_logs_when_its_disk_fills_up_and_when_it_recovers(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """At the limit it does not go to and fro: the leadership would go with it."""
+    """The threshold has hysteresis, because a flapping state would move the leadership around."""
     caplog.set_level(logging.WARNING)
     disk = Mock(bytes_total=lambda: 1 << 40)
     watch = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize), SteppedClock())
@@ -108,7 +108,7 @@ def test_disk_is_reported_as_slow_after_several_slow_writes_in_a_row(
     assert not health.is_bad
 
     writes(health, 1, SLOW_WRITE_S)
-    health.on_write_succeeded(0.0, [])  # it had nothing to sync
+    health.on_write_succeeded(0.0, [])  # an empty write does not count as a fast one
 
     assert (health.is_slow, health.is_bad, health.is_stuck) == (True, True, False)
     assert health.alarm.startswith("the disk is slow")
@@ -125,7 +125,7 @@ def test_slow_large_writes_do_not_mark_the_disk_as_slow(health: DiskHealth) -> N
 def test_slow_disk_alarm_clears_after_a_long_idle_time(
     health: DiskHealth, clock: SteppedClock
 ) -> None:
-    """Otherwise the alarm would stay until the next write."""
+    """Without a timeout, the alarm would stay until the next write."""
     writes(health, SLOW_WRITES_MIN, SLOW_WRITE_S)
 
     clock.advance(SLOW_FOR_S)
@@ -134,7 +134,6 @@ def test_slow_disk_alarm_clears_after_a_long_idle_time(
 
 
 def test_disk_is_reported_as_stuck_while_a_write_hangs_or_fails(health: DiskHealth) -> None:
-    """A full disk is not said to hang."""
     health.tick(11, 10, is_writing=True)
     assert (health.is_stuck, health.is_bad, health.hang_cause) == (True, True, "the disk hangs")
     health.tick(1, 10, is_writing=False)

@@ -26,7 +26,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def truncations(monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[int]]:
-    """A function that waits until files are freed, and returns the sizes that they were cut to."""
+    """Record truncations. Return a function that waits for them and returns the new sizes."""
     sizes: list[int] = []
     monkeypatch.setattr(large_files, "FREE_STEP_BYTES", 10)
     monkeypatch.setattr(large_files, "FREE_PAUSE_S", 0)
@@ -80,7 +80,8 @@ def test_deleting_an_open_file_does_not_disturb_its_reader(
             path.unlink()
         assert not truncations()
 
-        close_in_steps(os.dup(reader.fileno()))  # as a child process shares it
+        # a duplicate, like one that a child process inherits
+        close_in_steps(os.dup(reader.fileno()))
         assert not truncations()
 
 
@@ -98,7 +99,7 @@ def test_deleted_file_keeps_its_contents_if_syncing_the_deletion_fails(
 def test_large_file_is_flushed_in_the_background_while_it_is_being_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: OSError | None
 ) -> None:
-    """The kernel reports a failed write only once, so it must not get lost on that thread."""
+    """The kernel reports a write error only once, so the background thread must pass it on."""
     sizes: SimpleQueue[int] = SimpleQueue()
 
     def write_back(fd: int, step_bytes: int) -> None:

@@ -1,4 +1,4 @@
-"""The members' archived logs, read as one log."""
+"""Tests of reading the members' archived log segments as one log."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raft.storage.log_archive import (
 from raft.storage.wal_format import CorruptLogError
 from tests.raft.support.log_files import VOTE, entries, flip, open_log
 
-SMALL = 200  # bytes: a few entries a segment
+SMALL = 200  # a segment size in bytes that holds only a few entries
 
 
 def found(directory: Path) -> MemberLog:
@@ -37,7 +37,6 @@ def last_without_gap(logs: Sequence[MemberLog], index: int) -> int:
 
 
 def test_log_archive_keeps_compacted_entries_readable(tmp_path: Path) -> None:
-    """The log itself has let go of it, also after a restart."""
     with open_log(tmp_path, segment_bytes_max=SMALL, keep_dropped=True) as log:
         log.append(VOTE, [])
         for index in range(1, 31):
@@ -49,7 +48,7 @@ def test_log_archive_keeps_compacted_entries_readable(tmp_path: Path) -> None:
 
     with open_log(tmp_path, segment_bytes_max=SMALL) as log:
         assert log.first_index == first
-        log.drop_before(30)  # now the dropped is removed
+        log.drop_before(30)  # without ``keep_dropped``, these segments are not archived
         assert max(stretch.end for stretch in archived_ranges(tmp_path)) == first < log.first_index
         assert first_contiguous_index(tmp_path) == log.first_index
 
@@ -60,7 +59,6 @@ def test_log_archive_keeps_compacted_entries_readable(tmp_path: Path) -> None:
 def test_log_archive_skips_overwritten_entries(
     tmp_path: Path,
 ) -> None:
-    """In one segment, and over several."""
     with open_log(tmp_path, segment_bytes_max=SMALL) as log:
         log.append(VOTE, [])
         log.append(None, entries(1, 3))
@@ -76,7 +74,7 @@ def test_log_archive_skips_overwritten_entries(
 
 
 def test_gap_in_one_members_log_archive_is_filled_from_another_member(tmp_path: Path) -> None:
-    """That one was cut off later, and has entries at its end that were never committed."""
+    """The other member's log ends with entries that were never committed."""
     best, other = tmp_path / "best", tmp_path / "other"
     with open_log(best, segment_bytes_max=SMALL, keep_dropped=True) as log:
         log.append(VOTE, [])
@@ -102,7 +100,7 @@ def test_gap_in_one_members_log_archive_is_filled_from_another_member(tmp_path: 
 def test_log_archive_never_returns_entries_that_were_overwritten(
     tmp_path: Path,
 ) -> None:
-    """The segment with the old ones was kept, and the one with the new ones went with the log."""
+    """The old entries' segment is archived, but the segment that replaced them is lost."""
     with open_log(tmp_path, segment_bytes_max=SMALL, keep_dropped=True) as log:
         log.append(VOTE, [])
         log.append(None, entries(1, 8))
@@ -115,7 +113,6 @@ def test_log_archive_never_returns_entries_that_were_overwritten(
 
 
 def test_reading_a_damaged_archive_segment_raises_a_corruption_error(tmp_path: Path) -> None:
-    """Nothing is skipped."""
     with open_log(tmp_path, segment_bytes_max=SMALL, keep_dropped=True) as log:
         log.append(VOTE, [])
         for index in range(1, 31):

@@ -1,4 +1,4 @@
-"""The durable log: what it keeps, gives back and syncs, with real files."""
+"""Tests of the write-ahead log on real files: what it stores, reads back and syncs."""
 
 from __future__ import annotations
 
@@ -37,11 +37,10 @@ from tests.raft.support.log_files import (
 from tests.raft.support.no_files import no_more_files
 from tests.raft.support.root import ROOT
 
-# ---- Keeping -----------------------------------------------------------------------------------
+# ---- Appending and recovering --------------------------------------------------------------------
 
 
 def test_wal_in_a_new_directory_is_empty(tmp_path: Path) -> None:
-    """An empty directory belongs to a member that has never voted and has no name yet."""
     with closing(ReplicationLog(tmp_path / "data" / "node1", fsync=False)) as log:
         assert log.identity is None
         assert log.recovered == RecoveredLog(HardState(0, None), 1, 0, 0, (), (), ())
@@ -50,7 +49,6 @@ def test_wal_in_a_new_directory_is_empty(tmp_path: Path) -> None:
 
 
 def test_wal_recovers_everything_that_was_appended(tmp_path: Path) -> None:
-    """Entries, hard state, terms and memberships survive a restart as they were appended."""
     members = Membership((Member("a" * 16, "node1", "127.0.0.1", 6379, 16379, True),))
     membership = Entry(4, 3, EntryKind.MEMBERSHIP, members.encode())
     with open_log(tmp_path) as log:
@@ -80,7 +78,7 @@ def test_wal_recovers_everything_that_was_appended(tmp_path: Path) -> None:
 
 
 def test_wal_recovers_the_latest_term_and_vote_without_any_entries(tmp_path: Path) -> None:
-    """Term and vote also change without an entry, when a follower only votes."""
+    """A follower that votes changes its term and vote without appending an entry."""
     with open_log(tmp_path) as log:
         for term in range(1, 10):
             log.append(HardState(term, None), [])
@@ -91,7 +89,6 @@ def test_wal_recovers_the_latest_term_and_vote_without_any_entries(tmp_path: Pat
 
 
 def test_wal_does_not_recover_an_overwritten_membership_entry(tmp_path: Path) -> None:
-    """A membership counts only as long as its entry is in the log."""
     membership = Entry(2, 1, EntryKind.MEMBERSHIP, Membership().encode())
     write_log(tmp_path, [entry(1), membership], [entry(2)])
 
@@ -101,7 +98,7 @@ def test_wal_does_not_recover_an_overwritten_membership_entry(tmp_path: Path) ->
 def test_wal_splits_a_large_batch_into_separately_synced_records(
     tmp_path: Path,
 ) -> None:
-    """A peer that is far behind reads a little at a time, but always whole records."""
+    """Reads fetch whole records, so large records would defeat the size limit of a read."""
     watched = WatchedDisk()
     batch = [entry(index, data=b"x" * (1 << 20)) for index in range(1, 11)]
     with open_log(tmp_path, fsync=True, disk=watched.disk()) as log:
@@ -117,7 +114,7 @@ def test_wal_splits_a_large_batch_into_separately_synced_records(
 def test_wal_returns_the_newest_version_of_an_overwritten_entry(
     tmp_path: Path,
 ) -> None:
-    """A later segment may have a lower first index. It still counts after the earlier ones."""
+    """A later segment can start at a lower index, and then overrides the earlier segments."""
     with open_log(tmp_path, segment_bytes_max=300) as log:
         log.append(VOTE, [])
         for first in range(1, 31, 3):
@@ -134,13 +131,12 @@ def test_wal_returns_the_newest_version_of_an_overwritten_entry(
 
 
 def test_wal_recovery_loads_only_a_bounded_tail_into_memory(tmp_path: Path) -> None:
-    """The last entries are kept in memory, up to tail_bytes_max and without a gap."""
     write_log(tmp_path, entries(1, 50), entries(51, 100))
     one_bytes = ENTRY_OVERHEAD_BYTES + len(entry(99).data)
 
     for tail_bytes_max, count in (
         (0, 0),
-        (one_bytes, 0),  # the last, 100, is one byte longer
+        (one_bytes, 0),  # entry 100 is one byte longer than entry 99
         (one_bytes + 1, 1),
         (10 * one_bytes + 1, 10),
         (10 * one_bytes, 9),
@@ -151,20 +147,20 @@ def test_wal_recovery_loads_only_a_bounded_tail_into_memory(tmp_path: Path) -> N
 
 
 def test_wal_refuses_an_append_that_breaks_raft_invariants(tmp_path: Path) -> None:
-    """A gap, a term that falls or a second vote would be our bug, so it is not written."""
+    """Such an append can only come from a bug, and must not reach the disk."""
     write_log(tmp_path, entries(1, 3))
     append_raw(tmp_path, HardState(2, "a" * 16), [entry(4, term=2)])
     size_bytes = segments(tmp_path)[0].stat().st_size
     wrong: list[tuple[HardState | None, list[Entry]]] = [
         (None, [entry(6, term=2)]),  # a gap
         (None, [entry(0)]),
-        (None, [entry(5, term=2), entry(7, term=2)]),  # a gap within
-        (None, [entry(5, term=3)]),  # a term that is not on the disk yet
-        (None, [entry(5, term=1)]),  # a term that falls
+        (None, [entry(5, term=2), entry(7, term=2)]),  # a gap inside the batch
+        (None, [entry(5, term=3)]),  # a term that is newer than the saved term
+        (None, [entry(5, term=1)]),  # a decreasing term
         (HardState(3, None), [entry(5, term=3), entry(6, term=2)]),
         (HardState(1, None), []),
         (HardState(2, "b" * 16), []),  # a second vote in a term
-        (HardState(2, None), []),  # a vote forgotten
+        (HardState(2, None), []),  # a vote that is taken back
     ]
 
     with open_log(tmp_path) as log:
@@ -180,7 +176,6 @@ def test_wal_refuses_an_append_that_breaks_raft_invariants(tmp_path: Path) -> No
 
 
 def test_wal_read_stops_at_the_byte_limit_but_returns_at_least_one_entry(tmp_path: Path) -> None:
-    """A read gives at least one entry, and otherwise no more than bytes_max."""
     with open_log(tmp_path, segment_bytes_max=200) as log:
         log.append(VOTE, entries(1, 9))
         for item in entries(10, 30):
@@ -195,7 +190,7 @@ def test_wal_read_stops_at_the_byte_limit_but_returns_at_least_one_entry(tmp_pat
 
 
 def test_wal_read_detects_corruption_that_happens_after_opening(tmp_path: Path) -> None:
-    """Every read checks the checksum, not only the one at the start."""
+    """Checksums are verified on every read, not only during recovery."""
     write_log(tmp_path, entries(1, 3))
     segment = segments(tmp_path)[0]
     start, end = record_ends(segment)[-2:]
@@ -212,7 +207,7 @@ def test_wal_read_detects_corruption_that_happens_after_opening(tmp_path: Path) 
 
 
 def test_member_identity_survives_reopening_the_wal(tmp_path: Path) -> None:
-    """A member may get its cluster id later, but it stays the same member."""
+    """A member can get its cluster id later, and keeps its member id when it does."""
     unfounded = IDENTITY._replace(cluster_id="")
     with closing(ReplicationLog(tmp_path, fsync=False)) as log:
         log.save_identity(unfounded)
@@ -230,7 +225,7 @@ def test_member_identity_survives_reopening_the_wal(tmp_path: Path) -> None:
     "content", [b"", b"{", b"[]", b"{}", b"null", b"\xff", b"7", b"[" * 100_000]
 )
 def test_wal_refuses_to_open_with_a_corrupt_identity_file(tmp_path: Path, content: bytes) -> None:
-    """A member that does not know its name must not vote under another."""
+    """A member that has lost its identity must not vote under a new one."""
     write_log(tmp_path, [entry(1)])
     (tmp_path / "identity.json").write_bytes(content)
 
@@ -240,7 +235,7 @@ def test_wal_refuses_to_open_with_a_corrupt_identity_file(tmp_path: Path, conten
 
 @pytest.mark.parametrize("begins_anew", [False, True])
 def test_wal_refuses_to_open_without_its_identity_file(tmp_path: Path, begins_anew: bool) -> None:
-    """Nobody knows whose votes these are. A log that was reset holds one without a record."""
+    """Without an identity, nobody knows whose vote the log holds. A reset log holds one too."""
     write_log(tmp_path, entries(1, 5))
     if begins_anew:
         with open_log(tmp_path) as log:
@@ -265,7 +260,7 @@ def test_existing_member_refuses_to_start_if_its_log_is_missing(tmp_path: Path) 
 
 
 def test_wal_starts_fresh_after_a_crash_during_its_creation(tmp_path: Path) -> None:
-    """The first segment is created before the identity. So a segment alone is no member yet."""
+    """The first segment is created before the identity file, and a crash can come in between."""
     ReplicationLog(tmp_path, fsync=False).close()
     segment = segments(tmp_path)[0]
     header = segment.read_bytes()
@@ -283,7 +278,6 @@ def test_wal_starts_fresh_after_a_crash_during_its_creation(tmp_path: Path) -> N
 
 
 def test_wal_append_costs_one_write_and_one_sync(tmp_path: Path) -> None:
-    """A batch costs one write and one sync, in this order, however many entries it has."""
     watched = WatchedDisk()
     with open_log(tmp_path, fsync=True, disk=watched.disk()) as log:
         name = segments(tmp_path)[0].name
@@ -301,15 +295,15 @@ def test_wal_append_costs_one_write_and_one_sync(tmp_path: Path) -> None:
 def test_wal_uses_synchronous_writes_where_supported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There is no separate sync then."""
     flags, write = [], os.pwritev
 
     def pwritev(fd: int, buffers: list[bytes], offset: int, flag: int = 0) -> int:
         flags.append(flag)
-        is_first = len(flags) == 1  # a short write, then the rest
+        is_first = len(flags) == 1  # make the first write a short one
         return write(fd, [buffers[0][:50]] if is_first else buffers, offset, flag)
 
-    monkeypatch.setattr("raft.storage.disk.file_system_type", lambda _path: 0xEF53)  # as ext4
+    # ext4's magic number
+    monkeypatch.setattr("raft.storage.disk.file_system_type", lambda _path: 0xEF53)
     with open_log(tmp_path, fsync=True) as log:
         monkeypatch.setattr(os, "pwritev", pwritev)
         log.append(VOTE, entries(1, 3))
@@ -319,10 +313,7 @@ def test_wal_uses_synchronous_writes_where_supported(
 
 
 def test_wal_append_reuses_preallocated_space(tmp_path: Path) -> None:
-    """A write past the zeros adds new ones. All other writes leave the file's length as it is.
-
-    So does the first write after a restart, because recovery finds the zeros again.
-    """
+    """The file grows only when a write passes the preallocated zeros, even after a restart."""
     zeros_bytes = wal._PREALLOCATE_BYTES
     segment_bytes_max = 2 * zeros_bytes + 20_000
     data_bytes = {2: zeros_bytes - 1000, 4: 2000, 5: zeros_bytes - 3000, 6: 3000}
@@ -348,7 +339,7 @@ def test_wal_append_reuses_preallocated_space(tmp_path: Path) -> None:
 
 
 def test_wal_does_not_preallocate_after_a_large_record(tmp_path: Path) -> None:
-    """The next large record would only write the same bytes again."""
+    """The next large record would overwrite all the zeros at once, so they would save nothing."""
     with open_log(tmp_path) as log:
         for index in range(1, 4):
             log.append(VOTE, [entry(index, data=b"x" * 100_000)])
@@ -361,7 +352,6 @@ def test_wal_does_not_preallocate_after_a_large_record(tmp_path: Path) -> None:
 
 
 def test_wal_syncs_nothing_when_fsync_is_off(tmp_path: Path) -> None:
-    """Neither files nor directories."""
     watched = WatchedDisk()
     with open_log(tmp_path, fsync=False, disk=watched.disk(), segment_bytes_max=200) as log:
         for item in entries(1, 10):
@@ -373,7 +363,6 @@ def test_wal_syncs_nothing_when_fsync_is_off(tmp_path: Path) -> None:
 def test_new_wal_segment_is_durable_before_its_first_record(
     tmp_path: Path,
 ) -> None:
-    """The new file's header and its name are synced first."""
     watched = WatchedDisk()
     with open_log(tmp_path, fsync=True, disk=watched.disk(), segment_bytes_max=100) as log:
         log.append(VOTE, [entry(1)])
@@ -392,12 +381,12 @@ def test_new_wal_segment_is_durable_before_its_first_record(
 
 
 def test_saving_the_identity_syncs_the_file_and_its_directory(tmp_path: Path) -> None:
-    """It writes a temporary file, syncs it, renames it, and syncs the directory."""
+    """The order is: write a temporary file, sync it, rename it, and sync the directory."""
     watched = WatchedDisk()
     with closing(ReplicationLog(tmp_path / "node1", disk=watched.disk())) as log:
         name = segments(tmp_path / "node1")[0].name
         assert watched.take() == [
-            ("fsync", tmp_path.name),  # the data directory's own name
+            ("fsync", tmp_path.name),  # makes the new data directory's name durable
             ("pwrite", name),
             ("fdatasync", name),
             ("fsync", "node1"),
@@ -415,10 +404,10 @@ def test_saving_the_identity_syncs_the_file_and_its_directory(tmp_path: Path) ->
 
 
 def test_opening_the_wal_rewrites_and_syncs_its_tail(tmp_path: Path) -> None:
-    """A killed process may have left it in the page cache only. After this, others may rely on it.
+    """A killed process may have left the log's tail only in the page cache.
 
-    It is written again because pages may be marked clean after a failed fsync. Source: Rebello, ATC
-    2020.
+    A sync alone is not enough, because a failed fsync can mark the pages as clean. Source: Rebello,
+    ATC 2020.
     """
     write_log(tmp_path, *([item] for item in entries(1, 5)), segment_bytes_max=200)
     first, last = segments(tmp_path)[0].name, segments(tmp_path)[-1].name
@@ -438,7 +427,7 @@ def test_opening_the_wal_rewrites_and_syncs_its_tail(tmp_path: Path) -> None:
         ("pwrite", errno.EIO, 1 << 20),
         ("fdatasync", errno.EIO, 1 << 20),
         ("fdatasync", errno.ENOSPC, 1 << 20),
-        # The next record needs a new segment, whose creation is a part of the append.
+        # With 100-byte segments, the failure hits while the append creates a new segment.
         ("fdatasync", errno.EIO, 100),
         ("fsync", errno.EIO, 100),
     ],
@@ -465,7 +454,7 @@ def test_wal_refuses_all_appends_after_a_disk_failure(
             log.save_identity(IDENTITY)
         assert watched.take() == []
         assert log.read(1, 2, 1000) == entries(1, 2)
-        with pytest.raises(IndexError):  # it was never durable
+        with pytest.raises(IndexError):  # the failed entry never became durable
             log.read(3, 3, 1000)
 
     assert recover(tmp_path).tail[:2] == tuple(entries(1, 2))
@@ -485,7 +474,7 @@ def test_wal_is_intact_after_retrying_an_append_that_hit_a_full_disk(
     code: int,
     segment_bytes_max: int,
 ) -> None:
-    """The disk may have taken a part of the refused record, and the next attempt begins earlier."""
+    """Part of the failed record may be on disk, and the retry may start at an earlier entry."""
     monkeypatch.setattr(wal, "_RECORD_SPLIT_BYTES", 2500)
     batch = [entry(index, 5, bytes([index]) * 1000) for index in range(2, 8)]
     calls = -100
@@ -523,7 +512,7 @@ def test_wal_is_intact_after_retrying_an_append_that_hit_a_full_disk(
 def test_wal_append_can_be_retried_after_running_out_of_file_descriptors(
     tmp_path: Path,
 ) -> None:
-    """Clients, or another process, may have taken the last. What needs no new file still goes on."""
+    """Clients can use up all file descriptors. Operations that need no new file still work."""
     with open_log(tmp_path, segment_bytes_max=300) as log:
         log.append(VOTE, entries(1, 20))
         with no_more_files():
@@ -539,10 +528,7 @@ def test_wal_append_can_be_retried_after_running_out_of_file_descriptors(
 def test_wal_falls_back_to_write_and_fdatasync_when_a_synced_write_hits_enospc(
     tmp_path: Path,
 ) -> None:
-    """The call does not say whether the write or the sync has failed.
-
-    After a failed sync everything has to be written again.
-    """
+    """The error does not say whether the write or the sync failed, so both are repeated."""
     watched = WatchedDisk()
     calls: list[str] = []
 
@@ -567,7 +553,7 @@ def test_wal_falls_back_to_write_and_fdatasync_when_a_synced_write_hits_enospc(
 def test_wal_does_not_retry_a_synced_write_that_hits_eio(
     tmp_path: Path,
 ) -> None:
-    """After an error of the disk, a later sync that succeeds proves nothing."""
+    """After an I/O error, a later successful sync does not prove that the data is on disk."""
     watched = WatchedDisk()
 
     def pwrite_durably(fd: int, data: bytes, offset: int) -> int:
@@ -587,7 +573,7 @@ def test_wal_does_not_retry_a_synced_write_that_hits_eio(
 
 
 def test_wal_finishes_a_partial_write_before_syncing(tmp_path: Path) -> None:
-    """A write may take less than it was given. The record is whole before the sync."""
+    """A write call may write fewer bytes than it was given."""
     watched = WatchedDisk()
     watched.short_bytes = 7
     with open_log(tmp_path, fsync=True, disk=watched.disk(), segment_bytes_max=400) as log:
@@ -603,7 +589,6 @@ def test_wal_finishes_a_partial_write_before_syncing(tmp_path: Path) -> None:
 
 
 def test_wal_cannot_be_opened_twice_in_one_process(tmp_path: Path) -> None:
-    """Two logs in one directory would overwrite each other, even in one process."""
     with open_log(tmp_path), pytest.raises(DataDirLockedError, match=f"pid {os.getpid()}"):
         ReplicationLog(tmp_path)
 
@@ -612,7 +597,7 @@ def test_wal_cannot_be_opened_twice_in_one_process(tmp_path: Path) -> None:
 
 
 def test_wal_is_locked_until_the_process_that_opened_it_dies(tmp_path: Path) -> None:
-    """The message names the process. A killed process leaves no lock behind."""
+    """The error names the process that holds the lock. Killing that process frees the lock."""
     program = (
         "import sys; from pathlib import Path; from raft.storage.wal import ReplicationLog;"
         "log = ReplicationLog(Path(sys.argv[1])); print('open', flush=True); sys.stdin.read()"
@@ -637,7 +622,6 @@ def test_wal_is_locked_until_the_process_that_opened_it_dies(tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_write_ahead_log_needs_under_30_bytes_of_memory_per_write() -> None:
-    """A million batches of one entry take less than 30 MB, 30 bytes each."""
     count = 20_000
     tracemalloc.start()
     try:
@@ -656,7 +640,6 @@ def test_write_ahead_log_needs_under_30_bytes_of_memory_per_write() -> None:
 def test_wal_recovery_reads_records_larger_than_its_read_buffer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read_bytes: int
 ) -> None:
-    """Recovery reads a file in pieces. It does not matter where one ends."""
     write_log(tmp_path, entries(1, 40), [entry(41)], entries(42, 43), [entry(44, data=b"x" * 3000)])
     monkeypatch.setattr(wal_format, "_READ_BYTES", read_bytes)
 

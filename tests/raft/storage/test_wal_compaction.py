@@ -35,10 +35,7 @@ SEGMENT_BYTES_MAX = 400
 
 
 def write_segments(directory: Path, last: int = 40) -> None:
-    """A log with one entry in each batch and many segments.
-
-    Its last vote is in the second-last segment.
-    """
+    """Write a log of many segments, with one entry in each record."""
     write_log(
         directory,
         *([item] for item in entries(1, last)),
@@ -47,15 +44,14 @@ def write_segments(directory: Path, last: int = 40) -> None:
 
 
 def first_indexes(directory: Path) -> list[int]:
-    """The first index in each segment's name."""
+    """Return the first index of each segment, as given by its file name."""
     return [int(path.stem.rsplit("-", 1)[1], 16) for path in segments(directory)]
 
 
-# ---- Dropping ----------------------------------------------------------------------------------
+# ---- Compacting ----------------------------------------------------------------------------------
 
 
 def test_wal_compaction_deletes_only_segments_wholly_before_the_index(tmp_path: Path) -> None:
-    """As many whole segments as possible, but never the last one, and no newer entry."""
     write_segments(tmp_path)
     starts = first_indexes(tmp_path)
     assert len(starts) > 5
@@ -70,11 +66,10 @@ def test_wal_compaction_deletes_only_segments_wholly_before_the_index(tmp_path: 
             assert log.size_bytes == sum(path.stat().st_size for path in segments(tmp_path))
             with pytest.raises(IndexError, match="not in the log"):
                 log.read(expected - 1, 40, 1 << 20)
-        assert log.drop_before(3) == starts[-1]  # no way back
+        assert log.drop_before(3) == starts[-1]  # the first index never goes back
 
 
 def test_compacted_wal_reopens_at_its_new_first_index(tmp_path: Path) -> None:
-    """It still knows its hard state, the term before its first entry, and what is left."""
     old, new = (Membership((Member("a" * 16, name, "h", 1, 2, True),)) for name in ("n", "m"))
     with open_log(tmp_path, segment_bytes_max=SEGMENT_BYTES_MAX) as log:
         log.append(VOTE, [Entry(1, 1, EntryKind.MEMBERSHIP, old.encode()), *entries(2, 9)])
@@ -87,7 +82,7 @@ def test_compacted_wal_reopens_at_its_new_first_index(tmp_path: Path) -> None:
         assert log.drop_before(25) == 18
         assert log._index.term_runs == [(18, 2), (26, 3)]
         log.append(None, entries(41, 42, term=3))
-        # A term is compared with the one before the first index, too.
+        # The log remembers the term of the last compacted entry, and rejects a lower term.
         with pytest.raises(AssertionError, match="follows one of term 2"):
             log.append(None, [entry(18, term=1)])
 
@@ -109,7 +104,7 @@ def test_compacted_wal_reopens_at_its_new_first_index(tmp_path: Path) -> None:
 
 
 def test_wal_compaction_always_keeps_the_last_segment(tmp_path: Path) -> None:
-    """A log always has a file, so it remembers its vote."""
+    """The last segment holds the node's term and vote."""
     write_segments(tmp_path)
     *_, before, last = segments(tmp_path)
     before.with_suffix(".seg.torn").write_bytes(b"kept for people as long as its segment")
@@ -130,7 +125,6 @@ def test_wal_compaction_always_keeps_the_last_segment(tmp_path: Path) -> None:
 def test_wal_refuses_all_changes_after_a_disk_failure_during_compaction(
     tmp_path: Path, call: str
 ) -> None:
-    """This failure is as final as that of an append."""
     write_segments(tmp_path)
     watched = WatchedDisk()
     with open_log(tmp_path, fsync=True, disk=watched.disk()) as log:
@@ -157,7 +151,7 @@ def test_wal_refuses_all_changes_after_a_disk_failure_during_compaction(
 def test_wal_reset_empties_the_log_and_continues_at_the_given_index(
     tmp_path: Path, index: int
 ) -> None:
-    """The new beginning may be before the old log, in it or after it. The vote stays."""
+    """The given index may lie before, inside or after the old log. The vote is kept."""
     vote = HardState(3, "b" * 16)
     write_segments(tmp_path)
     with open_log(tmp_path) as log:
@@ -184,7 +178,6 @@ def test_wal_reset_empties_the_log_and_continues_at_the_given_index(
 
 
 def test_wal_reset_on_a_full_disk_changes_nothing(tmp_path: Path) -> None:
-    """So it can be tried again when there is some."""
     write_segments(tmp_path)
     watched = WatchedDisk()
     with open_log(tmp_path, disk=watched.disk()) as log:
@@ -209,7 +202,7 @@ def test_wal_reset_on_a_full_disk_changes_nothing(tmp_path: Path) -> None:
 def _outcomes(
     directory: Path, change: Callable[[ReplicationLog], object], *, power_loss: bool
 ) -> list[RecoveredLog]:
-    """The recovered logs if the process, or the power, fails after 0, 1, 2 ... calls."""
+    """Crash ``change`` after 0, 1, 2, ... disk calls, and return the log recovered each time."""
     write_segments(directory / "whole")
     outcomes: list[RecoveredLog] = []
     for calls_max in range(1000):
@@ -226,7 +219,7 @@ def _outcomes(
                 done = True
         if power_loss:
             power.lose_power(copy, lambda low, _high: low)
-        # The second finds what the first left.
+        # Recover twice, to check that recovery leaves the files in a consistent state.
         outcomes += [recover(copy), recover(copy)]
         assert outcomes[-1] == outcomes[-2]
         with open_log(copy) as log:
@@ -243,7 +236,6 @@ def _outcomes(
 def test_crash_during_wal_compaction_loses_no_retained_entry(
     tmp_path: Path, power_loss: bool
 ) -> None:
-    """The entries go step by step, from the front."""
     outcomes = _outcomes(tmp_path, lambda log: log.drop_before(30), power_loss=power_loss)
 
     firsts = [recovered.first_index for recovered in outcomes]
@@ -260,7 +252,7 @@ def test_crash_during_wal_compaction_loses_no_retained_entry(
 @pytest.mark.parametrize("power_loss", [False, True])
 @pytest.mark.parametrize("index", [20, 100])
 def test_wal_reset_is_atomic_across_a_crash(tmp_path: Path, power_loss: bool, index: int) -> None:
-    """There is never a part of the old log, or a log without its vote."""
+    """Recovery must never find a part of the old log, or a log without its vote."""
     outcomes = _outcomes(tmp_path, lambda log: log.reset(index, 1), power_loss=power_loss)
 
     new = RecoveredLog(VOTE, index + 1, 1, index, (), (), ())
@@ -276,8 +268,6 @@ def test_wal_reset_is_atomic_across_a_crash(tmp_path: Path, power_loss: bool, in
 @pytest.mark.slow
 @pytest.mark.parametrize("power_loss", [False, True])
 def test_overwriting_wal_entries_is_atomic_across_a_crash(tmp_path: Path, power_loss: bool) -> None:
-    """The replacement needs a new segment. It counts only when its record is there."""
-
     def replace(log: ReplicationLog) -> None:
         log.append(HardState(2, None), entries(4, 6, term=2))
 
@@ -299,10 +289,7 @@ def test_overwriting_wal_entries_is_atomic_across_a_crash(tmp_path: Path, power_
 def test_wal_read_is_consistent_while_another_thread_changes_the_log(
     tmp_path: Path,
 ) -> None:
-    """One read sees the log as it was at one moment: no gap in it, and no falling terms.
-
-    A file stays open while anyone reads it. So its number can't stand for another file.
-    """
+    """Each read must see the log as of one moment, without gaps or decreasing terms."""
     seed = 11
     rng = random.Random(seed)
     done = threading.Event()
@@ -314,7 +301,7 @@ def test_wal_read_is_consistent_while_another_thread_changes_the_log(
             try:
                 found = log.read(first, first + 15, 1 << 20)
             except IndexError as error:
-                assert "the log" in str(error)  # cut or dropped a moment ago
+                assert "the log" in str(error)  # the entry was just truncated or compacted
                 continue
             terms = [item.term for item in found]
             assert found == [entry(first + i, term) for i, term in enumerate(terms)], f"{seed=}"

@@ -1,4 +1,4 @@
-"""The durable log after a crash or on a bad disk: what it cuts, and what it refuses."""
+"""Tests of log recovery after a crash or disk damage: what it truncates, and what it refuses."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FLIPS = (0x01, 0x80, 0xFF)
 
 @pytest.fixture(autouse=True)
 def few_zeros(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes files so short that a test can damage each of their bytes."""
+    """Preallocate so little that a test can damage every byte of a file."""
     monkeypatch.setattr(wal, "_PREALLOCATE_BYTES", 5 * SECTOR_BYTES)
 
 
@@ -49,7 +49,6 @@ def put(path: Path, offset: int, data: bytes) -> None:
 def test_wal_recovery_treats_trailing_zeros_as_a_clean_end(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, zeros: int, segment_bytes_max: int
 ) -> None:
-    """In any segment, however many there are: no copy, no cut, no warning, and more can follow."""
     write_log(tmp_path, *([item] for item in entries(1, 20)), segment_bytes_max=segment_bytes_max)
     contents = {}
     for segment in segments(tmp_path):
@@ -68,7 +67,7 @@ def test_wal_recovery_treats_trailing_zeros_as_a_clean_end(
 def test_wal_recovery_durably_truncates_a_torn_tail_before_new_appends(
     tmp_path: Path,
 ) -> None:
-    """The cut is durable before the next record, which may be shorter than the torn one."""
+    """The next record may be shorter than the torn one, whose remains must not follow it."""
     watched = WatchedDisk()
     write_log(tmp_path, entries(1, 2), [entry(3, data=b"x" * 3 * SECTOR_BYTES)])
     segment = segments(tmp_path)[0]
@@ -95,10 +94,7 @@ def test_wal_recovery_durably_truncates_a_torn_tail_before_new_appends(
 def test_torn_last_wal_record_is_recovered_whole_or_not_at_all(
     tmp_path: Path, ahead_bytes: int, with_zeros: bool
 ) -> None:
-    """Any of its sectors may be on the disk: the record is there or not, and the log always opens.
-
-    The file may also have its old length or the new one.
-    """
+    """A crash can persist any subset of the record's sectors, and the old or new file length."""
     last = entry(3, data=b"x" * 700 + bytes(600) + b"y" * 500)
     write_log(tmp_path, [entry(1)], [entry(2, data=b"z" * (1 + ahead_bytes))])
     segment = segments(tmp_path)[0]
@@ -130,10 +126,7 @@ def test_torn_last_wal_record_is_recovered_whole_or_not_at_all(
 
 
 def test_wal_recovery_drops_a_last_record_with_an_unwritten_sector(tmp_path: Path) -> None:
-    """The sectors of one write may arrive in any order.
-
-    The missing ones are zeros (etcd's rule).
-    """
+    """The sectors of a write can reach the disk in any order. As in etcd, zeros mean unwritten."""
     last = entry(3, data=b"x" * 4 * SECTOR_BYTES)
     write_log(tmp_path, entries(1, 2), [last])
     segment = segments(tmp_path)[0]
@@ -145,14 +138,14 @@ def test_wal_recovery_drops_a_last_record_with_an_unwritten_sector(tmp_path: Pat
         torn[sector : sector + SECTOR_BYTES] = bytes(len(data[sector : sector + SECTOR_BYTES]))
         segment.write_bytes(torn)
         assert recover(tmp_path).last_index == 2
-    # A wrong byte in a last record that lacks no sector is no crash, but damage.
+    # A flipped byte in a fully written last record is corruption, not a torn write.
     segment.write_bytes(data)
     for offset in range(start + 16, end, 100):
         flip(segment, offset)
         with pytest.raises(CorruptLogError, match="wrong checksum"):
             recover(tmp_path)
         flip(segment, offset)
-    # And so are the same zeros before another record.
+    # A zeroed sector is also corruption if another record follows it.
     put(segment, start, bytes(end - start))
     write_log(tmp_path, [last], [entry(4)])
     torn = bytearray(segment.read_bytes())
@@ -165,13 +158,13 @@ def test_wal_recovery_drops_a_last_record_with_an_unwritten_sector(tmp_path: Pat
 def test_wal_recovery_accepts_a_zeroed_header_only_if_a_crash_explains_it(
     tmp_path: Path,
 ) -> None:
-    """A crash takes the header's whole sector, and leaves no whole record after it."""
+    """A torn write zeroes the header's whole sector, and no complete record can follow it."""
     last = entry(3, data=b"x" * 2 * SECTOR_BYTES)
     write_log(tmp_path, [entry(1)], [entry(2)], [last])
     segment = segments(tmp_path)[0]
     data, start = segment.read_bytes(), record_ends(segment)[-2]
 
-    put(segment, start, bytes(16))  # of the header's sector, zeros up to here only
+    put(segment, start, bytes(16))  # zero the header, but not the rest of its sector
     with pytest.raises(CorruptLogError, match="header has a wrong checksum"):
         recover(tmp_path)
     put(segment, start, bytes(SECTOR_BYTES - start))
@@ -186,7 +179,7 @@ def test_wal_recovery_accepts_a_zeroed_header_only_if_a_crash_explains_it(
 
 
 def test_wal_recovery_refuses_a_torn_segment_that_is_not_the_last(tmp_path: Path) -> None:
-    """Only the last segment was being written. The earlier ones were complete."""
+    """A crash can tear only the last segment, because the earlier ones were already complete."""
     write_log(tmp_path, *([item] for item in entries(1, 20)), segment_bytes_max=300)
     segment = segments(tmp_path)[1]
     data = segment.read_bytes()
@@ -228,7 +221,7 @@ def test_wal_recovery_refuses_an_earlier_segment_that_lost_its_last_record(
     after: tuple[HardState | None, list[Entry]],
     reason: str,
 ) -> None:
-    """The next segment's header says where, in which term and under which vote the log ended."""
+    """The next segment's header records the index, term and vote at which the log ended."""
     write_log(tmp_path, entries(1, 2))
     with open_log(tmp_path) as log:
         log.append(*lost)
@@ -245,7 +238,6 @@ def test_wal_recovery_refuses_an_earlier_segment_that_lost_its_last_record(
 @pytest.mark.proof
 @pytest.mark.parametrize("segment_bytes_max", [64 << 20, 150])
 def test_wal_recovery_detects_any_flipped_byte(tmp_path: Path, segment_bytes_max: int) -> None:
-    """No wrong byte in any file passes as what was written."""
     write_log(
         tmp_path, entries(1, 2), [entry(3)], entries(4, 6), segment_bytes_max=segment_bytes_max
     )
@@ -270,7 +262,6 @@ def test_wal_recovery_detects_any_flipped_byte(tmp_path: Path, segment_bytes_max
 def test_corruption_in_a_record_full_of_zeros_never_yields_a_wrong_entry(
     tmp_path: Path,
 ) -> None:
-    """A last record with a sector of zeros may look torn. What follows it may be a torn tail."""
     last = entry(3, data=b"x" + bytes(1500) + b"x")
     write_log(tmp_path, entries(1, 2), [last])
     segment = segments(tmp_path)[0]
@@ -288,10 +279,7 @@ def test_corruption_in_a_record_full_of_zeros_never_yields_a_wrong_entry(
 
 
 def test_wal_recovery_refuses_a_log_with_a_missing_segment(tmp_path: Path) -> None:
-    """Segments have numbers, so one can't disappear from the middle unnoticed.
-
-    One at the front may have been dropped. The saved state tells whether it was.
-    """
+    """The first segment is exempt, because its absence looks like compaction."""
     write_log(tmp_path, *([item] for item in entries(1, 20)), segment_bytes_max=300)
 
     for segment in segments(tmp_path)[1:-1]:
@@ -303,7 +291,7 @@ def test_wal_recovery_refuses_a_log_with_a_missing_segment(tmp_path: Path) -> No
 
 
 def test_wal_recovery_refuses_a_renamed_segment(tmp_path: Path) -> None:
-    """A segment's header repeats its name, so files can't change places."""
+    """A segment's header repeats the numbers in its file name."""
     write_log(tmp_path, entries(1, 3))
     segment = segments(tmp_path)[0]
 
@@ -317,7 +305,6 @@ def test_wal_recovery_refuses_a_renamed_segment(tmp_path: Path) -> None:
 def test_wal_recovery_refuses_well_formed_records_that_break_raft_invariants(
     tmp_path: Path,
 ) -> None:
-    """Right checksums are not enough. There must be no gap, no falling term and no second vote."""
     wrong = [
         (None, [entry(5, term=2)]),
         (None, [entry(4, term=2), entry(6, term=2)]),
@@ -343,7 +330,7 @@ def test_wal_recovery_refuses_well_formed_records_that_break_raft_invariants(
 
 
 def test_wal_recovery_refuses_a_segment_header_with_an_undecodable_vote(tmp_path: Path) -> None:
-    """A right checksum over nonsense gets the same error as all other damage (found by fuzzing)."""
+    """The header's checksum is valid here, so only decoding the vote can reveal the damage."""
     write_log(tmp_path, entries(1, 2))
     segment = segments(tmp_path)[0]
     data = segment.read_bytes()
@@ -359,7 +346,7 @@ def test_wal_recovery_refuses_a_segment_header_with_an_undecodable_vote(tmp_path
 def test_wal_of_another_format_version_is_refused_with_advice_to_run_that_version(
     tmp_path: Path, version: int, fields_bytes: int
 ) -> None:
-    """An unknown format is no damage. Nobody should throw the data away for it."""
+    """An unknown format is not corruption, so the error must not lead anyone to delete the data."""
     write_log(tmp_path, entries(1, 3))
     segment = segments(tmp_path)[0]
     data = segment.read_bytes()
@@ -378,7 +365,7 @@ def test_wal_of_another_format_version_is_refused_with_advice_to_run_that_versio
 def test_wal_entry_of_an_unknown_kind_is_reported_as_a_version_mismatch(
     tmp_path: Path,
 ) -> None:
-    """Its checksum is right, so it is no damage."""
+    """The record's checksum is valid, so another version must have written it."""
     write_log(tmp_path, [entry(1)._replace(kind=cast("EntryKind", 9))])
 
     with pytest.raises(UnknownFormatError, match=r"unknown kind 9.*Start the version"):

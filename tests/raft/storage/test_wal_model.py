@@ -1,4 +1,4 @@
-"""The durable log beside a plain list: both must hold the same, whatever happens."""
+"""A model-based test: after any operations, the write-ahead log must equal a plain list."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.raft.support.log_files import IDENTITY, PowerLossDisk, entry, segment
 
 
 class LogMachine(RuleBasedStateMachine):
-    """The log beside a plain list. Whatever happens, both hold the same."""
+    """Applies each random operation to both the log and a list, and compares the two."""
 
     segment_bytes_max = 400
     keep_dropped = False
@@ -39,7 +39,7 @@ class LogMachine(RuleBasedStateMachine):
         self.first = 1  # index of the model's first entry
         self.base_term = 0
         self.model: list[Entry] = []
-        self.dropped: list[Entry] = []  # since the log was last reset
+        self.dropped: list[Entry] = []  # the entries compacted since the last reset
         self.log = self._open()
         self.log.save_identity(IDENTITY)
 
@@ -57,7 +57,7 @@ class LogMachine(RuleBasedStateMachine):
         return self.first + len(self.model) - 1
 
     def _batch(self, back: int, count: int, step: int, size: int) -> tuple[HardState, list[Entry]]:
-        """A hard state and entries that replace the last ``back`` ones."""
+        """Return a hard state, and a batch that replaces the last ``back`` entries."""
         term = self.hard_state.term + step
         hard_state = HardState(term, None) if step else self.hard_state
         if term == 0:
@@ -79,7 +79,7 @@ class LogMachine(RuleBasedStateMachine):
             self.first = first
 
     def _reachable(self, index: int) -> int:
-        """No state is older than what was dropped behind another one."""
+        """With an archive, raise a reset index so that it does not lie before archived entries."""
         return max(index, self.first - 1) if self.keep_dropped else index
 
     def _did_reset(self, index: int, term: int) -> None:
@@ -141,10 +141,7 @@ class LogMachine(RuleBasedStateMachine):
     def lose_power_in_append(
         self, fate: st.DataObject, back: int, count: int, size: int, syncs: int
     ) -> None:
-        """Acknowledged entries are there.
-
-        The batch that was being written is there, or nothing of it.
-        """
+        """Check that earlier entries survive, and that the new batch is either whole or absent."""
         hard_state, batch = self._batch(back, count, 1, size)
         self.power.syncs_left = syncs
         done = False
@@ -159,7 +156,7 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(fate=st.data(), ahead=st.integers(1, 30), syncs=st.integers(0, 3))
     def lose_power_in_drop(self, fate: st.DataObject, ahead: int, syncs: int) -> None:
-        """Some of the entries to be dropped may be left. All others are there."""
+        """Check that only entries which were to be compacted are missing after the power loss."""
         index = self.first + ahead
         self.power.syncs_left = syncs
         with suppress(OSError):
@@ -171,7 +168,7 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(fate=st.data(), index=st.integers(1, 40), syncs=st.integers(0, 5))
     def lose_power_in_reset(self, fate: st.DataObject, index: int, syncs: int) -> None:
-        """The old log is there, or the new one."""
+        """Check that recovery finds either the whole old log or the new, empty one."""
         index = self._reachable(index)
         term = self.hard_state.term
         self.power.syncs_left = syncs
@@ -242,7 +239,6 @@ class LogMachine(RuleBasedStateMachine):
 def test_wal_matches_a_list_model_under_random_operations_and_power_losses(
     segment_bytes_max: int, keep_dropped: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Appends, replacements, restarts and power losses in any order (hypothesis prints them)."""
     monkeypatch.setattr(LogMachine, "segment_bytes_max", segment_bytes_max)
     monkeypatch.setattr(LogMachine, "keep_dropped", keep_dropped)
     monkeypatch.setattr(wal, "_PREALLOCATE_BYTES", 1500)

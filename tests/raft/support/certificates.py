@@ -1,4 +1,4 @@
-"""Certificates for tests: an authority, and what it has signed for this host."""
+"""Creates a test CA, and a certificate for localhost that this CA has signed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raft.transport.tls import TlsFiles
 def make_certificates(
     directory: Path, begins: datetime | None = None, ends: datetime | None = None
 ) -> TlsFiles:
-    """Write them into this directory. They hold now, and for long, unless a time is given."""
+    """Write the certificate, key and CA files. ``begins`` and ``ends`` limit the validity."""
     authority = trustme.CA()
     signed = authority.issue_cert("127.0.0.1", "localhost", not_before=begins, not_after=ends)
     files = TlsFiles(directory / "node.pem", directory / "node-key.pem", directory / "ca.pem")

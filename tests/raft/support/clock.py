@@ -11,12 +11,12 @@ from raft.transport.timers import Timers
 from raft.util.clock import Clock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
-START_S = 100_000.0  # not 0, which stands for "long ago" in many fields
-POLL_S = 0.002  # in real time: how soon a waiting thread sees a step
+START_S = 100_000.0  # not 0, because many time fields use 0 to mean "long ago"
+POLL_S = 0.002  # how often, in real seconds, a waiting thread checks the fake time
 
 
 class SteppedClock(Clock):
-    """Stands still until ``advance``: no timer fires, no budget runs out, and every duration is 0."""
+    """A clock that is frozen between calls of ``advance`` or ``skip``."""
 
     def __init__(self) -> None:
         self._now_s = START_S
@@ -27,14 +27,14 @@ class SteppedClock(Clock):
             wall_ms=lambda: round(1000 * (self._now_s + wall_ahead_s)),
             thread_cpu_s=lambda: 0.0,
         )
-        self.on_advance: list[Callable[[], object]] = []  # what runs the work that is due
+        self.on_advance: list[Callable[[], object]] = []  # callbacks that run the due timers
 
     def skip(self, duration_s: float) -> None:
-        """Move the time, and run nothing. For any thread, and while the event loop is held up."""
+        """Move the time forward without running callbacks. Any thread may call this."""
         self._now_s += duration_s
 
     def advance(self, duration_s: float) -> None:
-        """Move the time, and run ``on_advance`` once, however long the step is."""
+        """Move the time forward, and call each ``on_advance`` callback once."""
         self.skip(duration_s)
         for run in self.on_advance:
             run()
@@ -42,7 +42,7 @@ class SteppedClock(Clock):
     def advance_until(
         self, condition: Callable[[], object], what: str, step_s: float = 0.1
     ) -> None:
-        """``eventually``, with a step after each check: for timers that other threads set meanwhile."""
+        """Advance the clock in steps of ``step_s`` until ``condition`` holds."""
         eventually(lambda: condition() or self.advance(step_s), what)
 
     def wait_until(self, deadline_s: float, wait: Callable[[float], bool]) -> bool:
@@ -56,7 +56,7 @@ class ManualLoop(EventLoop):
         self.clock, self.steps, self._timers = clock, (), Timers(self.wake)
 
     def wake(self) -> None:
-        """It never sleeps."""
+        """Do nothing, because this loop never sleeps."""
 
     def iterate(self) -> None:
         """Run the timers and the steps that are due, and nothing else."""
@@ -72,7 +72,7 @@ def step_loop(loop: EventLoop) -> None:
         nonlocal count
         timeout_s = iterate()
         count += 1
-        if count > 1:  # the first may have polled its sockets before this call
+        if count > 1:  # the first iteration may have polled its sockets before this call
             done.set()
         else:
             loop.schedule_iteration()

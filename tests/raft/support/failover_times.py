@@ -22,14 +22,14 @@ SUCCESSOR_STALL_S = 0.25
 
 
 class Failover(NamedTuple):
-    """How a failover has ended."""
+    """The outcome of one simulated failover."""
 
     seconds: float
     leader: MemberId | None
 
 
 class FailingCluster(TimedCluster):
-    """A cluster in which one mishap strikes the first election after the leader's fault."""
+    """A cluster that can inject a second fault (``mishap``) into the election after a failure."""
 
     def __init__(self, voters: str, seed: int) -> None:
         self._chance = Random(seed)
@@ -41,7 +41,7 @@ class FailingCluster(TimedCluster):
         self.run(self._chance.randint(0, 5) / 10)
 
     def kill(self, name: MemberId) -> None:
-        """End a server's process, which the others learn from its port."""
+        """Kill a server, and tell the others, as if its port had refused their connections."""
         self._dead += name
         self.frozen += name
         self.cut(name)
@@ -57,7 +57,7 @@ class FailingCluster(TimedCluster):
         self.flush(self[name])
 
     def hand_over_after_a_pause(self, name: MemberId) -> None:
-        """Hand over in a term in which the followers have once given the leader up."""
+        """Freeze the leader until its followers suspect it, let it recover, and then hand over."""
         followers = [core for other, core in self.cores.items() if other != name]
         for core in followers:
             core.may_campaign = False
@@ -84,7 +84,8 @@ class FailingCluster(TimedCluster):
                 self._candidate = message.sender
                 self._strike_candidate()
             if message.transfer and message.to != "a" and self["a"].term == message.term:
-                # The worst order: the old leader's next ping overtakes the successor's request.
+                # Force the worst order: the old leader's ping arrives before the successor's vote
+                # request.
                 super()._deliver(Ping("a", message.to, message.term, self.now_ms))
         elif is_vote and self.mishap == "votes are lost" and message.term == 2:
             return
@@ -109,7 +110,7 @@ MISHAPS = ("none", "candidate stalls", "votes are lost", "candidate dies")
 
 
 def fail_over(voters: str, fault: str, mishap: str, seed: int) -> Failover:
-    """Strike the leader a, and wait until a majority follows a live leader of a later term."""
+    """Inject the fault into leader a, and run until a majority follows a new leader."""
     cluster = FailingCluster(voters, seed)
     cluster.mishap = mishap
     FAULTS[fault](cluster, "a")

@@ -1,4 +1,4 @@
-"""What any ``conftest.py`` may import: a profile for hypothesis, and restless threads."""
+"""A hypothesis profile and a fixture that any ``conftest.py`` may import."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-# No time limits for examples: these would measure the machine, not the code. Each run
-# tries the same examples.
+# Examples have no deadline, because a slow machine would miss it. Every run tries the same
+# examples.
 settings.register_profile(
     "any machine", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -18,7 +18,7 @@ settings.load_profile("any machine")
 
 @pytest.fixture
 def restless_threads() -> Iterator[None]:
-    """Make threads take turns so often that they interrupt each other within a step."""
+    """Make Python switch threads very often, to provoke races."""
     interval_s = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield

@@ -1,6 +1,6 @@
-"""A small state machine for the tests of whole nodes: keys with values.
+"""A small key-value state machine for tests of whole nodes.
 
-A command is words with blanks between them: ``SET key value``, ``DEL key`` or ``INCR key``.
+Commands are space-separated words: ``SET key value``, ``DEL key`` or ``INCR key``.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError
 from raft.core.limits import STEP_S_MAX
 
-TIME_KEY = "time"  # holds the latest timestamp
+TIME_KEY = "time"  # the key under which the latest timestamp is stored
 
 
 def command(*args: str) -> bytes:
-    """The data of a command's log entry."""
+    """Encode a command as the data of a log entry."""
     return " ".join(args).encode()
 
 
 class Keys:
-    """The state, as ``raft.apply.file_state.State`` asks for it."""
+    """A dictionary that implements ``raft.apply.file_state.State``."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}
@@ -48,15 +48,15 @@ class Keys:
 
 
 class KeysMachine(StateFile):
-    """Keys in a file, with hashes for the hash check, timestamps, and faults that a test may enable."""
+    """A file-backed key-value state machine with state hashes, timestamps and injectable faults."""
 
-    is_wrong = False  # it no longer does what the log says, as if its memory were broken
-    failure: Exception | None = None  # raised by ``apply``
+    is_wrong = False  # if True, it applies wrong commands, so its state diverges
+    failure: Exception | None = None  # if set, ``apply`` raises this exception
 
     def __init__(self, directory: Path) -> None:
         self.keys = Keys()
         super().__init__(directory, self.keys)
-        self._hashes = {self.position.index: self.state_hash}  # by index
+        self._hashes = {self.position.index: self.state_hash}  # the state hash after each index
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
         if self.failure is not None:
@@ -69,7 +69,7 @@ class KeysMachine(StateFile):
             is_known = entry.data.startswith((b"SET ", b"DEL ", b"INCR "))
             if entry.kind is EntryKind.COMMAND and not is_known:
                 if results:
-                    break  # it comes again, as the first
+                    break  # the next call starts with this entry, and raises
                 raise NewerProgramNeededError(f"start the version that knows {entry.data!r}")
             results += super().apply([entry])
             self._hashes[entry.index] = self.state_hash
@@ -83,7 +83,7 @@ class KeysMachine(StateFile):
 
     @property
     def state_hash(self) -> int:
-        """Python's own hash will do, because all nodes of a test are in one process."""
+        """Hash the state. ``hash`` suffices, because all nodes of a test share one process."""
         with self.locked():
             return hash(frozenset(self.keys.values.items())) % (1 << 64)
 

@@ -1,4 +1,4 @@
-"""Logs on disk for the tests: small, quick to write, and easy to damage."""
+"""Helpers that write small log files, damage them, and simulate disk failures."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ VOTE = HardState(term=1, voted_for=IDENTITY.member_id)
 
 
 def entry(index: int, term: int = 1, data: bytes | None = None) -> Entry:
-    """An entry whose data names its index and term, so that a wrong one is noticed."""
+    """Return an entry whose data names its index and term, so that a mix-up is noticed."""
     return Entry(index, term, EntryKind.COMMAND, data or b"%d of %d" % (index, term))
 
 
@@ -37,7 +37,7 @@ def open_log(
     keep_dropped: bool = False,
     disk: DiskOps | None = None,
 ) -> closing[ReplicationLog]:
-    """Open a log, by default without waiting for the disk. A new one gets an identity."""
+    """Open a log, by default without fsync. A new log is given an identity."""
     log = ReplicationLog(
         directory,
         fsync=fsync,
@@ -69,7 +69,7 @@ def segments(directory: Path) -> list[Path]:
 
 
 def record_ends(segment: Path) -> list[int]:
-    """The offset at which each record ends, the file header's first."""
+    """Return the offset at which the segment's header ends, and then that of each record's end."""
     with segment.open("rb") as file:
         found = wal_format.scan_records(segment, file.fileno(), segment.stat().st_size)
         records = [(offset, offset + size_bytes) for offset, size_bytes, _kind, _data in found]
@@ -77,7 +77,7 @@ def record_ends(segment: Path) -> list[int]:
 
 
 def append_raw(directory: Path, hard_state: HardState | None, batch: list[Entry]) -> int:
-    """Write a whole record that ``append`` would refuse, and return where it begins."""
+    """Write a record without the checks of ``append``, and return its offset."""
     segment = segments(directory)[-1]
     start = wal_format.next_record_offset(record_ends(segment)[-1])
     with segment.open("r+b") as file:
@@ -99,14 +99,14 @@ def path_of(fd: int) -> Path:
 
 
 class WatchedDisk:
-    """A disk that remembers the order of calls, and fails on demand: by kind or by number."""
+    """A disk that records its calls. It can fail a given kind of call, or all after a count."""
 
     def __init__(self) -> None:
-        self.calls: list[tuple[str, str]] = []  # call and file name
+        self.calls: list[tuple[str, str]] = []  # (name of the call, file name)
         self.fail: dict[str, OSError] = {}
-        self.short_bytes = sys.maxsize  # the most that one write takes
-        self.calls_max = sys.maxsize  # all further ones fail, and do nothing
-        self.free_bytes = sys.maxsize  # what writes may still take, then the disk is full
+        self.short_bytes = sys.maxsize  # the most bytes that one write call accepts
+        self.calls_max = sys.maxsize  # calls beyond this count fail and have no effect
+        self.free_bytes = sys.maxsize  # how many more bytes fit before the disk is full
 
     def disk(self) -> DiskOps:
         return DiskOps(
@@ -155,14 +155,15 @@ class WatchedDisk:
 
 
 class PowerLossDisk:
-    """A disk that knows what would survive a power failure, and can lose the rest."""
+    """A disk that tracks what has been synced, so that it can simulate a power loss."""
 
     def __init__(self) -> None:
         self._synced: dict[Path, bytes] = {}  # a file's content at its last sync
-        self._names: set[Path] = set()  # that are in a synced directory
-        self._unlinked: dict[Path, bytes] = {}  # that still are; synced contents
-        self._renamed: dict[Path, Path] = {}  # of these, those that have another name now
-        self.syncs_left = sys.maxsize  # until the power fails, within a sync
+        self._names: set[Path] = set()  # files whose directory entries are synced
+        # Files whose deletion or renaming is not synced yet, with their synced contents.
+        self._unlinked: dict[Path, bytes] = {}
+        self._renamed: dict[Path, Path] = {}  # old name -> new name, for unsynced renames
+        self.syncs_left = sys.maxsize  # how many syncs succeed before the power fails
 
     def disk(self) -> DiskOps:
         return DiskOps(
@@ -204,9 +205,9 @@ class PowerLossDisk:
             self._unlinked[path] = synced
 
     def lose_power(self, directory: Path, choose: Callable[[int, int], int]) -> None:
-        """Undo what was not synced: sectors, lengths and names, each as ``choose`` says.
+        """Simulate a power loss: undo some of the unsynced sectors, file lengths and names.
 
-        It is asked for a number between two, of which the lower one means that all is lost.
+        ``choose(low, high)`` picks a number for each decision, where ``low`` loses the change.
         """
         self.syncs_left = sys.maxsize
         for path, content in self._unlinked.items():

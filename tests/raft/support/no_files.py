@@ -1,4 +1,4 @@
-"""A process that can open no more files."""
+"""Simulates a process that has run out of file descriptors."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def no_more_files() -> Iterator[None]:
-    """Within this context the system refuses each new file to this process: EMFILE."""
+    """Make every attempt to open a file in this process fail with EMFILE."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
     try:

@@ -1,4 +1,4 @@
-"""Ports for the nodes of a test."""
+"""Finds free ports for the nodes of a test."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from typing import Final
 
 from raft.transport.sockets import PortTakenError, listen
 
-# Below 32,768: from there on Linux gives ports to outgoing connections.
+# These ports are below 32,768, where Linux's range of ephemeral ports begins.
 _BLOCKS: Final = range(10_000, 19_900, 10)
 _RESERVATIONS_MAX: Final = 16
 _reservations: Final[deque[ExitStack]] = deque()
 
 
 def find_free_ports(count: int) -> list[int]:
-    """``count`` consecutive ports of this host that are free now, and that no other test takes.
+    """Return ``count`` consecutive free ports, reserved against tests that run in parallel.
 
-    A port looks free until its node listens. So its block is reserved by the UDP port of the same
-    number, as KV Store's clusters do, whose tests run at the same time.
+    A TCP port looks free until its node listens. So each block of ports is reserved by binding the
+    UDP port of the same number. KV Store's clusters follow the same convention.
     """
     for _ in range(1000):
         first = secrets.choice(_BLOCKS)

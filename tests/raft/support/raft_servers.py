@@ -1,8 +1,7 @@
-"""Servers for the tests of Raft's core, and their disks.
+"""Helpers that create and drive Raft cores on simulated disks.
 
-Rule: no thread, socket or clock, and no randomness but the generator that a test passes.
-
-The tests of the core use them, the scenarios, and the simulated cluster.
+They use no threads, sockets or clocks, and only the random generator that a test passes. The core's
+tests, the scenarios and the simulated cluster share them.
 """
 
 from __future__ import annotations
@@ -45,14 +44,14 @@ CONFIG = RaftConfig(heartbeat_ticks=3, election_ticks_min=10, election_ticks_max
 def member(
     name: str, *, voter: bool = True, stays_learner: bool = False, witness: bool = False
 ) -> Member:
-    """The member of this name, which is its id too."""
+    """Return a member whose id and node name are both ``name``."""
     return Member(name, name, "127.0.0.1", 7000, 8000, voter, stays_learner, witness)
 
 
 def membership(
     voters: Iterable[str], learners: Iterable[str] = (), witness: str = ""
 ) -> Membership:
-    """Members by their one-letter names. One of the voters may be the ``witness``."""
+    """Return a membership of one-letter names. One of the voters may be the ``witness``."""
     return Membership(
         (
             *(member(v, witness=v == witness) for v in voters),
@@ -62,7 +61,7 @@ def membership(
 
 
 def put_member(core: RaftCore, changed: Member) -> int:
-    """Have a leader add this learner, or give a member another address."""
+    """Have a leader add this learner, or change the address of this member."""
     return core.change_membership(core.membership.with_member(changed))
 
 
@@ -72,12 +71,12 @@ def remove_member(core: RaftCore, name: str) -> int:
 
 
 def log_of(*terms: int) -> list[Entry]:
-    """Entries 1, 2, 3.. of these terms."""
+    """Return entries with indexes 1, 2, 3, ... and the given terms."""
     return [Entry(i, term, EntryKind.COMMAND, b"%d" % i) for i, term in enumerate(terms, 1)]
 
 
 def runs_of(entries: Sequence[Entry]) -> list[tuple[int, int]]:
-    """(first index, term) of each run of equal terms."""
+    """Return the (first index, term) of each run of entries that have the same term."""
     runs: list[tuple[int, int]] = []
     for entry in entries:
         if not runs or runs[-1][1] != entry.term:
@@ -89,24 +88,24 @@ def runs_of(entries: Sequence[Entry]) -> list[tuple[int, int]]:
 
 
 class SimState(NamedTuple):
-    """A state: its place in the log, the entries that led to it, and its content."""
+    """A simulated snapshot: its log position, the entries that it covers, and its content."""
 
     snapshot: Snapshot
-    entries: tuple[Entry, ...]  # all from the first on, so that none is lost or invented unseen
-    content: object = None  # what the state machine has saved, if there is one
+    entries: tuple[Entry, ...]  # every entry from index 1 on, so that tests can verify them
+    content: object = None  # the saved data of the state machine, if the test has one
 
 
 class SimDisk:
-    """Everything that a server finds again after a crash, which is what it has synced."""
+    """A server's simulated disk. It holds only synced data, all of which survives a crash."""
 
     def __init__(self, first_membership: Membership, *, is_witness: bool = False) -> None:
         self.is_witness = is_witness
         self.hard_state = HardState(0, None)
-        # The log: entries after the base, which is (index, term).
+        # ``base`` is the (index, term) of the last compacted entry, and ``entries`` follow it.
         self.base = (0, 0)
         self.entries: list[Entry] = []
-        # The bootstrap membership stands as if before the first entry; it has no members for a
-        # server that joins later.
+        # The initial membership is stored as a snapshot at index 0. It is empty for a server that
+        # joins later.
         self.state = SimState(Snapshot(0, 0, first_membership, 0), ())
 
     # ---- What the driver does ----
@@ -117,16 +116,16 @@ class SimDisk:
         entries: Sequence[Entry],
         log_base: tuple[int, int] | None = None,
     ) -> None:
-        """A Ready, synced."""
+        """Write and sync the contents of a Ready."""
         if log_base is not None:
-            # First, for the log can't begin in a term that it has not heard of.
+            # Save the term before the reset, because the log's term must not exceed the saved term.
             self.append(hard_state, ())
             self.reset(*log_base)
             hard_state = None
         self.append(hard_state, entries)
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """An entry replaces the one of its index and everything after it."""
+        """Append entries. Each replaces an existing entry at its index, and all later entries."""
         if hard_state is not None:
             term, voted_for = self.hard_state
             assert hard_state.term >= term
@@ -141,7 +140,10 @@ class SimDisk:
             self.entries.append(entry)
 
     def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Entries ``first..last``, at least one, then up to ``bytes_max``; none if dropped."""
+        """Return entries ``first`` to ``last``, limited to ``bytes_max`` but at least one.
+
+        The result is empty if ``first`` has been compacted.
+        """
         base = self.base[0]
         found: list[Entry] = []
         total = 0
@@ -153,12 +155,12 @@ class SimDisk:
         return found
 
     def save(self, state: SimState) -> None:
-        """Put this state in the place of the last one."""
+        """Replace the saved snapshot."""
         assert state.snapshot.index >= self.state.snapshot.index, "a state that goes back"
         self.state = state
 
     def drop_before(self, first: int) -> None:
-        """Shorten the log at its front."""
+        """Compact the log, so that it begins at index ``first``."""
         assert first <= self.state.snapshot.index + 1, "the log goes before the state has it"
         if first > self.base[0] + 1:
             last = self.entries[first - self.base[0] - 2]
@@ -166,7 +168,7 @@ class SimDisk:
             self.base = (last.index, last.term)
 
     def reset(self, index: int, term: int) -> None:
-        """Empty the log. It goes on after that entry."""
+        """Empty the log, so that it continues after the entry with this index and term."""
         assert index <= self.state.snapshot.index, "the log goes before the state has it"
         assert term <= self.hard_state.term, "the log's term is ahead of the hard state"
         self.base, self.entries = (index, term), []
@@ -180,7 +182,7 @@ class SimDisk:
         tail_count: int | None = None,
         window_bytes_max: int = WINDOW_BYTES_MAX,
     ) -> RaftCore:
-        """A server that starts from this disk, with its newest ``tail_count`` entries in memory."""
+        """Start a core from this disk, with the last ``tail_count`` entries cached in memory."""
         index, _, members, membership_index = self.state.snapshot
         reconcile_log(cast(ReplicationLog, self), self.state.snapshot)
         count = len(self.entries)
@@ -210,25 +212,24 @@ class SimDisk:
             is_witness=self.is_witness,
         )
 
-    # ---- As fit_log sees it ----
+    # ---- The interface that reconcile_log uses ----
 
     @property
     def first_index(self) -> int:
-        """The index of the first entry."""
         return self.base[0] + 1
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry; that of the base if there are none."""
+        """The index of the last entry, or of the last compacted entry if the log is empty."""
         return self.base[0] + len(self.entries)
 
     def term_at(self, index: int) -> int:
-        """The term of an entry, or of the base."""
+        """Return the term of an entry in the log, or of the last compacted entry."""
         return (
             self.base[1] if index == self.base[0] else self.entries[index - self.base[0] - 1].term
         )
 
-    # ---- What a test wants to know ----
+    # ---- Queries for tests ----
 
     def _log_holds_state(self) -> bool:
         index, term, *_ = self.state.snapshot
@@ -239,20 +240,20 @@ class SimDisk:
         return offset < len(self.entries) and self.entries[offset].term == term
 
     def found_at(self, index: int) -> Entry | None:
-        """The entry of this index that a restart would find, in the state or in the log."""
+        """Return the entry at this index that a restart would find in the snapshot or the log."""
         if index > self.base[0] and self._log_holds_state():
             offset = index - self.base[0] - 1
             return self.entries[offset] if offset < len(self.entries) else None
         return self.state.entries[index - 1] if 0 < index <= len(self.state.entries) else None
 
     def found_last_index(self) -> int:
-        """The index of the last entry that a restart would find."""
+        """Return the index of the last entry that a restart would find."""
         if not self._log_holds_state():
             return len(self.state.entries)
         return self.last_index
 
     def found(self) -> list[Entry]:
-        """Every entry from the first on that a restart would find, in the state or in the log."""
+        """Return all entries that a restart would find in the snapshot and the log."""
         if not self._log_holds_state():
             return list(self.state.entries)
         return [*self.state.entries[: self.base[0]], *self.entries]
@@ -273,7 +274,7 @@ def server(
     config: RaftConfig = CONFIG,
     seed: int = 1,
 ) -> RaftCore:
-    """A server that has just started. Its term is that of its last entry, unless given."""
+    """Return a freshly started server. ``term`` defaults to the term of its last entry."""
     disk = SimDisk(membership(voters, learners, witness), is_witness=name == witness)
     last_term = log[-1].term if log else 0
     disk.write(HardState(last_term if term is None else term, voted_for), log)
@@ -281,7 +282,7 @@ def server(
 
 
 def flush(core: RaftCore) -> list[Message]:
-    """Make everything durable at once, and return what may then be sent."""
+    """Complete all of the core's pending disk writes, and return the messages that it sends."""
     sent: list[Message] = []
     while (ready := core.ready()) is not None:
         sent += ready.messages
@@ -290,13 +291,13 @@ def flush(core: RaftCore) -> list[Message]:
 
 
 def replies(core: RaftCore, message: Message) -> list[Message]:
-    """The messages that the server sends when it gets this one."""
+    """Deliver a message to the server, and return the messages that it sends in response."""
     core.step(message)
     return flush(core)
 
 
 def answer(core: RaftCore, message: AppendEntries) -> AppendReply:
-    """The server's one answer to an append."""
+    """Deliver an append to the server, and return its single reply."""
     (reply,) = replies(core, message)
     assert isinstance(reply, AppendReply)
     return reply
@@ -310,12 +311,11 @@ def append(
     heartbeat: int = 0,
     sender: str = "b",
 ) -> AppendEntries:
-    """If an index is there already, the new entry replaces the old one and everything after it."""
     return AppendEntries(sender, "a", term, *after, entries, commit, heartbeat)
 
 
 def appends(core: RaftCore, to: MemberId) -> list[AppendEntries]:
-    """All messages that the leader has for this follower now."""
+    """Take all appends that the leader is ready to send to this follower."""
     found: list[AppendEntries] = []
     while (message := core.leadership.next_append_for_follower(to)) is not None:
         assert isinstance(message, AppendEntries), message
@@ -347,7 +347,7 @@ def elect(core: RaftCore) -> RaftCore:
 
 
 def acknowledge(core: RaftCore, *followers: str, index: int | None = None) -> None:
-    """Let followers answer that they hold the log (up to ``index``) and saw the present round."""
+    """Have the followers acknowledge the log up to ``index``, and the current heartbeat round."""
     for follower in followers:
         match_index = core.log.last_index if index is None else index
         core.step(
@@ -358,7 +358,7 @@ def acknowledge(core: RaftCore, *followers: str, index: int | None = None) -> No
 
 
 def lead(core: RaftCore | None = None) -> RaftCore:
-    """A leader whose no-op is committed, as everyone knows; server a of a, b, c unless given."""
+    """Elect the server (by default a, of voters a, b and c), and commit its no-op everywhere."""
     core = elect(core or server())
     others = [m.member_id for m in core.membership.members if m.member_id != core.member_id]
     for other in others:
@@ -371,7 +371,7 @@ def lead(core: RaftCore | None = None) -> RaftCore:
 
 
 class Readers:
-    """Reads at a leader, begun as its callers do. Its state machine applies at once what is committed."""
+    """Tracks linearizable reads on a leader, as if committed entries were applied instantly."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
@@ -380,7 +380,7 @@ class Readers:
         self._tokens: dict[PendingRequest, object] = {}
 
     def add(self, token: object) -> None:
-        """A read arrives. Raises NotLeaderError or NoLeaderError."""
+        """Start a read that ``token`` identifies. Raises NotLeaderError or NoLeaderError."""
         self._follow()
         reader = PendingRequest(self._core.term, 0.0, lambda _: None)
         reader.last_index = self._core.read_index()
@@ -389,30 +389,30 @@ class Readers:
         self._tokens[reader] = token
 
     def take(self) -> list[tuple[int, list[object]]]:
-        """The reads that may go on by now, behind their read indexes."""
+        """Take the reads that may now be served, as (read index, tokens) pairs."""
         self._follow()
         due = self._reads.take_ready(self._leadership.confirmed_round, self._core.log.commit_index)
         by_index = groupby(due, key=attrgetter("last_index"))
         return [(index, [*map(self._tokens.pop, readers)]) for index, readers in by_index]
 
     def _follow(self) -> None:
-        """Reads end with their leadership."""
+        """Discard the pending reads if the leadership in which they began has ended."""
         if self._leadership is not self._core.leadership:
             self._leadership, self._reads, self._tokens = self._core.leadership, PendingReads(), {}
 
 
 def terms(core: RaftCore) -> list[int]:
-    """The terms of the entries in the log."""
+    """Return the term of each entry in the log."""
     return [core.log.term_at(i) for i in range(core.log.first_index, core.log.last_index + 1)]
 
 
 def as_text(command: bytes) -> str:
-    """A command whose bytes can be read as they are."""
+    """Decode a command as text, for traces."""
     return command.decode(errors="replace")
 
 
 def describe_entry(entry: Entry, describe_command: Callable[[bytes], str] = as_text) -> str:
-    """An entry as index.term and what it carries."""
+    """Format an entry for a trace, as ``index.term=content``."""
     if entry.kind is EntryKind.COMMAND:
         carried = describe_command(entry.data)
     elif entry.kind is EntryKind.NOOP:
@@ -428,7 +428,7 @@ def describe_entry(entry: Entry, describe_command: Callable[[bytes], str] = as_t
 
 
 def describe(message: Message, describe_command: Callable[[bytes], str] = as_text) -> str:
-    """A message as one line of a trace."""
+    """Format a message as one line of a trace."""
     head = f"{message.sender}->{message.to} term {message.term}"
     match message:
         case AppendEntries():
@@ -470,7 +470,7 @@ def describe(message: Message, describe_command: Callable[[bytes], str] = as_tex
 
 
 def _describe_other(message: Message, describe_command: Callable[[bytes], str]) -> str:
-    """A message that the core does not use."""
+    """Format a message that the Raft core does not handle, such as a forwarded write."""
     match message:
         case Proposal(number=0):
             return f"asks how many proposals were taken before stream {message.stream}"
@@ -485,7 +485,7 @@ def _describe_other(message: Message, describe_command: Callable[[bytes], str]) 
                 f", and no more now: {message.reject_reason.name}" if message.reject_reason else ""
             )
             return f"has taken {message.last_accepted} proposals by stream {message.stream}{why}"
-        case _:  # of large values
+        case _:
             return type(message).__name__
 
 

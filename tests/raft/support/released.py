@@ -1,4 +1,4 @@
-"""The released versions, from the repository's history."""
+"""Unpacks released versions from the git history, for compatibility tests."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tests.raft.support.root import ROOT
 
 
 class Release(NamedTuple):
-    """A version of the program."""
+    """A released version: its git commit and its feature level."""
 
     commit: str
     level: int
 
     @property
     def protocol(self) -> int:
-        """Its protocol, which was its level until 0.8.0. That and 0.10.0 added a level alone."""
+        """The peer protocol version. 0.8.0 and 0.10.0 raised only the feature level."""
         return {9: 8, 10: 9, 11: 9}[self.level] if self.level > 8 else self.level
 
 
@@ -43,11 +43,12 @@ RELEASED: Final = {
     "0.13.0": Release("db7e256b", 11),
 }
 LAST_RELEASE: Final = [*RELEASED][-1]
-# The newest release from which an upgrade raises the level, even if today's program adds none.
+# The newest release whose feature level is lower than that of the last release. An upgrade from it
+# always raises the level.
 LAST_OF_A_LOWER_LEVEL: Final = [
     version for version, each in RELEASED.items() if each.level < RELEASED[LAST_RELEASE].level
 ][-1]
-# Compiling a release takes five times as long as starting its server.
+# Compiled releases are cached, because compiling one takes five times as long as starting it.
 _CACHE: Final = ROOT / ".pytest_cache" / "releases"
 
 
@@ -60,12 +61,12 @@ def sampled(versions: Iterable[str], in_ci: Container[str] = (LAST_RELEASE,)) ->
 
 
 def older_tree(directory: Path, version: str) -> Path:
-    """A copy of an older version's files in ``directory``. Skips the test without the git history."""
+    """Copy a release's files into ``directory``. Skip the test if there is no git history."""
     return shutil.copytree(cached_tree(version), directory, dirs_exist_ok=True)
 
 
 def cached_tree(version: str) -> Path:
-    """Like ``older_tree``, but the one copy that all tests share. Nobody may change its source."""
+    """Return the cached copy of a release's files. All tests share it, so do not modify it."""
     cached = _CACHE / RELEASED[version].commit
     if not cached.exists():
         _unpack(version, cached)
@@ -73,7 +74,7 @@ def cached_tree(version: str) -> Path:
 
 
 def _unpack(version: str, to: Path) -> None:
-    """Unpack and compile a version. Other processes see ``to`` whole, or not at all."""
+    """Unpack and compile a release. Other processes never see a half-written ``to``."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
     packed = subprocess.run(
@@ -94,11 +95,11 @@ def _unpack(version: str, to: Path) -> None:
         try:
             tree.rename(to)
         except OSError:
-            if not to.exists():  # otherwise another process was faster
+            if not to.exists():  # if it exists, another process has unpacked the same release first
                 raise
 
 
 def extract(archive: tarfile.TarFile, directory: Path) -> None:
-    """Extract one of the project's own archives. Debian 12's Python, 3.11.2, has no filters."""
+    """Extract one of this project's archives. Python 3.11.2 (Debian 12) has no tar filters."""
     archive.extraction_filter = getattr(tarfile, "data_filter", None)
     archive.extractall(directory)

@@ -1,4 +1,4 @@
-"""The folder that holds ``raft/`` and ``tests/``."""
+"""The path of the directory that contains ``raft/`` and ``tests/``."""
 
 from __future__ import annotations
 

@@ -21,13 +21,13 @@ def no_space(*_: object) -> NoReturn:
 
 
 class FakeHost:
-    """A node that records what it is to send."""
+    """A fake node that records the snapshotter's calls and messages."""
 
     is_state_corrupt = is_disk_almost_full = False
 
     def __init__(self) -> None:
         self.posted: list[Message] = []
-        self.matched: list[int] = []  # by the followers that are alive
+        self.matched: list[int] = []  # the match indexes of the live followers
         self.dropped: list[int] = []
         self.ended: list[tuple[MemberId, int | None]] = []
         self.while_installing: Callable[[], None] = lambda: None
@@ -39,7 +39,7 @@ class FakeHost:
         raise AssertionError("nothing was applied")
 
     def position_for(self, member_id: MemberId, index: int) -> None:
-        """No follower is a witness."""
+        """Return None, which means that the follower is not a witness."""
 
     def live_match_indexes(self) -> list[int]:
         return self.matched
@@ -64,7 +64,7 @@ class FakeHost:
 
 
 class SnapshotterHarness:
-    """A snapshotter for this state machine, with a log of its own."""
+    """A snapshotter for the given state machine, with a real log and a fake node."""
 
     def __init__(self, directory: Path, machine: StateMachine) -> None:
         self.disk = ReplicationLog(directory)
@@ -77,12 +77,12 @@ class SnapshotterHarness:
         )
 
     def snapshot(self) -> bytes:
-        """The state as it travels."""
+        """Return the bytes of a snapshot, as they would be sent to a follower."""
         with closing(self.machine.open_snapshot()) as reader:
             return reader.read(0, reader.size_bytes)
 
     def let_follower_install(self) -> None:
-        """Send the state to a follower, which installs it."""
+        """Send a snapshot to a fake follower, which replies that it has installed it."""
         self.snapshotter._begin_sending("follower")
         (chunk,) = self.host.posted
         assert isinstance(chunk, SnapshotChunk)

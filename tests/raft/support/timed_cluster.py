@@ -1,8 +1,7 @@
-"""Real cores with the default timers, on links with delays, for the tests of early failover.
+"""Runs real Raft cores in simulated time, with the default timeouts and with network delays.
 
-Rule: no thread, socket or clock. Time passes only in ``run``, and a second takes milliseconds.
-
-Server a leads at the start. A test injects faults by changing the public fields.
+There are no threads, sockets or real clocks. Server a is the leader at the start. A test injects
+faults by changing the public fields of ``TimedCluster``.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from tests.raft.support.raft_servers import SimDisk, member, membership
 
 
 class TimedCluster:
-    """Servers with one-letter names, and what their drivers would do."""
+    """Raft cores with one-letter names. This class does the work of their drivers."""
 
     def __init__(
         self,
@@ -38,7 +37,7 @@ class TimedCluster:
         seed: int = 0,
         **settings: Any,
     ) -> None:
-        """``old`` servers have no pings. ``settings`` are fields of ``RaftConfig``."""
+        """``old`` names servers too old to support pings. ``settings`` go to ``RaftConfig``."""
         config = replace(NodeConfig().in_ticks(), **settings)
         members = membership(voters, witness=witness)
         for name in learners:
@@ -47,16 +46,16 @@ class TimedCluster:
             name: SimDisk(members, is_witness=name == witness).start(name, config, Random(each))
             for each, name in enumerate(voters + learners, 100 * seed)
         }
-        self.clients = clients  # the servers that have requests
-        self.has_writes = False  # every leader appends an entry at each step
+        self.clients = clients  # the servers that have pending client requests
+        self.has_writes = False  # if True, the leader appends an entry at each step
         self.pipelines = True
         self.local = {name: LocalHealth(old_peers=[*old]) for name in self.cores}
-        self.cuts: set[tuple[MemberId, MemberId]] = set()  # sender and receiver
-        self.slow_ms: dict[MemberId, int] = {}  # added to each message from or to this server
-        self.frozen = ""  # as by SIGSTOP: their messages wait
+        self.cuts: set[tuple[MemberId, MemberId]] = set()  # (sender, receiver) of each cut link
+        self.slow_ms: dict[MemberId, int] = {}  # extra delay of messages from or to a server
+        self.frozen = ""  # servers that are suspended, as by SIGSTOP; their messages queue up
         self.hung_disks = ""
-        self.events: list[str] = []  # of all cores' logs
-        self.pings: list[Ping] = []  # all that were sent
+        self.events: list[str] = []  # the log lines of all cores
+        self.pings: list[Ping] = []  # every ping sent so far
         self.now_ms = 0
         self._old, self._delay_ms, self._tick_ms = old, delay_ms, config.tick_ms
         self._in_flight: list[tuple[int, int, Message]] = []
@@ -84,13 +83,13 @@ class TimedCluster:
 
     @property
     def is_undisturbed(self) -> bool:
-        """Whether a has led all the time, and nobody has tried to change that."""
+        """Whether server a has always led, and no server has tried to replace it."""
         return (self.leader, self.term, self.events) == ("a", 1, [])
 
     # ---- Faults ----
 
     def cut(self, name: MemberId, others: Iterable[MemberId] = ()) -> None:
-        """Lose all messages between a server and these others; by default all."""
+        """Drop all messages between this server and ``others`` (by default, all servers)."""
         for other in others or self.cores:
             self.cuts |= {(name, other), (other, name)}
 
@@ -99,7 +98,7 @@ class TimedCluster:
         self.local[name] = self.local[name]._replace(**health)
 
     def freeze(self, names: str, seconds: float) -> None:
-        """Suspend these servers while time passes."""
+        """Suspend these servers, run the cluster for ``seconds``, and resume them."""
         self.frozen = names
         self.run(seconds)
         self.frozen = ""
@@ -107,13 +106,13 @@ class TimedCluster:
     # ---- Time ----
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Run the cluster for this much simulated time."""
         end_ms = self.now_ms + 1000 * seconds
         while self.now_ms < end_ms:
             self._step()
 
     def skip(self, seconds: int) -> None:
-        """Let minutes pass cheaply: the clock jumps, without ticks."""
+        """Jump the clock forward without ticking the servers, which is faster than ``run``."""
         self._deliver_until(self.now_ms + 1000 * seconds)
 
     def seconds_until(self, condition: Callable[[], bool]) -> float:
@@ -130,7 +129,7 @@ class TimedCluster:
         return self.seconds_until(lambda: self.leader not in (None, old))
 
     def _step(self) -> None:
-        # Like the node's timer, which ticks one by one only during elections and transfers.
+        # Like a real node's timer, tick in batches, except during elections and transfers.
         is_led = all(c.leader_id and not c.leadership.transferee for c in self.cores.values())
         ticks = PING_TICKS if is_led else 1
         self._deliver_until(self.now_ms + ticks * self._tick_ms)
@@ -159,7 +158,7 @@ class TimedCluster:
     # ---- Disks and links ----
 
     def flush(self, core: RaftCore) -> None:
-        """Write and send what a core has, as the driver does after each call."""
+        """Do the core's pending disk writes and sends, as the driver does after each call."""
         name = core.member_id
         self._send(core.take_immediate_messages())
         while ready := self._unsynced.pop(name, None) or core.ready():

@@ -1,10 +1,10 @@
-"""Nodes in one process, each with its threads, sockets and disk, whose links a test may cut.
+"""In-process clusters of real nodes, each with its own threads, sockets and log files.
 
-A node dies by ``stop`` (its ports refuse, which is evidence) and is cut off by a ``Network`` that
-swallows its messages (its links stay up and silent, which is none).
+``stop`` simulates a crash: the node's ports refuse connections, so its peers know that it died.
+``isolate`` simulates a partition: the node's connections stay up, but its messages are dropped.
 
-``Trio`` and ``Server`` replicate the keys of ``keys.py``. For another state machine, derive from
-``BaseTrio`` and ``BaseServer``.
+``Trio`` and ``Server`` replicate the state machine of ``keys.py``. For another state machine,
+derive from ``BaseTrio`` and ``BaseServer``.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 S = TypeVar("S", bound="BaseServer")
 T = TypeVar("T", bound="BaseTrio[Any]")
 
-# Three missed heartbeats and more, so that a busy machine causes no election by itself.
+# The election timeout spans at least four heartbeats, so that a busy machine causes no election.
 QUICK = NodeConfig(0.2, 0.8, 1.2)
-# No timeout passes while a test waits: only evidence of death causes an election.
+# These timeouts never fire during a test. Only a leader's known death causes an election.
 ENDLESS = NodeConfig(0.2, 600.0, 900.0, early_failover=False)
-PORTS = 40  # two for each member, and more members than the tests of one trio place
+PORTS = 40  # two ports for each member, with plenty to spare for members that a test adds
 
 
 class Network:
-    """Which messages arrive. Connections stay up whatever is cut."""
+    """The set of isolated members. Their messages are dropped, but their connections stay up."""
 
     def __init__(self) -> None:
         self.cut_off: set[MemberId] = set()
 
 
 class MessageFilter:
-    """Sits in front of a node and drops what the network does not let through."""
+    """Wraps a node's peer handler, and drops messages from or to isolated members."""
 
     def __init__(self, handler: PeerHandler, network: Network) -> None:
         self._handler = handler
@@ -72,7 +72,7 @@ class MessageFilter:
 
 
 class FilteringListener(PeerListener):
-    """A listener whose node hears only what the network lets through."""
+    """A peer listener that passes incoming messages through a ``MessageFilter``."""
 
     def __init__(self, server: BaseServer) -> None:
         super().__init__(
@@ -91,7 +91,7 @@ class FilteringListener(PeerListener):
 
 
 class BaseServer(ABC):
-    """One node with its parts, around some state machine."""
+    """One node of a test cluster. Subclasses provide the state machine."""
 
     def __init__(self, trio: BaseTrio[Any], member: Member, config: NodeConfig) -> None:
         self.member = member
@@ -104,10 +104,10 @@ class BaseServer(ABC):
 
     @abstractmethod
     def load_machine(self, directory: Path) -> StateMachine:
-        """The state machine, as it was saved there."""
+        """Load the state machine from this directory."""
 
     def start(self) -> RaftNode:
-        """Start it, from its disk if it ran before."""
+        """Start the node. If it has run before, it recovers from its disk."""
         self.boot_id = new_id()
         directory = self.trio.directory / self.member.node_id
         self.disk = ReplicationLog(directory)
@@ -135,7 +135,7 @@ class BaseServer(ABC):
         return self.node
 
     def stop(self) -> None:
-        """End it; to its peers its process has died."""
+        """Stop the node. To its peers, this looks as if its process had died."""
         if self.is_up:
             self.is_up = False
             self.node.stop()
@@ -162,14 +162,14 @@ class BaseServer(ABC):
 
 
 class BaseTrio(Generic[S]):
-    """Voters in one process, with a cluster of their own."""
+    """An in-process cluster of voters, three by default."""
 
     server_type: type[S]
 
     def __init__(self, directory: Path, config: NodeConfig, count: int = 3) -> None:
         self.directory = directory
         self.network = Network()
-        self.clock = REAL_CLOCK  # of the nodes that start from now on
+        self.clock = REAL_CLOCK  # the clock for nodes that start from now on
         self.cluster_id = new_id()
         self._ports = iter(find_free_ports(PORTS))
         members = [self.new_member(f"n{number}", voter=True) for number in range(1, count + 1)]
@@ -182,12 +182,11 @@ class BaseTrio(Generic[S]):
         self.servers = [self.server_type(self, member, config) for member in members]
 
     def new_member(self, node_id: str, *, voter: bool = False) -> Member:
-        """A member on ports of its own."""
         port, peer_port = next(self._ports), next(self._ports)
         return Member(new_id(), node_id, "127.0.0.1", port, peer_port, voter)
 
     def move(self, server: S) -> S:
-        """Stop it; it will start at another address."""
+        """Stop the server, and give it new ports for its next start."""
         server.stop()
         elsewhere = self.new_member("elsewhere")
         server.member = server.member._replace(port=elsewhere.port, peer_port=elsewhere.peer_port)
@@ -203,12 +202,12 @@ class BaseTrio(Generic[S]):
             server.stop()
 
     def elect(self, server: S) -> S:
-        """Have it lead: whoever was elected first hands over to it."""
+        """Make this server the leader, by a leadership transfer if another server was elected."""
 
         def leads() -> bool:
             for other in self.others(server):
                 if other.node.is_leader:
-                    with suppress(RaftError):  # it can't yet, or has just lost the leadership
+                    with suppress(RaftError):  # the transfer may be refused for now, so retry
                         other.node.transfer_leadership(server.member.member_id)
             return server.node.is_leader
 
@@ -216,9 +215,9 @@ class BaseTrio(Generic[S]):
         return self.leader()
 
     def leader(self, among: Sequence[S] = (), within_s: float = WAIT_TIMEOUT_S) -> S:
-        """The one that leads, has committed in its term, and is followed by all that run.
+        """Wait for a leader that has committed in its term and that all running nodes follow.
 
-        Without the last a candidate of the start, in a later term already, could yet depose it.
+        A node that does not follow it yet could be a candidate in a later term, and depose it.
         """
 
         def leads() -> S | None:
@@ -240,14 +239,14 @@ class BaseTrio(Generic[S]):
         return [other for other in self.servers if other is not server]
 
     def isolate(self, server: S) -> None:
-        """Cut it off, silently."""
+        """Drop all messages from and to this server, but keep its connections up."""
         self.network.cut_off.add(server.member.member_id)
 
     def heal(self) -> None:
         self.network.cut_off.clear()
 
     def await_applied(self, index: int, servers: Sequence[S] = ()) -> None:
-        """Wait until these (default: all that run) have applied ``index``."""
+        """Wait until ``servers`` (by default, all running ones) have applied ``index``."""
         for server in servers or self.servers:
             if server.is_up:
                 eventually(
@@ -258,40 +257,40 @@ class BaseTrio(Generic[S]):
 
 
 class Server(BaseServer):
-    """A node that holds keys."""
+    """A node that runs the key-value state machine of ``keys.py``."""
 
     def load_machine(self, directory: Path) -> KeysMachine:
         self.machine = KeysMachine(directory)
         return self.machine
 
     def set(self, key: str, value: str) -> int:
-        """Write through this node; the index."""
+        """Set a key through this node, and return the log index of the write."""
         done = self.node.propose([command("SET", key, value)])
         assert list(done.results) == ["OK"]
         return done.last_index
 
     def get(self, key: str) -> bytes | None:
-        """Read through this node."""
+        """Do a linearizable read through this node."""
         self.node.read_barrier()
         return self.holds(key)
 
     def holds(self, key: str) -> bytes | None:
-        """The value in its state, as it stands."""
+        """Return the key's value in this node's local state, which may be stale."""
         return self.machine.get(key)
 
 
 class Trio(BaseTrio[Server]):
-    """Voters that hold keys."""
+    """A cluster whose nodes run the key-value state machine of ``keys.py``."""
 
     server_type = Server
 
 
 @contextmanager
 def making(trio_type: type[T], directory: Path) -> Iterator[Callable[..., T]]:
-    """Makes running clusters. In the end they are stopped, and no thread may have died.
+    """Yield a factory for running clusters. On exit, stop them and check for fatal errors.
 
-    The first node leads. If ``elected`` is False, it is cut off instead, so that the others elect
-    nobody before their timeout.
+    The first node is made the leader. With ``elected=False`` it is isolated instead, so that the
+    other nodes elect no leader before their election timeout.
     """
     made: list[T] = []
 

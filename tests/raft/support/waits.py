@@ -1,4 +1,4 @@
-"""How tests wait: for a condition, with a deadline that only a fault can reach."""
+"""Helpers that wait for a condition, with a deadline that only a failing test reaches."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def eventually(
     within_s: float = WAIT_TIMEOUT_S,
     explain: Callable[[], str] = str,
 ) -> T:
-    """The first true value of ``condition``. If there is none in time, fails with ``what``."""
+    """Poll ``condition`` and return its first truthy value. On timeout, fail with ``what``."""
     began = time.monotonic()
     while True:
         value = condition()
@@ -31,12 +31,13 @@ def eventually(
         waited_s = time.monotonic() - began
         if waited_s > within_s:
             raise AssertionError(f"not within {within_s:g} s: {what}\n{explain()}")
-        # Many conditions ask nodes, and a hundred rounds a second would take most of a core.
+        # Back off, because many conditions query nodes, and fast polling would use most of a CPU
+        # core.
         time.sleep(min(max(0.01, waited_s / 20), 0.05))
 
 
 def in_thread(call: Callable[[], T]) -> Future[T]:
-    """Call it on a thread of its own."""
+    """Run ``call`` in a new thread, and return a future for its result."""
     with_result: Future[T] = Future()
 
     def run() -> None:

@@ -21,7 +21,7 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 @pytest.fixture(params=["epoll", "poll"])
 def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[EventLoop]:
-    """Also as on systems without ``epoll``."""
+    """Yield an event loop, once with ``epoll`` and once with the ``poll`` fallback."""
     if request.param == "poll":
         monkeypatch.setattr("raft.transport.event_loop.IS_LINUX", False)
         monkeypatch.setattr("raft.transport.poll.IS_LINUX", False)
@@ -35,7 +35,7 @@ def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
 def test_event_loop_never_loses_a_wakeup(
     loop: EventLoop,
 ) -> None:
-    """Otherwise the work would wait for the next message, for seconds perhaps."""
+    """After a lost wake-up, work would wait for the next message, possibly for seconds."""
     asked, seen = [0], [0]
     has_seen = threading.Condition()
 
@@ -67,7 +67,6 @@ def test_event_loop_wakes_up_after_the_requested_timeout(loop: EventLoop) -> Non
 
 
 def test_event_loop_stops_calling_the_callback_of_an_unregistered_socket(loop: EventLoop) -> None:
-    """Its thread reads by itself from then on, and may close it."""
     ours, theirs = socket.socketpair()
     with closing(ours), closing(theirs):
         heard = threading.Semaphore(0)
@@ -91,7 +90,7 @@ def test_event_loop_stops_calling_the_callback_of_an_unregistered_socket(loop: E
 def test_hangup_callback_fires_on_half_close_but_not_on_incoming_data(
     loop: EventLoop,
 ) -> None:
-    """A client that waits may send its next requests meanwhile, and still be there."""
+    """A blocked client may send more requests, and that must not look like a disconnect."""
     with (
         listen("127.0.0.1", 0) as port,
         socket.create_connection(port.getsockname()) as theirs,
@@ -134,7 +133,6 @@ def test_event_loop_reads_peer_sockets_even_when_flooded_by_clients(
 def test_event_loop_handles_readable_sockets_before_it_shuts_down(
     loop: EventLoop,
 ) -> None:
-    """Who waits for an answer gets it, or the end of the connection."""
     ours, theirs = socket.socketpair()
     with closing(ours), closing(theirs):
         heard: list[bytes] = []
@@ -150,7 +148,7 @@ def test_event_loop_handles_readable_sockets_before_it_shuts_down(
 def test_socket_registered_on_a_closed_event_loop_still_gets_its_callback(
     loop: EventLoop,
 ) -> None:
-    """A thread that is about to sleep until something comes would sleep for ever."""
+    """A thread that waits for the callback would otherwise sleep forever."""
     loop.start()
     loop.close()
     calls: list[str] = []
@@ -190,7 +188,6 @@ def test_another_thread_takes_over_a_blocked_event_loop(loop: EventLoop) -> None
 
 
 def test_error_in_a_socket_callback_is_fatal() -> None:
-    """The node counts on this thread."""
     failed = threading.Event()
     loop = EventLoop(lambda error: failed.set(), REAL_CLOCK)
     ours, theirs = socket.socketpair()
@@ -281,7 +278,7 @@ def test_slow_event_loop_callback_is_logged_by_name_without_its_arguments(
 def test_closing_the_event_loop_does_not_deadlock_with_a_thread_waking_it(
     loop: EventLoop,
 ) -> None:
-    """That thread holds the core's lock, and has seen the loop sleep just before it ended."""
+    """The waking thread may hold the core's lock, which the loop's last iteration needs."""
     waker = threading.Thread(target=loop._write_wakeup, daemon=True)
     has_ended = []
 

@@ -1,4 +1,4 @@
-"""Peer frames as bytes: what was encoded comes back, and what was changed on its way never does."""
+"""Tests of the peer wire format: messages survive a round trip, and corrupt frames are rejected."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
 HIGH = 2**64 - 1
 DIGEST = b"digest".ljust(16)
 
-# Numbers are as high as they may be, or differ, so that no field can be cut or take another's place.
+# The numbers are maximal or distinct, so that a truncated or swapped field is noticed.
 MESSAGES: list[Message] = [
     AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.COMMAND, b"x" * 9),), 6, 11),
     AppendEntries(
@@ -122,7 +122,7 @@ def decode(data: bytes) -> list[Message]:
 
 
 def resealed(frame: bytes, change: Callable[[bytearray], None]) -> bytes:
-    """The frame with something changed, and a length and checksum that fit it."""
+    """Apply ``change`` to the frame, and then correct its length and checksum."""
     inner = bytearray(frame[:-4])
     change(inner)
     struct.pack_into(">I", inner, 0, len(inner))
@@ -134,7 +134,7 @@ def resealed(frame: bytes, change: Callable[[bytearray], None]) -> bytes:
 def test_frame_decoder_yields_the_same_messages_however_the_stream_is_split(
     sent: list[Message], sizes: list[int]
 ) -> None:
-    """TCP may cut the stream anywhere."""
+    """TCP may split the stream anywhere."""
     stream = b"".join(encode_message(CLUSTER, m) for m in sent)
     frames, start = decoder(), 0
     got: list[Message] = []
@@ -153,7 +153,7 @@ def test_frame_decoder_yields_the_same_messages_however_the_stream_is_split(
 @pytest.mark.parametrize("piece_bytes", [3, 10_000])
 @pytest.mark.slow
 def test_frame_decoder_keeps_at_most_two_copies_of_a_large_frame(piece_bytes: int) -> None:
-    """Pieces are joined once, and the data is copied out once. Tiny ones take no extra memory."""
+    """One copy is the joined frame, and the other is the entry's data that is extracted from it."""
     message = entries_after(0, 0, Entry(1, 1, EntryKind.COMMAND, bytes(100_000)))
     frame, fed = encode_message(CLUSTER, message), decoder()
     found: list[Message] = []
@@ -172,7 +172,7 @@ def test_frame_decoder_keeps_at_most_two_copies_of_a_large_frame(piece_bytes: in
 
 
 def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEntries:
-    """From a leader of term 3."""
+    """Return an append with these entries from a leader of term 3."""
     return AppendEntries(A, B, 3, prev_index, prev_term, entries, 0, 0)
 
 
@@ -199,13 +199,13 @@ def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEnt
     ],
 )
 def test_frame_decoder_rejects_messages_with_impossible_values(lie: Message, message: str) -> None:
-    """Core and disk rely on it: a bad sender could fill the memory, or make terms go back."""
+    """The core and the log trust decoded messages, so the decoder must validate them."""
     with pytest.raises(FrameError, match=message):
         decode(encode_message(CLUSTER, lie))
 
 
 def test_frame_decoder_rejects_a_term_above_the_maximum() -> None:
-    """A server that took it over could never stand for election again."""
+    """A server that adopted such a term could never start another election."""
     assert decode(encode_message(CLUSTER, VoteRequest(A, B, TERM_MAX, 0, 0, False)))
 
     with pytest.raises(FrameError, match="a frame of term"):
@@ -214,7 +214,7 @@ def test_frame_decoder_rejects_a_term_above_the_maximum() -> None:
 
 @each_message
 def test_frame_with_a_corrupt_byte_never_decodes_to_a_message(message: Message) -> None:
-    """It is refused, or the decoder waits for as many bytes as the frame now claims to have."""
+    """The decoder either rejects the frame or, if the length was hit, waits for more bytes."""
     frame = encode_message(CLUSTER, message)
 
     for position in range(len(frame)):
@@ -235,7 +235,6 @@ def test_frame_decoder_rejects_a_gigabyte_length_prefix_at_once() -> None:
 
 
 def test_frame_decoder_reports_that_the_peer_speaks_tls() -> None:
-    """The number of bytes that its first four would claim helps nobody."""
     with pytest.raises(FrameError, match="the other side speaks TLS"):
         decode(bytes.fromhex("160301020001"))
 
@@ -263,16 +262,12 @@ def set_bytes(position: int, value: bytes) -> Callable[[bytearray], None]:
 def test_frame_decoder_error_names_the_invalid_field(
     change: Callable[[bytearray], None], text: str
 ) -> None:
-    """The error names the wrong version, cluster, sender, receiver or body."""
     with pytest.raises(FrameError, match=text):
         decode(resealed(encode_message(CLUSTER, MESSAGES[0]), change))
 
 
 def test_frame_decoder_skips_a_frame_of_an_unknown_type() -> None:
-    """A newer version may send kinds of messages that this one need not know.
-
-    Only damage is an error.
-    """
+    """A newer version may send message types that this version can safely ignore."""
     known = VoteReply(A, B, 1, True, False)
     frame = encode_message(CLUSTER, known)
     unknown = resealed(frame, set_bytes(5, b"\x63"))
@@ -283,7 +278,6 @@ def test_frame_decoder_skips_a_frame_of_an_unknown_type() -> None:
 
 
 def test_frame_decoder_rejects_a_snapshot_reply_with_an_unknown_status() -> None:
-    """A number from the network is one of the known ones, or an error."""
     reply = encode_message(CLUSTER, SnapshotReply(A, B, 4, 1, 0, SnapshotOutcome.MORE))
 
     (decoded,) = decode(reply)
@@ -294,7 +288,7 @@ def test_frame_decoder_rejects_a_snapshot_reply_with_an_unknown_status() -> None
 
 
 def test_frame_decoder_rejects_a_proposal_with_inconsistent_command_lengths() -> None:
-    """Else a leader would append less than a follower's callers have written, or other bytes."""
+    """The leader would otherwise append other bytes than the follower's clients wrote."""
     proposal = encode_message(CLUSTER, Proposal(A, B, 4, 1, 2, 3, (b"one", b"two")))
 
     for change in (lambda frame: frame.append(0), lambda frame: frame.pop()):
@@ -317,7 +311,7 @@ def test_frame_decoder_yields_messages_before_a_bad_frame_and_none_after() -> No
 
 
 def test_encoded_message_matches_the_bytes_of_wire_format_version_3() -> None:
-    """Nodes of two releases talk to each other. So another layout needs another version number."""
+    """Nodes of different releases talk to each other, so a new layout needs a new version."""
     reply = AppendReply(A, B, 1, True, 2, 3, 4, 5, 6, DiskSpace.LOW)
 
     numbers = "".join(f"{n:016x}" for n in range(2, 7))
@@ -327,7 +321,7 @@ def test_encoded_message_matches_the_bytes_of_wire_format_version_3() -> None:
 
 
 def test_handshake_without_a_version_field_decodes_as_the_first_version() -> None:
-    """It sends nothing after its name. A name with a digit in it must not look like a level."""
+    """The first version's Hello ends with the node name. A digit there is not a version."""
     hello = encode_handshake(Hello(CLUSTER, A, B, C, False, "node 2", "h", 1))
     start, end = hello.index(b"node 2"), hello.index(b"\0" + b"1 0.1.0", 40)
     body = hello[4:start] + b"node 2"
@@ -346,7 +340,7 @@ def test_handshake_without_a_version_field_decodes_as_the_first_version() -> Non
 def test_text_in_a_handshake_is_sanitized_for_logging(
     text: str, lease_reads: bool, port: int
 ) -> None:
-    """An unauthenticated peer's text is logged: no line breaks, no control characters, not too long."""
+    """An unauthenticated peer's text is logged, so it must be short and free of control codes."""
     program = PeerVersion(port + 1, "1.2.3")
     hello = Hello(CLUSTER, A, B, C, lease_reads, text, "host-ä.example", port, program)
     refused = Refused(CLUSTER, A, B, C, text * 100)
@@ -369,12 +363,12 @@ def test_text_in_a_handshake_is_sanitized_for_logging(
 def test_protocol_version_is_inferred_if_an_old_peer_does_not_send_it(
     version: str, protocol: int
 ) -> None:
-    """Up to version 0.5.0 one number was both. A program's own level says nothing of later ones."""
+    """Up to release 0.5.0, one number served as both the feature level and the protocol version."""
     assert frames._parse_version_and_auth(version.encode())[0].protocol == protocol
 
 
 def test_piece_of_a_large_write_is_not_mistaken_for_a_whole_command() -> None:
-    """As a command, their bytes would reach the state machine."""
+    """A chunk that was decoded as a command would be passed to the state machine."""
     part = chunks.drop_marker(7)
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)
 
@@ -403,7 +397,6 @@ def test_frame_decoder_rejects_malformed_internal_log_entries(message: Message) 
 
 @pytest.mark.slow
 def test_largest_allowed_entry_fits_in_one_frame() -> None:
-    """A follower that lags gets it whole."""
     entry = Entry(8, 3, EntryKind.COMMAND, bytes(DATA_BYTES_MAX))
     message = AppendEntries(A, B, 3, 7, 2, (entry,), 6, 11)
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)

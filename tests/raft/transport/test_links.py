@@ -55,7 +55,7 @@ from tests.raft.support.waits import eventually
 
 CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
 NODE_A, NODE_B = Identity(CLUSTER, A, "node-a"), Identity(CLUSTER, B, "node-b")
-DEADLINE_S = 60.0  # a pass never takes that long
+DEADLINE_S = 60.0  # only a failing test waits this long
 
 MESSAGES: list[Message] = [
     AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.COMMAND, b"x" * 9),), 6, 11),
@@ -67,7 +67,7 @@ MESSAGES: list[Message] = [
 
 
 def vote(number: int) -> VoteReply:
-    """A message with a number, so that a test can tell it from others."""
+    """Return a message that carries ``number``, so that a test can tell messages apart."""
     return VoteReply(A, B, number, True, False)
 
 
@@ -75,7 +75,7 @@ def vote(number: int) -> VoteReply:
 
 
 class Recorder:
-    """Receives all callbacks, as a node does, and lets a test wait for them."""
+    """Records the callbacks that a node would receive, and lets a test wait for them."""
 
     def __init__(self, identity: Identity = NODE_B) -> None:
         self.identity = identity
@@ -124,7 +124,7 @@ class Recorder:
 
 
 class Peers:
-    """Makes links and listeners, and closes them all."""
+    """Creates links and listeners, and closes them all when the test ends."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
@@ -186,7 +186,7 @@ class Peers:
 
 
 class FakePeer:
-    """A listening socket whose every answer the test chooses."""
+    """A listening socket that plays a peer. The test scripts each of its replies."""
 
     def __init__(self, port: int = 0) -> None:
         self.listening = socket.create_server(("127.0.0.1", port))
@@ -233,7 +233,7 @@ def is_closed_by_peer(sock: socket.socket) -> bool:
 
 
 def dial(listener: PeerListener, hello: Hello | None = None) -> socket.socket:
-    """A bare connection to the listener. With ``hello`` it is past the handshake."""
+    """Open a raw connection to the listener. If ``hello`` is given, also do the handshake."""
     sock = socket.create_connection(listener.address, DEADLINE_S)
     if hello is not None:
         sock.sendall(encode_handshake(hello))
@@ -261,7 +261,7 @@ def peers() -> Iterator[Peers]:
 
 @pytest.fixture
 def long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a failure, a link dials only when it is kicked."""
+    """Make the reconnect backoff so long that a link redials only on ``redial_now``."""
     monkeypatch.setattr(links, "BACKOFF_S_MIN", 3600.0)
     monkeypatch.setattr(links, "BACKOFF_S_MAX", 3600.0)
 
@@ -292,7 +292,7 @@ def test_two_peers_can_exchange_every_type_of_message(peers: Peers) -> None:
 
 
 def test_peer_link_keeps_retrying_an_invalid_host_name(peers: Peers, heard: Recorder) -> None:
-    """A name like that may have got into the log. It must not end every node that reads it."""
+    """An invalid name can get into the membership, and must not crash every node that reads it."""
     tried: list[tuple[str, int]] = []
 
     def connect(address: tuple[str, int], timeout_s: float) -> socket.socket:
@@ -309,10 +309,10 @@ def test_peer_link_keeps_retrying_an_invalid_host_name(peers: Peers, heard: Reco
 def test_peer_link_with_a_full_queue_drops_the_oldest_messages(
     peers: Peers, heard: Recorder
 ) -> None:
-    """Raft bears loss, and the newest message is worth most. So memory stays bounded."""
+    """Raft tolerates lost messages, and the newest ones are the most useful."""
     link = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
-    with link._sending:  # as a peer that reads slowly makes a thread do
+    with link._sending:  # block sending, as a slow peer would
         for n in range(QUEUE_MESSAGES_MAX + 44):
             link.post(vote(n))
     link.send()
@@ -323,12 +323,12 @@ def test_peer_link_with_a_full_queue_drops_the_oldest_messages(
 def test_raft_messages_are_sent_ahead_of_queued_application_messages(
     peers: Peers, heard: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A flood of them must not hold up the leader's heartbeats, nor fill the memory."""
+    """A flood of application messages must neither delay heartbeats nor fill the memory."""
     monkeypatch.setattr(links, "APP_MESSAGES_BYTES_MAX", 25)
     link = peers.link(peers.listener(heard, program=PeerVersion(4, "")).address[1], heard)
     heard.wait_for_event("up", B)
     a, b, c, *others = (AppMessage(A, B, 1, b"%010d" % n) for n in range(9))
-    with link._sending:  # as a peer that reads slowly makes a thread do
+    with link._sending:  # block sending, as a slow peer would
         for notice in (a, b, c, *others):
             link.post_app_message(notice)
         link.post(vote(1))
@@ -343,7 +343,7 @@ def test_raft_messages_are_sent_ahead_of_queued_application_messages(
 def test_peer_of_an_older_version_is_not_sent_messages_that_it_cannot_read(
     peers: Peers, heard: Recorder
 ) -> None:
-    """That version cuts the connection at a frame that it does not know."""
+    """The first version closes the connection when it gets a frame of an unknown type."""
     link = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
 
@@ -355,7 +355,6 @@ def test_peer_of_an_older_version_is_not_sent_messages_that_it_cannot_read(
 
 
 def test_peer_link_drops_messages_posted_while_it_is_down(peers: Peers, heard: Recorder) -> None:
-    """After a reconnection it would be old news."""
     listener = peers.listener(heard)
     link = peers.link(listener.address[1], heard, start=False)
 
@@ -372,17 +371,17 @@ def test_peer_link_drops_messages_posted_while_it_is_down(peers: Peers, heard: R
 def test_sending_into_a_full_peer_socket_neither_blocks_nor_interleaves_frames(
     peers: Peers, heard: Recorder, further: list[Message]
 ) -> None:
-    """If a frame was sent in part, the link's thread finishes it by itself, before the next one."""
+    """If a frame is sent only in part, the link's thread finishes it before the next frame."""
     fake = peers.fake()
     link = peers.link(fake.port, heard)
     sock = fake.welcome()
     heard.wait_for_event("up", B)
-    size = 24 << 20  # more than all buffers on the way hold
+    size = 24 << 20  # more than the socket buffers of both ends can hold
     big = AppendEntries(A, B, 1, 0, 0, (Entry(1, 1, EntryKind.COMMAND, bytes(size)),), 0, 0)
     frames = FrameDecoder(CLUSTER, sender=A, to=B)
 
     link.post(big)
-    frames.feed(sock.recv(1 << 20, socket.MSG_WAITALL))  # there is buffer space again
+    frames.feed(sock.recv(1 << 20, socket.MSG_WAITALL))  # frees space in the socket buffers
     for message in further:
         link.post(message)
 
@@ -395,10 +394,7 @@ def test_sending_into_a_full_peer_socket_neither_blocks_nor_interleaves_frames(
 
 @pytest.mark.slow
 def test_node_notices_that_a_peer_is_alive_before_its_whole_message_arrives(peers: Peers) -> None:
-    """A long frame may take longer than an election timeout.
-
-    The follower must know that its leader lives.
-    """
+    """A large frame can take longer than an election timeout to arrive."""
     handler = Recorder()
     frame = encode_message(CLUSTER, vote(1))
     with dial(peers.listener(handler), Hello(CLUSTER, A, B, A, False, "node-a")) as sock:
@@ -410,7 +406,7 @@ def test_node_notices_that_a_peer_is_alive_before_its_whole_message_arrives(peer
 
 
 def stuck_link(peers: Peers, fake: FakePeer, send_timeout_s: float) -> PeerLink:
-    """A link to a peer that reads nothing, with more to send than the kernel takes."""
+    """Return a link whose peer reads nothing, with more data queued than the kernel buffers."""
     heard = Recorder()
     stuck = peers.link(fake.port, heard, send_timeout_s=send_timeout_s)
     fake.welcome()
@@ -420,7 +416,6 @@ def stuck_link(peers: Peers, fake: FakePeer, send_timeout_s: float) -> PeerLink:
 
 
 def test_peer_that_stops_reading_does_not_block_other_links(peers: Peers, heard: Recorder) -> None:
-    """Only its own link's thread waits for it."""
     stuck = stuck_link(peers, peers.fake(), send_timeout_s=3600.0)
     other = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
@@ -433,25 +428,21 @@ def test_peer_that_stops_reading_does_not_block_other_links(peers: Peers, heard:
 
 
 def test_peer_that_stops_reading_is_disconnected_after_the_send_timeout(peers: Peers) -> None:
-    """Its link waits no longer than the send time-out."""
     fake = peers.fake()
 
     stuck = stuck_link(peers, fake, send_timeout_s=0.2)
 
-    fake.accept()  # it dials again
+    fake.accept()  # the link has dialled again
     assert "has read nothing for 0.2 s" in stuck.last_error
     assert not stuck.is_up
 
 
-# ---- Links: coming and going -------------------------------------------------------------------
+# ---- Links: reconnecting, and detecting dead peers -----------------------------------------------
 
 
 @pytest.mark.usefixtures("long_pauses")
 def test_idle_link_reports_a_dead_peer_at_once(peers: Peers, heard: Recorder) -> None:
-    """Its connection breaks and its port refuses.
-
-    That is evidence, even if there was nothing to send.
-    """
+    """A broken connection and a refusing port show the death, even with nothing to send."""
     fake = peers.fake()
     link = peers.link(fake.port, heard)
     fake.welcome()
@@ -467,7 +458,7 @@ def test_idle_link_reports_a_dead_peer_at_once(peers: Peers, heard: Recorder) ->
 def test_dying_peer_is_reported_dead_even_if_its_port_accepts_one_more_connection(
     peers: Peers, heard: Recorder
 ) -> None:
-    """The kernel may close a process's connections before its port."""
+    """The kernel may close a dying process's connections before its listening socket."""
     fake = peers.fake()
     peers.link(fake.port, heard)
     fake.welcome().close()
@@ -483,7 +474,7 @@ def test_dying_peer_is_reported_dead_even_if_its_port_accepts_one_more_connectio
 def test_reconnect_reveals_whether_the_peer_process_has_restarted(
     peers: Peers, heard: Recorder, answers_as: str, was_dead: bool
 ) -> None:
-    """A broken connection alone is no evidence, and a restart may be quicker than the first probe."""
+    """A peer can restart before the first redial, so only its new boot id reveals the restart."""
     fake = peers.fake()
     peers.link(fake.port, heard)
 
@@ -496,23 +487,23 @@ def test_reconnect_reveals_whether_the_peer_process_has_restarted(
 
 @pytest.mark.slow
 def test_unresponsive_peer_is_not_assumed_to_have_crashed(peers: Peers, heard: Recorder) -> None:
-    """Its process may be stopped, or the network may drop everything."""
+    """The peer's process may only be suspended, or the network may be dropping packets."""
     fake = peers.fake()
     link = peers.link(fake.port, heard)
     sock = fake.welcome()
     heard.wait_for_event("up", B)
-    link._handshake_timeout_s = 0.05  # of those that follow
+    link._handshake_timeout_s = 0.05  # applies to the reconnects below
     sock.close()
 
     for _ in range(3):
-        fake.accept()  # and say nothing
+        fake.accept()  # accept the connection, but never answer the handshake
 
     assert heard.events == [("up", B)]
     assert "in time" in link.last_error or "timed out" in link.last_error
 
 
 def test_peer_that_was_never_reached_is_not_reported_dead(peers: Peers, heard: Recorder) -> None:
-    """Perhaps it has not been started yet."""
+    """The peer may simply not have been started yet."""
     tried = threading.Semaphore(0)
 
     def connect(address: tuple[str, int], timeout_s: float) -> socket.socket:
@@ -530,7 +521,6 @@ def test_peer_that_was_never_reached_is_not_reported_dead(peers: Peers, heard: R
 def test_node_that_lost_its_disk_refuses_links_meant_for_its_old_member_id(
     peers: Peers, heard: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Another member answers at the old address, so it is another process."""
     fake = peers.fake()
     link = peers.link(fake.port, heard)
     fake.welcome()
@@ -553,7 +543,7 @@ def test_node_that_lost_its_disk_refuses_links_meant_for_its_old_member_id(
 def test_error_says_which_unexpected_node_answered_at_the_address_of_a_peer(
     peers: Peers, heard: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As with stale DNS, after two nodes have swapped their addresses."""
+    """This happens with stale DNS records, after two nodes have swapped addresses."""
     listener = peers.listener(Recorder(Identity(CLUSTER, C, "node-c")), boot_id=C)
 
     link = peers.link(listener.address[1], heard)
@@ -569,7 +559,7 @@ def test_error_says_which_unexpected_node_answered_at_the_address_of_a_peer(
 
 @given(st.integers(1, 10_000))
 def test_backoff_doubles_to_its_maximum_with_jitter(failures: int) -> None:
-    """From 50 ms to 1 s, minus up to a half, so that nodes don't dial in step."""
+    """The backoff grows from 50 ms to 1 s. Jitter of up to half keeps nodes out of lockstep."""
     doubled_s = min(0.05 * 2 ** min(failures - 1, 10), 1.0)
 
     assert doubled_s / 2 <= backoff_s(failures) <= doubled_s
@@ -577,7 +567,6 @@ def test_backoff_doubles_to_its_maximum_with_jitter(failures: int) -> None:
 
 @pytest.mark.usefixtures("long_pauses")
 def test_peer_link_can_be_told_to_skip_its_reconnect_backoff(peers: Peers, heard: Recorder) -> None:
-    """The peer was heard of, so there is no reason to wait."""
     tried = threading.Semaphore(0)
 
     def connect(address: tuple[str, int], timeout_s: float) -> socket.socket:
@@ -597,17 +586,14 @@ def test_peer_link_can_be_told_to_skip_its_reconnect_backoff(peers: Peers, heard
 
 @pytest.mark.usefixtures("long_pauses")
 def test_flapping_peer_link_redials_once_before_backing_off(peers: Peers, heard: Recorder) -> None:
-    """The first probe of the peer is immediate.
-
-    But two nodes must not break each other's links in circles.
-    """
+    """The first redial is immediate, to detect a dead peer. More could become a busy loop."""
     fake = peers.fake()
     link = peers.link(fake.port, heard)
 
     fake.welcome().close()
     sock = fake.welcome()
     heard.wait_for_event("up", B, times=2)
-    link.redial_now()  # while it is up, which is no reason to dial later
+    link.redial_now()  # on a link that is up, this must not skip a later backoff
     sock.close()
     fake.listening.settimeout(0.05)
     with pytest.raises(TimeoutError):
@@ -623,7 +609,7 @@ def test_flapping_peer_link_redials_once_before_backing_off(peers: Peers, heard:
 def test_peer_link_treats_a_tcp_self_connect_as_connection_refused(
     peers: Peers, heard: Recorder
 ) -> None:
-    """TCP can do that if nobody listens. It would keep the peer from binding its own port."""
+    """TCP can connect a socket to itself if nobody listens, which would block the peer's port."""
     made: list[socket.socket] = []
 
     def connect(address: tuple[str, int], timeout_s: float) -> socket.socket:
@@ -643,8 +629,6 @@ def test_peer_link_treats_a_tcp_self_connect_as_connection_refused(
 def test_exception_while_handling_a_new_peer_connection_stops_the_node(
     peers: Peers, heard: Recorder
 ) -> None:
-    """The connection is not to blame, and the thread must not go on."""
-
     def fail(member_id: str) -> None:
         raise OSError("the node is broken")
 
@@ -677,7 +661,6 @@ def test_reason_for_refusing_a_mismatched_peer_is_logged_once_on_each_side(
     lease_reads: bool,
     reason: str,
 ) -> None:
-    """Its log gives the reason to the person who can change it, and not again at every attempt."""
     caplog.set_level(logging.WARNING)
     listener = peers.listener(heard)
     tried = threading.Semaphore(0)
@@ -695,7 +678,7 @@ def test_reason_for_refusing_a_mismatched_peer_is_logged_once_on_each_side(
     assert not link.is_up
     assert heard.events == []
     records = [r for r in caplog.records if reason in r.getMessage()]
-    assert sorted(r.levelname for r in records) == ["ERROR", "WARNING"]  # the caller's, the other's
+    assert sorted(r.levelname for r in records) == ["ERROR", "WARNING"]
 
 
 @pytest.mark.parametrize(
@@ -713,7 +696,6 @@ def test_reason_for_refusing_a_mismatched_peer_is_logged_once_on_each_side(
 def test_garbage_before_the_peer_handshake_closes_only_that_connection(
     peers: Peers, heard: Recorder, garbage: bytes
 ) -> None:
-    """The next peer is served as usual, and an unauthenticated one gets at most 1 KiB of memory."""
     listener = peers.listener(heard)
 
     with dial(listener) as unauthenticated:
@@ -728,7 +710,7 @@ def test_garbage_before_the_peer_handshake_closes_only_that_connection(
 def test_silent_peer_connection_is_closed_at_the_handshake_deadline(
     peers: Peers, heard: Recorder
 ) -> None:
-    """A byte now and then does not help: the deadline is for the whole Hello."""
+    """The deadline covers the whole Hello, so sending a part of it does not help."""
     listener = peers.listener(heard, handshake_timeout_s=0.1)
 
     with dial(listener) as silent, dial(listener) as slow:
@@ -740,7 +722,6 @@ def test_silent_peer_connection_is_closed_at_the_handshake_deadline(
 def test_flood_of_unauthenticated_connections_does_not_lock_out_members(
     peers: Peers, heard: Recorder
 ) -> None:
-    """Idle connections neither pile up nor lock the members out."""
     listener = peers.listener(heard, handshake_timeout_s=3600.0)
     early = peers.link(listener.address[1], heard)
     heard.wait_for_event("up", B)
@@ -762,7 +743,6 @@ def test_flood_of_unauthenticated_connections_does_not_lock_out_members(
 def test_idle_peer_connection_has_no_timeout_after_the_handshake(
     peers: Peers, heard: Recorder
 ) -> None:
-    """The deadline is only for the handshake. After that, time-outs are Raft's business."""
     listener = peers.listener(heard)
 
     with dial(listener, HELLO_A) as sock:
@@ -773,7 +753,7 @@ def test_idle_peer_connection_has_no_timeout_after_the_handshake(
 
 
 def test_bad_frame_from_a_peer_closes_its_connection(peers: Peers, heard: Recorder) -> None:
-    """So does a frame in another member's name, because one connection speaks for one sender."""
+    """The bad frame here names another member as its sender."""
     with dial(peers.listener(heard), HELLO_A) as sock:
         foreign = VoteReply(C, B, 2, True, False)
         sock.sendall(encode_message(CLUSTER, vote(1)) + encode_message(CLUSTER, foreign))
@@ -786,7 +766,7 @@ def test_bad_frame_from_a_peer_closes_its_connection(peers: Peers, heard: Record
 def test_newer_connection_of_a_peer_replaces_the_older_without_a_disconnect_event(
     peers: Peers, heard: Recorder
 ) -> None:
-    """If the peer has dialled again, the end of the older connection means nothing."""
+    """Once the peer has reconnected, the end of its older connection is not a disconnect."""
     listener = peers.listener(heard)
 
     with dial(listener, HELLO_A) as older:
@@ -803,7 +783,7 @@ def test_newer_connection_of_a_peer_replaces_the_older_without_a_disconnect_even
 
 
 def test_second_process_with_the_same_member_id_is_refused(peers: Peers, heard: Recorder) -> None:
-    """Someone has copied a data directory, and two processes would share one vote."""
+    """This happens if a data directory is copied. The two processes would share one vote."""
     listener = peers.listener(heard)
     hello = encode_handshake(Hello(CLUSTER, A, B, C, False, "node-a"))
 
@@ -820,7 +800,7 @@ def test_second_process_with_the_same_member_id_is_refused(peers: Peers, heard: 
 
 
 def test_peer_connections_use_tcp_keepalive(peers: Peers, heard: Recorder) -> None:
-    """A machine that has lost power closes nothing. So the kernel has to ask now and then."""
+    """A machine that loses power closes no connections, so only keepalive probes notice it."""
     listener = peers.listener(heard, handshake_timeout_s=5.0)
     link = peers.link(listener.address[1], heard)
     heard.wait_for_event("up", B)
@@ -836,7 +816,7 @@ def test_peer_connections_use_tcp_keepalive(peers: Peers, heard: Recorder) -> No
 def test_exception_while_handling_a_peer_message_stops_the_node(
     peers: Peers, heard: Recorder
 ) -> None:
-    """Even an OSError: it can come from the disk, and must not pass for a broken connection."""
+    """An OSError from the handler can be a disk error, and must not pass for a network error."""
 
     class Broken(Recorder):
         def on_messages(self, messages: Sequence[Message]) -> None:
@@ -851,7 +831,6 @@ def test_exception_while_handling_a_peer_message_stops_the_node(
 
 
 def test_port_in_use_is_reported_with_the_address(peers: Peers, heard: Recorder) -> None:
-    """A start that may work later has another error than one that never will."""
     port = peers.listener(heard).address[1]
 
     with pytest.raises(PortTakenError, match=f"127.0.0.1:{port}: the port is in use"):
@@ -864,7 +843,7 @@ def test_port_in_use_is_reported_with_the_address(peers: Peers, heard: Recorder)
 
 
 def test_closing_peer_links_leaks_no_thread_or_file_descriptor(heard: Recorder) -> None:
-    """Whether the link was up, dialling, pausing, shaking hands or never started."""
+    """This holds for links that are up, dialling, backing off, in a handshake or never started."""
     threads, descriptors = set(threading.enumerate()), sorted(os.listdir("/dev/fd"))
 
     with ExitStack() as stack:
@@ -891,7 +870,6 @@ def test_closing_peer_links_leaks_no_thread_or_file_descriptor(heard: Recorder) 
 def test_closing_the_listener_does_not_report_its_peers_as_disconnected(
     peers: Peers, heard: Recorder
 ) -> None:
-    """The peers have not gone, this node has."""
     listener = peers.listener(heard)
 
     with dial(listener, HELLO_A) as sock:
@@ -903,10 +881,7 @@ def test_closing_the_listener_does_not_report_its_peers_as_disconnected(
 
 
 def test_calls_on_a_closed_peer_link_do_nothing(peers: Peers, heard: Recorder) -> None:
-    """Threads of the node may still hold the link.
-
-    Its file descriptors may belong to others now.
-    """
+    """Other threads may still use the link after its file descriptors have been reused."""
     link = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
     link.close()
@@ -932,7 +907,7 @@ def test_calls_on_a_closed_peer_link_do_nothing(peers: Peers, heard: Recorder) -
 def test_unreachable_peer_is_not_assumed_to_have_exited(
     connected: dict[str, str], is_running: bool | None, port_refuses: bool
 ) -> None:
-    """A firewall refuses too, and the process behind it lives."""
+    """A refused connection proves nothing, because a firewall can refuse for a live process."""
     known = PeerLinks(lambda member: pytest.fail("nobody is dialled"))
     known.connected = connected
     known.dead = {B} if port_refuses else set()

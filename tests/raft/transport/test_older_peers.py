@@ -1,4 +1,4 @@
-"""Nodes send peers of an older version nothing that those can't read."""
+"""Tests that nodes send a peer of an older version only messages that it can decode."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from tests.raft.support.trio import ENDLESS, Trio
 from tests.raft.support.waits import eventually
 from tests.raft.transport.test_frames import CLUSTER, MESSAGES, A, B
 
-# The frame types that each level has introduced. These versions are released, so nothing can be
-# added to their rows. A new type of frame needs a row of its own, with a new level.
+# The frame types that each protocol version introduced. Released rows must not change, so a new
+# frame type needs a new version.
 FRAME_TYPES: Final = {
     1: range(3, 11),
     4: (*range(11, 17), 19),
@@ -39,7 +39,7 @@ FRAME_TYPES: Final = {
     9: (24,),
 }
 
-# Reads a frame in each line; says for each what it has read, or nothing.
+# This program decodes one frame from each input line with an old release, and prints the result.
 READER: Final = f"""
 import importlib, os, sys
 places = "raft/transport/frames.py", "raft/frames.py", "raft_frames.py"
@@ -53,7 +53,7 @@ for line in sys.stdin:
     except frames.FrameError:
         print()
 """
-# Names of types, fields and values in the released versions, and what they are called now.
+# Maps the names of types, fields and values in released versions to their current names.
 RENAMED: Final = {
     "PART": "CHUNK",
     "Room": "DiskSpace",
@@ -74,12 +74,15 @@ RENAMED: Final = {
 
 
 def with_current_names(text: str) -> str:
-    """Messages as a released version prints them, with the names of this version."""
+    """Replace the old names in a release's printed messages with the current names."""
     return re.sub(r"\w+(?=[=(.:])", lambda name: RENAMED.get(name[0], name[0]), text)
 
 
 def as_released(message: Message, version: str) -> str:
-    """A message as a released version prints it. Before 0.10.0 a ping's last flag is padding."""
+    """Return the message as this release prints it.
+
+    Releases before 0.10.0 read a ping's ``hears_leader`` flag as part of the padding.
+    """
     if not isinstance(message, Ping) or RELEASED[version].level >= 11:
         return str(message)
     padded = message._replace(padding=b"\x01" * message.hears_leader + message.padding)
@@ -87,12 +90,12 @@ def as_released(message: Message, version: str) -> str:
 
 
 def since(message: Message) -> int:
-    """The level of the version that introduced this message."""
+    """Return the protocol version that introduced this message's type."""
     return next(level for level, kinds in MESSAGES_BY_PROTOCOL.items() if type(message) in kinds)
 
 
 def test_every_message_type_is_assigned_the_protocol_version_that_introduced_it() -> None:
-    """Otherwise an older peer would get it, and end the connection again and again."""
+    """An unlisted type could be sent to an older peer, which would close the connection."""
     kinds = [kind for brought in MESSAGES_BY_PROTOCOL.values() for kind in brought]
 
     assert sorted(kinds, key=str) == sorted(get_args(Message), key=str)
@@ -109,9 +112,9 @@ def test_every_message_type_is_assigned_the_protocol_version_that_introduced_it(
 def test_each_old_release_can_decode_the_messages_that_would_be_sent_to_it(
     tmp_path: Path, version: str
 ) -> None:
-    """As the same values; and none of the others."""
+    """A release must decode the messages of its protocol to the same values, and no later ones."""
     directory = older_tree(tmp_path, version)
-    # Entries of a kind that a version does not know are not proposed while it is a member.
+    # Skip appends with MARK entries, which are not proposed while an old release is a member.
     messages = [m for m in MESSAGES if "MARK" not in str(m) or not isinstance(m, AppendEntries)]
     frames = "\n".join(encode_message(CLUSTER, message).hex() for message in messages)
 
@@ -133,7 +136,7 @@ def test_each_old_release_can_decode_the_messages_that_would_be_sent_to_it(
 def test_follower_does_not_ask_a_leader_of_an_older_version_which_writes_arrived(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower asks after each new connection how far the leader has come with its writes."""
+    """A follower normally sends that query to its leader after every reconnect."""
     sent: list[Message] = []
     put = PeerLink.put
 

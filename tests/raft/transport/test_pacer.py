@@ -1,4 +1,4 @@
-"""The pacer: an iteration runs a bounded number of calls, in order, and none is lost."""
+"""Tests of the pacer, which limits the calls in each event loop iteration and defers the rest."""
 
 from __future__ import annotations
 

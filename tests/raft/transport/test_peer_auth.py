@@ -1,4 +1,4 @@
-"""Peer authentication by a shared secret: who gets a link, and who gets a reply."""
+"""Tests of peer authentication with a shared secret."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def peers() -> Iterator[Peers]:
         ((ONE,), (TWO,), False),
         ((), (ONE,), False),
         ((ONE,), (), False),
-        # A secret is renewed in three steps, one node after the other.
+        # These pairs occur while a secret is rotated, one node at a time.
         ((ONE, TWO), (ONE,), True),
         ((ONE,), (ONE, TWO), True),
         ((TWO, ONE), (ONE, TWO), True),
@@ -76,7 +76,6 @@ def test_peer_link_comes_up_only_if_both_sides_share_a_secret(
 def test_peer_link_without_a_secret_is_refused_by_a_listener_that_requires_one(
     peers: Peers,
 ) -> None:
-    """A caller that requires no authentication still has to authenticate itself."""
     here, there = Recorder(NODE_A), Recorder(NODE_B)
     port = peers.listener(there, auth=peer_auth(ONE)).address[1]
     link = peers.link(port, here, auth=peer_auth(required=False))
@@ -87,7 +86,7 @@ def test_handshake_with_different_secrets_fails_only_if_authentication_is_requir
     hello, answer = Hello(CLUSTER, A, B, A, False, "a"), Hello(CLUSTER, B, A, B, False, "b")
 
     def listen(sock: socket.socket) -> None:
-        with suppress(OSError):  # the caller hangs up
+        with suppress(OSError):  # the dialling side may close the connection
             heard = receive_handshake(sock, 30.0)
             assert isinstance(heard, Hello)
             assert not peer_auth(TWO, required=False).server_handshake(sock, heard, answer, 30.0)
@@ -124,7 +123,7 @@ def test_peer_too_old_to_authenticate_is_told_to_upgrade(
 def test_peer_link_comes_up_unauthenticated_while_authentication_is_optional(
     peers: Peers, secrets: Sequence[bytes]
 ) -> None:
-    """So it is while the nodes of a cluster from before are upgraded."""
+    """Authentication is optional during the upgrade of a cluster that had no secret."""
     here, there = Recorder(NODE_A), Recorder(NODE_B)
     port = peers.listener(there, auth=peer_auth(ONE, required=False)).address[1]
     link = peers.link(port, here, auth=peer_auth(*secrets, required=False))
@@ -171,7 +170,7 @@ def test_admin_request_is_answered_only_with_the_right_secret(peers: Peers) -> N
 def test_connection_opened_for_peer_discovery_cannot_send_admin_requests(
     peers: Peers,
 ) -> None:
-    """A member makes such a handshake with whoever is at a new address. That one could pass it on."""
+    """A member does this handshake with any host at a new address, and that host could relay it."""
     listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
     listener.on_admin_request = lambda question: b"done"
     hello = Hello(NO_CLUSTER, NODE_A.member_id, UNKNOWN_ID, A, False, "a")
@@ -184,7 +183,7 @@ def test_connection_opened_for_peer_discovery_cannot_send_admin_requests(
 
 
 def test_non_ascii_credentials_cause_an_ordinary_authentication_error() -> None:
-    """Any other error would end the node, and an attacker needs no secret for it."""
+    """Any other exception would stop the node, and an attacker needs no secret to cause it."""
     hello = Hello(CLUSTER, NODE_A.member_id, NODE_B.member_id, A, False, "a", nonce="1", proof="é")
     for shake_hands in (
         lambda sock: peer_auth(ONE).client_handshake(sock, hello, 60.0),

@@ -1,4 +1,4 @@
-"""Sockets: names and their addresses."""
+"""Tests of the helpers that listen, connect and send on sockets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raft.util.libc import send_nonblocking_macos
 def test_server_can_listen_on_an_ipv6_only_host_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A name without a colon in it can be of either kind."""
+    """Only name resolution can tell whether a host name is IPv4 or IPv6."""
     found = [(socket.AF_INET6, socket.SOCK_STREAM, 0, "", ("::1", 0, 0, 0))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
 
@@ -23,13 +23,13 @@ def test_server_can_listen_on_an_ipv6_only_host_name(
 
 
 def test_connection_to_a_node_sets_tcp_nodelay() -> None:
-    """Else each query between nodes takes 40 ms: it has several."""
+    """With Nagle's algorithm, each query between nodes would be delayed by 40 ms."""
     with listen("127.0.0.1", 0) as there, PeerAuth().connect(there.getsockname(), 5) as sock:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
 def test_macos_nonblocking_send_writes_what_fits_without_blocking() -> None:
-    """Without a flag for that: macOS ignores it."""
+    """On macOS, ``send`` ignores MSG_DONTWAIT."""
     with (
         listen("127.0.0.1", 0) as port,
         socket.create_connection(port.getsockname()) as other,

@@ -1,6 +1,6 @@
-"""A node and a system that has no threads left for its peers.
+"""Tests of a node that can't start threads for its peer connections.
 
-Rule: a test makes ``Thread.start`` fail as the system would, and only for threads of one name.
+The tests make ``Thread.start`` fail as the operating system would, but only for chosen names.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def net() -> Iterator[Peers]:
 
 @pytest.fixture
 def no_thread(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The beginnings of the names of threads that can't be started."""
+    """Return a list of name prefixes. A thread whose name has one of them fails to start."""
     names: list[str] = []
     start = threading.Thread.start
 
@@ -57,7 +57,7 @@ def no_thread(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_peer_listener_out_of_threads_closes_only_the_new_connection(
     net: Peers, no_thread: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Anybody can dial this port: that must not end a node whose clients took all threads."""
+    """Anybody can connect to the peer port, so a new connection must never stop the node."""
     caplog.set_level(logging.WARNING)
     heard = Recorder()
     listener = net.listener(heard)
@@ -77,7 +77,7 @@ def test_peer_listener_out_of_threads_closes_only_the_new_connection(
 def test_peer_listener_pauses_when_it_cannot_start_a_thread(
     net: Peers, no_thread: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who dials again and again would otherwise keep it, and the log, as busy as can be."""
+    """Without the pause, a peer that keeps redialling would hog the CPU and flood the log."""
     monkeypatch.setattr(listening, "ACCEPT_PAUSE_S", 0.2)
     listener = net.listener(Recorder())
     no_thread.append("peer-handshake")
@@ -94,7 +94,7 @@ def test_peer_listener_pauses_when_it_cannot_start_a_thread(
 def test_peer_links_start_once_threads_are_available_again(
     tmp_path: Path, no_thread: list[str]
 ) -> None:
-    """Otherwise a follower would hear nothing from its leader until one of the two restarts."""
+    """Without a retry, a follower would not hear from its leader until one of them restarted."""
     trio = Trio(tmp_path, QUICK)
     no_thread.append("raft-peer")
     trio.start()
@@ -108,7 +108,6 @@ def test_peer_links_start_once_threads_are_available_again(
 def test_peer_connection_leaks_no_file_descriptor_if_its_thread_cannot_start(
     net: Peers, no_thread: list[str]
 ) -> None:
-    """A member that was removed meanwhile must not leave files open, nor be dialled."""
     heard = Recorder()
     port = net.listener(heard).address[1]
     count = len(os.listdir("/dev/fd"))
@@ -130,7 +129,7 @@ def test_peer_connection_leaks_no_file_descriptor_if_its_thread_cannot_start(
 def test_similar_bad_handshakes_are_logged_only_once(
     net: Peers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Otherwise an unauthenticated peer that sends a length on each connection fills the log's disk."""
+    """An unauthenticated peer must not fill the disk by varying a number in its handshakes."""
     caplog.set_level(logging.WARNING)
     listener = net.listener(Recorder())
 

@@ -1,4 +1,4 @@
-"""A TlsSocket behaves as the plain socket that it takes the place of."""
+"""Tests that a ``TlsSocket`` behaves like a plain socket, and of loading certificates."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def handshaken(server: TlsSocket, client: TlsSocket) -> tuple[TlsSocket, TlsSock
 
 @pytest.fixture
 def pair(files: TlsFiles) -> Iterator[tuple[TlsSocket, TlsSocket]]:
-    """A server's end and a client's."""
+    """Yield the server's end and the client's end of a TLS connection."""
     certificates = Certificates(files)
     ours, theirs = socket.socketpair()
     server = TlsSocket(ours, certificates.server_context())
@@ -77,7 +77,7 @@ def test_tls_socket_delivers_all_data_when_both_sides_send_at_once(
 def test_nonblocking_tls_send_to_a_slow_reader_loses_no_data(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
-    """Whoever must not wait gets the rest back, and sends it later: nothing is lost or doubled."""
+    """A non-blocking send returns the unsent bytes, which the caller sends later."""
     server, client = pair
     data = random.Random(1).randbytes(3_000_000)
     left, received, receiver = data, b"", SocketReader(64 * 1024)
@@ -97,7 +97,7 @@ def test_nonblocking_tls_send_to_a_slow_reader_loses_no_data(
 def test_nonblocking_tls_socket_sends_several_chunks_in_one_call(
     pair: tuple[TlsSocket, TlsSocket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A reply that is sent in part needs another thread for the rest."""
+    """Every partial send is costly, because another thread has to send the rest."""
     server, client = pair
     monkeypatch.setattr(tls, "_CHUNK_BYTES", 500)
     monkeypatch.setattr(sockets, "TLS_SEND_BYTES_MAX", 2000)
@@ -110,7 +110,7 @@ def test_nonblocking_tls_socket_sends_several_chunks_in_one_call(
 def test_reading_from_a_tls_socket_leaves_no_decrypted_bytes_behind(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
-    """No poll would tell of bytes that are decrypted already."""
+    """``poll`` does not report bytes that wait, already decrypted, inside the TLS layer."""
     server, client = pair
     for _ in range(10):
         server.sendall(b"x" * 100)
@@ -140,7 +140,8 @@ def test_tls_server_refuses_a_client_certificate_of_another_authority(
     ours, theirs = socket.socketpair()
     server = TlsSocket(ours, Certificates(files).server_context())
     context = other.client_context()
-    context.load_verify_locations(files.authority)  # so that only the server has a reason to refuse
+    # The client trusts the server, so only the server can refuse the handshake.
+    context.load_verify_locations(files.authority)
     client = TlsSocket(theirs, context, hostname="127.0.0.1")
     with closing(server), closing(client):
 
@@ -158,7 +159,7 @@ def test_tls_server_refuses_a_client_certificate_of_another_authority(
 def test_certificate_is_reloaded_even_if_mtime_and_size_are_unchanged(
     tmp_path: Path,
 ) -> None:
-    """As files that a tool copies with their times, or that have none of their own."""
+    """Some tools preserve or fix the mtime when they copy a file."""
     files = make_certificates(tmp_path)
     certificates = Certificates(files)
     before, paths = (
@@ -196,7 +197,7 @@ def test_certificate_with_a_utf8_bom_is_accepted(
 def test_old_certificate_stays_in_use_while_a_new_tls_file_is_broken(
     tmp_path: Path, name: str, content: str
 ) -> None:
-    """Files that are copied over a network are like that for a moment, and people make mistakes."""
+    """A file can be incomplete for a moment while it is being copied."""
     files = make_certificates(tmp_path)
     certificates = Certificates(files)
     before = certificates.server_context()
@@ -277,7 +278,7 @@ def _key_as(
 def test_error_for_an_unusable_tls_file_names_the_file_and_the_cause(
     files: TlsFiles, tmp_path: Path, name: str, mistake: str, cause: str
 ) -> None:
-    """At the start, and when the file changes under a running node."""
+    """The test checks both a start with the bad file and a reload on a running node."""
     own = make_certificates(tmp_path)
     running, path, pem = Certificates(own), getattr(own, name), serialization.Encoding.PEM
     contents: dict[str, Callable[[], bytes]] = {
@@ -299,14 +300,14 @@ def test_error_for_an_unusable_tls_file_names_the_file_and_the_cause(
 def _connect(
     context: ssl.SSLContext, caller: ssl.SSLContext, session: ssl.SSLSession | None = None
 ) -> tuple[ssl.SSLSession | None, bool, bool]:
-    """The caller's session, whether it was resumed, and whether the server has seen a certificate."""
+    """Connect, and return (session, whether it was resumed, whether a certificate was seen)."""
     ours, theirs = socket.socketpair()
     theirs.settimeout(TIMEOUT_S)
     with ThreadPoolExecutor(1) as pool, theirs:
 
         def call() -> tuple[ssl.SSLSession | None, bool]:
             with caller.wrap_socket(theirs, session=session) as sock:
-                sock.recv(1)  # tickets come before it
+                sock.recv(1)  # session tickets arrive before this byte
                 return sock.session, bool(sock.session_reused)
 
         called = pool.submit(call)
