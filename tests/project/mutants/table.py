@@ -747,6 +747,22 @@ MUTANTS: Final = (
         "tests/raft/core/test_paper_rules.py::test_leader_raises_an_alarm_for_a_follower_that_lost_acknowledged_entries",
         seed=4,
     ),
+    Mutant(
+        "handover-despite-lost-entries",
+        "a leader hands over to a follower that has lost entries which it had acknowledged",
+        "raft/core/consensus.py",
+        "            and not self.leadership.progress[member_id].has_lost_entries\n",
+        "",
+        "tests/raft/core/test_paper_rules.py::test_leadership_is_not_transferred_to_a_follower_that_lost_acknowledged_entries",
+    ),
+    Mutant(
+        "fault-tolerance-despite-lost-entries",
+        "a leader counts a follower that has lost entries toward the failures that it tolerates",
+        "raft/core/leadership.py",
+        "not (progress.has_lost_entries or is_full)",
+        "not is_full",
+        "tests/raft/core/test_paper_rules.py::test_follower_that_lost_acknowledged_entries_adds_no_fault_tolerance",
+    ),
     # ---- Reads ----
     Mutant(
         "read-before-own-commit",

@@ -14,7 +14,7 @@ import pytest
 
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind, HardState
-from raft.core.errors import NoLeaderError, NotLeaderError
+from raft.core.errors import BusyError, NoLeaderError, NotLeaderError
 from raft.core.log import RaftLog
 from raft.core.messages import AppendReply, ImpossibleMessageError, VoteReply, VoteRequest
 from raft.core.ready import RaftConfig, Role
@@ -433,6 +433,34 @@ def test_leader_raises_an_alarm_for_a_follower_that_lost_acknowledged_entries() 
     assert core.leadership.progress["b"].match_index == match_index
     acknowledge(core, "c")
     assert core.role is Role.LEADER
+
+
+def lose_acknowledged_entries(leader: RaftCore, follower: str) -> None:
+    """Have the follower reject, in a new heartbeat round, an index that it has acknowledged."""
+    for _ in range(leader.config.heartbeat_ticks):
+        leader.tick()
+    index, round_ = leader.log.last_index, leader.leadership.round
+    leader.step(AppendReply(follower, "a", leader.term, False, 0, round_, index, 0, 0))
+
+
+def test_leadership_is_not_transferred_to_a_follower_that_lost_acknowledged_entries() -> None:
+    core = lead()
+    assert core.list_transferees() == ["b", "c"]
+
+    lose_acknowledged_entries(core, "b")
+
+    assert core.list_transferees() == ["c"]
+    with pytest.raises(BusyError, match="can take over"):
+        core.transfer_leadership_to("b")
+
+
+def test_follower_that_lost_acknowledged_entries_adds_no_fault_tolerance() -> None:
+    core = lead()
+    assert core.failures_tolerated == 1
+
+    lose_acknowledged_entries(core, "b")
+
+    assert core.failures_tolerated == 0
 
 
 def test_reply_of_a_non_member_is_ignored() -> None:
