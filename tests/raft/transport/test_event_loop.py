@@ -15,7 +15,7 @@ from raft.transport.event_loop import EVENTS_MAX, EventLoop, Step
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import listen
 from raft.util.clock import REAL_CLOCK
-from tests.raft.support.clock import ManualLoop, SteppedClock
+from tests.raft.support.clock import ManualLoop, SteppedClock, step_loop
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 
@@ -82,9 +82,10 @@ def test_event_loop_stops_calling_the_callback_of_an_unregistered_socket(loop: E
 
         loop.unregister(ours.fileno())
         theirs.sendall(b"y")
+        step_loop(loop)
 
-        assert ours.recv(1) == b"y"
         assert not heard.acquire(blocking=False)
+        assert ours.recv(1) == b"y"
 
 
 def test_hangup_callback_fires_on_half_close_but_not_on_incoming_data(

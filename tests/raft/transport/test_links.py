@@ -6,11 +6,12 @@ import errno
 import logging
 import os
 import random
+import select
 import socket
 import struct
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 from hypothesis import given
@@ -518,20 +519,24 @@ def test_peer_that_was_never_reached_is_not_reported_dead(peers: Peers, heard: R
     assert "refused" in link.last_error
 
 
-def test_node_that_lost_its_disk_refuses_links_meant_for_its_old_member_id(
+def test_node_that_lost_its_disk_refuses_the_link_and_its_old_member_is_reported_dead(
     peers: Peers, heard: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
-    fake = peers.fake()
-    link = peers.link(fake.port, heard)
+    """No connection is ever refused here, so only the new member's reply can reveal the death."""
+    fake, reborn = peers.fake(), Recorder(Identity(CLUSTER, C, "node-b"))
+    port = fake.port
+
+    def connect(_address: tuple[str, int], timeout_s: float) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", port), timeout_s)
+
+    link = peers.link(port, heard, connect=connect)
     fake.welcome()
     heard.wait_for_event("up", B)
+
+    port = peers.listener(reborn, boot_id=C).address[1]
     fake.die()
+
     heard.wait_for_event("dead", B)
-
-    reborn = Recorder(Identity(CLUSTER, C, "node-b"))
-    peers.listener(reborn, port=fake.port, boot_id=C)
-    link.redial_now()
-
     expected = f"is member {C} of cluster {CLUSTER}, not member {B}"
     eventually(lambda: expected in link.last_error, expected, explain=lambda: link.last_error)
     assert not link.is_up
@@ -707,14 +712,20 @@ def test_garbage_before_the_peer_handshake_closes_only_that_connection(
     heard.wait_for_event("up", B)
 
 
-def test_silent_peer_connection_is_closed_at_the_handshake_deadline(
+def test_silent_or_trickling_peer_connection_is_closed_at_the_handshake_deadline(
     peers: Peers, heard: Recorder
 ) -> None:
-    """The deadline covers the whole Hello, so sending a part of it does not help."""
+    """The deadline covers the whole handshake, so a byte that arrives must not extend it."""
     listener = peers.listener(heard, handshake_timeout_s=0.1)
-
     with dial(listener) as silent, dial(listener) as slow:
-        slow.sendall(encode_handshake(HELLO_A)[:9])
+        with suppress(ConnectionError):
+            for byte in struct.pack(">I", 1000) + bytes(900):  # never a whole frame
+                slow.send(bytes([byte]))
+                if select.select([slow], [], [], 0.02)[0]:
+                    break
+            else:
+                pytest.fail("the connection stays open as long as bytes arrive")
+
         assert is_closed_by_peer(silent)
         assert is_closed_by_peer(slow)
 
