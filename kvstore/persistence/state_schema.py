@@ -43,7 +43,7 @@ from raft.core.errors import StateError
 # a format that another can't read.
 _FIRST_LEVELS: Final = {1: 1, 4: 2, 5: BLOCKS_LEVEL, 6: CHUNKS_LEVEL, 7: BATCH_SESSIONS_LEVEL}
 FORMATS: Final = tuple(_FIRST_LEVELS)
-_APPLICATION_ID: Final = 0x4B565354  # "KVST" in sqlite's file header, where file(1) can show it
+APPLICATION_ID: Final = 0x4B565354  # "KVST" in sqlite's file header, where file(1) can show it
 FILE_HEADER_BYTES: Final = 72  # how much of a sqlite file to read to get its application id
 
 # Limits for the rows that one SQL statement writes. Some builds of sqlite allow only 999 variables
@@ -65,7 +65,7 @@ _LARGE_VALUE_BYTES: Final = 2000
 # for each row in that table.
 _SMALL_ROW_COST_BYTES: Final = 1000
 _SEARCH_COST_BYTES: Final = 16
-_PAGE_BYTES: Final = 4096  # sqlite's default
+PAGE_BYTES: Final = 4096  # sqlite's default
 # How many prepared statements sqlite3 caches. Each keeps a copy of its last values, up to 1 MiB, so
 # the default of 128 could take 128 MiB.
 _CACHED_STATEMENTS: Final = 4
@@ -143,17 +143,17 @@ CREATE TABLE stream(
 }
 # A row of the table ``change`` with this version marks its key as deleted. No real key has version
 # 0.
-_TOMBSTONE: Final = 0
+TOMBSTONE: Final = 0
 # After a command such as FLUSHDB, the disk may have room neither for a new file, nor for deleting
 # all of a database's rows in one transaction. So if disk space is short, a save writes a single row
 # instead, a *range tombstone*. It marks all of that database's rows in the table ``key`` as deleted.
 # The tombstone is in the table ``key`` too. It has this value in the column ``database``, and the
 # flushed database's number in the column ``key``.
-_RANGE_TOMBSTONES: Final = -1
-_CLEARED: Final = f"SELECT key FROM main.key WHERE database = {_RANGE_TOMBSTONES}"
+RANGE_TOMBSTONES: Final = -1
+SELECT_CLEARED: Final = f"SELECT key FROM main.key WHERE database = {RANGE_TOMBSTONES}"
 _KEY_COLUMN: Final = {Table.KEY: "key", Table.SESSION: "id"}
 _OTHER_COLUMNS: Final = {Table.KEY: ("version", "deadline_ms", "value"), Table.SESSION: ("data",)}
-_ON_KEY_CONFLICT: Final = (
+ON_KEY_CONFLICT: Final = (
     "ON CONFLICT (database, key) DO UPDATE SET version = excluded.version, "
     "deadline_ms = excluded.deadline_ms, value = excluded.value"
 )
@@ -304,7 +304,7 @@ def common_format_version(header: StateHeader) -> int:
 
 def upgrade_format(connection: sqlite3.Connection, to: int) -> None:
     for version, schema in _LATER_SCHEMA.items():
-        if _format_version(connection) < version <= to:
+        if format_version(connection) < version <= to:
             for statement in schema.split(";"):
                 connection.execute(statement)
             connection.execute(f"PRAGMA user_version = {version}")
@@ -312,10 +312,10 @@ def upgrade_format(connection: sqlite3.Connection, to: int) -> None:
 
 def has_change_table(connection: sqlite3.Connection) -> bool:
     """Whether the file has the table named ``change``, to which saves append (format 4 and up)."""
-    return _format_version(connection) >= 4
+    return format_version(connection) >= 4
 
 
-def _format_version(connection: sqlite3.Connection) -> int:
+def format_version(connection: sqlite3.Connection) -> int:
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     return int(version)
 
@@ -332,9 +332,9 @@ def read_header(connection: sqlite3.Connection, path: Path, advice: str) -> Stat
         )
         if checksum != _checksum(header):
             raise ValueError("a wrong checksum")
-        if _format_version(connection) > 1:
+        if format_version(connection) > 1:
             header = header._replace(**_read_cluster_level(connection))
-        if _format_version(connection) >= 5:
+        if format_version(connection) >= 5:
             header = header._replace(stream=_read_replication_stream(connection))
     except (ValueError, TypeError, struct.error) as error:
         raise StateDbError(path, f"the header is damaged ({error})", advice) from error
@@ -380,7 +380,7 @@ def write_chunks(connection: sqlite3.Connection, chunks: Iterable[bytes]) -> Non
     A command that is too long for one log entry is logged in chunks. The state has to keep them
     until the last one is applied.
     """
-    if _format_version(connection) < 6:
+    if format_version(connection) < 6:
         return
     new = {data[:CHUNK_KEY_BYTES]: data for data in chunks}
     saved = connection.execute("SELECT name FROM part").fetchall()
@@ -390,13 +390,13 @@ def write_chunks(connection: sqlite3.Connection, chunks: Iterable[bytes]) -> Non
     connection.executemany("INSERT INTO part VALUES (?, ?, ?)", rows)
 
 
-def _read_chunks(connection: sqlite3.Connection) -> Iterator[bytes]:
+def read_chunks(connection: sqlite3.Connection) -> Iterator[bytes]:
     """Yield the saved chunks of long commands whose last chunk has not been applied yet.
 
     The state's hash does not cover them, so each has its own checksum. Raises ValueError or
     TypeError if one is damaged.
     """
-    if _format_version(connection) >= 6:
+    if format_version(connection) >= 6:
         for digest, data in connection.execute("SELECT digest, data FROM part ORDER BY name"):
             if digest != _chunk_digest(data):
                 raise ValueError("a chunk of a long command has a wrong checksum")
@@ -461,14 +461,14 @@ def has_state_db_magic(beginning: bytes) -> bool:
     """
     return beginning.startswith(b"SQLite format 3\0") and beginning[
         68:FILE_HEADER_BYTES
-    ] == _APPLICATION_ID.to_bytes(4, "big")
+    ] == APPLICATION_ID.to_bytes(4, "big")
 
 
 def check_format(connection: sqlite3.Connection, path: Path, advice: str) -> None:
     """Raises StateDbError unless this program can read the database."""
-    if connection.execute("PRAGMA application_id").fetchone() != (_APPLICATION_ID,):
+    if connection.execute("PRAGMA application_id").fetchone() != (APPLICATION_ID,):
         raise StateDbError(path, "not a state of this program", advice)
-    version = _format_version(connection)
+    version = format_version(connection)
     if version not in FORMATS:
         raise UnknownStateVersionError(path, version)
     if _schema(connection) != _expected_schema(version):
@@ -494,7 +494,7 @@ def initialise(connection: sqlite3.Connection) -> None:
     connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # so that the file can shrink in place
     connection.executescript(_SCHEMA)
     write_header(connection, StateHeader())
-    connection.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
+    connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
     connection.execute("PRAGMA user_version = 1")
 
 
@@ -588,7 +588,7 @@ def load_rows(
             cluster_level=header.cluster_level,
             revision=header.revision,
             stream=header.stream,
-            parts=_read_chunks(connection),
+            parts=read_chunks(connection),
         )
     _check_totals(header, len(store), store.state_hash, path, advice)
     return store
@@ -651,7 +651,7 @@ def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
         int(number)
         for table in ("key", "change")
         for (number,) in connection.execute(f"SELECT DISTINCT database FROM {table}")
-    } - {_RANGE_TOMBSTONES}
+    } - {RANGE_TOMBSTONES}
     if not all(isinstance(number, int) for number in cleared_databases(connection)):
         raise ValueError("a range tombstone names no database")
     return {number: _rows_of(connection, number) for number in databases}
@@ -670,7 +670,7 @@ def _rows_of(connection: sqlite3.Connection, database: int) -> Iterator[KeyRow]:
         for row in connection.execute(f"{columns} change WHERE {where} ORDER BY rowid DESC"):
             if row[0] not in changed:
                 changed.add(row[0])
-                if row[1] != _TOMBSTONE:
+                if row[1] != TOMBSTONE:
                     yield row
 
     def sources() -> Iterator[Iterable[KeyRow]]:
@@ -723,7 +723,7 @@ def verify(
         system = [*tables.pop(SYSTEM_TABLE, ())]
         sessions = connection.execute("SELECT id, data FROM session")
         state_hash = load_store(
-            {SYSTEM_TABLE: system}, sessions, stream=header.stream, parts=_read_chunks(connection)
+            {SYSTEM_TABLE: system}, sessions, stream=header.stream, parts=read_chunks(connection)
         ).state_hash
         # Below, each batch of keys is loaded into a temporary store. Give each of these stores the
         # row that holds the number of databases, or it would refuse the keys of higher databases.
@@ -842,7 +842,7 @@ class RowWriter:
         if self._defers_clears:
             self._cleared.add(database)
             connection.execute(
-                f"INSERT OR IGNORE INTO key VALUES ({_RANGE_TOMBSTONES}, ?, 0, 0, x'')", (database,)
+                f"INSERT OR IGNORE INTO key VALUES ({RANGE_TOMBSTONES}, ?, 0, 0, x'')", (database,)
             )
         else:
             connection.execute("DELETE FROM key WHERE database = ?", (database,))
@@ -860,7 +860,7 @@ def estimate_clear_bytes(connection: sqlite3.Connection, databases: Collection[i
     ((count,),) = connection.execute(f"SELECT count(*) FROM key {where}")
     size = "length(key) + length(CAST(value AS BLOB)) + 16"
     ((change_bytes,),) = connection.execute(f"SELECT total({size}) FROM change {where}")
-    return int(count * _PAGE_BYTES + change_bytes)
+    return int(count * PAGE_BYTES + change_bytes)
 
 
 def _write_without_change_table(connection: sqlite3.Connection, row_slice: RowSlice) -> None:
@@ -879,7 +879,7 @@ def _append_changes(
     rows: Sequence[KeyRow | SessionRow],
     deleted: Sequence[bytes | int],
 ) -> None:
-    removals: list[Any] = [(key, _TOMBSTONE, 0, b"") for key in deleted]
+    removals: list[Any] = [(key, TOMBSTONE, 0, b"") for key in deleted]
     for changes in _rows_by_statement([*rows, *removals]):
         values = [value for change in changes for value in (database, *change)]
         connection.execute(_insert_changes(len(changes)), values)
@@ -952,7 +952,7 @@ def _insert_changes(count: int) -> str:
 
 @cache
 def _upsert_keys(count: int) -> str:
-    return f"INSERT INTO key VALUES {', '.join(['(?, ?, ?, ?, ?)'] * count)} {_ON_KEY_CONFLICT}"
+    return f"INSERT INTO key VALUES {', '.join(['(?, ?, ?, ?, ?)'] * count)} {ON_KEY_CONFLICT}"
 
 
 @cache
@@ -973,11 +973,11 @@ def _merge_changes(
     """
     changes = f"main.change WHERE {condition}"
     connection.execute(
-        f"INSERT INTO {schema}.key SELECT * FROM {changes} ORDER BY {order} {_ON_KEY_CONFLICT}"
+        f"INSERT INTO {schema}.key SELECT * FROM {changes} ORDER BY {order} {ON_KEY_CONFLICT}"
     )
     connection.execute(
-        f"DELETE FROM {schema}.key WHERE version = {_TOMBSTONE} "
-        f"AND (database, key) IN (SELECT database, key FROM {changes} AND version = {_TOMBSTONE})"
+        f"DELETE FROM {schema}.key WHERE version = {TOMBSTONE} "
+        f"AND (database, key) IN (SELECT database, key FROM {changes} AND version = {TOMBSTONE})"
     )
 
 
@@ -997,21 +997,21 @@ def cleared_databases(connection: sqlite3.Connection) -> list[int]:
 
     Those keys are only marked as deleted, by one range tombstone for each database.
     """
-    rows = connection.execute(_CLEARED) if has_change_table(connection) else ()
+    rows = connection.execute(SELECT_CLEARED) if has_change_table(connection) else ()
     return [database for (database,) in rows]
 
 
 def delete_cleared_rows(connection: sqlite3.Connection, first: int, last: int) -> None:
     """Delete the rows that range tombstones mark as deleted, in rowids ``first`` to ``last``."""
     connection.execute(
-        f"DELETE FROM key NOT INDEXED WHERE rowid BETWEEN ? AND ? AND database IN ({_CLEARED})",
+        f"DELETE FROM key NOT INDEXED WHERE rowid BETWEEN ? AND ? AND database IN ({SELECT_CLEARED})",
         (first, last),
     )
 
 
 def delete_range_tombstones(connection: sqlite3.Connection) -> None:
     """Delete the rows that mark databases as flushed. Call ``delete_cleared_rows`` first."""
-    connection.execute(f"DELETE FROM key WHERE database = {_RANGE_TOMBSTONES}")
+    connection.execute(f"DELETE FROM key WHERE database = {RANGE_TOMBSTONES}")
 
 
 def change_count(connection: sqlite3.Connection) -> int:
@@ -1061,9 +1061,9 @@ def write_compacted_copy(
         # or a backup would still contain their values in its free pages.
         connection.execute("PRAGMA copy.secure_delete = ON")
         connection.execute(f"PRAGMA copy.cache_size = -{cache_bytes >> 10}")
-        connection.execute(f"PRAGMA copy.max_page_count = {-(-bytes_max // _PAGE_BYTES)}")
-        connection.execute(f"PRAGMA copy.application_id = {_APPLICATION_ID}")
-        connection.execute(f"PRAGMA copy.user_version = {_format_version(connection)}")
+        connection.execute(f"PRAGMA copy.max_page_count = {-(-bytes_max // PAGE_BYTES)}")
+        connection.execute(f"PRAGMA copy.application_id = {APPLICATION_ID}")
+        connection.execute(f"PRAGMA copy.user_version = {format_version(connection)}")
         connection.execute("BEGIN")
         tables = connection.execute("SELECT name, sql FROM main.sqlite_master WHERE type = 'table'")
         for name, sql in [(name.decode(), sql.decode()) for name, sql in tables]:
@@ -1083,7 +1083,7 @@ def _copy_key_rows(connection: sqlite3.Connection, left_out: Collection[int]) ->
     if hidden := [*left_out, *cleared_databases(connection)]:
         # Sorted rows fill the copy and its index from start to end, so each page is written once.
         connection.execute(
-            f"INSERT INTO copy.key SELECT * FROM main.key WHERE database != {_RANGE_TOMBSTONES} "
+            f"INSERT INTO copy.key SELECT * FROM main.key WHERE database != {RANGE_TOMBSTONES} "
             f"AND database NOT IN ({', '.join(map(str, hidden))}) ORDER BY database, key"
         )
         condition = f"database NOT IN ({', '.join(map(str, left_out))})"
