@@ -50,8 +50,9 @@ from kvstore.errors import AccessError, BadRequestError
 from kvstore.persistence.load_progress import own_load_step, report_load_progress
 from kvstore.persistence.snapshots import check_backup_is_complete
 from kvstore.persistence.state_db import StateDb
+from kvstore.persistence.state_loading import LoadProgress
 from kvstore.persistence.state_machine import restore_backup
-from kvstore.persistence.state_schema import LoadProgress, StateDbError, StateHeader
+from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.protocol.arguments import encode_arg
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError, Settings

@@ -31,8 +31,9 @@ segments that are kept only for point-in-time recovery.
 4. The transaction is committed and synced. From then on, Raft may delete the entries up to 1003.
 5. After a crash, the node loads the file, checks its hash, and applies the log from 1004 on.
 
-Start with ``state_machine.py``, which Raft calls. ``state_db.py`` manages the state file, and
-``state_schema.py`` has its SQL. ``saves.py`` and ``disk_budget.py`` decide when to save early and
-what fits on the disk. The reasons are in docs/adr/0003 (sqlite, saves and compaction),
-docs/adr/0035 (large rows) and docs/adr/0064 (disk space).
+Start with ``state_machine.py``, which Raft calls. ``state_db.py`` manages the state file, whose SQL
+is in ``state_schema.py``, ``state_loading.py``, ``row_writer.py`` and ``compaction.py``.
+``saves.py`` and ``disk_budget.py`` decide when to save early and what fits on the disk. The reasons
+are in docs/adr/0003 (sqlite, saves and compaction), docs/adr/0035 (large rows) and docs/adr/0064
+(disk space).
 """

@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
-from kvstore.persistence import state_schema
+from kvstore.persistence import compaction, state_schema
 
 # One transaction may take a quarter of the free disk space. The Raft log needs some space too.
 _FREE_SPACE_DIVISOR: Final = 4
@@ -78,10 +78,10 @@ class InPlaceCompaction:
         connection = self._connection
         self._release_free_pages()
         if state_schema.cleared_databases(connection):
-            self._for_rows("key", partial(state_schema.delete_cleared_rows, connection))
-            state_schema.delete_range_tombstones(connection)
+            self._for_rows("key", partial(compaction.delete_cleared_rows, connection))
+            compaction.delete_range_tombstones(connection)
             self._checkpoint()
-        self._for_rows("change", partial(state_schema.merge_oldest_changes, connection))
+        self._for_rows("change", partial(compaction.merge_oldest_changes, connection))
         if self._should_shrink():
             first, last = self._rowid_range("key")
             if self._number("SELECT count(*) FROM key") < _PACKED_SHARE_MIN * (last - first + 1):

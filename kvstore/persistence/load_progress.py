@@ -21,7 +21,7 @@ from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import NoPrimaryError
 from kvstore.health.long_steps import Step, StepProgress
 from kvstore.health.node_checks import loading_text
-from kvstore.persistence.state_schema import LoadProgress
+from kvstore.persistence.state_loading import LoadProgress
 from kvstore.system.sd_notify import extend_start_timeout
 from raft.util.clock import Clock
 

@@ -49,7 +49,7 @@ from kvstore.data.rdb.serialization import (
     write_value_for_valkey,
 )
 from kvstore.data.rdb_value_conversion import export_value, write_value_pieces
-from kvstore.persistence import state_schema
+from kvstore.persistence import state_loading, state_schema
 from kvstore.persistence.snapshots import SnapshotReader
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.system_keys import LIBRARIES
@@ -107,7 +107,7 @@ def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0)
         state_schema.check_format(connection, state, state_schema.DAMAGED_COPY_ADVICE)
         saved = _RecordEncoder(connection, state, dialect)
         file.write(_DEFAULT_HEADER)
-        databases = state_schema.key_rows(connection)
+        databases = state_loading.key_rows(connection)
         # Function libraries are stored in a system key, a replicated value outside all databases.
         for name, _, _, text in databases.get(SYSTEM_TABLE, ()):
             if name == LIBRARIES:
@@ -135,7 +135,7 @@ class _RecordEncoder:
         self.has_field_expiry = False
         self._dialect = dialect
         header = state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
-        connection.text_factory = state_schema.VALUES_AS_TEXT
+        connection.text_factory = state_loading.VALUES_AS_TEXT
         self._blocks = _SavedBlocks(connection)
         self._context = ExecutionContext()
         self._context.now_ms = header.last_stamp_ms
@@ -185,7 +185,7 @@ class _SavedBlocks(Blocks):
         self.directories: dict[bytes, BlockDirectory] = {}
 
     def _between(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        for key, _, _, block in state_schema.rows_between(
+        for key, _, _, block in state_loading.rows_between(
             self._connection, BLOCK_TABLE, first, end
         ):
             assert isinstance(block, bytes)

@@ -19,13 +19,9 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.data.engine.databases import SYSTEM_TABLE
-from kvstore.persistence import state_schema
-from kvstore.persistence.state_schema import (
-    LoadProgress,
-    StateDbError,
-    StateHeader,
-    UnknownStateVersionError,
-)
+from kvstore.persistence import compaction, state_loading, state_schema
+from kvstore.persistence.state_loading import LoadProgress
+from kvstore.persistence.state_schema import StateDbError, StateHeader, UnknownStateVersionError
 from kvstore.state.store import KeyValueStore
 from raft.storage.large_files import (
     WRITE_STEP_BYTES,
@@ -94,7 +90,7 @@ def _open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
 def load_state_from_db_file(path: Path) -> tuple[StateHeader, KeyValueStore]:
     """Load the state from a database that no node uses. The file is not changed."""
     with _open_read_only(path) as connection:
-        return state_schema.load(connection, path, state_schema.DAMAGED_COPY_ADVICE)
+        return state_loading.load(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
 def read_header(path: Path) -> StateHeader:
@@ -149,7 +145,7 @@ def verify_backup(path: Path, progress: LoadProgress | None = None) -> StateHead
     """
     verify_backup_checksum(path)
     with _open_read_only(path) as connection:
-        return state_schema.verify(connection, path, state_schema.DAMAGED_COPY_ADVICE, progress)
+        return state_loading.verify(connection, path, state_schema.DAMAGED_COPY_ADVICE, progress)
 
 
 def verify_backup_checksum(path: Path) -> None:
@@ -186,7 +182,7 @@ class StateCopy(NamedTuple):
             # Python runs signal handlers only while it executes Python code, and one SQL statement
             # may take a minute. This empty callback gives them a chance to run meanwhile.
             connection.set_progress_handler(lambda: 0, _SIGNAL_CHECK_STEPS)
-            state_schema.write_compacted_copy(connection, self.target, self.cache_bytes)
+            compaction.write_compacted_copy(connection, self.target, self.cache_bytes)
         header, fd = read_header(self.target), os.open(self.target, os.O_RDWR)
         write_back(fd, WRITE_STEP_BYTES)
         return header, fd
@@ -312,7 +308,7 @@ class SnapshotWriter:
         Raises StateDbError if it is damaged, or OSError.
         """
         with _open_read_only(self._path) as connection:
-            state_schema.verify(connection, self._path, state_schema.DAMAGED_COPY_ADVICE, progress)
+            state_loading.verify(connection, self._path, state_schema.DAMAGED_COPY_ADVICE, progress)
 
     def load(self, progress: LoadProgress | None = None) -> KeyValueStore:
         """Load the received state, which also checks it. Raises StateDbError or OSError."""
@@ -320,7 +316,7 @@ class SnapshotWriter:
         with _open_read_only(self._path) as connection:
             connection.execute(f"PRAGMA cache_size = -{self._cache_bytes >> 10}")
             advice = state_schema.DAMAGED_COPY_ADVICE
-            _, store = state_schema.load(connection, self._path, advice, progress)
+            _, store = state_loading.load(connection, self._path, advice, progress)
         failpoint("snapshot-loaded")
         return store
 

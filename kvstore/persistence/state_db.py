@@ -35,13 +35,14 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.data.engine.dirty_rows import RowSlice
-from kvstore.persistence import snapshots, state_schema
+from kvstore.persistence import compaction, row_writer, snapshots, state_loading, state_schema
 from kvstore.persistence.background_work import Compactions
 from kvstore.persistence.data_disk import DataDisk
 from kvstore.persistence.disk_budget import Disk, Purpose
 from kvstore.persistence.in_place_compaction import InPlaceCompaction
 from kvstore.persistence.snapshots import SnapshotReader, SnapshotWriter, StateCopy
-from kvstore.persistence.state_schema import LoadProgress, StateDbError, StateHeader
+from kvstore.persistence.state_loading import LoadProgress
+from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.state.memory_budget import CACHE_BYTES_MAX, release_freed_memory_to_os
 from kvstore.state.store import KeyValueStore
 from kvstore.version import RANGE_TOMBSTONES_LEVEL
@@ -144,7 +145,7 @@ class StateDb:
             # -wal file, and may not be synced. Move it into the state file first.
             self._checkpoint()
             if (store := self.restored_store) is None:
-                return state_schema.load(connection, self._path, progress=progress)
+                return state_loading.load(connection, self._path, progress=progress)
             self.restored_store = None
             return self._read_header(), store
 
@@ -167,7 +168,7 @@ class StateDb:
         def reload(progress: LoadProgress) -> KeyValueStore:
             advice = state_schema.DAMAGED_STATE_ADVICE
             with state_schema.translate_sqlite_errors(self._path):
-                return state_schema.load_rows(connection, header, self._path, advice, progress)
+                return state_loading.load_rows(connection, header, self._path, advice, progress)
 
         with closing(connection):
             yield header.applied_index, reload
@@ -244,7 +245,7 @@ class StateDb:
         with self._locked() as connection:
             saved = self._read_header().applied_index
             assert header.applied_index >= saved, (header.applied_index, saved)
-            if state_schema.estimate_clear_bytes(connection, cleared) > data_bytes:
+            if row_writer.estimate_clear_bytes(connection, cleared) > data_bytes:
                 with self._new_file() as path:
                     if self._copy_remaining(path, cleared, data_bytes, pause):
                         self._write_to_copy(path, header, slices, chunks)
@@ -403,7 +404,7 @@ class StateDb:
         self._connection.set_progress_handler(pause, _PAUSE_CHECK_STEPS)
         try:
             with written_back_in_steps(path) if self._fsync else nullcontext():
-                state_schema.write_compacted_copy(
+                compaction.write_compacted_copy(
                     self._connection, path, cache_bytes, left_out, bytes_max
                 )
         finally:
@@ -434,7 +435,7 @@ class StateDb:
         """
         disk = self.disk.measure()
         # sqlite sorts the remaining rows of the table ``change`` in temporary files.
-        sort_bytes = min(data_bytes, state_schema.change_table_bytes(self._connection))
+        sort_bytes = min(data_bytes, compaction.change_table_bytes(self._connection))
         bytes_max = disk.free_bytes - disk.least_bytes - sort_bytes
         if data_bytes >= bytes_max:
             return False
@@ -484,18 +485,18 @@ class StateDb:
         # the node stops.
         connection.execute("PRAGMA temp_store = MEMORY")
         wanted_bytes = self.disk.last.spare_bytes
-        compaction = InPlaceCompaction(
+        in_place = InPlaceCompaction(
             connection, self.bytes_free, wanted_bytes, self._transaction, checkpoint
         )
         try:
-            compaction.run()
+            in_place.run()
         except BaseException:
             # Empty sqlite's -wal file, to free the space that the failed transaction took.
             with suppress(sqlite3.Error, OSError):
                 self._checkpoint()
             raise
         copy_fits = 2 * self.used_bytes < self.bytes_free() < wanted_bytes
-        if copy_fits and not compaction.can_shrink:
+        if copy_fits and not in_place.can_shrink:
             # Files that old versions created can't shrink in place. Replace this one by a compacted
             # copy, which is smaller and can shrink in the future.
             self._install_compacted()
@@ -589,7 +590,7 @@ class StateDb:
             connection.execute("PRAGMA fullfsync = ON")
             connection.execute("PRAGMA wal_autocheckpoint = 0")
             self._update_used_bytes(connection)
-            self._compacted_bytes = self.used_bytes - state_schema.change_table_bytes(connection)
+            self._compacted_bytes = self.used_bytes - compaction.change_table_bytes(connection)
         except BaseException:
             connection.close()
             raise
@@ -605,7 +606,7 @@ class StateDb:
         self._update_used_bytes(self._connection)
 
     def _update_used_bytes(self, connection: sqlite3.Connection) -> None:
-        self.used_bytes = state_schema.measure_used_bytes(connection)
+        self.used_bytes = compaction.measure_used_bytes(connection)
 
     def _create(self) -> None:
         """Create ``state.db`` with the empty state."""
@@ -649,8 +650,8 @@ def _write(
     """Write the rows, chunks and header of one save, in the caller's transaction."""
     state_schema.upgrade_format(connection, state_schema.common_format_version(header))
     is_known = header.cluster_level.level >= RANGE_TOMBSTONES_LEVEL
-    writer = state_schema.RowWriter(connection, defers_clears=is_short_of_space and is_known)
-    for row_slice in state_schema.coalesce_slices(slices):
+    writer = row_writer.RowWriter(connection, defers_clears=is_short_of_space and is_known)
+    for row_slice in row_writer.coalesce_slices(slices):
         writer.write(row_slice)
         snapshots.failpoint("save-rows-written")
     state_schema.write_chunks(connection, chunks)

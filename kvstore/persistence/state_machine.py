@@ -36,7 +36,8 @@ from kvstore.persistence.disk_budget import SAVE_COPIES
 from kvstore.persistence.saves import Saves
 from kvstore.persistence.snapshots import SnapshotReader, StateCopy
 from kvstore.persistence.state_db import Reload, StateDb
-from kvstore.persistence.state_schema import LoadProgress, StateHeader
+from kvstore.persistence.state_loading import LoadProgress
+from kvstore.persistence.state_schema import StateHeader
 from kvstore.protocol.replies import OK, Argv
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request

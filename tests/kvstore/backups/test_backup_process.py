@@ -17,7 +17,7 @@ import pytest
 
 from kvstore.backups.backup_process import back_up_in_child
 from kvstore.data.engine.dirty_rows import KeyRow
-from kvstore.persistence import state_schema
+from kvstore.persistence import state_loading, state_schema
 from kvstore.persistence.snapshots import StateCopy, verify_backup
 from kvstore.persistence.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
@@ -56,7 +56,7 @@ def test_backup_verification_loads_only_a_few_keys_at_a_time(
         return load(index, stamp_ms, tables, *args, **named)
 
     monkeypatch.setattr(KeyValueStore, "load", count_rows)
-    monkeypatch.setattr(state_schema, "_VERIFY_ROWS_MAX", 4)
+    monkeypatch.setattr(state_loading, "_VERIFY_ROWS_MAX", 4)
 
     assert verify_backup(tmp_path / "backup") == header_of(store)
     assert max(counts) == 4 and sum(counts) > len(store)
@@ -79,7 +79,7 @@ def test_backup_verification_rejects_a_corrupt_row_as_a_restore_does(
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         assert connection.execute(change).rowcount == 1
 
-    for check in (state_schema.load, state_schema.verify):
+    for check in (state_loading.load, state_loading.verify):
         with (
             closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
             pytest.raises(StateDbError),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.persistence import state_schema
+from kvstore.persistence import state_loading, state_schema
 from kvstore.persistence.state_db import StateDb
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
@@ -19,7 +19,7 @@ def test_loading_the_state_file_reports_how_many_keys_were_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Blocks and system keys do not count."""
-    monkeypatch.setattr(state_schema, "_PROGRESS_ROWS", 10)
+    monkeypatch.setattr(state_loading, "_PROGRESS_ROWS", 10)
     store, path = KeyValueStore(), tmp_path / "state.db"
     agree_on(store, PROGRAM.level)
     for number in range(24):
@@ -30,6 +30,6 @@ def test_loading_the_state_file_reports_how_many_keys_were_read(
     reports = []
 
     with closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection:
-        state_schema.load(connection, path, progress=lambda *report: reports.append(report))
+        state_loading.load(connection, path, progress=lambda *report: reports.append(report))
 
     assert reports == [(10, 25), (20, 25), (25, 25)]

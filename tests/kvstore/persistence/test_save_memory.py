@@ -11,10 +11,10 @@ from unittest import mock
 import pytest
 
 from kvstore.data.engine.dirty_rows import SLICE_BYTES_MAX
-from kvstore.persistence import background_work, saves, state_db, state_schema
+from kvstore.persistence import background_work, compaction, saves, state_db
+from kvstore.persistence.row_writer import coalesce_slices
 from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_machine import StoreMachine
-from kvstore.persistence.state_schema import coalesce_slices
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import FLUSH_ROWS_MAX, Flush, KeyValueStore
 from kvstore.version import PROGRAM
@@ -187,7 +187,7 @@ def test_compaction_and_snapshots_yield_to_writes_unless_disk_or_memory_is_low(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch, work: str, situation: str
 ) -> None:
     """Full syncs, backups by hand and BGSAVE all begin with a snapshot."""
-    store, copy = machine.store, state_schema.write_compacted_copy
+    store, copy = machine.store, compaction.write_compacted_copy
     monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 0)
     monkeypatch.setattr(state_db, "_COMPACT_FACTOR", 0)
     monkeypatch.setattr(machine._file, "_is_short_of_space", lambda: False)
@@ -218,7 +218,7 @@ def test_compaction_and_snapshots_yield_to_writes_unless_disk_or_memory_is_low(
     machine.background.share = 1 if situation == "idle" else 0.5
     with (
         mock.patch.object(background_work, "time") as time,
-        mock.patch.object(state_schema, "write_compacted_copy", wraps=copy_beside_writes) as copied,
+        mock.patch.object(compaction, "write_compacted_copy", wraps=copy_beside_writes) as copied,
     ):
         save() if work == "compaction" else machine.open_snapshot().close()
 
@@ -233,7 +233,7 @@ def test_larger_dataset_gets_a_larger_cache_while_its_snapshot_is_written(
     machine._file.used_bytes = 160 << 20
 
     with mock.patch.object(
-        state_schema, "write_compacted_copy", wraps=state_schema.write_compacted_copy
+        compaction, "write_compacted_copy", wraps=compaction.write_compacted_copy
     ) as write_copy:
         machine.open_snapshot().close()
 

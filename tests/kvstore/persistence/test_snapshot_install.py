@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.persistence import snapshots, state_schema
+from kvstore.persistence import snapshots, state_loading
 from kvstore.persistence.snapshots import SnapshotReader, load_state_from_db_file, read_header
 from kvstore.persistence.state_machine import StoreMachine, restore_backup
 from kvstore.state.store import KeyValueStore
@@ -123,8 +123,8 @@ def install(machine: StoreMachine, data: bytes) -> None:
 @pytest.fixture
 def passes(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Collect one item for each pass over the rows of a file."""
-    seen, key_rows = [], state_schema.key_rows
-    monkeypatch.setattr(state_schema, "key_rows", lambda db: seen.append(db) or key_rows(db))
+    seen, key_rows = [], state_loading.key_rows
+    monkeypatch.setattr(state_loading, "key_rows", lambda db: seen.append(db) or key_rows(db))
     return seen
 
 

@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 
 from kvstore.data.engine import dirty_rows, keyspace
 from kvstore.data.engine.dirty_rows import RowSlice, Table
-from kvstore.persistence import snapshots, state_db, state_schema
+from kvstore.persistence import row_writer, snapshots, state_db
 from kvstore.persistence.snapshots import verify_backup
 from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_machine import StoreMachine
@@ -86,7 +86,7 @@ def failpoints(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Callable[[str],
 def small_groups() -> Iterator[None]:
     """Let a few rows make many steps of a save, a few changes be folded, and a few bytes be long."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(state_schema, "_SORT_ROWS", 1)
+        patch.setattr(row_writer, "_SORT_ROWS", 1)
         patch.setattr(state_db, "_COMPACT_BYTES_MIN", 40_000)
         patch.setattr(keyspace, "STRING_BYTES_MAX", 40)
         yield
@@ -135,7 +135,7 @@ def test_large_save_loses_no_keys_between_its_sql_statements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Groups by count and by size, for rows and for deletions, have no seams."""
-    monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
+    monkeypatch.setattr(row_writer, "_SORT_ROWS", 10_000)
     store, rng = KeyValueStore(), random.Random(1)
     for number in range(25_000):
         write(store, b"SET", b"%d" % number, b"x" * rng.choice((0, 9, 90)))
@@ -279,7 +279,7 @@ def test_save_appends_small_values_to_the_file_instead_of_updating_in_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In place, each would take a page. And a long ``change`` is not searched for one value."""
-    monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
+    monkeypatch.setattr(row_writer, "_SORT_ROWS", 10_000)
     monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 1 << 30)
     store = KeyValueStore()
     write_lines(store, "LEVEL 4 0.4.0")
@@ -302,7 +302,7 @@ def test_state_file_keeps_the_newest_value_of_a_key_that_changes_size(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No older change overrides a row in place, and shadowed rows do not pile up."""
-    monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
+    monkeypatch.setattr(row_writer, "_SORT_ROWS", 10_000)
     store, rng = KeyValueStore(), random.Random(seed)
     write_lines(store, "LEVEL 4 0.4.0")
     with open_db(tmp_path) as db:
@@ -324,8 +324,8 @@ def test_saving_does_not_double_memory_use_while_keys_are_overwritten(
     tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
     """Otherwise all that has changed since the last save would be in memory twice."""
-    monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
-    monkeypatch.setattr(state_schema, "_SORT_BYTES", 1)
+    monkeypatch.setattr(row_writer, "_SORT_ROWS", 10_000)
+    monkeypatch.setattr(row_writer, "_SORT_BYTES", 1)
     store, groups = KeyValueStore(), iter(range(20))
     write_lines(store, f"LEVEL {level} test")
 
