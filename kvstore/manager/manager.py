@@ -248,7 +248,7 @@ class ClusterManager(ClusterOperator):
     def _start_locked(
         self, report: Report, progress: Report, restore_from: Path | None = None
     ) -> None:
-        deadline = self._deadline()
+        deadline = self.new_deadline()
         running = [node for node in self.nodes if self._processes.find(node)]
         self._local.check_flags(may_change=all(map(self._local.may_have_given_flags, running)))
         self._local.add_missing_nodes()
@@ -447,7 +447,7 @@ class ClusterManager(ClusterOperator):
                 )
             progress(step if row.loading else f"{node.node_id} creates the cluster")
             stuck = step if row.loading else f"{node.node_id} has not created the cluster"
-            self._sleep_or_time_out(deadline, stuck)
+            self.sleep_or_time_out(deadline, stuck)
         self._local.record_cluster(row.cluster_id)
 
     def _await_all(self, report: Report, deadline: Deadline, progress: Report) -> None:
@@ -479,7 +479,7 @@ class ClusterManager(ClusterOperator):
             self._check_membership(nodes, status)
 
         names = [node.node_id for node in nodes]
-        return self._await_ready_until(deadline, names, progress, check)
+        return self.await_ready_until(deadline, names, progress, check)
 
     def _check_alive(self, nodes: Iterable[LocalNode]) -> None:
         for node in nodes:
@@ -579,7 +579,7 @@ class ClusterManager(ClusterOperator):
                     names = ", ".join(each.node_id for each in left)
                     raise ManagerError(f"{error}\nStill to be restarted: {names}.") from error
                 left.remove(node)
-            status = self._await_reconnects(self._status_locked)
+            status = self.await_reconnects(self._status_locked)
             report(f"All nodes were restarted; {status.tolerance_text}.")
             self._report_flags(report)
 
@@ -594,7 +594,7 @@ class ClusterManager(ClusterOperator):
         self, node: LocalNode, number: str, report: Report, progress: Report
     ) -> None:
         if self._processes.find(node):
-            status = self._await_election(self._status_locked)
+            status = self.await_election(self._status_locked)
             reason = quorum_risk(status, node.node_id, voters=status.voters)
             if reason and not node.learner:
                 raise ManagerError(
@@ -602,7 +602,7 @@ class ClusterManager(ClusterOperator):
                     f"{self._local.command('start')} restart all at once)"
                 )
             if node.node_id == status.primary:
-                self._hand_over_before_leaving(status, report, progress)
+                self.hand_over_before_leaving(status, report, progress)
         report(f"Restarting {node.node_id} ({number})...")
         self._respawn(node)
         self._await_caught_up(node, progress)
@@ -622,7 +622,7 @@ class ClusterManager(ClusterOperator):
         """
         for _ in range(CATCH_UP_ROUNDS_MAX):
             began_s = self._clock()
-            self._await_ready([node], self._deadline(), progress)
+            self._await_ready([node], self.new_deadline(), progress)
             if self._clock() - began_s <= CATCH_UP_ROUND_S:
                 return
 
@@ -724,7 +724,7 @@ class ClusterManager(ClusterOperator):
         """
         if node.learner:
             return
-        status = self._await_election(self._status_locked)
+        status = self.await_election(self._status_locked)
         if status.healthy:
             reason = quorum_risk(status, node.node_id, voters=status.voters)
         else:
@@ -736,7 +736,7 @@ class ClusterManager(ClusterOperator):
                 f"{self._local.command('status')} says more. To do it anyway: --force"
             )
         if status.healthy and node.node_id == status.primary:
-            self._hand_over_before_leaving(status, report, progress)
+            self.hand_over_before_leaving(status, report, progress)
 
     def _check_may_rejoin(self, node: LocalNode) -> None:
         """Raise ManagerError if the node can't be started again as a member of its cluster.
@@ -759,7 +759,7 @@ class ClusterManager(ClusterOperator):
 
         Without a majority it can't catch up, so then only wait until it answers.
         """
-        deadline = self._deadline()
+        deadline = self.new_deadline()
         while True:
             status = self._status_locked()
             row = status.node(node.node_id)
@@ -771,14 +771,14 @@ class ClusterManager(ClusterOperator):
             self._check_alive([node])
             deadline.extend_on_progress(status)
             progress(deadline.with_time_left(f"{node.node_id} {row.problem}"))
-            self._sleep_or_time_out(deadline, f"{node.node_id} {row.problem}")
+            self.sleep_or_time_out(deadline, f"{node.node_id} {row.problem}")
         if not status.has_lost_majority:
             self._await_caught_up(node, progress)
         report(f"{node.node_id} is running; {self._describe_service()}.")
 
     def _describe_service(self) -> str:
         """Return a phrase that says how many failures are tolerated, or why there is an outage."""
-        status = self._await_reconnects(lambda: self._await_election(self._status_locked))
+        status = self.await_reconnects(lambda: self.await_election(self._status_locked))
         if status.healthy:
             return status.tolerance_text
         return f"the cluster does not serve: {status.outage_reason}"
@@ -810,7 +810,7 @@ class ClusterManager(ClusterOperator):
         self.check_founded()
         with self._locked(report):
             self._local.check_flags(may_change=False)
-            status = self._require_primary()
+            status = self.require_primary()
             self._local.adopt()
             if member := status.member(node_id):
                 raise ManagerError(
@@ -855,7 +855,7 @@ class ClusterManager(ClusterOperator):
         self.check_founded()
         with self._locked(report):
             self._local.check_flags(may_change=False)
-            status = self._require_primary()
+            status = self.require_primary()
             node = next((node for node in self.nodes if node.node_id == node_id), None)
             member = status.member(node_id)
             if node is None and member is None:
@@ -867,11 +867,11 @@ class ClusterManager(ClusterOperator):
                     f"{node_id} is running, and only a lost node can be replaced. To rebuild a running node, "
                     f"use {self._local.command('remove', node_id, '--node-id')}, then {self._local.command('add', node_id, '--node-id')}"
                 )
-            self._check_quorum_without(node_id, status)
+            self.check_quorum_without(node_id, status)
             new = node or self._local.new_node(node_id, witness=bool(member and member.witness))
             self._local.check_settings_known([new])
             self._local.adopt()
-            self._remove_member(node_id, report, progress)
+            self.remove_member(node_id, report, progress)
             self._start_new_member(new, report, progress)
 
     def _start_new_member(self, node: LocalNode, report: Report, progress: Report) -> None:
@@ -882,8 +882,8 @@ class ClusterManager(ClusterOperator):
         report(f"Starting {node.node_id} on port {node.port} ({node.role})...")
         _report_each(self._describe_settings(node), report)
         self._spawn(node)
-        self._await_ready([node], self._deadline(), progress)
-        status = self._await_reconnects(self._status_locked)
+        self._await_ready([node], self.new_deadline(), progress)
+        status = self.await_reconnects(self._status_locked)
         what = "has caught up, and stays a learner" if node.learner else "is a voter"
         what = "is the witness" if node.witness else what
         report(f"{node.node_id} {what}; {status.tolerance_text}.")
@@ -891,7 +891,7 @@ class ClusterManager(ClusterOperator):
     def _roll_back_add(self, node_id: str, report: Report) -> None:
         """Undo a failed ``add``."""
         try:
-            self._remove_member(node_id, report, silent, within_s=ROLLBACK_TIMEOUT_S)
+            self.remove_member(node_id, report, silent, within_s=ROLLBACK_TIMEOUT_S)
         except ManagerError as error:
             # The new node could not be removed from the cluster, so don't stop its process. It may
             # already be a voter that the majority needs.
@@ -899,11 +899,11 @@ class ClusterManager(ClusterOperator):
                 f"{node_id} can't be removed again now ({error}). Use {self._local.command('remove', node_id, '--node-id')} later."
             )
 
-    def _remove_member(
+    def remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
     ) -> None:
         """Remove the member if it still is one. If it is a local node, also stop and forget it."""
-        super()._remove_member(node_id, report, progress, within_s)
+        super().remove_member(node_id, report, progress, within_s)
         for node in self.nodes:
             if node.node_id == node_id:
                 report(self._retire_node(node))

@@ -114,9 +114,9 @@ class PodCluster(ClusterOperator):
             self._choose_login(uses_secret=self._uses_secret)
         return status
 
-    def _deadline(self, within_s: float | None = None) -> Deadline:
+    def new_deadline(self, within_s: float | None = None) -> Deadline:
         if within_s is not None:
-            return super()._deadline(within_s)
+            return super().new_deadline(within_s)
         return Deadline(self._clock, self._timeout_s, limit_s=self._limit_at_s - self._clock())
 
     def _choose_login(self, *, uses_secret: bool) -> None:

@@ -124,7 +124,7 @@ class ClusterOperator:
         nodes = [*status.nodes, *(replace(n, node_id=str(n.address)) for n in unknown)]
         return replace(status, nodes=tuple(sorted(nodes, key=lambda node: node.node_id)))
 
-    def _await_election(self, get_status: Callable[[], ClusterStatus]) -> ClusterStatus:
+    def await_election(self, get_status: Callable[[], ClusterStatus]) -> ClusterStatus:
         """Return the cluster's status, after waiting for an election that may be in progress.
 
         It waits up to ELECTION_S, and only while most nodes answer but the cluster does not serve.
@@ -136,7 +136,7 @@ class ClusterOperator:
             time.sleep(POLL_S)
         return status
 
-    def _await_reconnects(self, get_status: Callable[[], ClusterStatus]) -> ClusterStatus:
+    def await_reconnects(self, get_status: Callable[[], ClusterStatus]) -> ClusterStatus:
         """Return the cluster's status, once the other nodes have connected to a started node.
 
         Until then, the status counts the node as failed although it follows the primary. This waits
@@ -178,10 +178,10 @@ class ClusterOperator:
         to the constructor's ``timeout_s``. If both are None, the wait lasts as long as the nodes
         make progress.
         """
-        deadline = self._deadline(self._timeout_s if within_s is None else within_s)
-        return self._await_ready_until(deadline, node_ids, progress, check)
+        deadline = self.new_deadline(self._timeout_s if within_s is None else within_s)
+        return self.await_ready_until(deadline, node_ids, progress, check)
 
-    def _deadline(self, within_s: float | None = None) -> Deadline:
+    def new_deadline(self, within_s: float | None = None) -> Deadline:
         """Return a fixed deadline ``within_s`` from now.
 
         Without ``within_s``, use the manager's timeout, which restarts whenever a node makes
@@ -191,7 +191,7 @@ class ClusterOperator:
             return Deadline(self._clock, self._timeout_s)
         return Deadline(self._clock, within_s, limit_s=within_s)
 
-    def _await_ready_until(
+    def await_ready_until(
         self,
         deadline: Deadline,
         node_ids: Sequence[str] | None,
@@ -212,9 +212,9 @@ class ClusterOperator:
             if not missing:
                 return status.with_flaws(committed)
             progress(deadline.with_time_left(missing[0]))
-            self._sleep_or_time_out(deadline, status.stranded_reason or missing[0])
+            self.sleep_or_time_out(deadline, status.stranded_reason or missing[0])
 
-    def _sleep_or_time_out(self, deadline: Deadline, waiting: str) -> None:
+    def sleep_or_time_out(self, deadline: Deadline, waiting: str) -> None:
         if deadline.has_passed:
             raise ManagerError(
                 f"the cluster was not ready in time: {deadline.with_time_left(waiting)}. "
@@ -255,7 +255,7 @@ class ClusterOperator:
         self, to: str | None = None, report: Report = print, progress: Report = silent
     ) -> None:
         """Transfer leadership to the node ``to``, or by default to the most up-to-date voter."""
-        status = self._require_primary()
+        status = self.require_primary()
         assert status.primary is not None
         if to == status.primary:
             report(f"{to} is the primary already.")
@@ -267,7 +267,7 @@ class ClusterOperator:
         else:
             self._transfer_leadership(status.primary, to, report, progress)
 
-    def _hand_over_before_leaving(
+    def hand_over_before_leaving(
         self, status: ClusterStatus, report: Report, progress: Report
     ) -> None:
         """Transfer the leadership away from a primary that is about to be stopped or removed."""
@@ -302,20 +302,20 @@ class ClusterOperator:
 
         ``force`` is required if just two voters would remain, and one of them is the witness.
         """
-        status = self._require_primary()
+        status = self.require_primary()
         is_here = any(node.node_id == node_id for node in self.nodes)
         if status.member(node_id) is None and not is_here:
             names = ", ".join(member.node_id for member in status.members)
             raise ManagerError(f"there is no {node_id} in this cluster of {names}")
-        self._check_quorum_without(node_id, status)
+        self.check_quorum_without(node_id, status)
         if not force:
             _check_witness_keeps_two_nodes(node_id, status)
         if status.primary == node_id:
-            self._hand_over_before_leaving(status, report, progress)
-        self._remove_member(node_id, report, progress)
+            self.hand_over_before_leaving(status, report, progress)
+        self.remove_member(node_id, report, progress)
         report(f"{self.status().tolerance_text}.")
 
-    def _remove_member(
+    def remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
     ) -> None:
         """Remove the member from the cluster, unless it is gone already."""
@@ -327,7 +327,7 @@ class ClusterOperator:
             self._send_to_primary_and_wait(f"MEMBER REMOVE {node_id}", gone, progress, within_s)
             report(f"{node_id} is no longer a member.")
 
-    def _check_quorum_without(self, node_id: str, status: ClusterStatus) -> None:
+    def check_quorum_without(self, node_id: str, status: ClusterStatus) -> None:
         """Raises ManagerError if the cluster would have no majority without this member."""
         member = status.member(node_id)
         if member is None or not member.voter:
@@ -341,13 +341,13 @@ class ClusterOperator:
         if reason := quorum_risk(status, node_id, voters=status.voters - 1):
             raise ManagerError(f"{node_id} is not removed now: without it, {reason}")
 
-    def _require_primary(self, otherwise: str = "") -> ClusterStatus:
+    def require_primary(self, otherwise: str = "") -> ClusterStatus:
         """Return the cluster's status. Raises ManagerError if there is no primary.
 
         ``otherwise`` is added to the error message, and says what the user can do without a
         primary.
         """
-        status = self._await_election(self.status)
+        status = self.await_election(self.status)
         if not status.is_known:
             locked = next(node for node in status.nodes if node.locked)
             raise ManagerError(f"{locked.node_id} {locked.problem}")
@@ -386,7 +386,7 @@ class ClusterOperator:
 
         The command is retried while the primary is busy or unreachable, or changes.
         """
-        deadline = self._deadline(within_s)
+        deadline = self.new_deadline(within_s)
         accepted = False
         while not done(status := self.status()):
             waiting = f"{command} is not done yet"
@@ -403,7 +403,7 @@ class ClusterOperator:
                 except (OSError, ValueError) as error:
                     waiting = f"{command}: {error}"
             progress(waiting)
-            self._sleep_or_time_out(deadline, waiting)
+            self.sleep_or_time_out(deadline, waiting)
         return status
 
     # ---- Backups ----
@@ -411,7 +411,7 @@ class ClusterOperator:
     def backup(self, path: Path, report: Report = print, progress: Report = silent) -> None:
         """Write the primary's state to a file."""
         survivor = ". If most nodes are permanently lost, save the data of a surviving node with --from-node"
-        status = self._require_primary(survivor)
+        status = self.require_primary(survivor)
         assert status.primary is not None
         source = status.node(status.primary).address
         found = backups.receive_backup(source, path, progress, whole=False)
@@ -419,7 +419,7 @@ class ClusterOperator:
 
     def export(self, path: Path, report: Report = print, progress: Report = silent) -> None:
         """Write all data as lines of JSON."""
-        status = self._require_primary()
+        status = self.require_primary()
         assert status.primary is not None
         found = import_export.export_jsonl(status.node(status.primary).address, path, progress)
         report(f"{path} holds {found}.")
@@ -438,7 +438,7 @@ class ClusterOperator:
         progress: Report = silent,
     ) -> None:
         """Restore the matching keys to their values at time ``at``."""
-        nodes = [row.address for row in self._require_primary().live_data_nodes]
+        nodes = [row.address for row in self.require_primary().live_data_nodes]
         past = PointInTimeRestore(
             places or self.restore_places, at, report, progress, self._endpoints
         )
@@ -448,7 +448,7 @@ class ClusterOperator:
         self, source: str, report: Report = print, *, force: bool = False
     ) -> None:
         """Import data from ``source``: the URL of a running Redis, or the path of a file."""
-        nodes = [row.address for row in self._require_primary().live_data_nodes]
+        nodes = [row.address for row in self.require_primary().live_data_nodes]
         import_export.import_data(source, nodes, current_login(), report, force=force)
 
     def repair_users(self, path: Path, report: Report = print) -> None:
@@ -456,7 +456,7 @@ class ClusterOperator:
 
         This authenticates with the cluster secret, so call ``use_cluster_secret`` first.
         """
-        acl_users.repair_users(path, self._require_primary(), report)
+        acl_users.repair_users(path, self.require_primary(), report)
 
     @old_keywords(OPERATOR_KEYWORDS)
     def move(self, target: str, report: Report = print, *, dry_run: bool = False) -> None:
@@ -472,7 +472,7 @@ class ClusterOperator:
 
         It uses all data nodes that answer. Raises ManagerError if there is no primary.
         """
-        rows = self._require_primary().live_data_nodes
+        rows = self.require_primary().live_data_nodes
         # Put the primary last, so that the migration's reads don't add to its load.
         rows.sort(key=lambda row: row.role == "PRIMARY")
         return SourceCluster([row.address for row in rows], current_login())
