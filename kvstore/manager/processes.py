@@ -17,7 +17,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from subprocess import DEVNULL
@@ -53,8 +53,6 @@ LOG_LINES_SHOWN: Final = 15
 LOG_BYTES_READ: Final = 64 * 1024
 PROC: Final = Path("/proc")
 CREATE_TIME_TOLERANCE_S: Final = 1.0
-BACKOFF_S_MAX: Final = 30.0
-STABLE_S: Final = 60.0
 # A node opens its port within this time after its start. If a process is older than this and its
 # port is closed, it is stopping rather than starting.
 OPENS_PORT_S_MAX: Final = 60.0
@@ -401,28 +399,3 @@ def matches_pid_file(process: psutil.Process, fields: Mapping[str, object]) -> b
         # Allow a tolerance, because ``create_time`` shifts whenever the wall clock is corrected.
         return abs(process.create_time() - created) < CREATE_TIME_TOLERANCE_S
     return process_start_time(process).items() <= fields.items()
-
-
-# ---- When to restart -----------------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class RestartBackoff:
-    """The backoff for restarting a node that died: at once, then after 1, 2, 4 ... 30 s.
-
-    The delay grows while the node keeps dying soon after its start, so that a node that cannot run
-    does not fill the disk with its log. It is reset after the node has run for ``STABLE_S``.
-    """
-
-    pause_s: float = 0.0  # how long to wait before a restart, the next time that the node exits
-    due: float | None = None  # when to restart the node; None if no restart is pending
-    started: float = 0.0
-    given_up: bool = False
-
-    def record_exit(self, now: float) -> float:
-        """Record that the node died; returns the delay before its restart."""
-        if now - self.started >= STABLE_S:
-            self.pause_s = 0.0
-        pause_s, self.pause_s = self.pause_s, min(BACKOFF_S_MAX, max(1.0, 2 * self.pause_s))
-        self.due = now + pause_s
-        return pause_s

@@ -24,7 +24,7 @@ import psutil
 import pytest
 
 from cluster_manager import ClusterManager, ManagerError
-from kvstore.manager import local_node_registry, manager, processes
+from kvstore.manager import local_node_registry, manager, processes, start_checks
 from kvstore.manager.local_node_registry import ClusterRecord, LocalNodes, NodeRecord
 from kvstore.settings import parsing
 from kvstore.state.store import KeyValueStore
@@ -187,7 +187,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(parsing, "_parser", functools.cache(parsing._parser))  # it takes longest
     # Other tests may use these ports meanwhile.
     monkeypatch.setattr(processes, "query_node", Mock(side_effect=ConnectionRefusedError))
-    for module in (manager, processes):
+    for module in (manager, processes, start_checks):
         monkeypatch.setattr(module, "is_port_free", lambda host, port: True)
     directory, store = tmp_path / "state", KeyValueStore()
     directory.mkdir()

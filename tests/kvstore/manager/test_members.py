@@ -14,7 +14,7 @@ from dataclasses import replace
 import pytest
 
 from cluster_manager import ManagerError
-from kvstore.manager import manager
+from kvstore.manager import lifecycle
 from kvstore.manager.node_client import query_node
 from tests.kvstore.manager.managed import Cluster, FakeTimeoutClock, command, run
 from tests.raft.support.waits import eventually
@@ -101,7 +101,7 @@ def test_rolling_restart_reports_its_result_after_the_nodes_have_reconnected(
     cluster: Cluster, monkeypatch
 ):
     """A restarted node follows the primary a moment before the other nodes have connected to it."""
-    collect_status, early_answers = manager.collect_status, iter(range(3))
+    collect_status, early_answers = lifecycle.collect_status, iter(range(3))
 
     def collect_early_status(*args):
         status = collect_status(*args)
@@ -112,7 +112,7 @@ def test_rolling_restart_reports_its_result_after_the_nodes_have_reconnected(
             return replace(status, failures_tolerated=0)
         return status
 
-    monkeypatch.setattr(manager, "collect_status", collect_early_status)
+    monkeypatch.setattr(lifecycle, "collect_status", collect_early_status)
 
     cluster.restart(cluster.output_lines.append)
 
