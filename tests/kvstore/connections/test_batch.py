@@ -29,13 +29,13 @@ from tests.support.states import read_one, write
 
 
 class HoldingNode(PromptNode):
-    """A node that keeps the first request in flight until ``let_go``, so that more accumulate."""
+    """A node that holds requests in flight until ``let_go``, so that later ones accumulate."""
 
     def __init__(self) -> None:
         super().__init__()
         self.held: list[Callable[[], None]] = []
         self.holds = False
-        self.then_refuses = 0  # proposals after those
+        self.then_refuses = 0  # how many proposals to refuse after ``let_go``
 
     def _start_held(self) -> None:
         if self.held:
@@ -69,7 +69,7 @@ def node() -> HoldingNode:
 
 @pytest.fixture
 def clients(server: TCPServer, node: HoldingNode) -> Iterator[list[socket.socket]]:
-    """RESP clients whose requests are batched behind a write and a read that stay in flight."""
+    """Yield RESP clients whose requests accumulate behind a held write and a held read."""
     agree_on(node.store, PROGRAM.level)
     with ExitStack() as stack:
         made = [stack.enter_context(connect(server)) for _ in range(20)]
@@ -106,7 +106,6 @@ def bulk(value: bytes | None) -> bytes:
 def test_each_client_gets_its_own_replies_when_reads_are_batched(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """One request, or several, some for keys that there are not."""
     for number in range(0, 40, 2):
         write(node.store, b"SET", b"key %d" % number, b"value %d" % number)
     random = Random(1)
@@ -138,7 +137,7 @@ def test_slow_batch_of_requests_does_not_hold_up_the_next_batch(
 def test_string_writes_from_many_clients_share_one_log_entry(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    before = len(node.entries) + 1  # that of the first SET
+    before = len(node.entries) + 1  # The fixture's held SET adds one entry.
     for number, sock in enumerate(clients):
         sock.sendall(encode_request([b"SET", b"key %d" % number, b"%d" % number]) * 2)
     eventually(lambda: gathered(server) == len(clients), "all are read")
@@ -177,7 +176,6 @@ def test_write_batches_are_split_to_fit_into_a_raft_message(
 def test_value_that_looks_like_a_request_is_not_executed_when_it_arrives_separately(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """What was sent before it is answered by then."""
     node.let_go()
     value = b"*3\r\n$3\r\nSET\r\n$5\r\nadmin\r\n$3\r\nyes"
     request = encode_request([b"SET", b"b", value])
@@ -196,7 +194,6 @@ def test_value_that_looks_like_a_request_is_not_executed_when_it_arrives_separat
 def test_large_values_sent_concurrently_are_stored_intact(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """They arrive in chunks, while others are answered."""
     node.let_go()
     random = Random(2)
 
@@ -218,7 +215,6 @@ def test_large_values_sent_concurrently_are_stored_intact(
 def test_string_writes_do_not_starve_other_kinds_of_writes(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """All writes that have gathered go together, whatever they are."""
     clients[0].sendall(encode_request([b"INCR", b"n"]))
     for sock in clients[1:]:
         sock.sendall(encode_request([b"SET", b"a", b"1"]))
@@ -228,7 +224,7 @@ def test_string_writes_do_not_starve_other_kinds_of_writes(
     node.let_go()
 
     assert receive(clients[0], 4) == b":1\r\n"
-    assert len(node.entries) <= before + 3  # the first SET, the others, INCR
+    assert len(node.entries) <= before + 3  # the held SET, the other SETs, INCR
 
 
 @pytest.mark.slow
@@ -236,7 +232,7 @@ def test_string_writes_do_not_starve_other_kinds_of_writes(
 def test_value_with_crlf_or_resp_syntax_does_not_corrupt_a_batch_of_writes(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket], odd: bytes
 ) -> None:
-    """Its lines may look like requests, or it is too long for the fast path."""
+    """The odd value either looks like RESP requests, or is too long for the fast path."""
     values = [odd if number % 5 == 0 else b"%d" % number for number in range(len(clients))]
     for number, (sock, value) in enumerate(zip(clients, values, strict=True)):
         sock.sendall(encode_request([b"SET", b"key %d" % number, value]))
@@ -251,7 +247,7 @@ def test_value_with_crlf_or_resp_syntax_does_not_corrupt_a_batch_of_writes(
 def test_batched_writes_report_an_unknown_outcome_when_leadership_is_lost(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """None is refused as if it was not done: the next primary may have it."""
+    """A definite refusal would be wrong, because the next primary may commit the writes."""
     node.loses_leadership = True
     for sock in clients:
         sock.sendall(encode_request([b"SET", b"a", b"1"]))
@@ -265,7 +261,6 @@ def test_batched_writes_report_an_unknown_outcome_when_leadership_is_lost(
 def test_batched_writes_are_retried_if_raft_refuses_the_batch(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """The clients' own threads do that, and the connections go on."""
     node.then_refuses = 1
     for number, sock in enumerate(clients):
         sock.sendall(encode_request([b"SET", b"key %d" % number, b"1"]))
@@ -281,7 +276,7 @@ def test_batched_writes_are_retried_if_raft_refuses_the_batch(
 def test_set_command_waits_until_its_whole_value_has_arrived(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """What is here ends with a line, and has as many lines as a whole request."""
+    """The first part ends with CRLF and has as many lines as a complete SET request."""
     value = b"ab\r\ncdef"
     request = encode_request([b"SET", b"a", value])
     node.let_go()
@@ -298,7 +293,6 @@ def test_set_command_waits_until_its_whole_value_has_arrived(
 def test_replies_stay_in_order_when_requests_arrive_during_an_uncommitted_write(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """The connection's own thread answers what comes later."""
     for sock in clients:
         sock.sendall(encode_request([b"SET", b"a", b"1"]))
     eventually(lambda: gathered(server) == len(clients), "all are read")
@@ -313,7 +307,7 @@ def test_replies_stay_in_order_when_requests_arrive_during_an_uncommitted_write(
 def test_queued_write_of_a_disconnected_client_is_dropped_after_a_leader_change(
     server: TCPServer, node: HoldingNode, clients: list[socket.socket]
 ) -> None:
-    """The client has timed out, and may have sent the same write to another node."""
+    """A client that timed out and left may have sent the same write to another node."""
     for client, key in zip(clients, (b"gone", b"here"), strict=False):
         client.sendall(encode_request([b"SET", key, b"1"]))
     eventually(lambda: gathered(server) == 2, "both wait behind another write")
@@ -338,7 +332,6 @@ def depose(node: HoldingNode) -> None:
 def test_deposed_primary_refuses_a_plain_text_write_that_it_was_proposing(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only the primary serves the plain-text protocol."""
     agree_on(node.store, PROGRAM.level)
 
     def lose_leadership(commands: object, on_done: Any, **options: object) -> None:
@@ -358,7 +351,7 @@ def test_deposed_primary_refuses_a_plain_text_write_that_it_was_proposing(
 def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_in_a_batch(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A primary that has hung reads its clients' writes and its successor's heartbeat together."""
+    """After a hang, a primary reads client writes and the new leader's heartbeat together."""
     agree_on(node.store, PROGRAM.level)
     add_write = server.reader._batch._add_write
     monkeypatch.setattr(
@@ -388,7 +381,7 @@ def test_queued_plain_text_write_is_refused_if_the_primary_steps_down(
 def test_only_resp_writes_may_be_carried_over_to_a_new_leader(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leadership may end between that thread's check and its proposal."""
+    """A plain-text write is bound to its term, as leadership may end just before the proposal."""
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(server.reader._batch.shortcut, "is_open_for_client", lambda *_: False)
     monkeypatch.setattr(node._core, "term", 1)

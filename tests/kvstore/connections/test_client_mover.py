@@ -1,4 +1,4 @@
-"""A node that stops moves the clients that can resume elsewhere, at a pace and for a bounded time."""
+"""A stopping node gradually disconnects the clients that can resume at another node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Dial = Callable[..., Wire]
 
 @pytest.fixture
 def dial(server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dial]:
-    """Opens connections in session mode, to a node that others could replace."""
+    """Yield a function that opens a session connection. Other nodes appear able to serve."""
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(StoppingNodes, "can_others_serve", lambda _: True)
     port = server.socket.getsockname()[1]
@@ -74,7 +74,7 @@ def staying_count(server: TCPServer) -> int:
 def test_stopping_node_tells_a_new_subscriber_to_continue_at_another_node(server, dial):
     wire = dial()
     (connection,) = server._list_connections()
-    connection.client.drain()  # as the mover does, just before it stops reading
+    connection.client.drain()  # as a shutdown does before it stops reading the socket
 
     assert wire.ask("SUBSCRIBE news") == ["-RESUME"]
     assert not connection.client.is_subscribed
@@ -88,7 +88,7 @@ def test_shutdown_does_not_disconnect_a_client_that_is_just_subscribing(server, 
 
     assert mover.step()
     assert staying_count(server) == 1
-    connection.client.update_output_buffer()  # its subscription was refused
+    connection.client.update_output_buffer()  # as if its SUBSCRIBE had been refused
     await_end(mover)
     assert staying_count(server) == 0
 

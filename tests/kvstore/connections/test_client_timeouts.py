@@ -1,4 +1,4 @@
-"""A node does not look at idle clients, and still keeps the deadline of each."""
+"""A node enforces each client's timeouts without periodically visiting idle clients."""
 
 from __future__ import annotations
 
@@ -26,8 +26,6 @@ TIMEOUT_S = 100
 
 
 class Crowd:
-    """The connections of a test."""
-
     def __init__(self, server: TCPServer, clock: SteppedClock, stack: ExitStack) -> None:
         self._server, self._clock, self._stack = server, clock, stack
 
@@ -38,7 +36,7 @@ class Crowd:
         return sock
 
     def rest(self) -> None:
-        """Wait until the node has finished all requests, and let it find that out."""
+        """Wait until all requests have finished and the node counts no client as active."""
         connections = self._server._list_connections
         eventually(lambda: all(each.is_at_rest for each in connections()), "all are at rest")
 
@@ -70,7 +68,7 @@ def configure(server: TCPServer, **fields: object) -> None:
 
 
 def record_visits(monkeypatch: pytest.MonkeyPatch) -> set[int]:
-    """Return a set that gets the id of each client of which anything is read from now on."""
+    """Return a set that collects the id of each ``Client`` whose attributes are read."""
     visited: set[int] = set()
 
     def read(client: Client, name: str) -> object:
@@ -99,7 +97,7 @@ def test_periodic_checks_do_no_work_for_idle_clients(
     monkeypatch: pytest.MonkeyPatch,
     occasion: str,
 ) -> None:
-    """The node is nearly full of clients, and has the limits that make it watch them."""
+    """The settings turn on the checks for maxclients, idle timeouts and output buffer limits."""
     limits = {**server.service.settings.buffer_limits, "pubsub": BufferLimit(0, 1000, 60)}
     configure(server, max_clients=11, idle_s_max=10**6, buffer_limits=limits)
     for _ in range(10):
@@ -196,7 +194,7 @@ def test_idle_timeout_applies_again_after_unsubscribe(
 def test_idle_timeout_applies_again_after_a_blocking_pop(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
-    """The client sends nothing when its wait ends, so only its new state makes it active."""
+    """The client sends nothing after BLPOP returns, so unblocking must restart its idle timer."""
     sock = crowd.connect()
     send(sock, "BLPOP jobs 0")
     eventually(lambda: blocked(server) == 1, "the client waits")
@@ -248,7 +246,7 @@ def test_idle_subscriber_over_its_soft_output_buffer_limit_is_disconnected(
     crowd.connect("SUBSCRIBE news")
     crowd.rest()
     (client,) = local_clients(server.service).values()
-    client.push(bytes(20 << 20))  # more than the kernel takes
+    client.push(bytes(20 << 20))  # more than the socket buffers hold
 
     clock.advance(CLIENT_CHECK_INTERVAL_S)
     clock.advance(61)

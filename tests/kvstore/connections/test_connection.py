@@ -1,4 +1,4 @@
-"""Connections and the threads that serve them, on a node that hangs, fails or refuses on command."""
+"""Client connections and their threads, on a fake node that a test can make hang or fail."""
 
 from __future__ import annotations
 
@@ -71,7 +71,6 @@ def connect(server: TCPServer) -> socket.socket:
 def test_stopping_node_disconnects_a_client_that_is_still_in_its_tls_handshake(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the node waits for it in vain, and its last write ends with UNKNOWN."""
     begun, may_end = threading.Event(), threading.Event()
 
     def shake_hands(request: socket.socket, *_: object) -> socket.socket:
@@ -83,7 +82,7 @@ def test_stopping_node_disconnects_a_client_that_is_still_in_its_tls_handshake(
         monkeypatch.setattr(server.service, "certificates", Mock())
         monkeypatch.setattr(server, "_negotiate_tls", shake_hands)
         with connect(server) as client:
-            client.sendall(b"\n")  # no TLS, so the client's thread takes over
+            client.sendall(b"\n")  # not a TLS handshake, so the client's thread takes over
             assert begun.wait(WAIT_TIMEOUT_S)
             server.shutdown()
             server.close_clients()
@@ -94,7 +93,6 @@ def test_stopping_node_disconnects_a_client_that_is_still_in_its_tls_handshake(
 def test_read_is_answered_while_a_write_waits_for_the_disk(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """When the disk goes on, the write is answered too, and its connection still works."""
     with connect(server) as writer, connect(server) as reader:
         writer.sendall(b"SET a 1\n")
         assert node.hangs.wait(WAIT_TIMEOUT_S)
@@ -111,7 +109,7 @@ def test_read_is_answered_while_a_write_waits_for_the_disk(
 def test_read_succeeds_on_a_secondary_that_has_only_just_started(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has just started, and does not know yet on which level the members have agreed."""
+    """The node does not know yet that the cluster's feature level allows it to forward reads."""
     asked = []
 
     def read_later(on_done: Any, *, forward_to_leader: bool, needs_timestamp: bool) -> None:
@@ -133,7 +131,7 @@ def test_read_succeeds_on_a_secondary_that_has_only_just_started(
 def test_redis_client_gets_a_loading_error_while_the_node_is_catching_up(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client could not handle MOVED. The reply in the plain-text protocol is unchanged."""
+    """An ordinary Redis client can't handle MOVED. A plain-text client gets NOT_PRIMARY."""
     node.has_caught_up = False
     error = NotLeaderError(Member("m", "node2", "h", 1, 2, True))
     monkeypatch.setattr(node, "read_later", Mock(side_effect=error))
@@ -152,7 +150,7 @@ def test_redis_client_gets_a_loading_error_while_the_node_is_catching_up(
 def test_secondary_redirects_cluster_management_commands_to_the_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, request_: str
 ) -> None:
-    """Also clients whose reads and writes this node serves: LOADING would let them ask here again."""
+    """The reply is MOVED, because LOADING would make the client retry at the same node."""
     error = NotLeaderError(Member("m", "node2", "h", 1, 2, True))
     for name in ("transfer_leadership", "settled_membership"):
         monkeypatch.setattr(node, name, Mock(side_effect=error))
@@ -170,7 +168,6 @@ def test_secondary_redirects_cluster_management_commands_to_the_primary(
 def test_read_is_retried_transparently_after_a_failed_read_barrier(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """A majority may be late once. The client must not notice."""
     node.read_errors.append(NoLeaderError())
     with connect(server) as client, client.makefile("rb") as replies:
         for _ in range(3):
@@ -181,7 +178,7 @@ def test_read_is_retried_transparently_after_a_failed_read_barrier(
 
 
 class ElectedNode(PromptNode):
-    """Becomes primary while a write is held, and only then learns that its clock was wrong."""
+    """A node that becomes primary while a write waits, and then learns that its clock is wrong."""
 
     def assemble(self, disk: ReplicationLog, machine: StoreMachine, listener: PeerListener) -> None:
         super().assemble(disk, machine, listener)
@@ -200,7 +197,7 @@ class ElectedNode(PromptNode):
 def test_write_delayed_by_an_election_gets_its_timestamp_from_the_cluster_clock(
     tmp_path: Path,
 ) -> None:
-    """If the guess of a clock that is an hour ahead got into the log, all locks would expire."""
+    """The local clock is an hour ahead. That time in the log would expire every lock."""
     with serving(node := ElectedNode(), tmp_path) as server:
         client = Client(server.service, socket.socket(), "a test")
         client.user = default_user()
@@ -218,7 +215,7 @@ def ask(client: socket.socket, *requests: bytes) -> None:
 def test_slow_pipeline_of_reads_yields_between_commands(
     clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A thousand KEYS would hold the store for as long as a thousand times one."""
+    """Otherwise a pipeline of a thousand KEYS would hold the store lock until the last one."""
     barriers: list[int] = []
     read_later = node.read_later
 
@@ -249,7 +246,6 @@ def test_slow_pipeline_of_reads_yields_between_commands(
 def test_reading_many_expired_keys_adds_only_one_log_entry(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Once the log says what time it is, it has let go of all of them."""
     store, keys = server.service.store, [b"%04d" % number for number in range(900)]
     for index, key in enumerate(keys, 1):
         store.apply(index, encode_payload(1000, [b"SET", key, b"v", b"PX", b"1"]))
@@ -266,7 +262,7 @@ def test_reading_many_expired_keys_adds_only_one_log_entry(
 def test_large_plain_text_reply_is_encoded_outside_the_event_loop(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For a few MiB that takes longer than a leader may be silent."""
+    """Encoding a few MiB as JSON would delay heartbeats for longer than the election timeout."""
     threads: dict[int, str] = {}
 
     def noted(value: Reply) -> object:
@@ -289,7 +285,7 @@ def test_large_plain_text_reply_is_encoded_outside_the_event_loop(
 def test_huge_replies_to_a_pipeline_are_not_all_held_in_memory_at_once(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """A few KiB can ask for gigabytes, which must not be in memory at once."""
+    """A few KiB of pipelined requests can ask for gigabytes of replies."""
     node.disk_hangs, store = False, node.store
     store.apply(1, encode_payload(1, [b"SET", b"k", bytes(REPLIES_BYTES_MAX)]))
     run = [b"SET k v NX GET".split()] * 20
@@ -305,7 +301,7 @@ def test_huge_replies_to_a_pipeline_are_not_all_held_in_memory_at_once(
         request.set_results(write_results(pending, len(run)))
         connection.send_results(request)
         assert connection.state is ConnectionState.RETURNED
-        connection._send_unsent()  # as its own thread does
+        connection._send_unsent()  # as the client's thread would
 
     for sizes in (by_its_thread, recorder.sizes):
         assert sum(sizes) > 20 * REPLIES_BYTES_MAX
@@ -313,7 +309,7 @@ def test_huge_replies_to_a_pipeline_are_not_all_held_in_memory_at_once(
 
 
 class Recorder(ReplySender):
-    """Sends nothing, and records the sizes of what it should send."""
+    """A reply sender that only records the size of each reply."""
 
     def __init__(self) -> None:
         super().__init__(REAL_CLOCK)
@@ -327,12 +323,11 @@ class Recorder(ReplySender):
 def test_replies_keep_their_order_behind_a_write_that_is_stuck_on_disk(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Requests that arrive while a write hangs are read by another thread. They wait for their turn."""
     with connect(server) as client, connect(server) as other:
         client.sendall(b"SET a 1\n")
         assert node.hangs.wait(WAIT_TIMEOUT_S)
         other.sendall(b"GET a\n")
-        assert b"NOT_FOUND" in other.recv(1000)  # by now another thread reads
+        assert b"NOT_FOUND" in other.recv(1000)
         client.sendall(b"GET b\n")
         client.settimeout(0.2)
         with pytest.raises(TimeoutError):
@@ -349,7 +344,6 @@ def test_replies_keep_their_order_behind_a_write_that_is_stuck_on_disk(
 def test_node_with_an_almost_full_disk_refuses_writes_except_deletions(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Deletions free disk space. All other writes get a definite refusal."""
     monkeypatch.setattr(RequestTracker, "disk_space_alarm", "the disk is almost full")
     node.may_go_on.set()
     with connect(server) as client:
@@ -367,9 +361,7 @@ def test_node_with_an_almost_full_disk_refuses_writes_except_deletions(
 def test_closed_connection_is_freed_without_the_garbage_collector(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Half a request, too. That must not wait for the garbage collector, which seldom runs when much
-    data is loaded.
-    """
+    """The garbage collector seldom runs when a node holds much data."""
     node.may_go_on.set()
     gc.collect()
     gc.disable()
@@ -390,7 +382,7 @@ def test_closed_connection_is_freed_without_the_garbage_collector(
 def test_large_reply_is_sent_completely_when_no_new_thread_can_start(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Under a task limit, each connection has only the thread that it got when it was accepted."""
+    """At the OS thread limit, a connection has only the thread that it got when accepted."""
     node.may_go_on.set()
     server.service.store.apply(1, encode_payload(1, [b"SET", b"large", b"x" * (8 << 20)]))
     with connect(server) as greedy, connect(server) as other, greedy.makefile("rb") as replies:
@@ -405,14 +397,13 @@ def test_large_reply_is_sent_completely_when_no_new_thread_can_start(
 def test_unreachable_client_host_is_not_logged_as_an_error(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """This can happen to any client. A traceback would suggest a bug."""
-
     def fail(*_: object) -> bytes:
         raise OSError(errno.EHOSTUNREACH, "No route to host")
 
     monkeypatch.setattr("kvstore.connections.connection.receive_some", fail)
     with connect(server) as client:
-        client.sendall(b"*2\r\n$4\r\nECHO\r\n$1000000\r\n")  # so large that its thread reads it
+        # The request is so large that the client's thread reads it, not the event loop.
+        client.sendall(b"*2\r\n$4\r\nECHO\r\n$1000000\r\n")
         assert client.recv(1000) == b""
 
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
@@ -422,8 +413,6 @@ def test_unreachable_client_host_is_not_logged_as_an_error(
 def test_new_client_gets_an_error_when_no_thread_can_start(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server goes on to accept others."""
-
     def fail(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -441,13 +430,13 @@ def test_new_client_gets_an_error_when_no_thread_can_start(
 def test_accept_backs_off_and_recovers_when_file_descriptors_run_out(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a free file, ``accept`` fails at once each time. So the server rests in between."""
+    """On EMFILE, ``accept`` fails at once, so the server must pause between attempts."""
     attempts: list[float] = []
     accept = socket.socket.accept
 
     def fail_at_first(listening: socket.socket) -> object:
         attempts.append(time.monotonic())
-        if len(attempts) <= 6:  # the event loop may try once between two rests
+        if len(attempts) <= 6:  # the event loop may also try once between two pauses
             raise OSError(errno.EMFILE, "Too many open files")
         return accept(listening)
 

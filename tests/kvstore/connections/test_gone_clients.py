@@ -1,6 +1,6 @@
-"""A client is gone only when it closes, or its host stays silent. One that has left costs little.
+"""Clients that disconnect, time out or become unreachable.
 
-These run on the simulator, where minutes pass in a second.
+These tests run on the simulator, where minutes pass in a second.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ EITHER_WAY = pytest.mark.parametrize("way", ["node", "proxy", "pool"])
 
 
 def serve(way: str) -> tuple[Node, Address, Program]:
-    """A single node, where its clients connect, and the process that accepts them."""
+    """Start one node. Return it, the address for clients, and the process that listens there."""
     (node,) = (cluster := Cluster.found(count=1)).nodes
     if way == "node":
         return node, node.address, node.program
@@ -51,7 +51,7 @@ def accepted_count(client: Connection) -> int:
 @pytest.mark.parametrize("pause_s", [70, pytest.param(KEEPALIVE_S, marks=pytest.mark.exhaustive)])
 @simulated
 def test_blocked_client_pops_nothing_while_its_machine_is_unreachable(way, pause_s) -> None:
-    """In the longer pause, Linux' count of probes wraps around."""
+    """The longer pause makes Linux's counter of TCP keepalive probes wrap around."""
     node, address, _ = serve(way)
     machine, jobs = add_machine("paused"), []
     Program(
@@ -119,7 +119,7 @@ def test_listen_backlog_shrinks_temporarily_during_a_storm_of_client_timeouts() 
     node, address, _ = serve("node")
 
     def count_connections() -> int:
-        """Of a hundred clients that write and time out while the node hangs, how many get in."""
+        """Freeze the node, and return how many of 100 clients can still connect and send a write."""
         clients = []
         with node.frozen(), suppress(TimeoutError):
             while len(clients) < 100:
@@ -136,12 +136,13 @@ def test_listen_backlog_shrinks_temporarily_during_a_storm_of_client_timeouts() 
         counts.append(count_connections())
     time.sleep(2)
 
-    assert counts[:2] == [100, 100]  # one burst is no storm
+    assert counts[:2] == [100, 100]  # a single burst of timeouts changes nothing
     assert [counts[-1], count_connections()] == [SHORT_BACKLOG + 1, 100]
     assert node.call("GET", "n") == b"%d" % (sum(counts) + 100)
 
 
-@pytest.mark.parametrize("command", ["HGETALL", "SORT"])  # on the event loop, and on a thread
+# HGETALL runs on the event loop, and SORT on the client's thread.
+@pytest.mark.parametrize("command", ["HGETALL", "SORT"])
 @simulated
 def test_overloaded_node_skips_a_queued_read_if_the_client_has_hung_up(command) -> None:
     _, address, _ = serve("node")
@@ -225,7 +226,7 @@ def test_log_lines_about_closed_clients_are_rate_limited(way) -> None:
 
 @simulated
 def test_no_node_accepts_a_password_right_after_it_is_revoked() -> None:
-    """The primary shares one read barrier among the logins of a tenth of a second."""
+    """The primary reuses a read barrier for logins within 0.1 s, which could hide the change."""
     cluster = Cluster.found()
 
     for remover in cluster.nodes:
@@ -235,4 +236,4 @@ def test_no_node_accepts_a_password_right_after_it_is_revoked() -> None:
                 assert first.call("AUTH", "app", "secret") == "OK"
                 assert admin.call("ACL", "SETUSER", "app", "resetpass") == "OK"
                 assert second.call("AUTH", "app", "secret").code == "WRONGPASS"
-                time.sleep(2)  # the throttle for wrong passwords
+                time.sleep(2)  # Wait out the login throttle after a wrong password.

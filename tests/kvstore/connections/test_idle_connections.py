@@ -1,4 +1,4 @@
-"""An idle connection keeps nothing of its last request or reply: ``--max-memory`` does not count it."""
+"""An idle connection frees its last request and reply, which ``--max-memory`` does not count."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ REQUESTS = {
 
 
 def reachable(roots: Sequence[object], seen: set[int]) -> Iterator[object]:
-    """Yield the objects that ``roots`` refer to, but not by way of those whose ids are ``seen``."""
+    """Yield the objects reachable from ``roots``, skipping those whose ids are in ``seen``."""
     left = [*roots]
     while left:
         thing = left.pop()
@@ -64,8 +64,8 @@ def reachable(roots: Sequence[object], seen: set[int]) -> Iterator[object]:
 
 
 def kept_bytes(connection: ClientConnection, shared: Sequence[object]) -> int:
-    """The memory that a connection and its thread refer to, beside ``shared``."""
-    # In a burst of connections, a client is served before its thread has started.
+    """Return the memory that a connection and its thread refer to, excluding ``shared``."""
+    # The thread may not have started yet, and then has no frame.
     frame = sys._current_frames().get(connection._thread.thread.ident or 0)
     roots = [connection, *(frame.f_locals.values() if frame else ())]
     return sum(map(sys.getsizeof, reachable(roots, {*map(id, shared)})))

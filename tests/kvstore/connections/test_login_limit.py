@@ -1,4 +1,4 @@
-"""The size limit for unauthenticated clients ends with the login, at exactly that byte."""
+"""The request size limit for unauthenticated clients ends right after a successful login."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ AUTH = encode_request([b"AUTH", b"pw"])
 SET = encode_request([b"SET", b"k", VALUE])
 TOO_LARGE = b"-ERR the request is larger than 16384 bytes: log in first\r\n"
 
-# Each is beyond another part of the limit.
+# Each request exceeds the limit for unauthenticated clients in a different way.
 LARGE = {
     "one long argument": SET,
     "many short arguments": encode_request([b"MSET", *[b"k", b"v" * 20] * 700]),
@@ -41,7 +41,7 @@ def guarded(node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
 
 
 def exchange(server: TCPServer, data: bytes) -> bytes:
-    """All replies to ``data``, which is sent at once."""
+    """Send ``data`` in one piece, and return all replies."""
     with socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
         sock.sendall(data)
         sock.shutdown(socket.SHUT_WR)

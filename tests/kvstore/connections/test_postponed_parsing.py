@@ -1,4 +1,4 @@
-"""An iteration of the event loop parses one quantum of long inputs, and short ones go ahead (G17)."""
+"""The event loop parses long pipelines a little at a time, so that short requests go first."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PIPELINES, DEPTH = 8, 200
 def clients(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[list[socket.socket]]:
-    """Idle clients of a node whose quantum is the parsing of one pipeline."""
+    """Yield idle clients of a node that parses about one pipeline per event loop iteration."""
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(fair_queue, "QUANTUM_S", 0.0009)
     server.service.fair_queue.set_latency(0)
@@ -36,7 +36,7 @@ def clients(
 
 @contextmanager
 def in_one_iteration(server: TCPServer) -> Iterator[None]:
-    """The event loop stands still within this context, and then finds all that was sent."""
+    """Pause the event loop, so that it reads all that is sent meanwhile in one iteration."""
     connections = server._list_connections
     eventually(lambda: all(c.state is connection.IDLE for c in connections()), "all are idle")
     has_stopped, may_go_on = threading.Event(), threading.Event()
@@ -66,7 +66,8 @@ def test_single_request_does_not_wait_for_all_long_pipelines_to_be_parsed(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch, value: bytes
 ) -> None:
     *pipelines, lone = clients
-    events: list[int] = []  # the size of each parsed input, and 0 for the lone reply
+    # The number of commands in each parsed input. A 0 marks the reply to the single SET.
+    events: list[int] = []
     send = connection.send_nonblocking
     monkeypatch.setattr(connection, "record_arrival", lambda _, items: events.append(len(items)))
     monkeypatch.setattr(
@@ -101,7 +102,7 @@ def test_pipeline_is_parsed_immediately_if_no_other_client_is_active(
 def test_requests_stay_in_order_when_a_long_pipeline_is_parsed_in_parts(
     server: TCPServer, clients: list[socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each input ends in the middle of a command, and the client has closed its side after the last."""
+    """Each socket read ends in the middle of a command, and the client half-closes at the end."""
     monkeypatch.setattr(server.reader, "_receiver", SocketReader(len(increments(0)) + 7))
 
     with in_one_iteration(server):

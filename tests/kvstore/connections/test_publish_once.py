@@ -1,4 +1,4 @@
-"""A node does nothing that makes a failover client publish a message twice without need."""
+"""A node avoids making a failover client send the same PUBLISH twice."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def _current_level(server: TCPServer, node: PromptNode) -> None:
 
 @pytest.fixture
 def wakeups(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The names of the client threads that were woken, once for each time."""
+    """Return a list that gets the name of a client thread each time that thread is woken."""
     woken: list[str] = []
     submit = ClientThread.submit
 
@@ -123,7 +123,8 @@ def test_non_blocking_commands_run_entirely_on_the_event_loop(
 ) -> None:
     expected = CONVERSATIONS[name]
     if is_pipelined and name == "publish":
-        expected = {"SET k v": "OK", "PUBLISH c m": 0}  # between writes it needs the thread
+        # A PUBLISH between two pipelined writes would need the client's thread.
+        expected = {"SET k v": "OK", "PUBLISH c m": 0}
     with connect(server) as sock:
         if is_pipelined:
             replies = ask(sock, *expected)
@@ -184,7 +185,7 @@ def test_client_that_stalls_mid_request_is_disconnected(
     with connect(server) as idle:
         sock.sendall(encode_request([b"SET", b"k", bytes(1000)])[:500])
         assert ask(idle, "PING") == ["PONG"]
-        step_loop(server.service.node.loop)  # it has read that part
+        step_loop(server.service.node.loop)  # The event loop has now read the partial request.
 
         clock.advance(connection.STALL_S + 1)
 
@@ -196,7 +197,7 @@ def test_client_that_stalls_mid_request_is_disconnected(
 def test_event_loop_keeps_serving_while_another_thread_holds_the_store_lock(
     clock: SteppedClock, server: TCPServer, sock: socket.socket
 ) -> None:
-    """Connecting, logging in and unwatching all need something of the store."""
+    """Connecting, AUTH and UNWATCH all use the store, but must not wait for its lock."""
     ask(sock, "WATCH k")
     with server.service.machine.lock, connect(server) as other:
         assert ask(other, "AUTH default any", "SELECT 1") == ["OK", "OK"]
@@ -211,7 +212,7 @@ def test_read_moves_off_the_event_loop_if_the_store_stays_locked(
 ) -> None:
     with server.service.machine.lock:
         sock.sendall(encode_request([b"GET", b"k"]))
-        # Not ``advance``, which would wait for the event loop.
+        # ``clock.advance`` would wait for the event loop, which is waiting for the lock.
         eventually(lambda: wakeups or clock.skip(STEP_S_MAX), "the event loop gives up")
 
     assert sock.recv(100) == b"$-1\r\n"
@@ -225,7 +226,7 @@ def test_client_can_still_log_in_when_the_primary_is_unresponsive(
     wakeups: list[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The late answer must not resume the connection a second time."""
+    """The login's read barrier times out. Its late completion must not cause a second reply."""
     barriers: list[Callable[[PendingRequest], None]] = []
     monkeypatch.setattr(node, "read_later", lambda on_done, **_: barriers.append(on_done))
 
@@ -276,10 +277,7 @@ def test_publish_command_waits_for_a_primary_without_blocking_the_event_loop(
 def test_later_writes_in_a_pipeline_are_refused_once_a_write_finds_no_primary(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
-    """A client's commands execute in order. The next pipeline starts afresh.
-
-    A secondary whose log has stalled names the primary, and may serve again a moment later.
-    """
+    """A later write must not overtake the refused one, even if the node recovers at once."""
     propose_later = node.propose_later
 
     def time_out(commands: object, on_done: Callable[[PendingRequest], None], **_: object) -> None:
@@ -298,7 +296,7 @@ def test_later_writes_in_a_pipeline_are_refused_once_a_write_finds_no_primary(
 def test_writes_after_a_refused_write_in_a_pipeline_fail_even_if_the_node_recovers(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.refusals = 2  # of the event loop, and of the client's thread
+    node.refusals = 2  # Refuse the event loop's attempt and the retry by the client's thread.
     monkeypatch.setattr(PromptNode, "stall_reason", "this node is catching up")
     monkeypatch.setattr(node, "wait_for_leader", Mock(side_effect=AssertionError("it waits")))
     first, selected, second = ask(sock, "SET a 1", "SELECT 0", "SET b 2")
@@ -315,7 +313,7 @@ def test_exec_aborts_if_a_watched_key_changes_while_the_node_catches_up(
     monkeypatch: pytest.MonkeyPatch,
     change: list[str],
 ) -> None:
-    """A key that came and went has the version that WATCH saw."""
+    """A key that is created and deleted again ends with the same version that WATCH saw."""
     waiting: list[Callable[[PendingRequest], None]] = []
     ask(sock, "WATCH k", "MULTI", "SET other v")
     with monkeypatch.context() as patch, connect(server) as other:
@@ -396,7 +394,7 @@ def test_messages_published_in_one_pipeline_are_sent_to_a_subscriber_together(
 def test_pubsub_messages_are_buffered_briefly_when_sending_is_slow(
     server: TCPServer,
 ) -> None:
-    """A lone publisher waits for each reply, so no second message would join its next one."""
+    """A single message is sent at once, because its publisher waits and no other would join it."""
     now_s = [0.0]
     node = Mock(boot_id="b", clock=Clock(lambda: now_s[0]))
     node.peers.flush.side_effect = lambda: now_s.append(now_s.pop() + 0.002)
@@ -466,7 +464,6 @@ def test_thread_in_the_pool_exits_after_being_idle_for_a_long_time() -> None:
 
 
 def test_worker_thread_keeps_running_after_an_exception() -> None:
-    """A task that closes a connection has put the thread back into the pool by then."""
     thread, has_run = ClientThread("client-1", ThreadStarter()), threading.Event()
 
     thread.submit(Mock(side_effect=KeyError))
@@ -489,7 +486,7 @@ def _connection_after_a_long_silence(
 def test_long_idle_client_is_not_disconnected_while_its_request_is_being_parsed(
     clock: SteppedClock, server: TCPServer, sock: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For that moment, the parser has a partial request."""
+    """During parsing, the request looks incomplete, as if the client had stalled."""
     found = _connection_after_a_long_silence(clock, server, sock)
     parse = found._parse
 
@@ -521,8 +518,7 @@ def test_idle_timeout_does_not_close_a_client_in_the_middle_of_a_request(
 def test_earlier_refused_write_does_not_abort_a_later_transaction(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A refusal ends with its pipeline. Otherwise only half of the transaction would run."""
-    node.refusals = 2  # of the event loop, and of the client's thread
+    node.refusals = 2  # Refuse the event loop's attempt and the retry by the client's thread.
     with monkeypatch.context() as patch:
         patch.setattr(node, "wait_for_leader", lambda _: None)
         refusal, *queued = ask(sock, "SET a 1", "UNWATCH", "MULTI", "INCR n", "PUBLISH c m")

@@ -1,4 +1,4 @@
-"""An operator can reach a node that is full of clients, and an application can't."""
+"""At maxclients, an operator can still connect to a node, but an application can't."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Wire:
         self.sock.sendall(b"".join(encode_request(line.encode().split()) for line in lines))
 
     def ask(self, line: str) -> bytes:
-        """The reply's first line, or the content of a bulk string."""
+        """Send a command, and return the reply's first line or the content of a bulk string."""
         self.send(line)
         first = self.replies.readline()
         return self.replies.read(int(first[1:]) + 2) if first[:1] == b"$" else first
@@ -54,7 +54,7 @@ class Wire:
 
 
 class FullNode:
-    """A server with a password, whose slots are all taken by ``application``."""
+    """A server with a password, whose client slots are all taken by ``application``."""
 
     def __init__(self, server: TCPServer, stack: ExitStack) -> None:
         self.server, self._stack = server, stack
@@ -73,7 +73,7 @@ class FullNode:
 
 @pytest.fixture
 def full(node: PromptNode, tmp_path_factory: pytest.TempPathFactory) -> Iterator[FullNode]:
-    directory = tmp_path_factory.mktemp("r")  # short, for the path of a socket file
+    directory = tmp_path_factory.mktemp("r")  # A Unix socket's path must be short.
     (directory / "passwords").write_text("pw\n")
     flags = f"--password-file={directory}/passwords", f"--unix-socket={directory}/s"
     with serving(node, directory, *flags, f"--max-clients={LIMIT}") as server, ExitStack() as stack:
@@ -83,7 +83,7 @@ def full(node: PromptNode, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine may keep a test from sending for any time."""
+    """Give connections more time to send their first request, in case the machine is busy."""
     monkeypatch.setattr(reserved_connections, "SILENCE_S", WAIT_TIMEOUT_S)
 
 
@@ -183,7 +183,7 @@ def test_connection_over_the_client_limit_is_refused_if_it_sends_nothing(
     if speaks_tls:
         certificates = full.server.service.certificates = Certificates(make_certificates(tmp_path))
         wait_readable = reserved_connections.wait_readable
-        # Only the wait after the handshake ends at once.
+        # Make the wait for a request time out at once, but not the wait for the TLS handshake.
         monkeypatch.setattr(
             reserved_connections,
             "wait_readable",
@@ -234,7 +234,6 @@ def test_admin_can_connect_after_maxclients_is_lowered_below_the_client_count(
 
 @pytest.mark.cluster
 def test_redis_cli_can_end_a_client_pause_even_when_maxclients_is_reached() -> None:
-    """Each held request makes the pool open another one."""
     if shutil.which("redis-cli") is None:
         pytest.skip("redis-cli is not installed")
     with Cluster(*SHORT_TIMERS, "--max-clients=20", nodes=1) as cluster, ExitStack() as stack:

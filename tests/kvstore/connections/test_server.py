@@ -1,7 +1,4 @@
-"""The server as its users meet it: processes, sockets, signals, tools, and whatever arrives.
-
-Rule: a test that is about bytes writes them out; all others send requests.
-"""
+"""A real server process: its sockets, signals, exit codes, and Redis' tools against it."""
 
 from __future__ import annotations
 
@@ -55,23 +52,24 @@ Start = Callable[..., SingleNode]
 
 @pytest.fixture(scope="module")
 def single() -> Iterator[Cluster]:
-    """One node that leads itself, with a small limit for requests."""
+    """Yield a single-node cluster with a small limit on the request size."""
     limit = ("--max-request-bytes", str(REQUEST_BYTES_MAX))
     with Cluster(*SHORT_TIMERS, *limit, nodes=1, forks=False) as cluster:
         yield cluster
 
 
 def exchange(address: tuple[str, int], data: bytes, timeout_s: float = 10.0) -> bytes:
-    """Send ``data`` and close the sending side; returns all that the server answers."""
+    """Send ``data``, close the sending side, and return all that the server answers."""
     with socket.create_connection(address, timeout=timeout_s) as sock:
-        with contextlib.suppress(OSError):  # a reset may be seen as ENOTCONN, no ConnectionError
+        # After a reset, ``shutdown`` may raise ENOTCONN, which is not a ConnectionError.
+        with contextlib.suppress(OSError):
             sock.sendall(data)
             sock.shutdown(socket.SHUT_WR)
         return receive_all(sock)
 
 
 def receive_all(sock: socket.socket) -> bytes:
-    """All bytes until the other side closes."""
+    """Return all bytes that arrive until the other side closes."""
     received = b""
     with contextlib.suppress(ConnectionError):
         while data := sock.recv(65536):
@@ -90,7 +88,7 @@ def _as_resp(argv: Sequence[str]) -> bytes:
 def test_server_does_not_execute_an_unterminated_write_at_eof(
     single: Cluster,
 ) -> None:
-    """It may be cut. ``printf 'GET x' | nc -N`` gets its answer all the same."""
+    """The write may be truncated. A read is still answered, as for ``printf 'GET x' | nc -N``."""
     address = single.address("node1")
 
     assert exchange(address, b"SET last 1\n").startswith(b'{"status": "OK"')
@@ -107,7 +105,6 @@ def test_server_does_not_execute_an_unterminated_write_at_eof(
 def test_redis_py_parses_the_replies_to_introspection_commands(
     single: Cluster, protocol: int
 ) -> None:
-    """INFO, CONFIG GET, COMMAND, CLIENT and ROLE, as monitoring and tools read them."""
     _, port = single.address("node1")
     with redis.Redis(
         port=port, protocol=protocol, client_name="tests", decode_responses=True
@@ -124,7 +121,7 @@ def test_redis_py_parses_the_replies_to_introspection_commands(
         assert len(client.time()) == 2
 
 
-# What some commands answer without a value, or while the same is being done. The request is right all the same.
+# Errors that depend on the server's state, and so don't mean that the request is malformed.
 AS_THINGS_ARE: Final = re.compile(
     "no such key|requires the key to exist|key does not exist|already in progress", re.IGNORECASE
 )
@@ -133,11 +130,10 @@ AS_THINGS_ARE: Final = re.compile(
 def test_every_command_listed_in_the_help_text_is_accepted(
     single: Cluster,
 ) -> None:
-    """Each command and each option that HELP teaches on a connection works on that connection."""
     for line in single.ask("node1", "HELP")["commands"]:
         for args in requests(line):
             if args[0] in {"EXEC", "DISCARD"}:
-                continue  # they end a transaction, and each line here has a connection of its own
+                continue  # These need a MULTI, but each request here uses a new connection.
             single.ask("node1", "SET k v" if "RENAME" in args[0] else "DEL k")
             answer = single.ask("node1", " ".join(args))
             is_wrong = answer.get("code") == "BAD_REQUEST"
@@ -151,7 +147,7 @@ def test_every_command_listed_in_the_help_text_is_accepted(
     for usage in taught[::2]:
         assert isinstance(usage, bytes)
         if usage.startswith((b"EVALSHA", b"FCALL", b"RESTORE", b"PSYNC", b"SYNC")):
-            continue  # they need a script or a function that was loaded, a dump, or are for replicas
+            continue  # These need a loaded script, function or dump, or are meant for replicas.
         for args in requests(usage.decode()):
             with single.resp("node1") as connection:
                 connection.ask(*("SET k v" if "RENAME" in args[0] else "DEL k").split())
@@ -164,7 +160,6 @@ def test_every_command_listed_in_the_help_text_is_accepted(
 
 
 def test_node_bound_to_an_ipv6_address_accepts_clients_and_peers(start: Start) -> None:
-    """The settings accept such a host, so it has to work."""
     (port,) = find_free_ports(1)
     start("--host=::1", f"--join=[::1]:{port}", port=port).await_output("serving")
 
@@ -181,11 +176,11 @@ def _tool(name: str) -> str:
 
 
 def test_redis_benchmark_runs_without_errors(single: Cluster) -> None:
-    """It asks CONFIG GET first, and stops at any error reply."""
+    """redis-benchmark sends CONFIG GET first, and stops at any error reply."""
     _, port = single.address("node1")
     command = [_tool("redis-benchmark"), "-p", str(port), "-q", "-n", "500", "-c", "5"]
 
-    # Without -t it begins with an inline PING.
+    # Without -t, redis-benchmark begins with an inline PING.
     for more in (["-t", "ping,set,get,incr,mset"], ["-t", "set", "-P", "16"]):
         run = subprocess.run(
             [*command, *more], capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True
@@ -201,14 +196,13 @@ def test_redis_benchmark_runs_without_errors(single: Cluster) -> None:
 def test_sigterm_and_sigint_stop_the_server_cleanly_without_data_loss(
     start: Start, number: signal.Signals
 ) -> None:
-    """The exit status is 0, and the next start has all acknowledged writes."""
     node = start("--log-format=json")
     node.serves()
 
     node.popen.send_signal(number)
 
     assert node.exit_status() == 0
-    for line in node.output.splitlines():  # so that programs can collect them
+    for line in node.output.splitlines():
         assert json.loads(line).keys() >= {"time", "level", "thread", "message"}
     _, port = node.address
     start(port=port).await_output("serving")
@@ -219,7 +213,6 @@ def test_sigterm_and_sigint_stop_the_server_cleanly_without_data_loss(
 def test_sigterm_and_sigint_cleanly_stop_a_server_waiting_to_join(
     start: Start, number: signal.Signals
 ) -> None:
-    """Until then it says what it waits for."""
     (nobody,) = find_free_ports(1)
     node = start(f"--join=127.0.0.1:{nobody}", founds=False)
     node.await_output(f"waiting for a cluster at 127.0.0.1:{nobody}")
@@ -231,7 +224,7 @@ def test_sigterm_and_sigint_cleanly_stop_a_server_waiting_to_join(
 
 
 def members_at(port: int) -> dict[str, int]:
-    """The members' client ports as this node knows them; none while there is no primary."""
+    """Return each member's client port as this node knows it, or {} if there is no primary."""
     with contextlib.suppress(OSError):
         answer = ask(("127.0.0.1", port), "CLUSTER")
         if answer["primary"] is not None:
@@ -240,7 +233,7 @@ def members_at(port: int) -> dict[str, int]:
 
 
 def test_primary_restarted_on_a_new_port_updates_its_membership_address(start: Start) -> None:
-    """The others would only redirect it to its old address, so the primary changes it by itself."""
+    """A join request would be redirected to the old address, so the primary must update itself."""
     old = start()
     old.serves()
     old.stop()
@@ -252,7 +245,6 @@ def test_primary_restarted_on_a_new_port_updates_its_membership_address(start: S
 
 
 def test_node_reports_its_advertised_ports_instead_of_the_bound_ones(start: Start) -> None:
-    """Clients and other nodes get the addresses where they can reach the node."""
     port, peer_port = find_free_ports(2)
     node = start(
         f"--advertise-port={port}",
@@ -267,7 +259,7 @@ def test_node_reports_its_advertised_ports_instead_of_the_bound_ones(start: Star
 
 
 def test_nodes_find_each_other_again_after_all_their_ports_change(start: Start) -> None:
-    """No address in their logs is right any more, but --join has the new ones."""
+    """Every address in the Raft logs is outdated, but --join lists the new ones."""
     ports = find_free_ports(6)
     for after in (ports[:3], ports[3:]):
         expected = {f"node{number}": port for number, port in enumerate(after, 1)}
@@ -303,7 +295,7 @@ def test_nodes_find_each_other_again_after_all_their_ports_change(start: Start) 
 def test_server_with_an_invalid_setting_exits_with_2_before_bootstrapping(
     start: Start, wrong: str, message: str
 ) -> None:
-    """A member that can't start would count for the majority."""
+    """A node that became a member and then failed to start would still count toward the quorum."""
     node = start(wrong)
 
     assert node.exit_status() == EXIT_USAGE
@@ -324,7 +316,6 @@ def test_server_rejects_a_data_directory_that_is_a_file(start: Start, tmp_path: 
 def test_server_exits_with_78_on_another_nodes_data_directory(
     start: Start,
 ) -> None:
-    """A member's log and votes belong to that member alone."""
     first = start()
     first.serves()
     first.kill()
@@ -338,7 +329,7 @@ def test_server_exits_with_78_on_another_nodes_data_directory(
 def test_server_prints_the_recovery_command_after_an_interrupted_restore(
     start: Start, tmp_path: Path
 ) -> None:
-    """Its data may be that of the old cluster, while another node has the restored data."""
+    """This node may still have the old cluster's data, while another has the restored data."""
     (tmp_path / "cluster.json").write_text('{"aside": "before-restore-20261223T103207Z"}')
 
     node = start("--data-dir=node1")
@@ -348,7 +339,6 @@ def test_server_prints_the_recovery_command_after_an_interrupted_restore(
 
 
 def test_server_exits_with_78_naming_the_corrupt_log_segment(start: Start) -> None:
-    """A node never serves from a log that is known to be wrong. A person has to look."""
     first = start()
     first.serves()
     for i in range(20):
@@ -356,7 +346,8 @@ def test_server_exits_with_78_naming_the_corrupt_log_segment(start: Start) -> No
     first.kill()
     segment = max(first.directory.iterdir(), key=lambda path: path.stat().st_size)
     content = bytearray(segment.read_bytes())
-    content[len(content.rstrip(b"\0")) // 2] ^= 1  # behind the records are zeros
+    # The segment is padded with zeros after its records.
+    content[len(content.rstrip(b"\0")) // 2] ^= 1
     segment.write_bytes(content)
 
     node = start()
@@ -367,7 +358,7 @@ def test_server_exits_with_78_naming_the_corrupt_log_segment(start: Start) -> No
 
 
 def test_low_file_descriptor_limit_reduces_maxclients(start: Start) -> None:
-    """The node needs files for its log. If clients took the last one, it would exit."""
+    """If clients used up the file descriptors, the node could not open a log file and would exit."""
     node = start(through=("sh", "-c", 'ulimit -n 268 && exec "$@"', "sh"))
 
     node.serves()
@@ -381,11 +372,10 @@ def test_low_file_descriptor_limit_reduces_maxclients(start: Start) -> None:
 
 
 def test_maxclients_refuses_a_new_client_without_affecting_existing_ones() -> None:
-    """The error is that of Redis. A freed connection slot goes to the next client."""
     with Cluster(*SHORT_TIMERS, "--max-clients", "5", nodes=1) as cluster:
         address = cluster.address("node1")
         with contextlib.ExitStack() as stack:
-            # The connection that waited for the start may briefly still hold a slot.
+            # The connection that checked the node's startup may still hold a slot for a moment.
             clients = [
                 stack.enter_context(cluster.eventually(lambda: _welcome(address), "there is room"))
                 for _ in range(5)
@@ -394,11 +384,11 @@ def test_maxclients_refuses_a_new_client_without_affecting_existing_ones() -> No
                 assert receive_all(sixth) == b"-ERR max number of clients reached\r\n"
             assert all(client.ask("PING") == "PONG" for client in clients)
 
-        cluster.eventually(lambda: _welcome(address), "disk space is available again").close()
+        cluster.eventually(lambda: _welcome(address), "a slot is free again").close()
 
 
 def _welcome(address: tuple[str, int]) -> RespConnection | None:
-    """An accepted connection; None if there is no free connection slot."""
+    """Return a new connection, or None if the server has no free client slot."""
     client = RespConnection(address)
     with contextlib.suppress(OSError, KVError):
         if client.ask("PING") == "PONG":
@@ -411,8 +401,7 @@ def _welcome(address: tuple[str, int]) -> RespConnection | None:
 def test_client_library_reports_the_size_error_for_an_oversized_request(
     single: Cluster, size_bytes: int
 ) -> None:
-    """The node closes while the client still sends. The client must look for the reason, and not
-    assume that the node has died."""
+    """The node closes while the client is still sending, which must not look like a crash."""
     with single.client() as client:
         with pytest.raises(BadRequestError, match="larger than"):
             client.set("big", "x" * size_bytes)
@@ -435,12 +424,12 @@ class Baseline:
         self._before_bytes = process.memory_info().rss
 
     def _counts(self) -> tuple[int, int]:
-        # The log's segments come and go with what is written.
+        # Log segments are not counted, because their number depends on what was written.
         segments = sum(file.path.endswith(".seg") for file in self._process.open_files())
         return self._process.num_threads(), self._process.num_fds() - segments
 
     def check(self) -> None:
-        """Check that the same process answers, and holds no more than before."""
+        """Check that the process still answers, and has leaked no threads, descriptors or memory."""
         assert self._cluster.ask("node1", "PING")["status"] == "OK"
         assert self._process.is_running()
         self._cluster.eventually(
@@ -454,7 +443,6 @@ class Baseline:
 
 
 def test_lingering_close_tolerates_a_connection_reset() -> None:
-    """A client may send nonsense and go away before it gets the error (found by fuzzing)."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         client = socket.create_connection(listening.getsockname())
         served, _ = listening.accept()
@@ -468,7 +456,6 @@ def test_lingering_close_tolerates_a_connection_reset() -> None:
 
 
 def test_connection_dropped_mid_request_executes_only_complete_requests(single: Cluster) -> None:
-    """Half a request is not done. A whole one is."""
     address = single.address("node1")
     baseline = Baseline(single)
     whole = _as_resp(["INCR", "whole"])
@@ -487,7 +474,7 @@ def test_connection_dropped_mid_request_executes_only_complete_requests(single: 
 
 
 def test_wait_command_of_a_disconnected_client_leaks_no_thread(single: Cluster) -> None:
-    """Else the threads of clients that ask and go would gather for an hour (found by fuzzing)."""
+    """WAIT for three replicas can't succeed here, so only the disconnect can end it early."""
     address = single.address("node1")
     baseline = Baseline(single)
 
@@ -501,7 +488,6 @@ def test_wait_command_of_a_disconnected_client_leaks_no_thread(single: Cluster) 
 
 
 def test_many_slow_senders_do_not_block_other_clients(single: Cluster) -> None:
-    """A connection that says next to nothing costs one thread, and costs other clients nothing."""
     address = single.address("node1")
     baseline = Baseline(single)
     with contextlib.ExitStack() as stack:
@@ -516,7 +502,7 @@ def test_many_slow_senders_do_not_block_other_clients(single: Cluster) -> None:
 
 
 def test_client_that_reads_no_replies_cannot_exhaust_server_memory(single: Cluster) -> None:
-    """A short pipeline can ask for gigabytes. Replies are made only as fast as they are read (G8)."""
+    """A short pipeline can ask for gigabytes, so replies are built only as fast as they are read."""
     count, size = 2000, 500_000
     with single.resp("node1") as connection:
         assert connection.ask("SET", "big", "x" * size) == "OK"
@@ -524,7 +510,7 @@ def test_client_that_reads_no_replies_cannot_exhaust_server_memory(single: Clust
     assert process is not None
     before_bytes = peak_bytes = process.memory_info().rss
     with single.resp("node1") as connection:
-        connection.sock.sendall(_as_resp(["GET", "big"]) * count)  # 1 GB, if all were made
+        connection.sock.sendall(_as_resp(["GET", "big"]) * count)  # asks for 1 GB of replies
         watched_until_s = time.monotonic() + 2.0
         while time.monotonic() < watched_until_s:
             peak_bytes = max(peak_bytes, process.memory_info().rss)
@@ -537,7 +523,6 @@ def test_client_that_reads_no_replies_cannot_exhaust_server_memory(single: Clust
 
 
 def test_short_lived_connections_leak_no_threads_or_file_descriptors(single: Cluster) -> None:
-    """No thread, no descriptor, and no line in CLIENT LIST stays."""
     baseline = Baseline(single)
     address = single.address("node1")
 
@@ -554,7 +539,7 @@ def test_short_lived_connections_leak_no_threads_or_file_descriptors(single: Clu
 
 
 def test_removed_node_learns_of_its_removal_even_from_an_unknown_primary() -> None:
-    """Only a primary's answer counts, and it may have joined after this node's last membership."""
+    """Only the primary's answer counts, and the primary may have joined after the removal."""
     members = [{"member_id": "00000000000000bb"}, {"member_id": "00000000000000cc"}]
     primary = {"node_id": "c", "host": "127.0.0.1", "port": 3}
     common = {"cluster_id": "x", "primary": primary, "members": members}
@@ -609,11 +594,12 @@ def test_node_explains_why_the_cluster_has_not_accepted_its_new_address_yet(
 def test_new_node_warns_about_silence_from_its_peers_only_after_a_grace_period(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Every node is briefly in this state. A newly bootstrapped cluster is not degraded."""
+    """Every node starts without contact to its peers, which must not count as a problem."""
     node = Mock(membership=Membership(), has_leader=False, identity=Identity("x", "aa", "a"))
     service = Mock(node=node, clock=SteppedClock(), message_handlers={})
     watch = HealthChecks(service, Mock(), Mock(), Mock(), Mock(), Mock(), Mock())
-    monkeypatch.setattr(watch, "_report_address", lambda _: "")  # the others know it
+    # as if the other nodes knew this node's address
+    monkeypatch.setattr(watch, "_report_address", lambda _: "")
 
     watch._check_address(None)
     service.health.set_alarm.assert_called_with(Code.ADDRESS_UNKNOWN, "")

@@ -21,7 +21,7 @@ Pair = tuple[socket.socket, socket.socket]
 
 @pytest.fixture
 def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
-    """The node's socket and the client's, which delays its acknowledgments."""
+    """Yield the node's socket and the client's socket, which delays its TCP acknowledgments."""
     monkeypatch.setattr(client_sockets, "FINAL_ACK_WAIT_S", WAIT_TIMEOUT_S)
     with (
         listen("127.0.0.1", 0) as port,
@@ -37,7 +37,7 @@ def is_lost(sock: socket.socket, later_bytes: int = 0) -> bool:
 
 
 def fill(sock: socket.socket) -> int:
-    """Send more than the client's host takes. Returns the size."""
+    """Send until the socket buffers are full, and return the number of bytes sent."""
     size_bytes = 0
     with suppress(BlockingIOError):
         while True:
@@ -93,7 +93,6 @@ def test_reply_to_a_disconnected_client_counts_as_lost(pair: Pair) -> None:
 def test_reply_counts_as_lost_if_the_connection_ends_before_it_is_fully_sent(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, *, closes: bool
 ) -> None:
-    """After a reset, or when the client's host takes no more."""
     sock, client = pair
     fill(sock)
     if closes:

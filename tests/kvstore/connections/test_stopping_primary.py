@@ -1,4 +1,4 @@
-"""A primary that gets SIGTERM moves its clients, on the simulator. ``test_client_mover.py`` has the rules."""
+"""A primary that gets SIGTERM hands its clients over to other nodes, on the simulator."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_clients_lose_no_write_when_the_primary_gets_sigterm():
         primary, is_over = cluster.primary(), threading.Event()
         hosts = ",".join(f"{n.host}:{n.port}" for n in (primary, *cluster.secondaries()))
         client = stack.enter_context(closing(Redis.from_url(f"redis://{hosts}")))
-        # Moving these takes two seconds.
+        # Open so many connections that the primary needs two seconds to disconnect them one by one.
         wires = [Wire(primary.port, host=primary.host) for _ in range(round(2 / STEP_S))]
         prober = Wire(primary.port, "ONCE PROBE STATE", host=primary.host)
         for wire in (*wires, prober):

@@ -1,4 +1,4 @@
-"""A reconnection wakes no thread and reads no file, and established clients go before it."""
+"""TLS handshakes wake no thread, read no file, and don't delay established clients."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def client_hello(files: TlsFiles) -> bytes:
 
 @contextmanager
 def held_loop(server: TCPServer) -> Iterator[None]:
-    """A context in which the event loop stands still."""
+    """Pause the event loop for the duration of the context."""
     is_held, may_go_on = threading.Event(), threading.Event()
     server.service.node.call_soon(lambda: (is_held.set(), may_go_on.wait(WAIT_TIMEOUT_S)))
     assert is_held.wait(WAIT_TIMEOUT_S)
@@ -169,7 +169,7 @@ def test_established_client_is_answered_between_tls_handshakes(server, files, cl
         await_handshakes(server, 5)
 
         def slow_step(sock: TlsSocket) -> bool:
-            """Each takes a whole turn, and the user sends a request meanwhile."""
+            """Use up the loop's time for handshakes, while the established client sends a PING."""
             answered.append(server.service.statistics.traffic.sent.totals())
             user.sendall(encode_request([b"PING"]))
             clock.skip(TURN_S_MAX)

@@ -1,6 +1,6 @@
 """A request that waits, or that is refused, delays no other client.
 
-Whatever would end such a delay by a timeout never does here. So a delay is a hang.
+The timeouts that would end such a delay are disabled here, so a delay shows as a hang.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 Request = Sequence[str]
 
 LIST_LENGTH: Final = 20_000
-# Each can take something that all clients share.
+# Each of these requests can hold a resource that all clients share, such as a lock or memory.
 REQUESTS: Final[dict[str, Request]] = {
     "config_set": ("CONFIG", "SET", "timeout", "0"),
     "large_request": ("SET", "large", "x" * 600_000),
@@ -41,15 +41,18 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         local_cluster(tmp_path_factory.mktemp("node"), nodes=1) as cluster,
     ):
         patch.setattr(runtime_config, "CONFIG_SET_WAIT_S_MAX", WAIT_TIMEOUT_S)
-        patch.setattr(request_budget, "LEASE_S", 0.0)  # for a client that is awaited
+        # A memory reservation ends as soon as the node has to wait for its client.
+        patch.setattr(request_budget, "LEASE_S", 0.0)
         patch.setattr(request_budget, "LEASE_S_MAX", math.inf)
         patch.setattr(request_budget, "SLOW_BYTES_PER_S", 1e-9)
         (node,) = cluster.nodes
-        # Until it has noticed that, a new password for ``default`` disconnects its clients.
+        # Until the node has caught up, a new password for ``default`` disconnects that user's
+        # clients.
         eventually(lambda: service_of(node).has_caught_up, "it has caught up")
         node.call("ACL", "SETUSER", "worker", "on", ">password", "~jobs", "+blpop", "+multi")
         node.call("RPUSH", "list", *["x"] * LIST_LENGTH)
-        service_of(node).request_budget.set_limit(2)  # one reservation fills a lane
+        # The limit is so small that one reservation uses up the budget.
+        service_of(node).request_budget.set_limit(2)
         yield node
 
 
@@ -68,7 +71,7 @@ def await_blocked(node: Node) -> None:
 def behind_a_blocked_pop(node: Node, client: Client, request: Request) -> None:
     client.send("BLPOP", "jobs", "0")
     await_blocked(node)
-    # It reads no more than the socket takes.
+    # The server is not reading, so send no more than the socket buffer holds.
     client.sock.sendall(encoded(request)[:10_000])
 
 
@@ -104,7 +107,7 @@ def in_a_finished_transaction(node: Node, client: Client, request: Request) -> N
 
 
 def in_a_transaction_that_came_in_parts(node: Node, client: Client, request: Request) -> None:
-    """The client's thread reads the parts, and the event loop executes EXEC."""
+    """Split the request, so that the client's thread reads it but the event loop runs EXEC."""
     client.sock.sendall(encoded(["MULTI"]) + encoded(request)[:-3])
     assert client.read() == "OK"
     client.sock.sendall(encoded(request)[-3:])

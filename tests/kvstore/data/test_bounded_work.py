@@ -33,7 +33,7 @@ def _to_argv(line: str) -> list[bytes]:
 
 @pytest.fixture(scope="module")
 def large() -> KeyValueStore:
-    """Collections of 5,000 elements, which no test changes."""
+    """Return a store with collections of 5,000 elements. Tests must not change it."""
     store = new_store()
     write(store, b"SADD", b"s", *_NUMBERS)
     write(store, b"ZADD", b"z", *(arg for number in _NUMBERS for arg in (number, number)))
@@ -67,7 +67,7 @@ def test_zintercard_counts_up_to_its_limit(large: KeyValueStore, limit: int) -> 
 
 @pytest.fixture
 def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
-    """A store in which a read of more than 20 elements counts as long."""
+    """Return a store in which a read of more than 20 elements counts as long."""
     monkeypatch.setattr(store_module, "READ_MAX", 20)
     store = new_store()
     write(store, b"RPUSH", b"l", *_NUMBERS[:30])
@@ -79,7 +79,8 @@ def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("other_keys", [0, 2000])  # SORT copies all keys, or those that it needs
+# Depending on the number of keys, SORT copies either all of them or only those that it needs.
+@pytest.mark.parametrize("other_keys", [0, 2000])
 @pytest.mark.parametrize(
     "line",
     [
@@ -92,7 +93,8 @@ def test_long_read_does_not_see_writes_made_after_it_started(
     store: KeyValueStore, line: str, other_keys: int
 ) -> None:
     write(store, b"MSET", b"k", b"", *(arg for n in _NUMBERS[:other_keys] for arg in (n, n)))
-    write(store, b"SET", b"now", b"later", stamp_ms=NOW + 10)  # w3 and w-hash have expired
+    # By this time, w3 and w-hash have expired.
+    write(store, b"SET", b"now", b"later", stamp_ms=NOW + 10)
 
     reply = read_one(store, _to_argv(line), NOW + 10)
     in_transaction: Any = write(
@@ -113,7 +115,7 @@ def test_large_read_does_not_trust_the_local_clock_to_expire_a_key(
 
 
 def _assert_made_later(store: KeyValueStore, argv: list[bytes]) -> None:
-    """The reply is lazy, and that of a transaction, which reads under the store lock."""
+    """Check that the reply is lazy, and equals the reply that a transaction computes at once."""
     reply = read_one(store, argv, NOW)
     in_transaction: Any = read_one(store, encode_exec([(NO_ENVELOPE, argv)]), NOW)
 
@@ -149,7 +151,7 @@ def test_every_multi_key_read_is_tested_for_not_blocking_writes() -> None:
     reads = (spec for spec in registry.TABLE if "read" in spec.flags)
     names = {s.name for s in reads if s.more_keys or s.first_key != s.last_key}
 
-    # These decode no value, but for SORT_RO, which has one key.
+    # MGET, EXISTS and TOUCH decode no value, and SORT_RO has only one key.
     assert names - {*_OF_SMALL_VALUES} == {"MGET", "EXISTS", "TOUCH", "SORT_RO"}
 
 
@@ -219,8 +221,6 @@ def test_sort_with_a_small_limit_returns_a_slice_of_the_full_sort(
 
 
 def test_lcs_skips_a_long_run_of_unmatched_characters_in_few_steps() -> None:
-    """Each step took time in proportion to the length of the second string."""
-
     class CountedRows(list[int]):
         reads = 0
 
@@ -282,7 +282,7 @@ def test_xgroup_delconsumer_leaves_no_trace_of_its_pending_entries(claim: str) -
 def test_transaction_deletes_the_expired_keys_that_its_commands_name(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Version 0.6.0 does, and both must reach the same state."""
+    """A member of version 0.6.0 deletes them, and all members must reach the same state."""
     monkeypatch.setattr(strings, "VALUE_BYTES_MAX", 250_000)
     store = new_store()
     write(store, b"SET", b"long", bytes(100_000))

@@ -1,4 +1,7 @@
-"""The conditions of SET and DELEX, DIGEST and DELIFEQ. ``tests/compatibility/redis_replies/newer.py`` has Redis' replies."""
+"""Conditional writes (SET, DELEX, DELIFEQ) and DIGEST.
+
+``tests/compatibility/redis_replies/newer.py`` has Redis' replies to these commands.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,7 @@ def test_delex_and_delifeq_are_in_the_string_acl_category(name: str) -> None:
 def test_script_cannot_call_digest_until_all_members_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """A read that meets an expired key goes into the log."""
+    """Even a read can enter the log, if it meets an expired key, and old members lack DIGEST."""
     agree_on(node.store, 7)
 
     with pytest.raises(Exception, match="not all members know"):

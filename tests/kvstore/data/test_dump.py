@@ -1,4 +1,4 @@
-"""DUMP and RESTORE: any value comes back, and what is wrong is refused."""
+"""DUMP and RESTORE: every value survives a round trip, and invalid dumps are refused."""
 
 from __future__ import annotations
 
@@ -62,7 +62,6 @@ def _contents(count: int) -> list[RdbValue]:
     "content", [*_contents(1), *_contents(2000)], ids=lambda c: type(c).__name__
 )
 def test_dump_after_restore_returns_the_same_payload(content: RdbValue) -> None:
-    """Whether it is kept whole or in blocks. Nothing is left of it when it is gone."""
     store, data = KeyValueStore(), encode_dump(content)
     agree_on(store, PROGRAM.level)
 
@@ -78,7 +77,6 @@ def test_dump_after_restore_returns_the_same_payload(content: RdbValue) -> None:
 
 @given(st.binary(max_size=300) | st.integers(-(2**40), 2**40).map(lambda n: b"%d" % n))
 def test_string_round_trips_through_the_dump_format(value: bytes) -> None:
-    """Whatever it is; any changed byte is noticed."""
     data = encode_dump(value)
 
     check_dump(data)
@@ -89,7 +87,7 @@ def test_string_round_trips_through_the_dump_format(value: bytes) -> None:
 
 
 def test_dump_that_is_too_large_is_refused() -> None:
-    """So that no checksum keeps the store busy for long."""
+    """The limit bounds the time that verifying a checksum can take."""
     with pytest.raises(TooLargeError):
         check_dump(b"x" * (DUMP_BYTES_MAX + 1))
 
@@ -101,7 +99,6 @@ def test_dump_payload_that_holds_an_empty_collection_is_rejected(empty: RdbValue
 
 
 def test_error_for_a_dump_of_an_unsupported_type_names_the_type() -> None:
-    """As someone sees who moves a key here by MIGRATE."""
     array = bytes.fromhex("1c01000003016b")
 
     with pytest.raises(BadRequestError, match="Bad data format: its type is array"):
@@ -109,7 +106,6 @@ def test_error_for_a_dump_of_an_unsupported_type_names_the_type() -> None:
 
 
 def test_xautoclaim_can_claim_a_pending_entry_that_no_consumer_owns() -> None:
-    """However long a consumer lets others work."""
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     given_back = next(data for data in VALUES if data[0] == 27)
@@ -122,7 +118,6 @@ def test_xautoclaim_can_claim_a_pending_entry_that_no_consumer_owns() -> None:
 
 @given(st.binary(max_size=40))
 def test_random_dump_with_a_valid_checksum_never_crashes_the_decoder(body: bytes) -> None:
-    """Whoever can write a checksum can send anything: it does no harm."""
     data = body + b"\x0a\x00"
     data += crc64(data).to_bytes(8, "little")
 
@@ -136,7 +131,7 @@ def test_random_dump_with_a_valid_checksum_never_crashes_the_decoder(body: bytes
 
 @pytest.mark.parametrize("size_bytes", [0, 1, 1000, 40_000, 300_000])
 def test_incremental_crc64_equals_one_shot_crc64(size_bytes: int) -> None:
-    """A byte at a time needs no folding."""
+    """Single bytes bypass the folding step that speeds up long inputs, so they check that step."""
     data = bytes(number * number % 251 for number in range(size_bytes))
 
     checksum = 0
@@ -144,4 +139,4 @@ def test_incremental_crc64_equals_one_shot_crc64(size_bytes: int) -> None:
         checksum = crc64(bytes([byte]), checksum)
 
     assert crc64(data[1000:], checksum) == crc64(data)
-    assert crc64(b"123456789") == 0xE9C6D914C4B8D9CA  # as everybody's
+    assert crc64(b"123456789") == 0xE9C6D914C4B8D9CA  # the standard check value

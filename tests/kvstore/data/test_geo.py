@@ -1,4 +1,4 @@
-"""Geo commands: identical on every machine, and no point is missed. Replies: tests/compatibility/redis_replies."""
+"""Geo commands give identical results on every machine, and searches miss no point."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NUMBERS = [number / 1000 for number in range(1001)]
 
 
 def test_geo_trigonometry_is_bit_identical_on_every_machine() -> None:
-    """They decide what an entry of the log stores."""
+    """These functions decide what a log entry stores, so a difference would make nodes diverge."""
     values = [function(number) for function in (sine, cosine, arcsine) for number in NUMBERS]
 
     assert crc32(struct.pack(f"<{len(values)}d", *values)) == 3946386045
@@ -47,9 +47,10 @@ def test_geo_trigonometry_matches_libm_within_rounding_error(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_geosearch_finds_exactly_the_points_inside_the_area(seed: int) -> None:
-    """Also beyond the 180th meridian, where the map ends.
+    """Some areas cross the 180th meridian.
 
-    From a centre on that very line Redis finds those in the west alone, and so does this store.
+    From a centre exactly on that meridian, Redis finds only the points in the west, and so does
+    this store.
     """
     rng = random.Random(seed)
     store, width = new_store(), rng.choice((0.01, 1, 30))
@@ -82,7 +83,7 @@ def test_geosearch_finds_exactly_the_points_inside_the_area(seed: int) -> None:
 
 
 def grid_store() -> KeyValueStore:
-    """A thousand points, about 300 m apart."""
+    """Return a store with a grid of a thousand points, about 300 m apart."""
     store = new_store()
     points = [(13 + n % 32 / 320, 52 + n // 32 / 320, n) for n in range(1000)]
     write(store, b"GEOADD", b"a", *(b"%r" % each for point in points for each in point))
@@ -114,7 +115,7 @@ def test_geosearch_computes_exact_distances_only_for_returned_points() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(20), 10))
 def test_distance_optimization_does_not_change_geosearch_results(seed: int) -> None:
-    """Points are mirrored around the centre, so they tie but for the last bits. One is on the edge."""
+    """Mirrored points have almost equal distances, and one point lies on the area's edge."""
     rng, store = random.Random(seed), new_store()
     row, column = (rng.randrange(2**24, 2**25 + 2**24) for _ in "xy")
     offsets = [(rng.randrange(10 ** rng.randrange(6)), rng.randrange(10_000)) for _ in range(15)]
@@ -134,7 +135,7 @@ def test_distance_optimization_does_not_change_geosearch_results(seed: int) -> N
 
 
 def test_geosearchstore_distances_are_bit_identical_to_earlier_versions() -> None:
-    """Nodes of two versions compare their hashes. These are the scores that 0.9.0 stores."""
+    """The checksum is that of version 0.9.0, whose nodes must reach the same state hash."""
     store = grid_store()
 
     write(store, *b"GEOSEARCHSTORE b a FROMLONLAT 13.05 52.05 BYBOX 5 7 km STOREDIST".split())

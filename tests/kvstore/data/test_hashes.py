@@ -1,4 +1,4 @@
-"""Fields that expire, compared with a dict. Other replies are compared with Redis': see tests/compatibility/redis_replies."""
+"""Hash fields that expire, compared with a model that is built on a dict."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.support.states import NOW, flush, load, open_db, read_one, state, wri
 
 
 def purge(store: KeyValueStore, now_ms: int) -> Reply:
-    """What a primary does ten times a second."""
+    """Delete expired keys and fields, as a primary does ten times a second."""
     return write(store, *purge_request(store.expired_keys(now_ms, 500)), stamp_ms=now_ms)
 
 
 def events_of(store: KeyValueStore, *lines: str, stamp_ms: int = NOW) -> list[str]:
-    """What happens to keys while these commands are applied."""
+    """Apply the commands, and return the names of the keyspace events that they cause."""
     events: list[KeyspaceEvent] = []
     store.context.events = events
     for line in lines:
@@ -32,16 +32,16 @@ def events_of(store: KeyValueStore, *lines: str, stamp_ms: int = NOW) -> list[st
 
 
 class Model:
-    """A hash as a dict, and the clocks."""
+    """A reference model of a hash whose fields can expire."""
 
     def __init__(self) -> None:
         self.now_ms = NOW
-        self.offset_ms = 0  # how far Unix time is ahead
-        # By field: its value, and when it expires; the command says by which clock.
+        self.offset_ms = 0  # Unix time minus cluster time
+        # For each field: its value, the command that set its expiry, and the expiry time in ms.
         self.fields: dict[bytes, tuple[bytes, str, int]] = {}
 
     def left_ms(self, name: bytes) -> int:
-        """As HPTTL answers, and 0 or less for a field that has expired."""
+        """Return the field's remaining TTL, which is 0 or less if the field has expired."""
         _, command, end_ms = self.fields[name]
         if not command:
             return 1 << 60
@@ -54,7 +54,7 @@ class Model:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_hash_fields_expire_on_time_despite_clock_jumps(seed: int, tmp_path: Path) -> None:
-    """What has expired never comes back, though Unix time may go back, and PURGE may be late."""
+    """An expired field never comes back, even if Unix time goes back or the purge is late."""
     rng = random.Random(seed)
     store, model = new_store(), Model()
     names = [b"%d" % number * 9 for number in range(rng.choice((4, 40, 200)))]
@@ -103,14 +103,15 @@ def test_hash_fields_expire_on_time_despite_clock_jumps(seed: int, tmp_path: Pat
         flush(store, db)
     loaded = load(tmp_path)
     for each in (store, loaded):
-        write(each, b"CLOCK", b"-9000000000")  # by which expired ones could be alive again
+        # Set Unix time so far back that expired fields would look alive again.
+        write(each, b"CLOCK", b"-9000000000")
         write(each, b"HSET", b"h", *names * 2)
     assert state(loaded) == state(store)
     assert loaded.memory_bytes == store.memory_bytes
 
 
 def _check(store: KeyValueStore, model: Model, names: list[bytes]) -> None:
-    """All that can be read is what the model holds."""
+    """Check that every read of the hash agrees with the model."""
 
     def ask(*args: bytes) -> Reply:
         return read_one(store, args, model.now_ms)
@@ -141,7 +142,7 @@ def _check(store: KeyValueStore, model: Model, names: list[bytes]) -> None:
 
 
 def test_expired_hash_field_does_not_delay_reads_of_other_fields() -> None:
-    """A reader's clock proves nothing: see rule 2 of the keyspace."""
+    """Only a read that meets the expired field must wait until the log confirms the time."""
     store = new_store()
     write_lines(store, "HSET h a 1 b 2", "HPEXPIRE h 10 FIELDS 1 a")
 
@@ -199,7 +200,6 @@ def test_hash_field_expiry_emits_the_same_keyspace_events_as_redis() -> None:
 
 
 def test_many_expired_hash_fields_are_purged_in_bounded_steps() -> None:
-    """But nobody sees them any more."""
     store = new_store()
     count = PURGED_FIELDS_MAX + 1
     pairs = [b"%d" % (number // 2) for number in range(2 * count)]

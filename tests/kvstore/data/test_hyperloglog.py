@@ -1,4 +1,4 @@
-"""HyperLogLogs have the bytes of Redis', and its estimates."""
+"""HyperLogLogs have the same bytes and the same estimates as in Redis."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.protocol.replies import Reply
 from kvstore.state.store import KeyValueStore
 from tests.support.states import NOW, read_one
 
-# What Redis 7.0.15 held after so many elements, one PFADD for each: size, CRC-32, and PFCOUNT.
+# Number of elements -> size, CRC-32 and PFCOUNT in Redis 7.0.15, after one PFADD per element.
 REDIS = {
     1: (21, 1715768426, 1),
     10: (48, 2120009432, 10),
@@ -70,7 +70,6 @@ def test_hyperloglog_bytes_are_the_same_for_single_adds_bulk_adds_and_merges(siz
 @pytest.mark.slow
 @pytest.mark.parametrize("values_max", [3, 32, 51])
 def test_hyperloglog_registers_keep_their_highest_value(values_max: int) -> None:
-    """In both encodings, and from one to the other."""
     rng = random.Random(values_max)
     counter, expected = HyperLogLog(None), [0] * 16384
     for _ in range(3000):
@@ -82,7 +81,7 @@ def test_hyperloglog_registers_keep_their_highest_value(values_max: int) -> None
 
 
 def test_pfdebug_getreg_does_not_mark_the_key_as_modified() -> None:
-    """PFDEBUG GETREG converts them to another encoding. The key's expiry and version stay."""
+    """PFDEBUG GETREG converts the value to the dense encoding, but keeps its expiry and version."""
     store = new_store()
     write(store, b"PFADD", b"a", *elements(0, 10))
     write(store, b"PEXPIRE", b"a", b"1000")
@@ -106,14 +105,14 @@ def test_pfselftest_detects_lost_registers(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_pfadd_rejects_an_oversized_element() -> None:
-    """Its hash would hold up each node."""
+    """Hashing a huge element would stall every node that applies the entry."""
     validate([b"PFADD", b"a", b"x" * ELEMENT_BYTES_MAX])
     with pytest.raises(TooLargeError):
         validate([b"PFADD", b"a", b"x" * (ELEMENT_BYTES_MAX + 1)])
 
 
 def test_corrupt_hyperloglog_never_crashes_pfadd_pfmerge_or_pfcount() -> None:
-    """Clients can set any bytes. Another error than a KVError would stop each node."""
+    """Clients can SET any bytes, and any exception but a KVError would stop every node."""
     rng, store = random.Random(1), new_store()
     write(store, b"PFADD", b"a", *elements(0, 700))
     for _ in range(150):

@@ -1,4 +1,4 @@
-"""RESTORE takes KeyDB's dumps. No store applies one with its stamp, so these show that none is logged."""
+"""RESTORE accepts KeyDB's dumps, whose extra metadata must be removed before they are logged."""
 
 import pytest
 import redis

@@ -16,13 +16,13 @@ from kvstore.data.engine.collection import _SEPARATOR, escape, escape_all, unesc
 from kvstore.data.zset.sorted_set import SortedSet
 from tests.kvstore.data.engine.test_blocks import check_blocks
 
-# Strings that are markers, or look like the separator of strings that are encoded together.
+# Suffixes for names. They include bytes that the block encoding reserves, and its separator.
 _ENDS = (b"", b"", b"", b"\xfd", b"\xfe\x01", b"\xff", b"\x1e", _SEPARATOR, b"x" * 200)
 _COUNTS = (1, 2, 7, 8, 9, 10, 60, 500)
 
 
 def _some_names(rng: random.Random) -> list[bytes]:
-    """As many as _COUNTS say, side by side or far from each other."""
+    """Return a random number of shuffled names, which sort either close together or far apart."""
     first, step = rng.randrange(3000), rng.choice((1, 1, 2, 40))
     end = rng.choice(_ENDS)
     numbers = range(first, first + step * rng.choice(_COUNTS), step)
@@ -70,7 +70,7 @@ def test_storage_for_large_hashes_behaves_like_a_dict_under_bulk_changes(seed: i
 def test_deleting_many_fields_leaves_the_same_bytes_as_in_older_versions(
     count: int, is_shuffled: bool
 ) -> None:
-    """Nodes of earlier versions use ``remove_all``, and compare the hashes of their blocks."""
+    """Older versions use ``remove_all``, and their blocks must have the same hash as ours."""
     rng = random.Random(count)
     names = sorted(b"%b%d" % (rng.randbytes(2), number) for number in range(2000))
     removed = rng.sample(names, count) if is_shuffled else names[-count:]
@@ -103,7 +103,7 @@ def test_deleting_a_range_from_a_sorted_set_rewrites_little_data(
 def test_emptying_a_sorted_set_gives_the_same_checksum_as_in_older_versions(
     count: int,
 ) -> None:
-    """Nodes of earlier versions pop them, which can split a block of long members."""
+    """Older versions pop the members, which can split a block and so change the state hash."""
     for seed in range(60):
         results = []
         for remove in (SortedSet.pop_range, SortedSet.delete):
@@ -119,7 +119,6 @@ def test_emptying_a_sorted_set_gives_the_same_checksum_as_in_older_versions(
 
 
 def test_bulk_insert_leaves_storage_blocks_neither_too_large_nor_too_small() -> None:
-    """None of them is too long, or hardly has anything."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
     names.fill([(b"%05d" % number, b"") for number in range(0, 10_000, 10)])
@@ -132,7 +131,6 @@ def test_bulk_insert_leaves_storage_blocks_neither_too_large_nor_too_small() -> 
 
 
 def test_hash_is_compacted_after_most_of_its_fields_are_deleted() -> None:
-    """Also behind others that are empty now, and go."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
     names.fill([(b"%05d" % number, b"") for number in range(3000)])

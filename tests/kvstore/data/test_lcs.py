@@ -1,4 +1,4 @@
-"""LCS: the rows of bits say the same as the usual table."""
+"""The LCS command's bit-parallel algorithm, compared with the textbook algorithm."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TEXTS = st.text("abc", max_size=12).map(str.encode)
 
 
 def lengths(one: bytes, another: bytes) -> list[list[int]]:
-    """The length of the LCS of each beginning of both."""
+    """Return the table of LCS lengths for every pair of prefixes of the two strings."""
     table = [[0] * (len(another) + 1)]
     for i, byte in enumerate(one):
         row = [0]
@@ -30,7 +30,6 @@ def lengths(one: bytes, another: bytes) -> list[list[int]]:
 @pytest.mark.slow
 @given(TEXTS, TEXTS)
 def test_bit_parallel_lcs_matches_the_dynamic_programming_table(one: bytes, another: bytes) -> None:
-    """And the bytes that are found stand in both texts, in order, as many as there can be."""
     table = lengths(one, another)
     rows = lcs_rows(one, another)
 
@@ -45,7 +44,7 @@ def test_bit_parallel_lcs_matches_the_dynamic_programming_table(one: bytes, anot
 
 
 def test_lcs_rejects_strings_that_are_too_long(server: TCPServer) -> None:
-    """The rows for them would take as much memory as the product of their lengths."""
+    """The algorithm's memory grows with the product of the two lengths."""
     with client_of(server) as client:
         length = int(CELLS_MAX**0.5)
         client.mset({"a": "a" * length, "b": "a" * (length + 1), "c": "a" * (length + 2)})

@@ -1,4 +1,4 @@
-"""Lists, compared with Python's. Single replies are compared with Redis': see tests/compatibility/redis_replies."""
+"""List commands, compared with Python's lists."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ from tests.support.states import NOW, read_one
 
 
 def ask(store: KeyValueStore, line: str) -> Reply:
-    """The reply to a read."""
     return read_one(store, line.encode().split(), NOW)
 
 
 def positions(
     values: list[bytes], value: bytes, rank: int, count: int, length: int = 0
 ) -> list[int]:
-    """What LPOS answers, found in the simplest way."""
+    """Return the reply to LPOS, computed in the simplest way."""
     numbered = [*enumerate(values)][:: 1 if rank > 0 else -1][: length or None]
     return [i for i, each in numbered if each == value][abs(rank) - 1 :][: count or None]
 
@@ -63,7 +62,7 @@ def test_list_commands_match_a_python_list_at_any_length(seed: int) -> None:
 
 
 def test_ltrim_that_removes_nothing_does_not_advance_the_revision() -> None:
-    """Workers send it after each LPUSH. No revision: a client that watches the key may go on."""
+    """Applications send LTRIM after each LPUSH. A new revision would abort a client's WATCH."""
     store = new_store()
     write(store, b"RPUSH", b"a", b"1", b"2")
     revision = store.revision

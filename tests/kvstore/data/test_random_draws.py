@@ -1,4 +1,4 @@
-"""Random commands draw again each time, also in scripts and transactions, and alike on every node."""
+"""Random commands give fresh results on each call, but the same results on every node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import NOW, write
 
 _MEMBERS = [b"m%d" % number for number in range(100)]
-# Pops a member and adds it again, 50 times. The calls that pop nothing are not in the log.
+# A script that pops a member and adds a new one, 50 times. Its empty pops are not logged.
 _POPS = """
 local drawn = {}
 for i = 1, 50 do
@@ -33,7 +33,7 @@ return drawn
 
 
 def _pops_in_one_transaction(level: int) -> list[bytes]:
-    """The members that 50 SPOPs take from a set that is filled again after each."""
+    """Return the members that 50 SPOPs take from a set that is refilled after each one."""
     store = KeyValueStore()
     agree_on(store, level)
     commands: list[Argv] = [[b"SADD", b"s", *_MEMBERS], [b"SPOP", b"s"], [b"DEL", b"s"]]
@@ -51,7 +51,7 @@ def test_spop_picks_the_same_member_as_version_0_6_during_an_upgrade() -> None:
 
 
 def test_spop_in_a_script_is_not_committed_if_a_cluster_upgrade_intervenes() -> None:
-    """It has seen the draws of the old level."""
+    """The script has seen the old feature level's random members, and the new level pops others."""
     store = KeyValueStore()
     agree_on(store, 7)
     write(store, b"SADD", b"s", *_MEMBERS)
@@ -108,7 +108,8 @@ def test_repeated_random_draws_in_scripts_give_different_results(
     with client.pipeline(transaction=False) as pipeline:
         for _ in range(100):
             pipeline.eval(call, 0)
-        assert len({*pipeline.execute()}) > 35  # 63 on average
+        # 100 draws from 100 values give 63 distinct ones on average.
+        assert len({*pipeline.execute()}) > 35
     assert len({*client.eval(loop, 0)}) > 35
 
 
@@ -117,7 +118,7 @@ def test_repeated_random_draws_in_scripts_give_different_results(
 def test_expired_key_does_not_make_a_scripts_spop_return_the_wrong_members(
     server: TCPServer, node: PromptNode, read: str
 ) -> None:
-    """The first script deletes the key in its process, and takes no revision in the store."""
+    """The first script meets the expired key, which must not change the second's random seed."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"SADD", b"s", *_MEMBERS, stamp_ms=0)
     write(node.store, b"SET", b"expired", b"1", b"PX", b"1", stamp_ms=0)

@@ -1,4 +1,4 @@
-"""Redis' own format: each form that some version has written is read, and what is wrong is refused."""
+"""The RDB format: the encodings of all Redis versions are read, and corrupt data is refused."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from kvstore.data.rdb.serialization import (
 )
 from tests.support.rdb_values import VALUES
 
-_DECOMPRESSED_BYTES_MAX: Final = 1000  # for what was compressed
-_PEAK_BYTES_MAX: Final = 64 * 1024  # to read a value of some hundred bytes
+_DECOMPRESSED_BYTES_MAX: Final = 1000
+_PEAK_BYTES_MAX: Final = 64 * 1024  # the most memory that reading a small value may allocate
 
 
 def peak_bytes_to_read(data: bytes) -> int:
-    """The most memory that is allocated until the value is read or refused."""
+    """Return the peak memory that is allocated until the value is read or refused."""
     tracemalloc.start()
     try:
         with suppress(RdbError):
@@ -42,7 +42,6 @@ def peak_bytes_to_read(data: bytes) -> int:
 
 @pytest.mark.parametrize(("written", "value"), VALUES.items(), ids=lambda v: str(v[0]))
 def test_rdb_reader_decodes_values_written_by_redis(written: bytes, value: RdbValue) -> None:
-    """Also what a newer form of the same value becomes here."""
     reader = RdbReader(written, _DECOMPRESSED_BYTES_MAX)
 
     assert read_value(reader) == value
@@ -77,7 +76,7 @@ def test_value_round_trips_through_the_rdb_format(value: RdbValue) -> None:
     "size_bytes", [63, 64, 126, 127, 2**14 - 6, 2**14, 2**16, 2**21 - 6, 2**21]
 )
 def test_list_element_of_any_length_round_trips_through_the_rdb_format(size_bytes: int) -> None:
-    """Its length has one byte or more, before it and behind it."""
+    """A listpack stores an element's length before and after it, in a variable number of bytes."""
     elements = [b"x" * size_bytes, b"y"]
 
     assert read_listpack(write_listpack(elements)) == elements
@@ -88,7 +87,6 @@ def test_list_element_of_any_length_round_trips_through_the_rdb_format(size_byte
 
 @pytest.mark.parametrize("seed", range(20))
 def test_corrupt_rdb_value_causes_neither_a_crash_nor_a_large_allocation(seed: int) -> None:
-    """Whatever it claims, there is no other error, and no list that would fill the memory."""
     rng = random.Random(seed)
     for written in VALUES:
         data = bytearray(written)
@@ -107,13 +105,12 @@ def test_rdb_reader_allocates_no_memory_for_a_huge_announced_length(kind: int, l
 @pytest.mark.parametrize(
     "wrong",
     [
-        "020201610161",  # a member twice
-        "040201610162016101ff",  # a field twice
-        "0501016100000000000" + "0f87f",  # a score that is no number
-        "00c3050a0461616161",  # more than fits
+        "020201610161",  # a set with a duplicate member
+        "040201610162016101ff",  # a hash with a duplicate field
+        "0501016100000000000" + "0f87f",  # a score that is NaN
+        "00c3050a0461616161",  # a compressed string whose data does not fit its declared length
         "06",  # a module's value
-        # Counts that no more can be added to: of a stream's entries, of those that a group has read, and
-        # of deliveries.
+        # Stream counters at their maximum: entries added, entries read by a group, and deliveries.
         "13000000010000000081ffffffffffffffff00",
         "13000000010000000000010167000181fffffffffffffffe0000",
         "1300000001000000000001016700010101" + 15 * "00" + "01" + 8 * "00" + "81ffffffffffffffff"
@@ -129,12 +126,11 @@ def test_rdb_reader_rejects_invalid_and_unsupported_values(wrong: str) -> None:
 @pytest.mark.parametrize(
     ("data", "size_bytes"),
     [
-        (b"\x00a\x20\x05", 4),  # refers to what is before the beginning
-        (b"\x00a\xe0\xff\x00", 10),  # gives more than was said
-        (b"\x00a", 2),  # gives less
+        (b"\x00a\x20\x05", 4),  # a back reference to before the start
+        (b"\x00a\xe0\xff\x00", 10),  # more output than the declared size
+        (b"\x00a", 2),  # less output than the declared size
     ],
 )
 def test_lzf_decompression_rejects_corrupt_data(data: bytes, size_bytes: int) -> None:
-    """Its length is known beforehand, so it can't grow."""
     with pytest.raises(ValueError):
         lzf_decompress(data, size_bytes)

@@ -47,7 +47,6 @@ _maps = st.dictionaries(_elements, _elements, min_size=1)
     | st.lists(_elements, min_size=2, max_size=2).map(lambda pair: _stream(pair * 2))
 )
 def test_collection_round_trips_through_json_export_and_import(content: RdbValue) -> None:
-    """Also names that are no text, and fields that an entry has twice."""
     text = json.dumps({"key": "k", **to_json(content)}, allow_nan=False)
 
     assert parse_entry(text.encode(), None, 0).content == content
@@ -90,7 +89,6 @@ def test_json_import_rejects_a_malformed_collection(wrong: dict[str, object]) ->
 def test_large_collection_is_imported_in_several_requests(
     content: ListValue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It expires when it should all the same."""
     monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 300)
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)

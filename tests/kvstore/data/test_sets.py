@@ -1,4 +1,4 @@
-"""Sets, compared with Python's. Single replies are compared with Redis': see tests/compatibility/redis_replies."""
+"""Set commands, compared with Python's sets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ KEYS = (b"a", b"b", b"c")
 
 
 def ask(store: KeyValueStore, *args: bytes) -> Reply:
-    """The reply to a write or a read."""
     return read_made(store, args, NOW)
 
 
@@ -70,7 +69,6 @@ def test_stored_sets_of_any_size_behave_like_python_sets(seed: int) -> None:
 
 @pytest.mark.parametrize("count", [10, 1000])
 def test_spop_removes_the_same_members_on_each_node(tmp_path: Path, count: int) -> None:
-    """Also on one that has just restarted, and whatever else it was asked."""
     store = new_store()
     write(store, b"SADD", b"a", *(b"%d" % number for number in range(count)))
     with open_db(tmp_path) as db:
@@ -97,7 +95,7 @@ def test_srandmember_can_return_every_member() -> None:
 
 
 def test_sadd_of_existing_members_does_not_mark_the_key_as_modified() -> None:
-    """No revision: a client that watches the key may go on."""
+    """A new revision would abort the transaction of a client that watches the key."""
     store = new_store()
     names = [b"%d" % number for number in range(1000)]
     write(store, b"SADD", b"a", *names)

@@ -58,7 +58,7 @@ def test_sorted_set_behaves_like_a_dict_ordered_by_score(seed: int) -> None:
 
 @pytest.mark.slow
 def test_lexicographic_rank_is_correct_in_small_and_large_sorted_sets() -> None:
-    """Also if the scores differ, as long as they rise with the names."""
+    """The scores are either all equal, or rise in the same order as the names."""
     for count, step in ((5, 0), (5, 1), (1000, 0), (1000, 1)):
         members = SortedSet(Blocks(17))
         members.fill((b"%04d" % number, step * number) for number in range(count))
@@ -96,7 +96,7 @@ _ARGS = {"key": "aabc", "score": range(99), "member": range(999), "count": range
 def test_sorted_set_writes_give_the_same_state_on_a_restarted_node(
     tmp_path: Path, seed: int
 ) -> None:
-    """What a command does may depend on nothing that is not on the disk."""
+    """A command's effect must depend only on state that is saved to disk."""
     rng = random.Random(seed)
     store = new_store()
     for key in (b"a", b"b"):

@@ -1,4 +1,4 @@
-"""XREADGROUP CLAIM, XNACK, XDELEX and XACKDEL: what a comparison of replies with Redis does not show."""
+"""XREADGROUP CLAIM, XNACK, XDELEX and XACKDEL: cases that a comparison with Redis can't cover."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.states import NOW, flush, load, open_db, read_one, write, wri
 
 @pytest.fixture
 def store() -> KeyValueStore:
-    """A stream with the entries 1 to 4. The first three are pending for the consumer c."""
+    """Return a store whose stream has the entries 1 to 4, with 1 to 3 pending for consumer c."""
     store = new_store()
     write_lines(store, *(f"XADD s {number} f v" for number in range(1, 5)), "XGROUP CREATE s g 0")
     write_lines(store, "XREADGROUP GROUP g c COUNT 3 STREAMS s >")
@@ -38,7 +38,7 @@ def _do(store: KeyValueStore, line: str, after_ms: int = 0) -> Any:
 
 
 def _claim(store: KeyValueStore, idle_ms: int, after_ms: int) -> list[tuple[bytes, int, int]]:
-    """The id, idle time and delivery count of each entry that another consumer gets."""
+    """Claim entries as consumer d, and return the id, idle time and delivery count of each."""
     reply = _do(store, f"XREADGROUP GROUP g d CLAIM {idle_ms} STREAMS s >", after_ms)
     return [] if reply is NULL_ARRAY else [(each[0], *each[2:]) for each in reply[0][1]]
 
@@ -181,7 +181,7 @@ def test_blocked_consumer_claims_a_pending_entry_once_it_has_been_idle_long_enou
 
     clock.advance_until(waiting.has_reply, "the entry is idle enough")
     waiting.expect("*1 *2 $1 s *1 *4 $3 1-0 *2 $1 f $1 v")
-    assert len(node.entries) < 15  # it did not poll
+    assert len(node.entries) < 15  # Polling would have added many more entries.
 
 
 @pytest.mark.cluster
@@ -231,7 +231,7 @@ def test_xtrim_counts_unacknowledged_entries_toward_its_limit(
 def test_consumer_group_lag_after_xtrim_counts_only_remaining_entries(
     level: int, entries_read: int
 ) -> None:
-    """The count is in the state, so it stays as in 0.7.0 until all members are upgraded."""
+    """``entries-read`` is replicated state, so it is as in 0.7.0 until all members are upgraded."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", *(f"XADD s {number} f v" for number in range(1, 8)))
     write_lines(store, "XGROUP CREATE s g 0", "XREADGROUP GROUP g c COUNT 1 STREAMS s >")

@@ -1,4 +1,4 @@
-"""Streams: what the differential test can't ask, as Redis answers by its clock."""
+"""Streams: cases that a comparison with Redis can't cover, such as those that depend on time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,6 @@ def test_packed_stream_ids_sort_in_numeric_order() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_stream_entries_match_a_python_list_under_appends_and_deletes(seed: int) -> None:
-    """Whatever their names and values are, and whichever are deleted."""
     rng = random.Random(seed)
     texts = (b"", b"name", b"age", b"\xfd\xfe\xff", b"x" * 600)
     blocks, number, expected = Blocks(17), 0, list[StreamEntry]()
@@ -80,7 +79,7 @@ _WRITES = (
 def test_stream_writes_have_the_same_effect_before_and_after_a_restart(
     tmp_path: Path, seed: int
 ) -> None:
-    """What a command does may depend on nothing that is not on the disk."""
+    """A command's effect must depend only on state that is saved to disk."""
     rng = random.Random(seed)
     ids = [f"{NOW}-{number}" for number in range(900)]
     args = {"key": "ab", "group": "gh", "consumer": "cde", "field": "fff", "id": ids}
@@ -104,7 +103,7 @@ def test_stream_writes_have_the_same_effect_before_and_after_a_restart(
 
 
 def test_xadd_does_not_rewrite_the_metadata_of_the_stream() -> None:
-    """A row that stays the same is quickly written, however many groups and layouts are in it."""
+    """The metadata can be large, so rewriting it would make every XADD slow."""
     store = new_store()
     write(store, b"XADD", b"a", b"*", b"field", b"x" * 5000)
     value = store.keys.peek(b"a")
@@ -140,7 +139,7 @@ def test_xadd_generates_increasing_ids_within_one_millisecond() -> None:
 
 
 def test_approximate_xtrim_removes_as_many_entries_as_redis() -> None:
-    """Its own tests ask for these numbers. Long entries take much memory, so they go at once."""
+    """The numbers are from Redis' own tests. Large entries are trimmed exactly, to free memory."""
     store = new_store()
     write_lines(store, *["XADD s MAXLEN ~ 555 * item 1"] * 1000)
     write_lines(store, *[f"XADD long MAXLEN ~ 5 * item {'x' * 2000}"] * 10)
@@ -156,7 +155,7 @@ TEN_MINUTES_MS = 600_000
 
 
 def store_with_work(level: int = IDLE_TIMES_LEVEL) -> KeyValueStore:
-    """At NOW, ann and bob each got an entry of the stream s."""
+    """Return a store in which consumers ann and bob each read one entry of stream s at NOW."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % level, b"test")
     write_lines(store, "XADD s 1-1 a 1", "XADD s 1-2 a 2", "XGROUP CREATE s g 0")
@@ -170,7 +169,7 @@ def read_at(store: KeyValueStore, line: str, now_ms: int) -> Reply:
 
 
 def idle_ms(store: KeyValueStore, now_ms: int) -> list[object]:
-    """For how long each entry was pending, and each consumer was away."""
+    """Return the idle times of all pending entries, followed by those of all consumers."""
     pending = read_at(store, "XPENDING s g - + 9", now_ms)
     consumers = read_at(store, "XINFO CONSUMERS s g", now_ms)
     assert isinstance(pending, list)
@@ -182,7 +181,7 @@ def idle_ms(store: KeyValueStore, now_ms: int) -> list[object]:
 def test_xautoclaim_claims_idle_entries_on_time_despite_clock_jumps(
     tmp_path: Path, step_ms: int
 ) -> None:
-    """Neither at once nor ten minutes later. A node that restarts knows the same."""
+    """Unix time jumps, but idle times must not, even on a node that has restarted."""
     store = store_with_work()
     write(store, b"CLOCK", b"%d" % step_ms)
     with open_db(tmp_path) as db:
@@ -205,7 +204,7 @@ def test_idle_time_set_by_xclaim_is_unaffected_by_clock_jumps(option: str) -> No
 
 
 def test_stream_delivery_times_survive_dump_and_restore() -> None:
-    """In Unix time, as Redis has them, and whatever the other cluster's own time is."""
+    """A dump has Unix times, as in Redis, because the target's cluster time may differ."""
     day_ms, store, other = 86_400_000, store_with_work(), KeyValueStore()
     write(store, *f"XCLAIM s g bob 0 1-1 TIME {NOW - 3000}".encode().split())
     write(other, b"LEVEL", b"%d" % IDLE_TIMES_LEVEL, b"test", stamp_ms=0)
@@ -222,7 +221,7 @@ def test_stream_delivery_times_survive_dump_and_restore() -> None:
 
 
 def test_stream_with_extreme_delivery_times_can_be_dumped_and_restored() -> None:
-    """RESTORE and XCLAIM accept them. Every node would fail permanently if DUMP could not write them."""
+    """RESTORE and XCLAIM accept such times, so a DUMP in the log must not crash on them."""
     store = store_with_work()
     write_lines(store, "CLOCK 5000", "XCLAIM s g bob 0 1-1 TIME 0")
     late = RdbConsumerGroup(
@@ -242,17 +241,18 @@ def test_stream_with_extreme_delivery_times_can_be_dumped_and_restored() -> None
 def test_stream_idle_times_from_an_older_version_stay_valid_after_an_upgrade(
     tmp_path: Path,
 ) -> None:
-    """Until then a member of 0.5.0 has the same state, to the last bit."""
+    """Before the upgrade, the state must be identical to that of a member of version 0.5.0."""
     store = store_with_work(level=6)
     write_lines(store, "CLOCK -600000", "XCLAIM s g bob 0 1-2 TIME 5 FORCE")
-    assert store.state_hash == 0x2267F3B3B  # as 0.5.0 has it
+    assert store.state_hash == 0x2267F3B3B  # the hash in version 0.5.0
 
     write(store, b"LEVEL", b"%d" % IDLE_TIMES_LEVEL, b"test")
     with open_db(tmp_path) as db:
         flush(store, db)
 
     for each in (store, load(tmp_path)):
-        assert idle_ms(each, NOW + 5)[0] == 0  # by clocks that were set back
+        # The clock was set back, so the delivery time lies in the future.
+        assert idle_ms(each, NOW + 5)[0] == 0
         assert idle_ms(each, NOW + TEN_MINUTES_MS + 5)[0] == 5
         write_lines(each, "XREADGROUP GROUP g ann STREAMS s 0", "CLOCK 0")
         assert idle_ms(each, NOW + 5)[::2] == [5, 5]

@@ -1,4 +1,4 @@
-"""Reads of many elements give what the reads of one element give, whatever the bytes and sizes."""
+"""Commands that read many elements at once agree with the commands that read one element."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.protocol.replies import Reply, result_size_bytes
 from kvstore.state.store import KeyValueStore, Result
 from tests.support.states import NOW, read_made, write
 
-SIZES = (20, 600)  # inline, and in blocks
+SIZES = (20, 600)  # small enough to be stored inline, and large enough for blocks
 
 
 def read(store: KeyValueStore, *argv: bytes) -> Reply:
@@ -21,7 +21,7 @@ def read(store: KeyValueStore, *argv: bytes) -> Reply:
 
 
 def names_of(rng: random.Random, count: int) -> list[bytes]:
-    """Distinct names, of which many have bytes that a block escapes."""
+    """Return distinct names, many of which contain bytes that the block encoding escapes."""
     tails = (b"", b"\xff", b"\xfe\xfd", b"\xfd\x00", b"\x1e\x1d\x1c\x1b")
     return [b"", *(b"%d%b" % (number, rng.choice(tails)) for number in range(1, count))]
 

@@ -1,6 +1,6 @@
-"""Pipelines: on every request path, the replies are those of one request at a time.
+"""Pipelined requests get the same replies as requests that are sent one at a time.
 
-The node is a stand-in that applies each entry at once.
+The node is a fake that applies each entry at once.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def requests(*lines: str) -> list[bytes]:
     return [encode_request(line.encode().split()) for line in lines]
 
 
-# Requests and their replies, which must not depend on how the requests arrive. "|" ends a line.
+# Pipelines of requests, each with its expected reply. In a reply, "|" stands for CRLF.
 PIPELINES: dict[str, dict[str, str]] = {
     "plain writes": {"SET a 1": "+OK|", "INCR a": ":2|", "APPEND a 5": ":2|", "DEL a": ":1|"},
     "reads behind writes": {
@@ -111,7 +111,6 @@ PIPELINES: dict[str, dict[str, str]] = {
 def test_pipelined_requests_get_the_same_replies_as_separate_ones(
     server: TCPServer, node: PromptNode, name: str, pieces: str
 ) -> None:
-    """Each request sees what those before it have done, and fails alone."""
     agree_on(node.store, PROGRAM.level)
     sent = requests(*PIPELINES[name])
     expected = [reply.replace("|", "\r\n").encode() for reply in PIPELINES[name].values()]
@@ -125,7 +124,8 @@ def test_pipelined_requests_get_the_same_replies_as_separate_ones(
         for piece, reply in zip(sent, expected, strict=True):
             if reply:
                 client.sendall(piece)
-            for line in reply.splitlines(keepends=True):  # one that never comes is not waited for
+            # Compare line by line, so that a reply that is too short fails instead of hanging.
+            for line in reply.splitlines(keepends=True):
                 assert replies.readline() == line
 
         if "QUIT" in name:
@@ -138,10 +138,9 @@ def test_pipelined_requests_get_the_same_replies_as_separate_ones(
 def test_pipeline_of_alternating_reads_and_writes_needs_few_raft_entries(
     server: TCPServer, node: PromptNode, level: int
 ) -> None:
-    """To wait for each write before the next read would take thirty times as long as writes alone.
+    """Reads between writes go into the writes' log entry, but a long run of reads does not.
 
-    Many reads together are not worth a place in the log. It is so too while a member runs 0.6.0: an
-    upgrade makes nobody wait.
+    Waiting for each write to commit before the next read would be about thirty times slower.
     """
     agree_on(node.store, level)
     assert Shortcut(server.service).is_open_for_kind("write") == (level >= registry.COMMANDS_LEVEL)
@@ -167,7 +166,7 @@ def test_pipeline_of_alternating_reads_and_writes_needs_few_raft_entries(
 def test_transactions_share_a_log_entry_even_if_the_first_is_split_across_packets(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """A long pipeline arrives in chunks. Queuing what is at a boundary would take an entry per chunk."""
+    """A long pipeline arrives in chunks, and a split transaction must not cost an extra entry."""
     agree_on(node.store, PROGRAM.level)
     first, second, third = (requests("MULTI", f"INCR {key}", "EXEC") for key in "abc")
     reply = b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n"
@@ -195,7 +194,7 @@ def test_multi_is_answered_before_the_rest_of_the_transaction_arrives(
 
 
 class _Counted(list[list[bytes]]):
-    """Knows how many of its items were copied."""
+    """A list that counts how many of its items were copied."""
 
     copied = 0
 
@@ -210,7 +209,6 @@ class _Counted(list[list[bytes]]):
 def test_long_pipeline_of_pings_is_executed_without_quadratic_copying(
     server: TCPServer, muted: float, reply: bytes
 ) -> None:
-    """A pipeline of 100,000 PINGs took 11 s."""
     with socket.socket() as unused:
         client = Client(server.service, unused, "a client")
         client.wire_protocol, client.user, client.replies_to_skip = "resp", default_user(), muted
@@ -225,14 +223,15 @@ def test_long_pipeline_of_pings_is_executed_without_quadratic_copying(
 def test_pipeline_waits_only_once_for_a_missing_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
-    """Neither is each write tried alone: to look for the others each time takes minutes in all."""
+    """Waiting for a primary again for each of the 50 writes would take minutes."""
     agree_on(node.store, PROGRAM.level)
     clock_s = [0.0]
 
     def wait_for_leader(timeout_s: float) -> None:
         clock_s[0] += timeout_s
 
-    propose = Mock(side_effect=[NoLeaderError, error])  # the event loop's, and the thread's
+    # The first proposal is the event loop's, and the second is the retry by the client's thread.
+    propose = Mock(side_effect=[NoLeaderError, error])
     monkeypatch.setattr(node, "propose_later", propose)
     monkeypatch.setattr(node, "read_later", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
@@ -252,10 +251,9 @@ def test_pipeline_waits_only_once_for_a_missing_primary(
 def test_pipeline_executes_no_further_writes_after_a_loading_error(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A client's requests are executed in order. The next pipeline starts afresh."""
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr("kvstore.execution.pipeline.REQUEST_COMMANDS_MAX", 1)
-    node.refusals = 2  # of the event loop, and of the client's thread
+    node.refusals = 2
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "PING", "SET a 2", "PING")))
         answers = [replies.readline() for _ in range(4)]
@@ -269,7 +267,7 @@ def test_pipeline_executes_no_further_writes_after_a_loading_error(
 def test_read_of_an_expired_key_returns_nil_even_after_an_earlier_read_failed(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
-    """Such a read begins on the loop, and is left to a thread that may wait."""
+    """This read starts on the event loop, and moves to a thread to wait for the key's deletion."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     node.read_errors = [NoLeaderError(), NoLeaderError()]
@@ -286,7 +284,6 @@ def test_read_of_an_expired_key_returns_nil_even_after_an_earlier_read_failed(
 def test_node_finishes_a_received_pipeline_before_shutting_down(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another node leads by then, and this one forwards the writes. The client has not left."""
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr("kvstore.execution.pipeline.REQUEST_COMMANDS_MAX", 1)
     propose = node.propose_later
@@ -299,7 +296,7 @@ def test_node_finishes_a_received_pipeline_before_shutting_down(
         propose(*args, **options)
 
     monkeypatch.setattr(node, "propose_later", stop_reading)
-    node.refusals = 1  # so that the client's thread takes over
+    node.refusals = 1  # Refuse the event loop's proposal, so that the client's thread takes over.
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("INCR a", "PING") * 20))
 
@@ -310,7 +307,7 @@ def test_node_finishes_a_received_pipeline_before_shutting_down(
 def test_commands_that_need_no_primary_are_still_answered_after_a_refused_write(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, wire_protocol: str
 ) -> None:
-    """``nc`` would wait for ever after a QUIT that is refused. And SELECT must not be left out."""
+    """A refused QUIT would leave ``nc`` waiting for ever, and a skipped SELECT the wrong database."""
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr("kvstore.execution.retrying_runner.PRIMARY_WAIT_S", -1.0)
@@ -323,7 +320,7 @@ def test_commands_that_need_no_primary_are_still_answered_after_a_refused_write(
         )
         client.sendall(b"".join(sent))
         with client.makefile("rb") as replies:
-            answers = replies.read()  # the connection ends
+            answers = replies.read()  # returns when QUIT closes the connection
 
     refusal = b"NO_PRIMARY" if wire_protocol == "lines" else b"-LOADING"
     assert answers.count(refusal) == 1
@@ -336,7 +333,6 @@ def test_commands_that_need_no_primary_are_still_answered_after_a_refused_write(
 def test_pipelined_publish_is_delivered_after_the_preceding_write_is_applied(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Caches are notified of each key this way. A notified client can read the change."""
     agree_on(node.store, PROGRAM.level)
     found: list[Value | None] = []
     listener = Mock(protocol=2, push=lambda _: found.append(node.store.keys.get(b"a")))
@@ -346,7 +342,8 @@ def test_pipelined_publish_is_delivered_after_the_preceding_write_is_applied(
         client.sendall(b"".join(requests("SET a 1", "PUBLISH changes a", "PING", "GET a") * 9))
 
         assert replies.read(9 * 23) == b"+OK\r\n:1\r\n+PONG\r\n$1\r\n1\r\n" * 9
-        client.sendall(requests("INCR a")[0])  # any sooner, it might share the entry of the SETs
+        # If it were sent earlier, this INCR might share the log entry of the SETs.
+        client.sendall(requests("INCR a")[0])
         assert replies.readline() == b":2\r\n"
 
     assert found == [None] + [b"1"] * 9  # the first push confirms the subscription
@@ -356,7 +353,6 @@ def test_pipelined_publish_is_delivered_after_the_preceding_write_is_applied(
 def test_pipelined_writes_with_an_unknown_outcome_are_not_proposed_again(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """It may be done."""
     agree_on(node.store, PROGRAM.level)
     node.loses_leadership = True
     with connect(server) as client, client.makefile("rb") as replies:
@@ -374,7 +370,8 @@ def test_pipelined_writes_with_an_unknown_outcome_are_not_proposed_again(
     [
         {"GET a": "-UNKNOWN", "SET a new": "-UNKNOWN"},
         {"SET b 1": "-UNKNOWN", "EXISTS a": "-UNKNOWN", "TTL a": "-UNKNOWN", "DEL a": "-UNKNOWN"},
-        {"GET a": "-UNKNOWN", "PING": "+PONG", "SET a new": "-UNKNOWN"},  # on the client's thread
+        # This pipeline runs on the client's thread.
+        {"GET a": "-UNKNOWN", "PING": "+PONG", "SET a new": "-UNKNOWN"},
         {
             "GET a": "-UNKNOWN",
             "MULTI": "+OK",
@@ -413,18 +410,19 @@ def test_read_never_sees_a_later_write_of_its_pipeline_even_if_that_write_times_
 def test_pipeline_larger_than_the_socket_buffers_does_not_deadlock(
     server: TCPServer, node: PromptNode, who_sends: str
 ) -> None:
-    """Most libraries do that. Here neither requests nor replies fit into the buffers of a connection."""
+    """Most client libraries send a whole pipeline before they read any reply."""
     agree_on(node.store, PROGRAM.level)
     key, reply = b"k" * 60_000, b"$60000\r\n" + b"v" * 60_000 + b"\r\n"
     write(node.store, b"SET", key, b"v" * 60_000)
     write(node.store, b"SET", b"a", b"v" * 60_000)
     with connect(server) as client:
-        if who_sends == "outbox":  # this client gets pushes
+        if who_sends == "outbox":  # A subscriber's replies go through its output buffer.
             client.sendall(b"".join(requests("HELLO 3", "SUBSCRIBE c")))
             received = b""
             while not received.endswith(b"subscribe\r\n$1\r\nc\r\n:1\r\n"):
                 received += client.recv(1000)
-        count = 200 if who_sends == "after a batch" else 0  # few bytes ask for many
+        # These short requests ask for large replies.
+        count = 200 if who_sends == "after a batch" else 0
         client.sendall(requests("GET a")[0] * count)
         client.sendall(encode_request([b"GET", key]) * 500 + requests("ECHO end")[0])
 
@@ -438,7 +436,7 @@ def test_pipeline_larger_than_the_socket_buffers_does_not_deadlock(
 
 @pytest.fixture
 def clients(server: TCPServer) -> Iterator[list[tuple[ClientConnection, socket.socket]]]:
-    """Connections whose requests a test puts into a batch, each with the client's end."""
+    """Yield two connections that a test can add to a batch, each with the client's socket."""
     made = []
     for _ in range(2):
         ours, theirs = socket.socketpair()
@@ -466,7 +464,7 @@ def add(batch: Batch, connection: ClientConnection, commands: Sequence[list[byte
 def start(
     service: Service, clients: Sequence[tuple[ClientConnection, socket.socket]]
 ) -> list[tuple[ClientConnection, socket.socket]]:
-    """Let each client write its commands, all in one batch."""
+    """Start one batch that has the commands of all clients."""
     batch = Batch(service)
     for (connection, _), lines in zip(clients, CLIENT_COMMANDS, strict=True):
         add(batch, connection, [line.encode().split() for line in lines])
@@ -481,7 +479,7 @@ def test_each_client_in_a_write_batch_gets_its_own_replies(
     clients: list[tuple[ClientConnection, socket.socket]],
     level: int,
 ) -> None:
-    """They share an entry as soon as all members understand that, and not before."""
+    """The clients share one log entry only if the cluster's feature level allows that."""
     agree_on(node.store, level)
 
     (_, first), (_, second) = start(server.service, clients)
@@ -495,7 +493,6 @@ def test_each_client_in_a_write_batch_gets_its_own_replies(
 def test_pending_writes_report_an_unknown_outcome_when_leadership_is_lost(
     server: TCPServer, node: PromptNode, clients: list[tuple[ClientConnection, socket.socket]]
 ) -> None:
-    """They may be: the next primary may have their entry."""
     agree_on(node.store, PROGRAM.level)
     node.loses_leadership = True
 
@@ -510,7 +507,7 @@ def test_queued_read_is_authorized_again_after_an_acl_change(
     clients: list[tuple[ClientConnection, socket.socket]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The read must not get the permissions of the later reads in its batch."""
+    """The early read was authorized before the change, but shares a batch with a later read."""
     agree_on(node.store, PROGRAM.level)
     service, batch = server.service, Batch(server.service)
     (early, _), (late, _) = clients
@@ -536,7 +533,6 @@ def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
     clients: list[tuple[ClientConnection, socket.socket]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Another thread may apply that."""
     agree_on(node.store, PROGRAM.level)
     batch, client = Batch(server.service), RawClient(server)
 
@@ -557,7 +553,6 @@ def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
 def test_writes_are_executed_exactly_once_after_a_brief_loss_of_the_leader(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """What was not proposed may be tried again."""
     agree_on(node.store, PROGRAM.level)
     node.refusals = 1
     with connect(server) as client:
@@ -571,7 +566,7 @@ def test_node_at_maxmemory_refuses_writes_but_allows_deletions(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    bytes_max = node.store.memory_bytes  # of the system keys
+    bytes_max = node.store.memory_bytes  # The store holds only its system keys so far.
     write(node.store, b"SET", b"a", b"1", stamp_ms=0)
     service = server.service
     service.apply_settings(replace(service.settings, memory_bytes_max=bytes_max))
@@ -583,7 +578,7 @@ def test_node_at_maxmemory_refuses_writes_but_allows_deletions(
         client.sendall(b"".join(requests("SET b 1", "DEL a", "SET b 1")))
         assert replies.readline().startswith(b"-OOM")
         assert replies.readline() == b":1\r\n"
-        assert replies.readline() == b"+OK\r\n"  # there is free memory again
+        assert replies.readline() == b"+OK\r\n"  # DEL has freed memory
 
 
 def test_sort_and_bitfield_commands_enter_the_raft_log_only_if_they_write(
@@ -611,7 +606,6 @@ def test_xreadgroup_is_handled_as_a_plain_write_unless_it_may_block() -> None:
 
 
 def test_newer_read_command_never_skips_the_check_for_outdated_members() -> None:
-    """Else it would be answered or refused during an upgrade, depending on the thread that gets it."""
     assert dispatch.simple_request_kind(dispatch.parse_commands([[b"STRLEN", b"k"]])) == "read"
     assert dispatch.simple_request_kind(dispatch.parse_commands([[b"DIGEST", b"k"]])) == ""
 
@@ -635,7 +629,7 @@ def test_fast_path_accepts_only_requests_that_pass_full_validation(
 def test_refused_write_is_freed_without_the_garbage_collector(
     server: TCPServer, node: PromptNode, size_bytes: int
 ) -> None:
-    """It would stay in memory beyond ``--max-memory``, just when the node is overloaded."""
+    """Otherwise refused requests would pile up beyond ``--max-memory`` on an overloaded node."""
     agree_on(node.store, PROGRAM.level)
     node.refusals = 2
     gc.collect()

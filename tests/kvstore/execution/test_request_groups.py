@@ -1,7 +1,6 @@
-"""Scripts, transactions and other pipelined requests are grouped, with no visible difference.
+"""Pipelined scripts, transactions and commands run in groups, with no visible difference.
 
-The node is a stand-in that applies each entry at once. ``tests/compatibility/redis_replies`` compares random
-pipelines with the same requests one by one.
+The node is a fake that applies each entry at once.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ def client(server: TCPServer, node: PromptNode) -> Iterator[redis.Redis]:
 
 
 def together(client: redis.Redis, *requests: Sequence[object]) -> list[Any]:
-    """The replies, or errors."""
+    """Send the requests as one pipeline, and return their replies or errors."""
     with client.pipeline(transaction=False) as pipeline:
         for args in requests:
             pipeline.execute_command(*args)  # type: ignore[no-untyped-call]
@@ -102,7 +101,7 @@ def test_commands_pipelined_with_scripts_still_run_if_lua_is_unavailable(
     ]
 
 
-# A script batch ends after this reply, so that others are served.
+# A script whose reply is so large that it ends its batch of scripts.
 LARGE = "EVAL", f"return string.rep('x', {SCRIPT_BATCH_BYTES_MAX + 1})", 0
 
 
@@ -123,7 +122,8 @@ def test_commands_pipelined_after_a_huge_script_reply_run_exactly_once(
     assert [reply for reply in replies if type(reply) is int] == [2, 4, 6]
     assert len(node.entries) - entries == 3
     names = [each.partition(" ")[0] for each in shown[:-1]]
-    own = [name for name in names if name not in ("HELLO", "CLIENT")]  # of the connection
+    # redis-py sends HELLO and CLIENT when it connects.
+    own = [name for name in names if name not in ("HELLO", "CLIENT")]
     assert own == [args[0] for args in block] * 3
     calls = {name: row["calls"] for name, row in client.info("commandstats").items()}
     assert [calls[f"cmdstat_{name}"] for name in ("eval", "multi", "exec", "get")] == [3] * 4
@@ -133,7 +133,7 @@ def test_commands_pipelined_after_a_huge_script_reply_run_exactly_once(
 def test_pipeline_of_slow_scripts_does_not_grow_the_call_stack(
     client: redis.Redis, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To begin another one within the last one would overflow Python's stack."""
+    """Starting each batch of scripts from the previous one's callback would overflow the stack."""
     run_jobs = server.service.run_scripts
     depths: list[int] = []
 
@@ -146,7 +146,7 @@ def test_pipeline_of_slow_scripts_does_not_grow_the_call_stack(
     monkeypatch.setattr(server.service, "run_scripts", run_first_steps)
 
     assert together(client, *[SCRIPT] * 20) == [*range(1, 21)]
-    _, *others = depths  # the first one begins on another thread
+    _, *others = depths  # The first batch starts on another thread.
     assert len(others) == 19
     assert len({*others}) == 1
 
@@ -177,7 +177,7 @@ def test_script_timeout_does_not_fail_the_rest_of_its_pipeline(
 
 
 def runs(server: TCPServer, name: str) -> bool:
-    """Whether this takes long, and not the start of the process."""
+    """Return whether the script worker has started and is now executing the command ``name``."""
     (argv, *_), took_s = server.service.scripts.running_step or ([[b""]], 0.0)
     return took_s > 0 and argv[0] == name.encode()
 
@@ -198,7 +198,6 @@ def test_script_kill_does_not_fail_the_rest_of_the_pipeline(
 def test_script_kill_cannot_stop_a_function_even_in_a_pipeline_of_scripts(
     client: redis.Redis, server: TCPServer
 ) -> None:
-    """What else has come with it does not count."""
     client.function_load(
         "#!lua name=lib\nredis.register_function('endless', function() while true do end end)"
     )

@@ -1,4 +1,4 @@
-"""ONCE on the wire: a batch takes effect once, whichever nodes its attempts reach, in any order."""
+"""The ONCE protocol: a batch of requests takes effect once, however and wherever it is retried."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Wire:
         self.sock.sendall(b"".join(encode_request([a.encode() for a in argv]) for argv in argvs))
 
     def read(self, count: int) -> list[Any]:
-        """The next replies; fewer if the connection ends."""
+        """Return the next ``count`` replies, or fewer if the connection ends."""
         while len(self._replies) < count and (data := self.sock.recv(1 << 20)):
             self._parser.feed(data)
             self._replies += self._parser.take()
@@ -64,7 +64,7 @@ def simplified(reply: Any) -> Any:
 
 
 class Batch:
-    """The requests of one batch of a new session."""
+    """One batch of requests. It opens a new session, unless it follows the batch ``after``."""
 
     def __init__(self, wire: Wire, *lines: Line, after: Batch | None = None) -> None:
         self.session = after.session if after else next(_session_ids)
@@ -100,7 +100,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(params=["primary first", "secondary first"])
 def connect(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Callable[..., Wire]]:
-    """Connects to one node after the other."""
+    """Yield a function that opens a connection, each time to the next node of the cluster."""
     cluster.reset()
     primary = cluster.primary()
     is_reversed = request.param == "primary first"
@@ -296,7 +296,7 @@ def test_retry_returns_an_error_if_the_original_reply_was_dropped_to_save_memory
         batch = Batch(wire, "SET k v EX 0", "MULTI", "NOSUCH", "EXEC", "INCR n")
         assert ack.run(wire) == [1]
         assert batch.run(wire) == ["-ERR", "OK", "-ERR", "-EXECABORT", 1]
-        for _ in range(3):  # their replies displace the others
+        for _ in range(3):  # These large replies evict the replies that were kept for retries.
             Batch(other, "GET big", "DEL nothing").run(other)
 
         assert batch.resume(other) == ["-REPLYLOST", "OK", "-ERR", "-REPLYLOST", "-REPLYLOST"]
@@ -371,7 +371,8 @@ def test_undelivered_blmove_is_not_undone_if_another_client_took_the_element(con
     move = Batch(wire, "BLMOVE q taken LEFT RIGHT 0")
     assert move.run(wire) == Batch(other, "LPOP taken").run(other) == ["a"]
 
-    Batch(wire, "BLPOP marker 0").run(wire)  # is requeued no earlier than the move
+    # This element is requeued no earlier than the moved one, so the test can wait for it.
+    Batch(wire, "BLPOP marker 0").run(wire)
     wire.sock.close()
     eventually(lambda: other.ask("LLEN marker") == [1] or None, "the requeue")
     assert move.ack(other) == 1
@@ -383,7 +384,8 @@ def test_popped_element_is_requeued_if_the_client_disconnects_while_confirming_r
     pop = Batch(wire, "BLPOP q 0")
     pop.run(wire)
     ack = Batch(wire, f"ONCE ACK {pop.session} {pop.number}", after=pop)
-    wire.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)  # the end arrives with the ACK
+    # TCP_CORK makes the ACK request and the FIN arrive together.
+    wire.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
 
     ack.send(wire)
     wire.sock.shutdown(socket.SHUT_WR)

@@ -1,7 +1,8 @@
-"""Random batches that are cut and resumed give the replies and the data of one plain execution.
+"""Random batches that are interrupted and resumed give the same results as an ordinary run.
 
-A seed makes a program. It runs once without a session, and once in batches whose attempts go to
-random nodes. An abandoned attempt arrives before its successor, at the same time, after it, or never.
+Each seed generates a program of commands. It runs once without a session, and once in batches whose
+attempts go to random nodes. An abandoned attempt arrives before its retry, at the same time, later,
+or never.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from tests.support.processes.cluster import STEADY_TIMERS
 pytestmark = pytest.mark.cluster
 
 SEEDS = range(6)
-PARTS = 25  # of a program
-ABANDONED_MAX = 3  # attempts at one batch
+PARTS = 25  # groups of commands in each random program
+ABANDONED_MAX = 3  # the most abandoned attempts for one batch
 
 Command = list[str]
 
@@ -59,7 +60,7 @@ LOCAL = commands("PING; ECHO x; SELECT 1; SELECT 0; SELECT 0")
 ANY = [*WRITES, *WRITES, *READS, *SCRIPTS, *ERRORS, *LOCAL]
 POPS = commands("BLPOP q 0.01; BRPOP none q 0.01; BZPOPMIN z 0.01; BLMOVE q done LEFT RIGHT 0.01")
 (GROUP_READ,) = commands("XREADGROUP GROUP g c COUNT 1 BLOCK 10 STREAMS s >")
-# The replies of these are not kept, so no write follows them in their batch.
+# The server keeps no replies to these commands for retries, so each must end its batch.
 UNKEPT = commands("XREAD BLOCK 10 STREAMS s 0; XREADGROUP GROUP missing c BLOCK 10 STREAMS s >")
 MULTI, EXEC, DISCARD, WATCH, UNWATCH = commands("MULTI; EXEC; DISCARD; WATCH w; UNWATCH")
 CONTENTS = commands(
@@ -69,7 +70,7 @@ CONTENTS = commands(
 
 
 def draw_batches(rng: random.Random) -> list[list[Command]]:
-    """A program, cut into batches. A cut may fall inside a transaction."""
+    """Return a random program, split into batches. A batch may end inside a transaction."""
     batches: list[list[Command]] = [[]]
 
     def add(*part: Command, ends_batch: bool = False) -> None:
@@ -87,15 +88,16 @@ def draw_batches(rng: random.Random) -> list[list[Command]]:
             case "multi":
                 queued = rng.choices(rng.choice((ANY, READS, WRITES)), k=rng.randint(0, 3))
                 add(MULTI, *queued, rng.choice((EXEC, EXEC, EXEC, DISCARD)))
-            case "watch":  # one that is replayed fails the next EXEC, so no write follows it
+            # A WATCH that is retried makes the next EXEC fail, so WATCH ends its batch.
+            case "watch":
                 add(["SELECT", "0"], WATCH, ends_batch=True)
                 add(*rng.choices([["INCR", "w"], ["GET", "w"], UNWATCH], k=rng.randint(0, 1)))
                 add(MULTI, *rng.choices(WRITES + READS + SCRIPTS, k=rng.randint(1, 2)), EXEC)
             case "pop":
                 add(rng.choice(POPS + UNKEPT), ends_batch=True)
-            case "stream":  # the group is in database 0
+            case "stream":  # The consumer group exists only in database 0.
                 add(["SELECT", "0"], GROUP_READ)
-            case _:  # for the fast path
+            case _:  # A batch of only SETs takes the server's fast path.
                 sets = [["SET", f"k{n}", str(rng.random())] for n in range(rng.randint(1, 3))]
                 batches += [sets, []]
     return [batch for batch in batches if batch]
@@ -121,7 +123,7 @@ class ResumingClient:
         # The connection's state after the last request that was answered.
         self._select = ["SELECT", "0"]
         self._watch_token: str | None = None
-        self._queued: list[Command] = []  # from MULTI on
+        self._queued: list[Command] = []  # the commands of the open transaction, including MULTI
         # Connections of abandoned attempts, with the bytes that have yet to arrive.
         self._abandoned: list[tuple[Wire, bytes]] = []
         self._wire = self._connect()
@@ -138,7 +140,7 @@ class ResumingClient:
         return wire
 
     def run(self, batch: Sequence[Command]) -> list[Any]:
-        """The replies to a batch. The element of a blocking pop is acknowledged."""
+        """Run a batch and return its replies. Acknowledge the element of a blocking pop."""
         replies = self._run_attempts(batch)
         while batch[-1] in POPS and replies[-1] is not None and str(replies[-1])[0] != "-":
             if self._run_attempts([["ONCE", "ACK", str(self._session), str(self._number)]]) == [1]:
@@ -179,7 +181,9 @@ class ResumingClient:
         raise AssertionError("\n".join(["no attempt succeeds", *self.history[-103:-95]]))
 
     def _follow(self, command: Command, reply: Any) -> Any:
-        """Update the connection's state, and return the reply as a plain client gets it."""
+        """Update the connection's state, and return the reply as a client without a session sees
+        it.
+        """
         if command in (EXEC, DISCARD):
             if isinstance(reply, list):
                 selects = [each for each in self._queued if each[0] == "SELECT"]
@@ -228,7 +232,7 @@ def full_memory(ports: Sequence[int]) -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    # No election may disturb the plain execution.
+    # An election would disturb the reference run, which has no retries.
     with Cluster(3, args=[f"--replication={request.param}", *STEADY_TIMERS]) as running:
         yield running
 
@@ -250,7 +254,7 @@ def test_randomly_interrupted_and_retried_batches_match_an_uninterrupted_run(
 
     @contextmanager
     def fresh_data() -> Iterator[list[Any]]:
-        """Yields a list that gets the final data."""
+        """Reset the data, and yield a list that gets the final data when the context ends."""
         contents: list[Any] = []
         ask(primary, *SETUP)
         with full_memory(ports) if condition == "full memory" else ExitStack():
@@ -282,7 +286,7 @@ def test_retried_blocking_xread_fails_instead_of_blocking_again(cluster: Cluster
 
 @pytest.mark.parametrize("cluster", ["quorum"], indirect=True)
 def test_script_runs_only_once_if_its_request_arrives_twice(cluster: Cluster):
-    """Both copies wait for a slow script, so that they are run together."""
+    """Both copies queue behind a slow script, so that they run in the same batch."""
     slow, first, second = (Wire(cluster.primary().port) for _ in range(3))
     with slow.sock, first.sock, second.sock:
         Batch(first, "FLUSHALL").run(first)

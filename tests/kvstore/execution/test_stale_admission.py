@@ -1,6 +1,6 @@
-"""A request that a lagging node has admitted, although users have changed or clients are paused.
+"""Requests that were admitted just before an ACL change or a CLIENT PAUSE took effect.
 
-The change is applied between the request's admission and its execution, on every request path.
+The tests apply the change between a request's admission and its execution, on every request path.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ from tests.support.states import NOW, write
 pytestmark = pytest.mark.slow
 
 SCRIPT = "redis.call('SET',KEYS[1],'v')"
-# The lines that a client sends, one round after the other, and the number of lines of each round's
-# replies. The last round writes the key ``k``.
+# For each request path, the rounds that a client sends: (commands, number of reply lines). The last
+# round writes the key ``k``.
 WRITES = {
     "fast path": [(["SET k v"], 1)],
     "alone": [(["APPEND k v"], 1)],
@@ -59,12 +59,12 @@ WRITES = {
     "blocking": [(["BLMOVE q k LEFT LEFT 0"], 1)],
     "script": [([f"EVAL {SCRIPT} 1 k"], 1)],
 }
-# A script starts a worker process.
+# The script case is slow because it starts a worker process.
 PATHS = [pytest.param(path, marks=pytest.mark.slow if path == "script" else ()) for path in WRITES]
 
 
 def set_system_key(node, name, text):
-    """Apply what a client of another node has set."""
+    """Apply a write to a system key, as if it came from another node."""
     store = node.store
     argv = [b"SYSTEM", name, b"%d" % store.system_version(name), text]
     entry = Entry(store.applied_index + 1, 1, EntryKind.COMMAND, encode_payload(0, argv))
@@ -83,7 +83,7 @@ def pause(node, *, only_writes=True):
 
 @pytest.fixture
 def ann(server, node):
-    """A client whose user may do everything."""
+    """Return a client that is logged in as ann, a user with all permissions."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"RPUSH", b"q", b"v", stamp_ms=0)
     write(node.store, b"SESSION", b"OPEN", b"7", stamp_ms=node.stamp_ms())
@@ -96,7 +96,7 @@ def ann(server, node):
 
 @pytest.fixture
 def before(node, monkeypatch):
-    """Makes a change just before the first of some methods of the node is called."""
+    """Return a function that schedules ``change`` before the next call of any named node method."""
 
     def patch(change, *methods):
         due = [change]
@@ -116,7 +116,7 @@ def before(node, monkeypatch):
 
 
 def send_write(client, path, change, before):
-    """Send the rounds, with ``change`` between the last one's admission and its entry."""
+    """Send the rounds of ``WRITES[path]``, and apply ``change`` once the last one is admitted."""
     *earlier, (lines, _) = WRITES[path]
     for sent, count in earlier:
         client.send_lines(*sent)
@@ -126,12 +126,12 @@ def send_write(client, path, change, before):
 
 
 def denials(server):
-    """The reason and the object of each entry of ACL LOG."""
+    """Return the reason and the object of each entry in the ACL LOG."""
     return [(each.reason, each.object) for each in server.service.access.denials]
 
 
 def replies_to(client):
-    """All replies that are due, as text."""
+    """Return all of the client's outstanding replies as text."""
     client.send_lines("AUTH default any", "ECHO last")
     return b"".join(iter(client.file.readline, b"last\r\n")).decode()
 
@@ -165,7 +165,7 @@ def test_pending_write_runs_exactly_once_despite_an_acl_change_for_another_user(
 
 @pytest.fixture
 def before_each(node, monkeypatch):
-    """Sets a user's rules anew before each call of a method of the node. Returns the calls so far."""
+    """Return a function that makes a user's ACL change before every call of a node method."""
 
     def patch(method, name, rules):
         calls, real = [], getattr(node, method)
@@ -217,7 +217,6 @@ def test_in_flight_write_is_not_executed_if_its_user_is_deleted(ann, server, nod
 
 
 def test_write_is_refused_if_permissions_keep_changing_during_retries(ann, node, monkeypatch):
-    """As if this node's clock had passed the end of a pause long before the primary's."""
     monkeypatch.setattr("kvstore.execution.retrying_runner.STALE_ADMISSION_RETRY_S", 0.0)
     monkeypatch.setattr(node.store, "is_admission_stale", lambda _: True)
     ann.send_lines("INCR k")
@@ -278,7 +277,7 @@ def test_forwarded_script_delayed_by_a_client_pause_is_executed_exactly_once(
 
 
 def test_paused_write_is_dropped_if_its_client_disconnects(ann, server, node):
-    """That client may have sent it again."""
+    """The client may have retried the write elsewhere, so executing it could apply it twice."""
     pause(node)
     ann.send_lines("INCR k")
     eventually(lambda: server.service.blocked, "the client waits")
@@ -322,7 +321,8 @@ def test_in_flight_read_is_refused_if_its_permission_is_revoked(
         if how != "snapshot":
             set_user(node, "ann", "+@connection +multi +exec")
         else:
-            with patch.object(node.machine.local, "notify_applied"):  # it does not see the entry
+            # Hide the log entry from observers, as when the change arrives in a snapshot.
+            with patch.object(node.machine.local, "notify_applied"):
                 set_user(node, "ann", "+@connection +multi +exec")
             node.save_state()
             node.machine.replace_store(lambda: node.machine._file.load()[1])
@@ -356,8 +356,8 @@ def test_client_pause_also_holds_a_read_that_has_already_started(ann, server, no
     assert "-" not in replies_to(ann).replace("$-1", "")
 
 
-# The local commands that change replicated state. Those that need the script worker first, such as
-# FUNCTION LOAD, end like FUNCTION FLUSH.
+# Administrative commands that change replicated state. FUNCTION LOAD is left out, because it writes
+# to the log in the same way as FUNCTION FLUSH.
 CHANGES = [
     *("ACL SETUSER eve on", "ACL DELUSER eve", "CONFIG SET maxmemory 1gb"),
     *("FUNCTION FLUSH", "FUNCTION DELETE lib", "SCRIPT FLUSH", "SCRIPT LOAD return(1)"),
@@ -429,7 +429,7 @@ def test_acl_log_records_a_blocked_or_queued_command_that_loses_its_permission(
     "line", ["ACL SETUSER eve on", "CONFIG SET maxmemory 1gb", "SCRIPT FLUSH", "CLIENT PAUSE 1"]
 )
 def test_acl_and_config_changes_wait_for_a_running_script(ann, server, node, line, has_leader):
-    """Or each change would make that script run again."""
+    """A change in the middle of a script would force that script to run again."""
     gate = server.service.scripts.gate
     gate.close()
     ann.send_lines(line)
@@ -448,7 +448,7 @@ def test_acl_and_config_changes_wait_for_a_running_script(ann, server, node, lin
 def test_acl_change_also_applies_to_pending_writes_during_a_rolling_upgrade(
     server, node, monkeypatch
 ):
-    """The users change while ``applied_index`` is still that of the entry before."""
+    """The ACL changes while ``applied_index`` still points to the previous entry."""
     agree_on(node.store, ACL_REVISION_LEVEL - 1)
     admitted_at = node.store.applied_index
     monkeypatch.setattr("kvstore.persistence.state_machine.STEP_S_MAX", -1.0)
@@ -493,7 +493,7 @@ def test_user_name_is_recorded_in_log_entries_only_after_all_members_are_upgrade
 
 
 def payloads(acl_revision, now_ms=NOW, user=b""):
-    """One of each kind of entry that clients' writes have."""
+    """Return one log entry of each format that client writes can have."""
     data = encode_request([b"SET", b"k", b"v"])
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     return [
@@ -569,7 +569,7 @@ def test_state_machine_refuses_writes_made_during_a_client_pause():
 
 
 def test_async_replication_does_not_assume_a_write_succeeds_after_an_acl_change(node, ann):
-    """Raft asks these two questions with ``--replication async``."""
+    """With ``--replication async``, Raft calls ``may_refuse`` and ``may_refuse_others``."""
     machine, admitted = node.machine, node.store.acl_revision
     for name in (USER + b"ann", PAUSE_KEY):
         argv = [b"SYSTEM", name, b"0", b"x" * 60_000]

@@ -1,6 +1,6 @@
-"""A blocked request leaves a node that can't serve, but only for one that can, and only without harm.
+"""A client moves a blocked request from a failing node to a healthy one, if that is safe.
 
-These run on the simulator, whose times are exact.
+These tests run on the simulator, where timing is exact.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MOVE_S_MAX = 5.0
 
 
 def connect_to_secondary(cluster: Cluster, driver: str) -> tuple[redis.Redis, Node]:
-    """A client that knows all nodes, and the secondary that it uses."""
+    """Return a client that knows all nodes, and the secondary to which it is connected."""
     primary = cluster.primary()
     nodes = sorted(cluster.nodes, key=lambda each: each is primary)
     endpoints = ",".join("{}:{}".format(*node.address) for node in nodes)

@@ -1,4 +1,4 @@
-"""The scripts that a connection has sent take bounded memory."""
+"""A connection's record of the scripts that it has sent uses bounded memory."""
 
 from __future__ import annotations
 

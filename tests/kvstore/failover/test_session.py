@@ -35,7 +35,7 @@ def requests_in(data: bytes) -> list[list[bytes]]:
 
 
 def sent(data: bytes) -> list[bytes]:
-    """Each request's name, with the subcommand of ONCE."""
+    """Return the command name of each request in ``data``. For ONCE, return the subcommand."""
     return [each[1] if each[0] == b"ONCE" else each[0] for each in requests_in(data)]
 
 
@@ -106,7 +106,7 @@ def test_session_with_a_request_in_flight_is_not_reused():
 
 
 def test_forked_process_does_not_reuse_the_session_id_of_its_parent(monkeypatch):
-    """uWSGI forks without Python's hooks."""
+    """uWSGI forks without running Python's fork hooks, so only the process id reveals the fork."""
     cluster = KnownCluster([KnownNode("a", 1)])
 
     def session_of_a_connection():
@@ -253,7 +253,7 @@ def test_client_cancels_all_abandoned_writes_in_slices_before_it_writes():
 
 
 def test_read_in_readonly_mode_does_not_wait_for_an_earlier_timed_out_write():
-    """It may be stale anyway, and must work without a majority."""
+    """A READONLY read may be stale anyway, and must work without a quorum."""
     session = session_with("READONLY")
     session.next_batch()
     session.on_reply(b"OK")

@@ -1,4 +1,4 @@
-"""FOLLOW: what an in-process server sends to watchers."""
+"""The change feed (FOLLOW): what a server sends to the clients that watch keys."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class WatcherConnection(LineConnection):
         self.began = self.answer()
 
     def read_changes(self, count: int) -> list[dict[str, Any]]:
-        """The next changes, without the marks between them, and without their versions."""
+        """Return the next changes without their versions, and skip progress messages."""
         found: list[dict[str, Any]] = []
         while len(found) < count:
             answer = self.answer()
@@ -57,7 +57,8 @@ class WatcherConnection(LineConnection):
 @pytest.fixture
 def writer(node: PromptNode, server: TCPServer) -> Iterator[RespConnection]:
     agree_on(node.store, PROGRAM.level)
-    write(node.store, b"RENEW", b"1000", stamp_ms=0)  # as at the beginning of each cluster
+    # Every new cluster begins with this entry, which sets its first revision.
+    write(node.store, b"RENEW", b"1000", stamp_ms=0)
     with RespConnection(server.socket.getsockname()) as connection:
         yield connection
 
@@ -125,7 +126,7 @@ def test_change_feed_resumes_after_the_given_position(
         assert follower.began is not None
         since = follower.began["revision"]
     requests = [("SET", "k", str(number)) for number in range(9)]
-    for request in requests:  # they go into the log together, and each has its revision
+    for request in requests:  # The writes share a log entry, but each gets its own revision.
         writer.send(*request)
     assert len([*islice(writer.replies(), 9)]) == 9
 
@@ -138,7 +139,7 @@ def test_change_feed_resumes_after_the_given_position(
 def test_change_feed_tells_idle_clients_where_to_resume_before_a_shutdown(
     server: TCPServer, writer: RespConnection
 ) -> None:
-    """The others may have been restarted just before, and know nothing of what was earlier."""
+    """Other nodes may have just restarted, and could not resume from an older revision."""
     with WatcherConnection(server, "FOLLOW k") as follower:
         assert follower.began is not None
         feed = server.service.feeds.changes
@@ -164,7 +165,7 @@ def test_change_feed_can_send_all_existing_keys_before_new_changes(
 def test_change_feed_tells_a_client_with_an_unknown_position_to_reread_the_keys(
     server: TCPServer, writer: RespConnection
 ) -> None:
-    """It may be too old, or of a cluster that is no more."""
+    """One revision is too old, and the other lies in the future, as if from another cluster."""
     for since in ("999", str(2**50)):
         reply = writer.ask("FOLLOW", "k", "SINCE", since)
         assert isinstance(reply, ChangesGoneError)
@@ -214,7 +215,7 @@ def test_change_feed_reports_only_keys_that_the_user_may_read(
 def test_slow_reader_of_the_change_feed_misses_no_change(
     server: TCPServer, writer: RespConnection
 ) -> None:
-    """More waits for it than its socket takes."""
+    """The changes exceed the socket buffers, so the server has to wait for the reader."""
     count = 200
     with WatcherConnection(server, "FOLLOW k*") as follower:
         for number in range(count):
@@ -230,7 +231,6 @@ def test_slow_reader_of_the_change_feed_misses_no_change(
 def test_change_feed_disconnects_a_client_that_falls_too_far_behind(
     server: TCPServer, writer: RespConnection
 ) -> None:
-    """Nothing is kept for it alone."""
     with WatcherConnection(server, "FOLLOW k*") as follower:
         for number in range(3 * RECENT_BYTES_MAX // BIG):
             writer.ask("SET", f"k{number}", "x" * BIG)
@@ -243,7 +243,7 @@ def test_change_feed_disconnects_a_client_that_falls_too_far_behind(
 
 
 def test_change_history_keeps_the_latest_write_even_above_its_size_limit() -> None:
-    """Otherwise one such write would end the connections of all watchers, at all nodes."""
+    """Otherwise one large write would disconnect every watcher at every node."""
     recent = RecentChanges(10, 1000)
     for revision, size_bytes in ((11, 100), (12, 2000), (13, 2000)):
         recent.add(revision, ((0, b"k", revision, DELETED_TYPE, None),), size_bytes)
@@ -256,7 +256,6 @@ def test_change_history_keeps_the_latest_write_even_above_its_size_limit() -> No
 def test_client_tries_another_node_if_the_first_does_not_support_the_change_feed(
     server: TCPServer, writer: RespConnection
 ) -> None:
-    """So it is while nodes are upgraded, one after the other."""
     old, new = Address("old", 1), Address(*server.socket.getsockname())
     refusal = Mock(spec=NodeConnection)
     refusal.pushes.return_value = [BadRequestError("unknown command 'FOLLOW'")]
@@ -283,7 +282,6 @@ def test_reset_command_ends_the_change_feed(server: TCPServer, writer: RespConne
 def test_change_feed_ends_with_an_error_when_the_node_installs_a_snapshot(
     node: PromptNode, server: TCPServer, writer: RespConnection, tmp_path: Path
 ) -> None:
-    """Another node may know what it has missed."""
     (tmp_path / "other").mkdir()
     with (
         closing(StateDb(tmp_path / "other")) as file,

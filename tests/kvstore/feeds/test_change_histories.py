@@ -23,11 +23,11 @@ HISTORIES = 6
 DATABASES = ("0", "1")
 END = b"the end"
 
-State = dict[Reply, list[Reply]]  # type, version and value of each key
+State = dict[Reply, list[Reply]]  # the type, version and value of each key
 
 
 def requests(random: Random, seed: int) -> Iterator[bytes]:
-    """Writes to all types of keys, and transactions with some of them."""
+    """Yield random writes to keys of all types, mixed with transactions, SELECT and SWAPDB."""
     for number in range(HISTORIES):
         for request in (
             HistoryGenerator(seed * HISTORIES + number, for_redis=False).history().requests
@@ -54,7 +54,7 @@ def follow(server: TCPServer, database: str, *since: str) -> RespConnection:
 
 
 def messages(follower: RespConnection) -> Iterator[tuple[int, list[Reply]]]:
-    """The revision and the fields of each until the end."""
+    """Yield the revision and the fields of each message, until the key ``END`` has been seen."""
     has_end = False
     for message in follower.replies():
         assert isinstance(message, list), message
@@ -62,12 +62,14 @@ def messages(follower: RespConnection) -> Iterator[tuple[int, list[Reply]]]:
         assert isinstance(revision, int)
         yield revision, fields
         has_end |= END in fields
-        if has_end and revision:  # else more keys may follow that were there before
+        # A message with revision 0 is part of the initial listing of keys, which may not be
+        # complete yet.
+        if has_end and revision:
             return
 
 
 def after(received: Iterable[tuple[int, list[Reply]]], state: State) -> State:
-    """What these messages make of a state."""
+    """Return a copy of ``state`` with the received changes applied."""
     state = state.copy()
     for _, fields in received:
         for at in range(0, len(fields), FIELDS_PER_KEY):
@@ -84,14 +86,15 @@ def after(received: Iterable[tuple[int, list[Reply]]], state: State) -> State:
 def test_change_feed_client_ends_up_with_current_values_wherever_it_resumes(
     server: TCPServer, node: PromptNode, seed: int
 ) -> None:
-    """One is there all the time, some come back after a while, and one begins with all keys."""
+    """One watcher stays connected, some resume at random revisions, and one starts from scratch."""
     random = Random(seed)
     agree_on(node.store, PROGRAM.level)
-    write(node.store, b"RENEW", b"1000", stamp_ms=0)  # as at the beginning of each cluster
+    # Every new cluster begins with this entry, which sets its first revision.
+    write(node.store, b"RENEW", b"1000", stamp_ms=0)
     with ExitStack() as stack:
         always = [stack.enter_context(follow(server, each)) for each in DATABASES]
         for follower in always:
-            next(follower.replies())  # it has begun
+            next(follower.replies())  # Wait until the feed has started.
         writer = stack.enter_context(RespConnection(server.socket.getsockname()))
         for data in requests(random, seed):
             writer.sock.sendall(data)

@@ -1,4 +1,7 @@
-"""The nodes' side of a subscriber's move. One node issues the tickets, and redeems them too."""
+"""Moving a subscriber to another node without losing messages: the server's side.
+
+The old node gives the subscriber a ticket, which the new node redeems. Here one node is both.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def level():
 
 @pytest.fixture
 def dial(server, node, level, monkeypatch):
-    """Opens a connection, and sends these requests."""
+    """Yield a function that opens a connection and sends the given requests."""
     agree_on(node.store, level)
     monkeypatch.setattr(StoppingNodes, "can_others_serve", lambda _: True)
     node.machine.apply(())
@@ -50,7 +53,7 @@ def from_peer(server):
 
 @pytest.fixture
 def release(server):
-    """Gives a subscriber its ticket, and returns the request that redeems it."""
+    """Return a function that issues a subscriber's ticket and returns the request to redeem it."""
 
     def release(app: Application) -> str:
         service = server.service
@@ -67,7 +70,7 @@ def mover_of(server) -> ClientMover:
 
 
 def rest_of(app: Application) -> list:
-    """The frames before the reply to a PING."""
+    """Send PING, and return all frames that arrive before its reply."""
     app.send("PING")
     return [*iter(app.read, [b"pong", b""])]
 

@@ -1,4 +1,4 @@
-"""A backlog returns exactly the messages after a position, or says that it can't."""
+"""The Pub/Sub backlog returns exactly the messages after a position, or reports a gap."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def message(source: bytes, number: int):
 
 @pytest.mark.parametrize("has_faults", [False, True])
 def test_pubsub_backlog_never_returns_an_incomplete_list_of_missed_messages(has_faults):
-    """The faults are lost messages, and a limit of four messages."""
+    """With ``has_faults``, some messages are lost, and the backlog is too small for the rest."""
     outcomes = set()
     for seed in range(30):
         chance, last = random.Random(seed), {b"a": 2, b"b": 0, LOG: 5}
@@ -25,7 +25,7 @@ def test_pubsub_backlog_never_returns_an_incomplete_list_of_missed_messages(has_
         backlog.mark(b"a", 2)
         first, sent = dict(last), []
         for source in chance.choices([*last], k=8):
-            # An entry may have several events, or none.
+            # A log entry may cause several keyspace events, or none.
             last[source] += chance.randint(last[LOG] == 5, 2) if source == LOG else 1
             sent.append((source, last[source]))
             if source == LOG or not (has_faults and chance.random() < 0.2):

@@ -1,4 +1,4 @@
-"""Replies that wait for their readers: large ones are shared, and all together are bounded."""
+"""Output buffers: large replies are shared between clients, and their total size is bounded."""
 
 from __future__ import annotations
 
@@ -38,12 +38,11 @@ replies = st.recursive(
 @pytest.mark.slow
 @given(replies)
 def test_chunked_and_whole_reply_encodings_give_the_same_bytes(reply: Reply) -> None:
-    """A client can't tell how a reply was sent."""
     assert b"".join(encode_chunked(reply)) == encode_reply(reply)
 
 
 def test_coalescing_joins_short_replies_without_copying_long_ones() -> None:
-    """So a value that forty clients read is in memory only once."""
+    """Without copies, a value that many clients read is in memory only once."""
     long, half = ChunkedBytes([bytes(REPLIES_BYTES_MAX)]), b"h" * (REPLIES_BYTES_MAX // 2)
     replies: list[Encoded] = [b"a", b"b", long, b"c", half, half, half, b"d"]
 
@@ -56,13 +55,14 @@ def test_coalescing_joins_short_replies_without_copying_long_ones() -> None:
 
 
 class Readers:
-    """Connections that each get a reply. ``cut`` has the numbers of those that were cut off."""
+    """Connections that are each sent one reply. ``cut`` lists the indexes of those disconnected."""
 
     def __init__(self, waiting: ReplySender, replies: Sequence[Encoded]) -> None:
         self.cut: list[int] = []
         self._pairs = [socket.socketpair() for _ in replies]
         for ours, _ in self._pairs:
-            # No part fits, so none is taken before the other side reads.
+            # The buffer is smaller than a chunk, so no chunk is sent completely until the client
+            # reads.
             ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHUNK_BYTES // 4)
         self._threads = [
             threading.Thread(target=self._send, args=(waiting, number, reply))
@@ -104,10 +104,7 @@ def stack() -> Iterator[ExitStack]:
 def test_total_reply_memory_limit_disconnects_only_clients_that_do_not_read(
     stack: ExitStack, pieces: int
 ) -> None:
-    """It first gets time to read, and no more clients are cut off than necessary.
-
-    Each reply is another value, whole or chunked, which only the reply keeps in memory.
-    """
+    """Clients first get time to read, and then no more are disconnected than necessary."""
     now = [0.0]
     waiting = ReplySender(Clock(lambda: now[0]), 10 * MIB)
     size_bytes = 4 * MIB // pieces
@@ -128,14 +125,14 @@ def test_total_reply_memory_limit_disconnects_only_clients_that_do_not_read(
 
 
 def test_push_message_does_not_interleave_with_a_long_reply() -> None:
-    """A client would take it for a part of the value."""
+    """A client would take the push for a part of the value."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         buffer = OutputBuffer(ours, ReplySender(REAL_CLOCK))
         reply = ChunkedBytes([b"r" * CHUNK_BYTES] * 50)
         sender = threading.Thread(target=buffer.send, args=(reply,))
         sender.start()
-        received = theirs.recv(1)  # so the reply has begun
+        received = theirs.recv(1)  # Wait until the reply has begun.
         buffer.push(b"push")
         while not received.endswith(b"push"):
             received += theirs.recv(MIB)
@@ -147,7 +144,7 @@ def test_push_message_does_not_interleave_with_a_long_reply() -> None:
 def test_failure_to_send_a_later_message_does_not_fail_an_earlier_reply(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its popped element would be requeued, although the client may have read it."""
+    """If the reply counted as failed, a popped element that the client has read would be requeued."""
     is_queued = threading.Event()
 
     def send(_sock: object, data: bytes, _disconnect: object) -> None:
@@ -176,7 +173,7 @@ def test_failure_to_send_a_later_message_does_not_fail_an_earlier_reply(
 def test_output_buffer_overflow_is_logged_once_per_client(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Until its thread notices, thousands of messages may follow. Each would be a line of the log."""
+    """Thousands of pushes may follow before the connection closes, and must not flood the log."""
     monkeypatch.setattr(output_buffers, "PUSHES_WAITING_BYTES_MAX", 1_000_000)
     ours, theirs = socket.socketpair()
     with ours, theirs:
@@ -218,7 +215,7 @@ def test_client_that_reads_no_pushes_is_cut_off_at_its_output_buffer_limit(
 
 
 def test_client_that_never_reads_cannot_use_up_the_shared_request_buffer() -> None:
-    """Each client gets as much as it leaves free. Consumed or dropped requests free space again."""
+    """Each client may buffer only as much as it leaves free for the others."""
     waiting, kept = ReplySender(REAL_CLOCK, 8 * MIB), []
     for _ in range(3):
         ours, theirs = socket.socketpair()
@@ -242,7 +239,7 @@ def test_client_that_never_reads_cannot_use_up_the_shared_request_buffer() -> No
 def test_many_slow_readers_of_one_large_value_use_little_memory(
     stack: ExitStack,
 ) -> None:
-    """Forty copies of the value would take over a GiB. A client that reads gets all of its reply."""
+    """A copy of the value for each of the forty clients would take over a GiB."""
     cluster = stack.enter_context(Cluster(*SHORT_TIMERS, nodes=1, forks=False))
     process = cluster.process("node1")
     assert process is not None
@@ -253,7 +250,7 @@ def test_many_slow_readers_of_one_large_value_use_little_memory(
     for _ in range(CLIENTS):
         sock = stack.enter_context(socket.create_connection(cluster.address("node1")))
         sock.sendall(b"*2\r\n$3\r\nGET\r\n$5\r\nlarge\r\n")
-        assert sock.recv(4) == b"$%d" % (VALUE_BYTES // 10**5)  # its reply has begun
+        assert sock.recv(4) == b"$%d" % (VALUE_BYTES // 10**5)  # The reply has begun.
         assert small.ask("SET", "small", "1") == "OK"
 
     assert process.memory_info().rss - before_bytes < 4 * VALUE_BYTES

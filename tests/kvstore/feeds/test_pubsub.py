@@ -35,7 +35,6 @@ def pubsub() -> PubSub:
 
 
 def test_client_receives_messages_only_while_it_is_subscribed(pubsub: PubSub) -> None:
-    """So a client knows from when on it misses nothing."""
     listener = Listener()
 
     counts = [pubsub.publish(b"news", b"0")]
@@ -83,7 +82,6 @@ def test_disconnecting_keyspace_subscribers_leaves_other_subscribers_connected(
 
 
 def test_shard_channels_are_separate_from_channels_and_patterns(pubsub: PubSub) -> None:
-    """They have their own names and their own count; patterns do not match them."""
     listener = Listener()
     pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"a"])
     pubsub.subscribe(listener, SubscriptionKind.PATTERN, [b"*"])
@@ -94,7 +92,6 @@ def test_shard_channels_are_separate_from_channels_and_patterns(pubsub: PubSub) 
 
 
 def test_removed_subscriber_leaves_no_subscriptions_behind(pubsub: PubSub) -> None:
-    """A server sees millions of them come and go."""
     listener, other = Listener(), Listener(3)
     for kind in SubscriptionKind:
         pubsub.subscribe(listener, kind, [b"a", b"b"])
@@ -112,7 +109,7 @@ def test_removed_subscriber_leaves_no_subscriptions_behind(pubsub: PubSub) -> No
 def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
     pubsub: PubSub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each name takes memory here. What it listens to already is no more, however often it asks."""
+    """Subscribing to the same name again, or unsubscribing, must not use up the limit."""
     monkeypatch.setattr("kvstore.feeds.pubsub.NAMES_BYTES_MAX", 500)
     listener = Listener()
     for _ in range(100):
@@ -133,7 +130,6 @@ def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
 def test_pubsub_message_is_an_array_in_resp2_and_a_push_in_resp3(
     server: TCPServer, protocol: int, mark: str
 ) -> None:
-    """RESP2 has no type for what nobody asked for."""
     subscriber, publisher = RawClient(server, protocol), RawClient(server)
 
     subscriber.send_lines("SUBSCRIBE a")
@@ -145,7 +141,6 @@ def test_pubsub_message_is_an_array_in_resp2_and_a_push_in_resp3(
 
 
 def test_pipelined_replies_and_subscribe_confirmations_keep_their_order(server: TCPServer) -> None:
-    """Also when the requests come together, and when the client unsubscribes in between."""
     client = RawClient(server)
 
     client.send_lines(
@@ -157,7 +152,7 @@ def test_pipelined_replies_and_subscribe_confirmations_keep_their_order(server: 
 
 
 def test_subscriber_may_run_ordinary_commands_only_in_resp3(server: TCPServer) -> None:
-    """A reply could be taken for a message. In RESP3 nothing is forbidden."""
+    """In RESP2, a client could mistake a command's reply for a message."""
     client, modern = RawClient(server), RawClient(server, 3)
 
     client.send_lines("SUBSCRIBE a", "CONFIG GET port", "RESET", "EXISTS k")
@@ -172,7 +167,7 @@ def test_subscriber_may_run_ordinary_commands_only_in_resp3(server: TCPServer) -
 def test_publish_inside_a_transaction_reaches_subscribers(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """Celery stores a result and announces it like this."""
+    """Celery stores a task's result and announces it in one transaction."""
     agree_on(node.store, PROGRAM.level)
     subscriber, client = RawClient(server), RawClient(server)
     subscriber.send_lines("SUBSCRIBE a")
@@ -187,13 +182,12 @@ def test_publish_inside_a_transaction_reaches_subscribers(
 
 @pytest.mark.slow
 def test_slow_subscriber_gets_every_message_in_order(server: TCPServer) -> None:
-    """Its messages wait for it, and so do its replies."""
     slow, publisher = RawClient(server, 3), RawClient(server)
     slow.send_lines("SUBSCRIBE a")
     slow.expect(">3 $9 subscribe $1 a :1")
     text = "x" * 50_000
 
-    for number in range(200):  # 10 MB: more than the kernel keeps
+    for number in range(200):  # 10 MB, which is more than the socket buffers hold
         publisher.send_lines(f"PUBLISH a {number}{text}")
         publisher.expect(":1")
     slow.send_lines("PING")
@@ -205,7 +199,6 @@ def test_slow_subscriber_gets_every_message_in_order(server: TCPServer) -> None:
 
 
 def test_subscriber_that_does_not_read_is_cut_off(server: TCPServer) -> None:
-    """Otherwise the messages that it leaves would fill the memory."""
     with client_of(server) as client:
         client.config_set("client-output-buffer-limit", "pubsub 1mb 0 0")
     idle, publisher = RawClient(server), RawClient(server)
@@ -213,7 +206,7 @@ def test_subscriber_that_does_not_read_is_cut_off(server: TCPServer) -> None:
     idle.expect("*3 $9 subscribe $1 a :1")
 
     text = "x" * 1_000_000
-    for _ in range(25):  # less than the default limit
+    for _ in range(25):  # 25 MB exceeds the configured limit, but not the default one.
         publisher.send_lines(f"PUBLISH a {text}")
         publisher.file.readline()
 
@@ -225,7 +218,6 @@ def test_subscriber_that_does_not_read_is_cut_off(server: TCPServer) -> None:
 
 
 def test_subscriptions_end_when_the_client_quits_or_disconnects(server: TCPServer) -> None:
-    """Whether it says QUIT or just closes."""
     polite, rude, client = RawClient(server), RawClient(server), RawClient(server)
     for subscriber in (polite, rude):
         subscriber.send_lines("SUBSCRIBE a")
@@ -242,7 +234,7 @@ def test_subscriptions_end_when_the_client_quits_or_disconnects(server: TCPServe
 
 
 def test_overlong_channel_name_is_refused(server: TCPServer) -> None:
-    """Every pattern that somebody listens to is compared with it."""
+    """Each published channel name is matched against every subscribed pattern."""
     name = "n" * (CHANNEL_BYTES_MAX + 1)
     client = RawClient(server)
     for request in (f"PUBLISH {name} x", f"SPUBLISH {name} x", f"SUBSCRIBE a {name}"):
@@ -251,7 +243,6 @@ def test_overlong_channel_name_is_refused(server: TCPServer) -> None:
 
 
 def test_subscribing_is_refused_unless_the_client_speaks_resp(server: TCPServer) -> None:
-    """Pub/Sub messages are encoded in RESP."""
     with LineConnection(server.socket.getsockname()) as connection:
         for line in ("SUBSCRIBE news", "MONITOR"):
             assert "needs Redis' protocol" in connection.ask(line)["message"]

@@ -1,4 +1,4 @@
-"""What a node remembers of the last changes, and how it finds out who watches a key."""
+"""The change feed's history of recent changes, and its index of who watches which key."""
 
 from __future__ import annotations
 
@@ -62,7 +62,6 @@ def test_each_write_in_a_batch_gets_its_own_position_in_the_change_feed() -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_change_feed_selects_exactly_the_clients_whose_patterns_match_a_key(seed: int) -> None:
-    """Compared with matching each pattern in turn."""
     random = Random(seed)
     index = WatchIndex[int]()
     watching: dict[int, list[bytes]] = {}
@@ -88,7 +87,7 @@ def test_change_feed_selects_exactly_the_clients_whose_patterns_match_a_key(seed
 
 
 def test_http_change_feed_gives_an_id_only_to_the_last_event_of_a_write() -> None:
-    """A browser comes back with the last id, and must not miss the others."""
+    """A browser resumes after the last id that it saw, and must not skip the rest of a write."""
     changes = [change(b"a", 7), (0, b"b", 7, b"none", None)]
 
     assert encode_changes(MessageFormat.EVENTS, 7, changes) == (

@@ -1,4 +1,4 @@
-"""The fixture that starts a ``Stage``, whose nodes check their health often."""
+"""The fixture that starts a ``Stage``: a cluster whose nodes check their health often."""
 
 from __future__ import annotations
 

@@ -31,13 +31,13 @@ def provokes(*codes: Code) -> Callable[[T], T]:
 
 
 def cure_command(code: Code, command: str, **values: object) -> list[str]:
-    """The words of a command that this code's cure names, with values for its placeholders."""
+    """Check that the advice for ``code`` names ``command``. Return its argv, with values filled in."""
     assert f"`{command}`" in code.cure
     return [str(values.get(word.replace(":", "_"), word)) for word in command.split()]
 
 
 class Stage:
-    """Three nodes, and all the tools that look at the second."""
+    """Three nodes, and the monitoring tools, which all query the second node."""
 
     def __init__(self, cluster: LocalCluster, log: pytest.LogCaptureFixture, *flags: str) -> None:
         self.cluster, self._log = cluster, log
@@ -64,7 +64,7 @@ class Stage:
         assert main([*words[1:], "--endpoints", str(Address(*self.watched.address))]) == 0
 
     def outputs(self) -> dict[str, str]:
-        """What each tool prints."""
+        """Return each tool's output, by the tool's name."""
         status = self.watched.status()
         return {
             "STATUS": json.dumps([status["headline"], status["problems"]]),
@@ -78,7 +78,7 @@ class Stage:
         }
 
     def _open_log_lines(self) -> list[str]:
-        """The lines of the problems that have begun on any node, and not ended."""
+        """Return the log lines of all problems that have begun on any node and not yet ended."""
         lines: list[tuple[str, str]] = []
         for message in self._log.messages:
             if found := re.match(r"problem (began|ended) (code=\w+ nodes=[\w,]*)", message):

@@ -1,4 +1,4 @@
-"""Each problem code has an incident, an alert, and a test that runs the commands of its cure."""
+"""Every problem code is covered by a test, an alert, and a run of the commands that it advises."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvstore.health.codes import Code, Severity
 from raft.status import AlarmKind
 from tests.support.program import ROOT
 
-# Where tests declare what they provoke, and run cures.
+# The files that are searched for ``@incident``, ``@provokes`` and ``cure_command``.
 FILES = (
     "tests/kvstore/health/test_matrix.py",
     "tests/kvstore/health/test_observers.py",
@@ -22,7 +22,7 @@ def sources() -> str:
 
 
 def test_each_problem_code_is_provoked_by_a_test():
-    """Add an ``@incident`` to ``test_matrix.py``, or mark a test with ``@provokes``."""
+    """If this fails, add an ``@incident`` to ``test_matrix.py``, or mark a test ``@provokes``."""
     declared = re.findall(
         r"^@(?:incident|provokes)\(\s*((?:Code\.\w+(?:, )?)+)", sources(), re.MULTILINE
     )
@@ -31,12 +31,12 @@ def test_each_problem_code_is_provoked_by_a_test():
 
 
 def test_every_command_that_a_health_warning_recommends_is_run_by_a_test():
-    """Let the code's incident run ``cure_command(code, command)``."""
+    """If this fails, make the problem's incident run ``cure_command(code, command)``."""
     commands = {
         (code.value, text)
         for code in Code
         for text in re.findall(r"`(.+?)`", code.cure)
-        if not text.startswith(("--", "KV_"))  # flags and variables
+        if not text.startswith(("--", "KV_"))  # Flags and environment variables are not commands.
     }
 
     assert commands == set(re.findall(r'cure_command\(\s*Code\.(\w+),\s*"(.+?)"', sources()))

@@ -1,4 +1,4 @@
-"""What a node makes of its own state, and of the other nodes' reports. No node runs."""
+"""The problems that a node derives from its own state and its peers' reports. No node runs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raft.status import Alarm, AlarmKind
 from tests.kvstore.server_commands.test_advertised_master import as_learner, member, status_of
 from tests.support.in_process.prompt_node import agree_on, client_of
 
-# node1 leads, and node2 reports.
+# The status of node2, a healthy secondary in a cluster that node1 leads.
 READY = replace(status_of(me=2), is_voter=True, has_caught_up=True, voters=3, failures_tolerated=1)
 OUTAGE = replace(READY, is_serving=False, alarms=(Alarm(AlarmKind.NOT_SERVING, "why"),))
 
@@ -49,7 +49,7 @@ def with_third(third):
         (with_third(replace(member(3), is_behind=True, match_index=1, lag=5)), Code.CATCHING_UP),
         (with_third(replace(member(3), silent_s=2.5)), None),
         (with_third(replace(member(3), silent_s=3.5)), Code.NODE_DOWN),
-        # After an election:
+        # Right after an election, the new leader's match index for a follower is still 0.
         (with_third(replace(member(3), is_behind=True, match_index=0, silent_s=0.1)), None),
         (
             with_third(replace(member(3), is_behind=True, match_index=0, silent_s=1.5)),

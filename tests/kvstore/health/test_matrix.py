@@ -1,8 +1,8 @@
-"""The matrix of problems and tools: each tool names each problem, and is silent again after the cure.
+"""Every monitoring tool reports every problem, and stops reporting it once it is fixed.
 
-An incident is a generator: it provokes its problem, yields, and cures it. The nodes are real, in this
-process; disks and clocks fail by patches. The page displays ``/status.json``, which
-``tests/kvstore/http/test_server.py`` checks in a browser.
+An incident is a generator that provokes its problem, yields, and then fixes it. The nodes are real
+and run in this process. Disk and clock failures are patched in. For the status page, these tests
+read only ``/status.json``; ``tests/kvstore/http/test_server.py`` checks the page in a browser.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ CASES: list[object] = []
 
 
 def incident(code: Code, words: str, *flags: str, is_exhaustive: bool = False):
-    """Register an incident. Each tool that has sentences must show ``words``."""
+    """Register an incident. Each tool that describes problems in text must show ``words``."""
 
     def register(play):
         INCIDENTS[play.__name__] = code, words, flags, contextmanager(play)
@@ -204,7 +204,7 @@ def batch_job_waits_for_its_turn(stage):
 
 
 def end_process(node: Node) -> None:
-    """Crash a node. Its HTTP port closes, and the problems in its log are no longer open."""
+    """Crash a node as if its process had ended: close its HTTP port and end its logged problems."""
     node.crash()
     node.server._http.server_close()
     node.server._service.health._log_changes({})
@@ -273,13 +273,13 @@ def backups_overdue(stage):
 
 @incident(Code.BACKUP_OLD, "no good backup for ")
 def first_backup_hangs(stage):
-    """Its thread has published nothing but the interval."""
+    """The backup thread has reported its interval, but no finished backup."""
     yield from overdue(stage, BackupState(0.01))
 
 
 @incident(Code.CERTIFICATE, "certificate expires at")
 def certificate_expires(stage):
-    """``tests/raft/transport/test_tls.py`` has the certificates that raise this alarm."""
+    """The alarm is faked here. ``tests/raft/transport/test_tls.py`` tests real certificates."""
     checks = stage.third.server._health_checks
 
     class WithCertificates:
@@ -303,7 +303,7 @@ def password_missing_at_one_node(stage):
     with ExitStack() as stack:
         for node in (stage.primary, stage.watched):
             service = node.server._service
-            # The tools of this test have no password, so only the comparison sees one.
+            # Show a password only to the health check, because this test's tools can't log in.
             access = Mock(node_hashes=("0" * 64,))
             seen = SimpleNamespace(**vars(service) | {"access": access}, has_caught_up=False)
             checks = node.server._health_checks._password_checks
@@ -427,7 +427,7 @@ def new_address_reaches_nobody(stage):
 
 @incident(Code.NODE_SLOW, "node3 is slow", is_exhaustive=True)
 def node_slow(stage):
-    """``tests/raft/core`` has the round trips that the detector finds slow."""
+    """The verdict is faked here. ``tests/raft/core`` tests how slow peers are detected."""
     detector = stage.primary.raft.driver.core.detector
 
     class Accusing(type(detector)):
@@ -481,7 +481,7 @@ def test_every_node_that_could_not_write_a_backup_says_so_before_its_turn(start,
 
 
 def lacking(node: Node, name: str):
-    """A context in which the node finds that a dependency does not work."""
+    """Return a context in which the node's check reports the dependency ``name`` as broken."""
     checks = node.server._health_checks._dependency_checks
     return patch.object(checks, "check", return_value=checks.check() | {name: f"{name} is broken"})
 
@@ -546,7 +546,7 @@ def test_every_monitoring_tool_shows_each_kind_of_problem_until_it_is_fixed(name
     stage.await_silence()
 
 
-# The incidents that concern one node: the nodes that the page then draws as gone, and its words.
+# For each incident about one node: the nodes that the status page draws as gone, and its text.
 DRAWN = {
     "node_dead": (["node3"], "node3 does not answer"),
     "learner_gone": (["node4"], "node4"),
@@ -598,7 +598,7 @@ def test_every_monitoring_tool_reports_a_lost_majority(start):
 @provokes(Code.OLD_VERSION)
 @pytest.mark.cluster
 def test_status_names_members_that_run_an_older_version(tmp_path):
-    """It gets and sends no reports, and would not understand who has paused the clients."""
+    """Nodes of version 0.8.0 exchange no health reports, and don't record who paused the clients."""
     with Cluster(*SHORT_TIMERS, server_script=older_program(tmp_path, "0.8.0")) as cluster:
         cluster.run_program(SERVER_SCRIPT)
         cluster.kill("node3")
@@ -660,7 +660,7 @@ def test_follower_that_lost_log_entries_reports_the_problem_in_its_status(start)
 
 @pytest.mark.exhaustive
 def test_expired_certificate_is_reported_as_a_critical_problem_until_it_is_renewed(start, tmp_path):
-    """The tools of this test speak no TLS, so only the node's check sees the certificate."""
+    """The tools don't use TLS here, so only the node's health check gets the certificate."""
     stage, certs = start(), tmp_path / "certs"
     renew = cure_command(Code.CERTIFICATE, "kv-cluster certs DIR", DIR=certs)[1:]
     (folder := certs / "localhost").mkdir(parents=True)
@@ -732,7 +732,7 @@ def test_activity_report_leaves_out_requests_from_monitoring_tools(start):
     stage.outputs()
     assert len(json.loads(stage.fetch("/keys"))["keys"]) == 50
     stage.fetch("/memory?scan=all")
-    # It stays open, because a closed connection counts until its node has noticed that.
+    # Leave the connection open: after a close, the count would depend on when the node notices.
     stage.watched.connect().ask("INCR", "key:1")
 
     report = json.loads(stage.watched.call("TOP"))

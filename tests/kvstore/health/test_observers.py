@@ -1,9 +1,9 @@
-"""The matrix of observers and of what is true of a node: nobody says more than it knows.
+"""No monitoring tool claims more about a node than it can know.
 
-Rule 1: only ``kv-cluster status`` advises to start or kill a node, and only one that nobody hears.
-Rule 2: while writes commit, no observer says that the cluster is down. A node may say it of itself.
+Rule 1: only ``kv-cluster status`` may advise starting or killing a node, and only a node that no
+other node hears from.
 
-The nodes are processes, apart from those of a ``Stage``.
+Rule 2: while writes commit, no tool says that the cluster is down. A node may say so of itself.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ STARTS_OR_KILLS = re.compile(r"\b(start|kill) (it|them|the)\b", re.IGNORECASE)
 
 
 def advisers(shown: dict[str, str]) -> set[str]:
-    """The observers that advise to start or kill a node."""
+    """Return the names of the tools whose output advises starting or killing a node."""
     return {name for name, text in shown.items() if STARTS_OR_KILLS.search(" ".join(text.split()))}
 
 
@@ -56,7 +56,7 @@ def advisers(shown: dict[str, str]) -> set[str]:
 
 
 def observe(*asked) -> dict[str, str]:
-    """What ``status`` prints, and STATUS and the log of these nodes. TOP has the list of STATUS."""
+    """Return the output of ``kv-cluster status``, and each node's STATUS and logged problems."""
     status = ClusterOperator([Address("127.0.0.1", each.port) for each in asked]).health()
     shown = {"status": printed(render_status(status, 200))}
     for each in asked:
@@ -101,7 +101,7 @@ def test_status_advises_a_restart_for_a_dead_node_but_not_a_partitioned_one(
 
 @contextmanager
 def hidden_from_tool(*nodes: Node) -> Iterator[None]:
-    """As with a firewall before the client ports of these nodes."""
+    """Make the tool's queries to these nodes time out, as if a firewall blocked their ports."""
     query = collector.query_node
 
     def filtered(address, *args):
@@ -152,7 +152,8 @@ def test_broken_link_between_two_nodes_is_not_reported_as_a_dead_node(other, sta
             stack.enter_context(patch.object(inbox._handler, "on_messages", deliver))
 
         def is_named(text: str) -> bool:
-            stage.admin.call("INCR", "n")  # an idle cluster sends nothing between secondaries
+            # In an idle cluster, secondaries send each other nothing.
+            stage.admin.call("INCR", "n")
             return Code.LINK_CUT in text
 
         stage.await_tools(is_named)
@@ -167,7 +168,7 @@ def test_broken_link_between_two_nodes_is_not_reported_as_a_dead_node(other, sta
 
 @contextmanager
 def loading(node: Node) -> Iterator[None]:
-    """Restart a node, and hold its load at 43 %."""
+    """Restart a node, and hold it at 43 % of loading its data."""
     machine, may_go_on = kv_store_server.StoreMachine, threading.Event()
 
     def load(state, clock, progress):
@@ -237,7 +238,7 @@ def test_running_nodes_that_lost_their_data_are_not_reported_as_down(tmp_path):
 
 @contextmanager
 def running(name: str, port: int, directory: Path, *flags: str) -> Iterator[None]:
-    """A node that is started by hand."""
+    """Run a node as a process that the manager does not know."""
     own = f"--node-id={name}", f"--port={port}", f"--data-dir={directory}"
     with subprocess.Popen([sys.executable, SERVER_SCRIPT, *own, *flags]) as process:
         try:
@@ -277,12 +278,13 @@ def test_status_shows_a_node_as_catching_up_while_it_loads_redis_files():
 
 
 def test_single_node_cluster_is_reported_as_healthy(tmp_path):
-    """Without a cluster of its own, the manager looks at the ports of the default one."""
+    """Without a cluster record, the manager probes the ports of a default three-node cluster."""
     with local_cluster(tmp_path, nodes=1) as cluster:
         manager = ClusterManager(3, cluster.nodes[0].address[1], tmp_path)
         inspect = manager._processes.inspect
 
-        def inspect_first(node):  # the next two ports are not this test's
+        # The ports of node2 and node3 may belong to other tests, so they must not be probed.
+        def inspect_first(node):
             is_first = node.node_id == "node1"
             absent = NodeReport(node.node_id, node.port, managed=True, problem="is not running")
             return inspect(node) if is_first else absent
@@ -295,7 +297,7 @@ def test_single_node_cluster_is_reported_as_healthy(tmp_path):
 
 
 def test_cli_hides_outdated_advice_that_an_older_node_sends():
-    """0.9.0 sends its own cure with each problem."""
+    """Version 0.9.0 sends its own advice with each problem."""
     [sent] = to_json([Problem.of(Code.NODE_DOWN, "node3 does not answer node1", "node3")])
 
     [problem] = from_json([sent | {"cure": "Start it; if it hangs, kill it first."}])

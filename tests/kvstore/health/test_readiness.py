@@ -113,7 +113,7 @@ def test_status_warns_when_the_preferred_primary_is_not_a_member(
 
 
 def test_warning_says_why_the_preferred_primary_can_never_lead() -> None:
-    """A learner that is about to get its vote is no reason, nor is a cluster that is not there yet."""
+    """A learner that is about to be promoted gets no warning, nor does an empty membership."""
 
     def warning(status: NodeStatus) -> str:
         return preferred_primary_warning(status, "node2")

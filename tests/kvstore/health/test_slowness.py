@@ -1,4 +1,4 @@
-"""Which cause TOP names for which measurements."""
+"""The cause of slowness that TOP derives from the nodes' measurements."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ BUSY = [node("node1", sync_ms=40, cpu_percent=98, node2=50), node("node2", node1
     "evidence",
     [
         Evidence(),
-        Evidence([node("node1", sync_ms=None, cpu_percent=None)]),  # just started
-        Evidence([node("node1", sync_ms=12, cpu_percent=70, node2=8), node("node2")]),  # two towns
+        Evidence([node("node1", sync_ms=None, cpu_percent=None)]),  # a node that has just started
+        # Normal latencies for nodes in two cities.
+        Evidence([node("node1", sync_ms=12, cpu_percent=70, node2=8), node("node2")]),
         Evidence([node("node1", node3=900), node("node2", node3=700)]),  # node3 has died
         Evidence(slowest_command=Incident(40, 1.0, "KEYS")),
         Evidence(largest_reply=Incident(5 << 20, 1.0, "GET image")),

@@ -1,4 +1,4 @@
-"""A node that waits says what it has and what it waits for, in each place where people look."""
+"""A node that can't serve yet says what it waits for, in every place where operators look."""
 
 from __future__ import annotations
 
@@ -93,7 +93,8 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         yield Machines(tmp_path, stack)
 
 
-# Each makes the first node wait, and returns what all places say, and its keys in ``status``.
+# Each function below makes the first node wait. It returns a pattern for what the node must report,
+# and the node's key count as ``status`` shows it.
 
 
 def for_the_other_founders(machines: Machines) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""Who gets an answer from --http-port: a server in this process."""
+"""Access control on ``--http-port``, with a server in this process."""
 
 from __future__ import annotations
 
@@ -32,12 +32,13 @@ from tests.support.states import write
 
 ME = Identity("c", "m", "node1")
 OWN = "127.0.0.1:80"
-WRONG_LOGIN = "GET / HTTP/1.1\r\nAuthorization: Basic ZGVmYXVsdDp4\r\n\r\n"  # which has to wait
+# A request with a wrong password, whose answer the server delays.
+WRONG_LOGIN = "GET / HTTP/1.1\r\nAuthorization: Basic ZGVmYXVsdDp4\r\n\r\n"
 
 
 @contextmanager
 def http_port(directory: Path, *flags: str) -> Iterator[HttpServer]:
-    """The port of a node that is started with ``flags``."""
+    """Yield the HTTP server of a node that is started with ``flags``."""
     given = (*flags, f"--http-port={find_free_ports(1)[0]}")
     settings = parse_settings(["--port", "1", *given], {})
     certificates = None if settings.tls is None else Certificates(settings.tls)
@@ -52,14 +53,14 @@ def http_port(directory: Path, *flags: str) -> Iterator[HttpServer]:
 
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpServer]:
-    """The port of a node that was started without a password."""
+    """Yield the HTTP server of a node without a password."""
     with http_port(tmp_path_factory.mktemp("open")) as port:
         yield port
 
 
 @pytest.fixture
 def guarded(tmp_path: Path) -> Iterator[HttpServer]:
-    """The port of a node with the password "open sesame"."""
+    """Yield the HTTP server of a node with the password "open sesame"."""
     (tmp_path / "passwords").write_text("open sesame\n")
     with http_port(tmp_path, f"--password-file={tmp_path}/passwords") as port:
         yield port
@@ -72,7 +73,6 @@ def ask(
     headers: Mapping[str, str] | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> int:
-    """The status of the answer."""
     return answer(port, path, body, headers, tls)[0]
 
 
@@ -83,7 +83,7 @@ def answer(
     headers: Mapping[str, str] | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> tuple[int, str]:
-    """The status of the answer, and its text."""
+    """Send a request, and return the response's status and text."""
     kind = {} if body is None else {"Content-Type": "application/json"}
     host, number = port.socket.getsockname()
     if tls is None:
@@ -107,7 +107,7 @@ def login(password: str, user: str = "default") -> dict[str, str]:
 def test_http_request_with_an_unknown_host_header_is_refused_even_with_credentials(
     port: HttpServer, path: str, body: str | None
 ) -> None:
-    """A page may let its own name lead to this host, and send what it likes."""
+    """This guards against DNS rebinding, where a web page's own domain resolves to this host."""
     evil = {"Host": "evil.example"}
     assert ask(port, path, body, evil) == 403
     assert ask(port, path, body, evil | login("nonsense")) == 403
@@ -116,7 +116,7 @@ def test_http_request_with_an_unknown_host_header_is_refused_even_with_credentia
 
 @pytest.mark.slow
 def test_all_http_routes_except_health_checks_need_the_password(guarded: HttpServer) -> None:
-    name = {"Host": "kv.example"}  # any will do then
+    name = {"Host": "kv.example"}  # With a password, any Host header is accepted.
     assert ask(guarded, "/readyz", headers=name) == 200
     for path in ("/", "/metrics", "/status.json", "/backup", "/changes?keys=a"):
         assert ask(guarded, path, headers=name) == 401, "so that the browser asks for it"
@@ -165,7 +165,7 @@ def test_http_backup_is_forbidden_for_a_user_who_cannot_read_all_keys(guarded: H
         ({"Origin": "null"}, 403),
         ({"Sec-Fetch-Site": "cross-site"}, 403),
         ({"Sec-Fetch-Site": "same-site"}, 403),
-        ({"Content-Type": "text/plain"}, 415),  # as a form of any site can send it
+        ({"Content-Type": "text/plain"}, 415),  # A form on any web site can send this content type.
     ],
 )
 def test_http_command_from_another_origin_is_refused(
@@ -182,7 +182,7 @@ def test_http_basic_auth_with_invalid_base64_is_refused(port: HttpServer, code: 
 def test_deeply_nested_json_command_is_refused_before_parsing(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Python's reader would end the process."""
+    """Python's JSON parser would overflow the stack and crash the process."""
     reader = Mock()
     monkeypatch.setattr("json.JSONDecoder.decode", reader)
     assert ask(port, "/command", "[" * 100_000) == 400
@@ -199,7 +199,7 @@ def test_http_command_body_is_not_parsed_before_authentication(guarded: HttpServ
 def test_all_http_routes_except_health_checks_need_the_client_certificate(
     tmp_path: Path,
 ) -> None:
-    """Load balancers have none."""
+    """Load balancers have no client certificate."""
     files = make_certificates(tmp_path)
     passwords = tmp_path / "passwords"
     passwords.write_text("open sesame\n")
@@ -218,7 +218,7 @@ def test_all_http_routes_except_health_checks_need_the_client_certificate(
         assert ask(port, "/readyz", tls=plain) == 200
         assert ask(port, "/livez") == ask(port, "/readyz?primary") == 200
         for path, body in (("/status.json", None), ("/command", '["GET", "k"]'), ("/livez", "[]")):
-            with pytest.raises(ConnectionError):  # without TLS
+            with pytest.raises(ConnectionError):
                 ask(port, path, body, password)
         for path, body in (("/", None), ("/backup", None), ("/command", '["GET", "k"]')):
             assert ask(port, path, body, password, plain) == 403
@@ -258,7 +258,7 @@ def test_https_change_feed_sends_only_keys_that_the_user_may_read(
 def test_http_change_feed_closes_if_its_user_is_deleted_just_after_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Just before the node knows who it is that follows."""
+    """The user is deleted after the password check, but before the client is registered."""
     ann = base64.b64encode(b"ann:secret").decode()
     with http_port(tmp_path) as port:
         service = port.service
@@ -295,7 +295,7 @@ def test_change_feed_sends_no_body_for_the_http_head_method(port: HttpServer) ->
 def test_livez_answers_while_all_http_connection_slots_are_taken(
     guarded: HttpServer, message: str
 ) -> None:
-    """Somebody would take the node for dead, and restart it."""
+    """Otherwise a liveness probe would fail, and the busy node would be restarted."""
     with ExitStack() as stack:
         for _ in range(SLOTS_MAX + 10):
             sock = socket.create_connection(guarded.socket.getsockname(), timeout=30.0)

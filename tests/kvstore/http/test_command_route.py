@@ -1,4 +1,4 @@
-"""POST /command: whoever asks is a client like all others. A server in this process."""
+"""POST /command treats its caller like any other client. The server runs in this process."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def clock_of(port: HttpServer) -> SteppedClock:
 
 
 def begin(port: HttpServer, *args: str, head: str = "") -> socket.socket:
-    """A connection that has asked this."""
+    """Send a command over HTTP, and return the connection without reading the response."""
     body = json.dumps(args)
     sock = socket.create_connection(port.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
     sock.sendall(
@@ -56,7 +56,7 @@ def begin(port: HttpServer, *args: str, head: str = "") -> socket.socket:
 
 
 def wait(port: HttpServer, *args: str, head: str = "") -> socket.socket:
-    """A connection whose request is blocked."""
+    """Send a blocking command over HTTP, and return the connection once the client is blocked."""
     clients = service_of(port).clients
     known = set(clients)
     sock = begin(port, *args, head=head)
@@ -70,7 +70,7 @@ def wait(port: HttpServer, *args: str, head: str = "") -> socket.socket:
 
 
 def value(sock: socket.socket) -> object:
-    """What was answered."""
+    """Read a successful response, close the connection, and return the command's value."""
     with closing(sock), HTTPResponse(sock) as response:
         response.begin()
         assert response.status == 200
@@ -87,8 +87,8 @@ def do(port: HttpServer, *args: str) -> object:
 def test_slow_http_reader_gets_a_large_value_whole_without_blocking_others(
     port: HttpServer,
 ) -> None:
-    """GETDEL has deleted it, so nobody else could get it."""
-    text = "\udcff2345678" * 1_000_000  # more than the kernel takes
+    """GETDEL has already deleted the value, so a truncated response would lose it for good."""
+    text = "\udcff2345678" * 1_000_000  # more than the socket buffers hold
     stored = text.encode("utf-8", "surrogateescape")
     assert write(service_of(port).store, b"SET", b"long", stored)
     sock = begin(port, "GETDEL", "long")
@@ -157,7 +157,7 @@ def test_http_blpop_is_disconnected_when_its_user_is_deleted(port: HttpServer) -
 def test_liveness_probe_is_answered_while_blocked_http_clients_fill_maxclients(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each counts towards --max-clients, and takes no connection slot from other HTTP requests."""
+    """A blocked HTTP client counts toward --max-clients, and gives up its HTTP connection slot."""
     with ExitStack() as stack:
         for _ in range(SLOTS_MAX + 1):
             stack.enter_context(begin(port, "BLPOP", "none", "0"))
@@ -196,7 +196,7 @@ def test_invalid_http_command_gets_the_same_error_as_over_resp(
 def test_http_client_gets_its_response_despite_unread_request_bytes(
     port: HttpServer,
 ) -> None:
-    """A connection that is closed on unread bytes is reset, and the answer lost."""
+    """Closing a socket with unread bytes sends a reset, which can discard the response."""
     assert ask(port, "/command", " " * 2_000_000) == 413
     sock = begin(port, "SET", "k", "1")
     sock.sendall(b"POST /command HTTP/1.1\r\n" + b"x" * 100_000)

@@ -45,7 +45,7 @@ def lines(port: HttpServer, scan: str, headers: dict[str, str] | None = None) ->
 
 
 def add_user(port: HttpServer, rules: bytes) -> dict[str, str]:
-    """Create or replace the user ann. Returns her login."""
+    """Create or replace the user ann, and return the headers of her login."""
     user = with_rules(new_user("ann"), [b"on", b">pw", *rules.split()])
     store = service_of(port).store
     version = b"%d" % store.system_version(USER + b"ann")

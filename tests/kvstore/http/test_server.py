@@ -1,4 +1,4 @@
-"""What --http-port answers, by real nodes: to load balancers, Prometheus, curl and a browser."""
+"""``--http-port`` on real nodes, as load balancers, Prometheus, curl and browsers use it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 @pytest.fixture(scope="module")
 def shared_trio() -> Iterator[Cluster]:
-    """The page of a node is as far from its client port as that of node1."""
+    """Yield three nodes. Each HTTP port has the same offset from its client port as node1's."""
     with Cluster(*STEADY_TIMERS, f"--http-port={find_free_ports(3)[0]}") as cluster:
         yield cluster
 
@@ -44,7 +44,7 @@ def url(cluster: Cluster, node_id: str, path: str) -> str:
 def fetch(
     where: str, data: object = None, headers: Mapping[str, str] | None = None
 ) -> tuple[int, bytes]:
-    """The status and the body."""
+    """Send a request, and return the response's status and body."""
     body = None if data is None else json.dumps(data).encode()
     kind = {} if body is None else {"Content-Type": "application/json"}
     request = urllib.request.Request(where, body, {**kind, **(headers or {})})
@@ -73,7 +73,7 @@ def test_readyz_tells_load_balancers_which_node_is_primary_and_which_can_serve(
         "a node without a majority is not ready",
     )
     assert b"majority" in why or b"leader" in why
-    # It may have been elected before the second one was killed, and leads until it notices.
+    # The survivor may have won an election between the two kills, and leads until it notices.
     figures = [f"{name} 0.0\n" for name in ("kv_up", "kv_is_primary", "kv_failures_tolerated")]
     figures.append("kv_has_trouble 1.0\n")
     trio.eventually(
@@ -144,7 +144,6 @@ def test_http_command_route_executes_commands_sent_as_json(trio: Cluster) -> Non
 def test_http_request_smuggled_in_a_form_body_is_not_executed(
     trio: Cluster, start: str, size: str
 ) -> None:
-    """A browser lets any page send any text to any port. Nothing in it may count as a request."""
     node = trio.node(trio.primary())
     body = (
         "POST /command HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
@@ -181,7 +180,7 @@ def choose(browser: Browser, where: str, key: str) -> None:
 
 
 def save(browser: Browser, text: str | None = None) -> str:
-    """Press Save, after a change of the value if there is one. What the page says then."""
+    """Enter ``text`` if it is given, press Save, and return the page's message."""
     if text is not None:
         browser.run(f"$('value').value = {json.dumps(text)}")
     browser.run("$('outcome').textContent = ''; $('editor').requestSubmit()")
@@ -193,7 +192,8 @@ def test_status_page_shows_cluster_health_in_a_browser(trio: Cluster, browser: B
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("SET", "<b>seen</b>", "v")
-    choose(browser, url(trio, primary, "/"), "<b>seen</b>")  # a key is text, whatever it says
+    # The key's name must be shown as text, not as markup.
+    choose(browser, url(trio, primary, "/"), "<b>seen</b>")
     healthy = f"Healthy: {primary} is primary; 3 nodes tolerate 1 failure."
     browser.wait_for(f"$('verdict').textContent === {json.dumps(healthy)}")
 
@@ -211,7 +211,7 @@ def test_status_page_works_with_the_login_in_its_url(browser: Browser, tmp_path:
 
 
 def test_key_editor_saves_exactly_the_typed_text(trio: Cluster, browser: Browser) -> None:
-    """JavaScript has other numbers than JSON, so the page must not read the value."""
+    """Parsing the value as JSON in JavaScript would change its numbers and its whitespace."""
     primary = trio.primary()
     stored = '{"a":   [1,2],\n "big": 12345678901234567890123, "f": 1.10}'
     with trio.resp(primary) as client:
@@ -236,7 +236,7 @@ def test_key_editor_saves_exactly_the_typed_text(trio: Cluster, browser: Browser
 def test_opening_another_key_in_the_web_ui_does_not_corrupt_a_save(
     trio: Cluster, browser: Browser
 ) -> None:
-    """Else the next Save would put the text of one key into the other."""
+    """A late reply to the first Save must not make the next Save write one key's text to the other."""
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("MSET", "one", "1", "two", "2")
@@ -311,7 +311,6 @@ def test_web_ui_on_a_secondary_links_to_the_primary_for_editing(
 
 
 def test_status_page_shows_a_collection_as_a_table(trio: Cluster, browser: Browser) -> None:
-    """A hash by its fields, a stream in time with the latest entry first."""
     primary = trio.primary()
     with trio.resp(primary) as client:
         client.ask("HSET", "user", "name", "<b>Ann</b>", "age", "5")
@@ -436,7 +435,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 
 
 def make_slow(trio: Cluster, key: str) -> None:
-    """Let a client whose name is markup read this key often, once with a huge reply."""
+    """Make ``key`` a hot key and cause a slow command, from a client whose name contains HTML."""
     with trio.resp(trio.primary()) as client:
         client.ask("CLIENT", "SETNAME", "<b>name</b>")
         client.ask("SET", key, "x" * (1 << 20))
@@ -464,7 +463,7 @@ def test_status_page_escapes_html_in_the_names_of_keys_and_clients(
             for name in ("keys", "clients", "by-count", "nodes")
         }
         assert (key in shown["keys"], "<b>name</b>" in shown["clients"]) == (True, True)
-        # The first row. Its rate depends on how soon the page has asked.
+        # Check only the first row's command, because its rate depends on timing.
         assert re.match(r"CommandCalls/sms/sSTRLEN[1-9]", shown["by-count"])
         assert all(node_id in shown["nodes"] for node_id in trio.node_ids)
         assert browser.run("document.querySelectorAll('main img, #top-clients b').length") == 0
@@ -542,7 +541,7 @@ def test_long_node_names_stay_distinguishable_on_the_status_page(
 def test_diagram_on_the_status_page_highlights_failed_nodes_and_broken_links(
     trio: Cluster, browser: Browser
 ) -> None:
-    """As the secondary b sees a cluster whose primary is a."""
+    """The page gets a fake status of secondary b, in a cluster whose primary is a."""
     browser.open(url(trio, trio.primary(), "/"))
     browser.wait_for("last")
 

@@ -1,4 +1,4 @@
-"""BGSAVE, as scripts use it: they wait until it has ended, and copy a file."""
+"""BGSAVE as backup scripts use it: they wait until it has finished, and then copy the file."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def client(server: TCPServer) -> Iterator[redis.Redis]:
 
 
 class Writer:
-    """Takes the place of the process that writes the file."""
+    """A fake for the process that writes the RDB file."""
 
     def __init__(self) -> None:
         self.may_end = threading.Event()
@@ -60,7 +60,7 @@ def writer(monkeypatch: pytest.MonkeyPatch) -> Writer:
 
 
 def dump_of(client: redis.Redis) -> Path:
-    """The file that a script copies."""
+    """Return the path of the RDB file, as a backup script finds it."""
     found = client.config_get("dir", "dbfilename")
     return Path(str(found["dir"]), str(found["dbfilename"]))
 
@@ -68,7 +68,7 @@ def dump_of(client: redis.Redis) -> Path:
 def test_lastsave_and_info_report_a_bgsave_as_done_once_the_file_is_complete(
     client: redis.Redis, writer: Writer
 ) -> None:
-    """Some wait until LASTSAVE has changed, others for INFO."""
+    """Some backup scripts wait until LASTSAVE changes, and others poll INFO."""
     client.save()
     client.mset({"a": 1, "b": 2})
     before = client.lastsave()
@@ -90,7 +90,7 @@ def test_lastsave_and_info_report_a_bgsave_as_done_once_the_file_is_complete(
 
 
 def test_new_cluster_reports_no_unsaved_changes(client: redis.Redis, node: PromptNode) -> None:
-    """That one is a Unix time in microseconds."""
+    """A new cluster's first revision is a Unix time in microseconds, not a count of changes."""
 
     def changes() -> int:
         found: int = client.info("persistence")["rdb_changes_since_last_save"]
@@ -132,7 +132,7 @@ def test_failed_save_keeps_the_old_rdb_file_and_lastsave(
 def test_bgsave_without_a_majority_is_reported_as_failed_in_info(
     client: redis.Redis, node: PromptNode, monkeypatch: pytest.MonkeyPatch, writer: Writer
 ) -> None:
-    """A script that looks at nothing else would copy the file from before."""
+    """Otherwise a backup script that checks only INFO would copy the previous file."""
     client.save()
     monkeypatch.setattr("kvstore.execution.retrying_runner.PRIMARY_WAIT_S", 0.0)
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError()))

@@ -13,21 +13,21 @@ from tests.support.in_process.fake_cluster import closed_address
 
 @pytest.fixture
 def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Cluster]]:
-    """Makes managers of fake nodes, which are stopped in the end."""
+    """Yield a factory for managers of fake nodes. The nodes are killed after the test."""
     with managers(tmp_path, monkeypatch) as make:
         yield make
 
 
 @pytest.fixture
 def nobody() -> Iterator[str]:
-    """An address where nobody listens."""
+    """Yield an address at which nothing listens."""
     with closed_address() as address:
         yield address
 
 
 @pytest.fixture
 def cluster(make: Callable[..., Cluster]) -> Cluster:
-    """Three fake nodes that run. The reports of their start are dropped."""
+    """Return a running cluster of three fake nodes, with the output of its start cleared."""
     cluster = make()
     cluster.begin()
     cluster.output_lines.clear()

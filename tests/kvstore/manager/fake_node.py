@@ -89,7 +89,7 @@ class FakeNode(socketserver.ThreadingTCPServer):
     # ---- What all nodes share ----
 
     def read(self) -> Fields:
-        """The decisions that Raft would have made. No lock: a suspended node must not hold up others."""
+        """Return the shared cluster state, without a lock that a suspended node could keep holding."""
         shared: Fields = {"members": {}, "term": 0, "primary": "", "cluster_id": ""}
         if self.shared_path.exists():
             shared = json.loads(self.shared_path.read_text())
@@ -97,7 +97,7 @@ class FakeNode(socketserver.ThreadingTCPServer):
 
     @contextmanager
     def change(self) -> Iterator[Fields]:
-        """The shared decisions, for changing them."""
+        """Yield the shared cluster state under a file lock, and save it afterwards."""
         with self.shared_path.with_suffix(".lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             shared = self.read()
@@ -107,7 +107,7 @@ class FakeNode(socketserver.ThreadingTCPServer):
             written.rename(self.shared_path)
 
     def join(self, shared: Fields) -> None:
-        """Become a member, in place of an older one of the same name."""
+        """Become a member, replacing any older member of the same name."""
         members, node_id = shared["members"], self.settings.node_id
         for member_id in [m for m, member in members.items() if member["node_id"] == node_id]:
             del members[member_id]
@@ -120,14 +120,14 @@ class FakeNode(socketserver.ThreadingTCPServer):
         }
 
     def live(self) -> None:
-        """Do what a node does by itself: join, take the lead, notice a removal."""
+        """Loop for ever, doing what a node does by itself: join, take over, notice its removal."""
         while True:
             if self.has_to_act(self.read()):
                 with self.change() as shared:
                     if self.has_to_act(shared):
                         self.act(shared)
-                # Only now, when all can read it: a node of the cluster that is no member counts as
-                # removed.
+                # Record the cluster id only after the membership is saved. A node that has the id
+                # but is not a member would count as removed.
                 if self.member_id in shared["members"] and not self.identity["cluster_id"]:
                     self.belong_to(shared["cluster_id"])
             time.sleep(0.02)
@@ -231,7 +231,7 @@ class LineHandler(socketserver.StreamRequestHandler):
             self.wfile.write(json.dumps(node.answer(line.decode().split())).encode() + b"\n")
 
     def send_backup(self, node: FakeNode, data: bytes) -> None:
-        """Send it in chunks of 1 KiB, each after its length, and close the connection."""
+        """Send the backup in length-prefixed chunks of 1 KiB, followed by an empty chunk."""
         answer = {"status": "OK", "bytes": len(data)}
         self.wfile.write(json.dumps(answer).encode() + b"\n")
         if misbehaves(node.settings, "BREAKS"):
@@ -254,7 +254,7 @@ def lives(member: Fields) -> bool:
 
 
 def is_led(shared: Fields) -> bool:
-    """Whether there is a primary with a living process."""
+    """Return whether the cluster has a primary whose process is alive."""
     member = shared["members"].get(shared["primary"])
     return member is not None and lives(member)
 

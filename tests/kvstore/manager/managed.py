@@ -1,4 +1,4 @@
-"""Managers of fake nodes (``tests/kvstore/manager/fake_node.py``), as objects and as a program."""
+"""Helpers that run the manager on fake nodes (``fake_node.py``), as an object or as a program."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ FAKE_NODE = Path(__file__).with_name("fake_node.py")
 
 
 class FakeTimeoutClock:
-    """A clock for a manager: its time is up as soon as it waits for ``what``.
+    """A manager's clock that jumps past every timeout once the manager reports waiting for
+    ``what``.
 
-    With ``is_interrupted`` somebody presses Ctrl-C at that moment instead.
+    With ``is_interrupted``, it simulates Ctrl-C at that moment instead.
     """
 
     def __init__(self, what: str, is_interrupted: bool = False) -> None:
@@ -42,7 +43,7 @@ class FakeTimeoutClock:
 
 
 class Cluster(ClusterManager):
-    """A manager of fake nodes that keeps its reports."""
+    """A manager of fake nodes that collects its output in ``output_lines``."""
 
     def __init__(self, data_dir: Path, nodes: int | None = 3, base_port: int | None = None, **more):
         more = {"server_script": FAKE_NODE, "start_timeout_s": WAIT_TIMEOUT_S, **more}
@@ -55,14 +56,14 @@ class Cluster(ClusterManager):
 
     @property
     def layout_args(self) -> tuple[object, ...]:
-        """The arguments that the program needs before the cluster is bootstrapped."""
+        """Return the command-line flags that describe this cluster before it has been created."""
         return (
             *("--nodes", len(self.nodes), "--base-port", self.base_port),
             *("--data-dir", self.data_dir),
         )
 
     def begin(self) -> list[str]:
-        """Start the nodes; the reports of this start."""
+        """Start the nodes, and return the manager's output."""
         self.output_lines.clear()
         self.start(self.output_lines.append)
         return self.output_lines
@@ -76,7 +77,7 @@ class Cluster(ClusterManager):
         return [node.node_id for node in self.nodes if self._processes.find(node)]
 
     def argv(self, node_id: str) -> list[list[str]]:
-        """The arguments of each start of the node, from its log."""
+        """Return the node's arguments at each of its starts, as its log shows them."""
         log = self.node(node_id).log
         lines = log.read_text().splitlines() if log.exists() else []
         return [line.split()[1:] for line in lines if line.startswith("started:")]
@@ -91,7 +92,7 @@ class Cluster(ClusterManager):
 
 @contextmanager
 def managers(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Cluster]]:
-    """Makes managers of ``directory/data``. In the end their nodes are stopped."""
+    """Yield a factory for managers of ``directory/data``, and kill their nodes afterwards."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     made: list[Cluster] = []
 
@@ -101,18 +102,17 @@ def managers(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Calla
 
     yield make
     for cluster in made:
-        with suppress(ManagerError):  # a test may have damaged the record
-            cluster.status()  # reads which nodes there are by now
+        with suppress(ManagerError):  # A test may have damaged ``cluster.json``.
+            cluster.status()  # reloads the list of nodes
         for node_id in cluster.running():
             cluster.kill_node(node_id)
 
 
 def command(*argv: object) -> list[str]:
-    """The command line of the manager, with fake nodes."""
+    """Return a command line that runs the manager with fake nodes."""
     code = (
         "import signal, sys; from pathlib import Path; import cluster_manager;"
-        # If the tests run in the background of a shell, SIGINT is ignored, and children inherit
-        # that.
+        # A shell's background job ignores SIGINT, and its children inherit that.
         "signal.signal(signal.SIGINT, signal.default_int_handler);"
         f"sys.exit(cluster_manager.main(sys.argv[1:], Path({str(FAKE_NODE)!r})))"
     )

@@ -43,7 +43,7 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def ask_as(cluster: Cluster, node_id: str, login: str, line: str) -> Reply:
-    """The reply, or the code of the error."""
+    """Log in unless ``login`` is empty, send ``line``, and return the reply or its error code."""
     with cluster.resp(node_id) as client:
         for request in (f"AUTH {login}", line)[not login :]:
             if isinstance(reply := client.ask(*request.split()), KVError):
@@ -109,7 +109,8 @@ def test_acl_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
 
         for node_id in ("node1", "node2"):
             assert ask_as(cluster, node_id, "admin hunter2", "ACL USERS") == [b"admin", b"default"]
-        cluster.kill(*cluster.node_ids)  # a running node renames and deletes files
+        # A running node renames and deletes files, which would disturb the search below.
+        cluster.kill(*cluster.node_ids)
         files = [file for file in cluster.directory.rglob("*") if file.is_file()]
         assert [file for file in files if b"hunter" in file.read_bytes()] == []
 
@@ -117,7 +118,7 @@ def test_acl_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
 @pytest.mark.cluster
 @pytest.mark.proof
 def test_node_that_has_not_yet_applied_its_acl_users_admits_nobody(path: Path) -> None:
-    """Without a majority it can't apply its log, and it has saved nothing yet."""
+    """The node has no saved state, and without a quorum it can't apply its log."""
     path.write_text(FILE)
     with Cluster(*STEADY_TIMERS, f"--acl-file={path}", nodes=2) as cluster:
         cluster.kill(*cluster.node_ids)

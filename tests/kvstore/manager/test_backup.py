@@ -1,4 +1,4 @@
-"""Backups: taken from a node, checked, and made a cluster again. With fake nodes."""
+"""Taking, verifying and restoring backups, with fake nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEYS = 40
 
 @pytest.fixture
 def stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A file with the backup that a fake node sends: 40 keys."""
+    """Return the path of a backup with 40 keys, which the fake nodes send when asked."""
     store = KeyValueStore()
     write_lines(store, *(f"SET key:{number} value" for number in range(KEYS)))
     directory = tmp_path / "state"
@@ -49,7 +49,6 @@ def cluster(make: Callable[..., Cluster]) -> Cluster:
 
 @pytest.mark.cluster
 def test_backup_file_holds_exactly_what_the_primary_sent(stream, cluster, tmp_path):
-    """It replaces an older file, and leaves no other. Only its owner may read it."""
     path = tmp_path / "backup.kv"
     path.write_text("an older one")
     (tmp_path / "backup.kv.partial").symlink_to(tmp_path / "theirs")
@@ -77,7 +76,6 @@ def test_backup_file_holds_exactly_what_the_primary_sent(stream, cluster, tmp_pa
 def test_failed_backup_leaves_the_previous_file_untouched(
     make, tmp_path, monkeypatch, variable: str, value: str, message: str
 ):
-    """A backup gets its name only when it is complete and checked."""
     monkeypatch.setenv(variable, value)
     cluster = make(nodes=1)
     cluster.begin()
@@ -95,7 +93,6 @@ def test_failed_backup_leaves_the_previous_file_untouched(
 
 
 def test_verify_subcommand_prints_a_summary_of_an_intact_backup(stream, capsys):
-    """This needs no cluster, and changes nothing."""
     assert main(["--action", "verify", str(stream)]) == 0
 
     content, when = capsys.readouterr().out.splitlines()
@@ -117,7 +114,6 @@ def test_verify_subcommand_prints_a_summary_of_an_intact_backup(stream, capsys):
     ids=["cut", "changed", "something else", "an export"],
 )
 def test_verify_subcommand_fails_on_a_damaged_backup(stream, tmp_path, capsys, damage, message):
-    """Every byte counts."""
     path = tmp_path / "backup.kv"
     path.write_bytes(damage(stream.read_bytes()))
 
@@ -131,7 +127,6 @@ def test_verify_subcommand_fails_on_a_damaged_backup(stream, tmp_path, capsys, d
 
 @pytest.mark.cluster
 def test_restore_into_an_empty_directory_bootstraps_a_cluster_from_the_backup(stream, make):
-    """node1 bootstraps the cluster from the backup, and the others join it."""
     cluster = make(nodes=2)
 
     done = run("--action", "restore", "--from", stream, *cluster.layout_args)
@@ -153,7 +148,6 @@ def test_restore_into_an_empty_directory_bootstraps_a_cluster_from_the_backup(st
 
 @pytest.mark.cluster
 def test_forced_restore_moves_the_existing_data_aside_instead_of_deleting_it(stream, cluster):
-    """The old data is never deleted. Before it is moved, everything else is checked."""
     before = cluster.cluster_id()
     damaged = stream.with_name("damaged")
     damaged.write_bytes(stream.read_bytes()[:-1])
@@ -184,7 +178,7 @@ def test_forced_restore_moves_the_existing_data_aside_instead_of_deleting_it(str
 
 @pytest.mark.cluster
 def test_failed_restore_puts_the_old_clusters_data_back(stream, cluster, monkeypatch):
-    """Otherwise the next start would bootstrap one without any data, on other ports."""
+    """Otherwise the next start would bootstrap an empty cluster."""
     before = cluster.cluster_id()
     cluster.end()
     monkeypatch.setenv("FAKE_DIES", "node1")
@@ -205,7 +199,7 @@ def test_failed_restore_puts_the_old_clusters_data_back(stream, cluster, monkeyp
 def test_old_data_comes_back_at_the_next_start_if_a_restore_was_killed(
     stream, cluster, monkeypatch
 ):
-    """Its node outlives it. ``test_killed_manager.py`` covers every crash point."""
+    """node1 outlives the killed manager. ``test_killed_manager.py`` covers the other crash points."""
     before = cluster.cluster_id()
     cluster.end()
     monkeypatch.setenv("FAKE_FOUNDLESS", "node1")
@@ -230,7 +224,7 @@ def test_old_data_comes_back_at_the_next_start_if_a_restore_was_killed(
 def test_interrupted_restore_does_not_prevent_adding_a_node_later(
     stream, cluster, is_old_data_deleted
 ):
-    """The restored cluster serves, and somebody may have deleted what was set aside."""
+    """The restore got as far as creating the cluster, and the old data may have been deleted."""
     cluster.end()
     cluster.restore(stream, True)
     restored = cluster.cluster_id()
@@ -252,7 +246,7 @@ def test_interrupted_restore_does_not_prevent_adding_a_node_later(
 
 @pytest.mark.cluster
 def test_restore_is_refused_while_another_process_uses_a_data_directory(stream, cluster):
-    """As under systemd: its process knows nothing of the move."""
+    """A node that systemd runs would not notice that its directory was moved."""
     cluster.end()
     with (cluster.node("node2").directory / "lock").open("w") as lock:
         lock.write("4711")
@@ -266,7 +260,7 @@ def test_restore_is_refused_while_another_process_uses_a_data_directory(stream, 
 
 @pytest.mark.cluster
 def test_restoring_into_memory_requires_the_force_flag_if_there_is_data_on_disk(stream, cluster):
-    """It would hide the old data, and later stand in its way."""
+    """An in-memory cluster would hide the data on disk, and later conflict with it."""
     cluster.end()
     in_memory = Cluster(cluster.data_dir, nodes=None, server_args=["--in-memory"])
 
@@ -276,7 +270,6 @@ def test_restoring_into_memory_requires_the_force_flag_if_there_is_data_on_disk(
 
 @pytest.mark.cluster
 def test_restore_does_not_need_the_force_flag_if_all_data_directories_are_lost(stream, cluster):
-    """There is no data that could get lost."""
     cluster.end()
     for node in cluster.nodes:
         shutil.rmtree(node.directory)
@@ -290,7 +283,6 @@ def test_restore_does_not_need_the_force_flag_if_all_data_directories_are_lost(s
 
 @pytest.mark.cluster
 def test_restore_keeps_the_node_names_ports_and_learners_of_the_old_cluster(stream, cluster, make):
-    """Names, ports and learners are as before, whatever --nodes says. Only the state is another one."""
     cluster.add("copy", True, cluster.output_lines.append)
     cluster.end()
     ports = {node.node_id: node.port for node in cluster.nodes}

@@ -22,7 +22,7 @@ SOURCE = Address("127.0.0.1", 1)  # never connected to
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    """The node's end of the connection. Each wait for it times out at once."""
+    """Yield the node's end of a fake connection, on which the tool's waits time out at once."""
     ours, theirs = socket.socketpair()
     monkeypatch.setattr(backups, "COPY_POLL_S", 0.001)
     monkeypatch.setattr(backups, "connect_node", lambda *_: ours)

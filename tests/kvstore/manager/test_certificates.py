@@ -1,4 +1,4 @@
-"""The certificate authority and the certificates of --action certs."""
+"""The certificate authority (CA) and the certificates that ``--action certs`` creates."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError
 from raft.transport.tls import Certificates, TlsFiles, TlsSocket
 
-# Who signs whom, and for how many days.
+# For each certificate: its issuer, and the number of days for which it is valid.
 ENDS = {
     "company": ("company", 3650),
     "for clients": ("company", 100),
@@ -77,7 +77,6 @@ def assert_mutual_trust(listener: TlsFiles, caller: TlsFiles) -> None:
 def test_nodes_with_old_and_new_certificates_can_connect_after_ca_renewal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some nodes have the new files, and others not yet: all trust each other."""
     with monkeypatch.context() as short:
         short.setattr(certificates, "AUTHORITY_DAYS", 3)
         certificates.write_certificates(tmp_path, ["10.0.0.1"], lambda _: None)
@@ -102,7 +101,7 @@ def test_nodes_with_old_and_new_certificates_can_connect_after_ca_renewal(
 def test_node_warns_before_an_intermediate_ca_expires(
     tmp_path: Path,
 ) -> None:
-    """A company's authority signs others, which sign nodes and clients. One expires first."""
+    """A root CA signs two intermediate CAs, for nodes and for clients, which expire before it."""
     keys = {name: ec.generate_private_key(ec.SECP256R1()) for name in ENDS}
     pems = {
         name: certificates._certificate_builder(
@@ -132,7 +131,7 @@ def test_node_warns_before_an_intermediate_ca_expires(
 def test_ca_created_with_a_clock_a_year_ahead_is_renewed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it signs now is good only from then on."""
+    """Such a CA is not valid yet, so the certificates that it signs would be rejected."""
     with monkeypatch.context() as wrong:
         ahead = Mock(now=lambda zone: datetime.now(zone) + timedelta(days=366))
         wrong.setattr(certificates, "datetime", ahead)
@@ -149,7 +148,6 @@ def test_ca_created_with_a_clock_a_year_ahead_is_renewed(
 def test_node_warns_about_a_certificate_that_is_for_servers_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Public authorities sign no other kind."""
     monkeypatch.setattr(ExtendedKeyUsageOID, "CLIENT_AUTH", ExtendedKeyUsageOID.SERVER_AUTH)
     certificates.write_certificates(tmp_path, ["10.0.0.1"], lambda _: None)
 
@@ -157,7 +155,7 @@ def test_node_warns_about_a_certificate_that_is_for_servers_only(
 
 
 def test_renewing_node_certificates_keeps_the_ca(tmp_path: Path) -> None:
-    """If no host is named, those that are there are renewed: the copied folders hold old ones."""
+    """Without a list of hosts, the command renews the certificates of all existing hosts."""
     hosts = "10.0.0.1", "db2.example"
     certificates.write_certificates(tmp_path, hosts, lambda _: None)
     authority = (tmp_path / "ca.pem").read_bytes()
@@ -193,7 +191,7 @@ def test_certs_command_says_why_the_ca_key_is_unusable(
 def test_certs_command_reports_an_incompatible_cryptography_package(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It is installed, so that installing it would change nothing."""
+    """The package is installed but too old, so advice to install it would not help."""
     old = ModuleType("cryptography")
     old.__spec__ = find_spec("cryptography")
     monkeypatch.setitem(sys.modules, "cryptography", old)
@@ -209,7 +207,6 @@ def test_certs_command_reports_an_incompatible_cryptography_package(
 def test_certs_command_refuses_invalid_host_names(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], hosts: str
 ) -> None:
-    """No client would take it for that host."""
     with pytest.raises(SystemExit):
         main(["--action", "certs", "--to", str(tmp_path / "certs"), "--hosts", hosts])
     assert "expected names or addresses without ports" in capsys.readouterr().err
@@ -224,7 +221,7 @@ def test_certs_command_ignores_spaces_in_the_host_list(tmp_path: Path) -> None:
 def test_tls_client_is_told_when_a_node_is_still_waiting_for_its_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first of three machines, asked as the page says."""
+    """A node that has not joined a cluster answers a TLS handshake with a plain-text error."""
     certificates.write_certificates(tmp_path, [], lambda _: None)
     monkeypatch.setenv("KV_TLS_CA", str(tmp_path / "ca.pem"))
     monkeypatch.setattr(node_client, "_login", Login.from_environment())
@@ -243,7 +240,7 @@ def test_tls_client_is_told_when_a_node_is_still_waiting_for_its_cluster(
 def test_status_says_how_to_fix_a_certificate_issued_for_another_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As of a machine that has moved."""
+    """This happens when a machine moves to a new address."""
     certificates.write_certificates(tmp_path, ["10.0.0.1"], lambda _: None)
     monkeypatch.setenv("KV_TLS_CA", str(tmp_path / "ca.pem"))
     monkeypatch.setattr(node_client, "_login", Login.from_environment())

@@ -1,4 +1,4 @@
-"""The tools wait for as long as a node makes progress, say how long it has left, and report a stall."""
+"""The tools wait as long as a node makes progress, estimate the time left, and report a stall."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.text.progress_reports import ManagerError
 from tests.raft.support.clock import SteppedClock
 
-ROUND_S = 10  # This much time passes before each status.
-SHARES = [count / 50 for count in range(50)]  # So a step takes longer than any timeout.
+ROUND_S = 10  # the time that passes before each status
+# Progress in steps of 2 %, which in total takes longer than any timeout.
+SHARES = [count / 50 for count in range(50)]
 
 
 def cluster(
@@ -32,7 +33,7 @@ def cluster(
     lag: int = 0,
     is_ready: bool = False,
 ) -> ClusterStatus:
-    """The status of a cluster in which node2 copies the data of node1."""
+    """Return the status of a cluster in which node2 is copying the data from node1."""
     row = NodeReport("node1", 1, alive=True, term=1, commit_index=1000, applied_index=1000)
     sending = None if preparing is None else StepProgress("preparing", preparing)
     primary = replace(row, role="PRIMARY", progress=sending)
@@ -56,7 +57,7 @@ def replacement() -> Iterator[ClusterStatus]:
 
 
 class Replay(ClusterOperator):
-    """An operator that sees these statuses, one in each round."""
+    """An operator that sees the next of the given statuses at each poll."""
 
     def __init__(self, statuses: Iterable[ClusterStatus], timeout_s: float | None = None) -> None:
         super().__init__(clock=lambda: self.now_s, timeout_s=timeout_s)

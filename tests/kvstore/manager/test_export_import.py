@@ -58,7 +58,7 @@ def single() -> Iterator[Cluster]:
 
 @pytest.fixture
 def here(single: Cluster) -> redis.Redis:
-    """A client of the cluster, which is empty."""
+    """Empty the cluster, and return a client of it."""
     client = redis.Redis(port=single.address("node1")[1])
     client.flushall()
     return client
@@ -66,7 +66,7 @@ def here(single: Cluster) -> redis.Redis:
 
 @pytest.fixture
 def third(single: Cluster) -> redis.Redis:
-    """A client of database 3."""
+    """Return a client of database 3."""
     return redis.Redis(port=single.address("node1")[1], db=3)
 
 
@@ -100,7 +100,7 @@ def test_export_and_reload_preserve_all_keys_values_and_expiries(
 
 @pytest.fixture
 def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[redis.Redis]:
-    """A running Redis with a password, and a directory of its own for the imports from it."""
+    """Yield a client of a real Redis with a password. Imports run in a temporary directory."""
     if not shutil.which("redis-server"):
         pytest.skip("no redis-server here")
     monkeypatch.chdir(tmp_path)
@@ -132,7 +132,7 @@ def test_large_exported_stream_is_reloaded_intact_in_chunks(
 
 
 def facts_of_stream(client: redis.Redis) -> list[Any]:
-    """All that is known of it, but for the times when its consumers were there."""
+    """Return the stream's entries, groups and expiry, without the consumers' idle times."""
     info = client.xinfo_stream("stream")
     kept = ("length", "last-generated-id", "max-deleted-entry-id", "entries-added")
     pending = client.xpending_range("stream", "group", "-", "+", 100)
@@ -146,7 +146,7 @@ def facts_of_stream(client: redis.Redis) -> list[Any]:
 
 
 def run_import(single: Cluster, source: redis.Redis, *, force: bool = False) -> str:
-    """The import's output, followed by the reason if it fails."""
+    """Run an import and return its output, followed by the error if it fails."""
     port = source.connection_pool.connection_kwargs["port"]
     output: list[str] = []
     try:
@@ -234,10 +234,10 @@ def test_import_of_an_rdb_file_copies_all_keys_and_functions(
 
 
 def fill(source: redis.Redis) -> list[str]:
-    """Write values of all types to Redis. Returns their keys."""
+    """Write values of all types to Redis, and return their keys."""
     keys = []
     for data, value in RDB_VALUES.items():
-        if not isinstance(value, ExpiringHashValue):  # Redis 7.0 does not know them
+        if not isinstance(value, ExpiringHashValue):  # Redis 7.0 has no hash field expiry.
             keys.append(f"of \x1btype {data[0]}")
             source.restore(keys[-1], 0, encode_dump(value))
     return keys
@@ -247,7 +247,7 @@ def contents_of(client: redis.Redis, keys: list[str]) -> list[RdbValue]:
     return [canonical_form(decode_dump(client.dump(key) or b"")) for key in keys]
 
 
-# What happens to a key between two imports, in Redis and here.
+# What can happen to a key between two imports, either in Redis or in the cluster.
 CHANGES = ("nothing", "set", "delete", "expire")
 
 
@@ -286,7 +286,7 @@ def test_second_import_applies_changes_from_redis_without_overwriting_local_chan
 
 
 def put(client: redis.Redis, key: str, value: str, *, lasts: bool = True) -> None:
-    """Set a string, or a hash if the key says so. It may have an expiry if the key has a kind."""
+    """Set a string, or a hash for a "hash " key. With ``lasts``, "hash " and "ttl " keys get a TTL."""
     if key.startswith("hash "):
         client.hset(key, "field", value)
     else:
@@ -318,7 +318,7 @@ def test_cluster_refuses_to_import_from_one_of_its_own_nodes(single: Cluster) ->
 
 
 def test_import_suggests_rediss_when_the_source_closes_the_connection() -> None:
-    """As a Redis does that speaks TLS."""
+    """A Redis that expects TLS closes a plain connection in this way."""
     with socket.create_server(("127.0.0.1", 0)) as port:
         threading.Thread(target=lambda: port.accept()[0].close(), daemon=True).start()
         with pytest.raises(ManagerError, match="TLS is rediss://"):
@@ -336,7 +336,7 @@ def test_second_concurrent_import_is_refused(tmp_path: Path) -> None:
 def test_second_import_brings_back_a_key_whose_ttl_was_extended_in_redis(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
-    """Like an active user's session: each request extends its expiry."""
+    """This happens to session keys, whose TTL an application extends at each request."""
     source.set("stays", "x")
     values = {"set again": "new", "used again": "old"}
     for key in values:
@@ -357,7 +357,7 @@ def test_interrupted_import_is_completed_by_the_next_run(
     monkeypatch: pytest.MonkeyPatch,
     is_written: bool,
 ) -> None:
-    """Later changes in Redis come all the same."""
+    """The next run must also copy keys that have changed in Redis since the interruption."""
     source.mset({f"k{number}": "old" for number in range(2000)})
     source.set("soon", "old", ex=3600)
     expect = ImportRecord.record_pending
@@ -384,7 +384,6 @@ def test_interrupted_import_is_completed_by_the_next_run(
 def test_import_interrupted_within_a_collection_is_completed_by_the_next_run(
     single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A large collection arrives in chunks."""
     elements = [str(number) for number in range(100)]
     source.rpush("list", *elements)
     source.sadd("set", *elements)
@@ -406,7 +405,7 @@ def test_import_interrupted_within_a_collection_is_completed_by_the_next_run(
 def test_import_must_be_forced_if_most_keys_already_exist_for_an_unknown_reason(
     single: Cluster, source: redis.Redis, here: redis.Redis, tmp_path: Path
 ) -> None:
-    """Else keys that were deleted here would come back. If all were, as after a trial, they may."""
+    """Without the record of the last import, keys that were deleted here would come back."""
     source.mset({"a": "old", "b": "old", "c": "old"})
     run_import(single, source)
     here.delete("a")
@@ -426,7 +425,7 @@ def test_import_must_be_forced_if_most_keys_already_exist_for_an_unknown_reason(
 def test_import_does_not_time_out_on_a_value_that_arrives_slowly(
     source: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An hour seems to pass between any two pieces of it."""
+    """The fake clock advances by an hour each time it is read."""
     source.set("large", b"x" * (8 << 20))
     port = source.connection_pool.connection_kwargs["port"]
     hours = itertools.count(10**9, 3600)
@@ -442,7 +441,6 @@ def test_import_does_not_time_out_on_a_value_that_arrives_slowly(
 def test_repeated_import_deletes_nothing_after_the_source_redis_was_flushed(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
-    """Also if somebody has written to it since."""
     source.mset({f"k{number}": "x" for number in range(550)})
     run_import(single, source)
     source.flushall()

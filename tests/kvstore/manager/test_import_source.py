@@ -1,4 +1,4 @@
-"""The source of an import: one Redis or all shards of a cluster, even while they change."""
+"""Reading an import's source: one Redis, or all shards of a Redis Cluster, even as they change."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ REPLICA = {
 
 
 class FakeRedis:
-    """A Redis without a process. ``scans`` has what its SCAN shows, page by page."""
+    """A fake Redis. ``scans`` has the pages that its SCAN returns."""
 
     def __init__(self, port: int, first: int, last: int, scans: list[list[bytes]]) -> None:
         self.slots = first, last
@@ -39,7 +39,7 @@ class FakeRedis:
         self.keyspace = sum(map(len, scans))
         self.replication: dict[str, str] = {"role": "master"}
         self.is_cluster = True
-        self.on_scan: Iterator[None] = iter(())  # is advanced with each page
+        self.on_scan: Iterator[None] = iter(())  # a generator that is advanced at each SCAN page
 
     login = Login()
     cluster_id = staticmethod(lambda: None)
@@ -79,7 +79,7 @@ def _told(server: FakeRedis) -> Sequence[Reply]:
 
 @pytest.fixture
 def servers(monkeypatch: pytest.MonkeyPatch) -> list[FakeRedis]:
-    """Two shards, of which the first is named."""
+    """Return two fake shards. An import connects to the first one."""
     found = [FakeRedis(1, 0, HALF - 1, [[b"a"], [b"b"]]), FakeRedis(2, HALF, SLOTS - 1, [[b"c"]])]
     for server in found:
         server.cluster = found
@@ -107,7 +107,7 @@ def test_import_from_a_redis_cluster_scans_all_shards(
 def test_import_finds_a_key_that_moved_to_an_already_scanned_shard(
     servers: list[FakeRedis],
 ) -> None:
-    """SCAN of the second shard does not show it any more, and that of the first did not yet."""
+    """The key moves after the first shard's SCAN and before the second's, so neither returns it."""
     one, other = servers
 
     def move() -> Iterator[None]:
@@ -179,7 +179,7 @@ def test_import_from_a_sentinel_fails_with_the_address_of_its_master(
 
 
 def test_import_treats_a_shard_with_a_new_run_id_as_a_different_source(tmp_path: Any) -> None:
-    """One that has left the cluster has handed its keys on before."""
+    """A missing shard is fine, because a shard hands over its keys before it leaves the cluster."""
     record = ImportRecord(tmp_path / "x.imported", "1 2 3")
     assert record.is_same_source("1 3")
     assert not record.is_same_source("1 3 4")
@@ -195,7 +195,7 @@ def test_import_counts_a_skipped_key_once_even_if_scanned_twice(tmp_path: Any) -
 
 
 def test_imported_hashes_compare_equal_even_if_a_field_once_had_a_ttl() -> None:
-    """Redis 8 has made these dumps: the second one had a field with an expiry once."""
+    """Both dumps are from Redis 8. The second hash once had a field with an expiry."""
     plain, once = (
         bytes.fromhex(text)
         for text in (

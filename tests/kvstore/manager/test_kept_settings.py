@@ -1,4 +1,4 @@
-"""The manager drops no setting in silence, and keeps none in silence."""
+"""The manager remembers the nodes' settings between starts, and reports what it keeps or drops."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def forget_login() -> Iterator[None]:
 
 
 def command_of(home: Path, given: list[str] | None = None, node_id: str = "node1") -> list[str]:
-    """The command with which the manager would start this node."""
+    """Return the command with which the manager would start this node."""
     spawn = Mock(return_value=psutil.Process())
     ClusterManager(None, PORT, home, given, spawn=spawn).start_node(node_id)
     return spawn.call_args.args[0]
 
 
 def leave_node(home: Path, *flags: str, is_managed: bool = False) -> Path:
-    """Write the files of a recorded node1 that this version has run with these flags of its own."""
+    """Write the files that node1 leaves after this version has run it with ``flags``."""
     (directory := home / "node1").mkdir(parents=True)
     (directory / IDENTITY_NAME).write_text('{"cluster_id": "c", "member_id": "m"}')
     nodes = {"node1": NodeRecord(PORT), "node2": NodeRecord(PORT + 1)}
@@ -58,7 +58,7 @@ def leave_node(home: Path, *flags: str, is_managed: bool = False) -> Path:
 
 
 def run_older_version(home: Path, *, logged_version: str, by_hand: bool) -> None:
-    """Change the files as a start of an older version does, after a manager's start that it logged."""
+    """Change node1's files as if an older version had run it, started by hand or by its manager."""
     (home / "node1/lock").write_text("4194305\n")
     (home / "node1.log").write_text(f"INFO main starting version={logged_version} python=3.11.2\n")
     times = {f"node1/{IDENTITY_NAME}": 1, "node1.log": 3, "node1/lock": 4 if by_hand else 2}
@@ -86,7 +86,7 @@ def test_manager_remembers_the_flags_of_a_node_after_its_directory_is_copied(tmp
 def test_manager_refuses_to_guess_the_flags_of_an_old_node_that_was_started_by_hand(
     tmp_path, is_managed, node_id
 ):
-    """node2 has no data, and would take over the flags of node1."""
+    """node2 has no data, so it would inherit node1's flags, which are unknown."""
     leave_node(tmp_path, is_managed=is_managed)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
 
@@ -100,7 +100,7 @@ def test_manager_refuses_to_guess_the_flags_of_an_old_node_that_was_started_by_h
 def test_manager_detects_a_downgrade_even_after_the_data_directory_is_copied(tmp_path):
     leave_node(tmp_path, is_managed=True)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
-    # This makes the log the newest file, as a copy may.
+    # Copying a data directory can make the log its newest file.
     (tmp_path / "node1.log").write_text("starting version=0.13.0 python=3.11.2 pid=7\n")
 
     with pytest.raises(ManagerError, match="an older version has run it last"):
@@ -130,7 +130,7 @@ def test_manager_starts_a_node_that_an_older_manager_stopped(tmp_path, version, 
     run_older_version(home, logged_version=version, by_hand=False)
     if is_copied:
         home = shutil.copytree(home, tmp_path / "copy", copy_function=shutil.copy)
-        os.utime(home / "node1.log", (5, 5))  # as if it was copied first
+        os.utime(home / "node1.log", (5, 5))  # as if the copy had changed the log's time
 
     assert {*own} <= {*command_of(home)}
 
@@ -181,7 +181,8 @@ def test_manager_refuses_to_reuse_settings_saved_under_another_directory_name(tm
 def test_cluster_monitor_does_not_restart_a_node_whose_settings_are_unknown(tmp_path):
     leave_node(tmp_path, is_managed=True)
     run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
-    (tmp_path / "node1.pid").write_text(json.dumps({"pid": 4194306}))  # of an earlier crash
+    # a pid file left by an earlier crash
+    (tmp_path / "node1.pid").write_text(json.dumps({"pid": 4194306}))
 
     events = ClusterManager(None, PORT, tmp_path, spawn=Mock(side_effect=AssertionError)).watch()
 
@@ -292,7 +293,7 @@ def test_manager_prints_the_settings_that_it_reuses_whenever_it_starts_a_node(ma
 @pytest.mark.parametrize("second", ["flag", "variable", "file"])
 def test_changed_setting_is_remembered_for_later_starts(make, monkeypatch, tmp_path, first, second):
     def start(way: str, value: str) -> tuple[list[str], int]:
-        """Start a node; return the reports and its limit."""
+        """Start and stop a node. Return the manager's output and the node's memory limit."""
         (file := tmp_path / f"{value}.toml").write_text(f'max-memory = "{value}"')
         given = {"flag": [f"--max-memory={value}"], "file": [f"--config={file}"]}.get(way)
         variables = {"KV_MAX_MEMORY": value} if way == "variable" else {}

@@ -1,8 +1,8 @@
-"""The manager dies between any two changes of the disk, and no data is lost or mixed.
+"""Killing the manager between any two disk operations neither loses nor mixes data.
 
-Here no node is a real process. One that bootstraps a cluster from a backup leaves what a real one
-would, and another start ends the test. Once the manager is killed, nothing changes the disk any
-more.
+The nodes are fakes without processes. Starting a node from a backup writes the files that a real
+node would write. Any other start raises ``StartedError``. After the simulated kill, every disk
+operation fails.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from tests.support.states import flush, open_db, snapshot, write_lines
 
 NODES: Final = ("node1", "node2", "node3")
 OLD: Final = dict.fromkeys(NODES, "old")
-NEW: Final = {"node1": "new", "node2": "", "node3": ""}  # the others get it from node1
+# Right after a restore, only node1 has data. The other nodes copy it from node1.
+NEW: Final = {"node1": "new", "node2": "", "node3": ""}
 EMPTY: Final = dict.fromkeys(NODES, "")
 BASE_PORT: Final = 7000
 NEVER: Final = 10**9
@@ -47,11 +48,11 @@ class KilledError(BaseException):
 
 
 class StartedError(BaseException):
-    """A node serves what its directory holds. True: it would bootstrap a cluster without data."""
+    """A node was started. The argument is True if it would bootstrap an empty cluster."""
 
 
 class Process:
-    """The process of a node, as the manager starts it."""
+    """A fake for the node process that the manager spawns."""
 
     pid = os.getpid()
 
@@ -72,7 +73,7 @@ class Process:
         self._status = 0
 
     def resume(self) -> None:
-        """It was not suspended."""
+        """Do nothing, because a fake process is never suspended."""
 
     def create_time(self) -> float:
         return time.time()
@@ -92,7 +93,7 @@ def write_identity(directory: Path, cluster_id: str) -> None:
 
 
 def clusters(directory: Path) -> dict[str, str]:
-    """The cluster whose data each node has here."""
+    """Return the cluster id in each node's data directory, or "" for a node without data."""
     paths = {name: directory / name / "identity.json" for name in NODES}
     return {
         name: json.loads(path.read_text())["cluster_id"] if path.exists() else ""
@@ -102,7 +103,7 @@ def clusters(directory: Path) -> dict[str, str]:
 
 @contextmanager
 def killed_at(step: int) -> Iterator[None]:
-    """The manager dies before it changes the disk for this time; the first is 1."""
+    """Kill the manager just before its disk operation number ``step``, counted from 1."""
     steps = itertools.count(1)
 
     def killable(change: Callable[..., Any]) -> Callable[..., Any]:
@@ -116,21 +117,22 @@ def killed_at(step: int) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch, suppress(KilledError):
         for name in ("rename", "replace", "mkdir", "rmdir", "unlink"):
             patch.setattr(os, name, killable(getattr(os, name)))
-        patch.setattr(os, "fsync", killable(lambda fd: None))  # nothing here loses its power
+        # No power loss is simulated, so a real fsync is not needed.
+        patch.setattr(os, "fsync", killable(lambda fd: None))
         patch.setattr(local_node_registry, "sync_directory", killable(lambda directory: None))
         yield
 
 
 class Host:
-    """A data directory, and what is done there."""
+    """A data directory, with methods that run the manager in it."""
 
     def __init__(self, data_dir: Path, backup: Path, old: Mapping[str, str] = EMPTY) -> None:
         self.data_dir = data_dir
         self._backup = backup
-        self._old = old  # ``clusters`` before the first restore
+        self._old = old  # each node's cluster id before the first restore
 
     def create_old_cluster(self, names: Sequence[str] = NODES) -> None:
-        """An old cluster is here, and stopped. Only these nodes have their data."""
+        """Write the files of a stopped cluster, in which only the nodes in ``names`` have data."""
         self.data_dir.mkdir()
         for name in names:
             (self.data_dir / name).mkdir()
@@ -146,7 +148,7 @@ class Host:
         return Host(path, self._backup, self._old)
 
     def content(self) -> frozenset[tuple[str, bytes]]:
-        """All that is on the disk, but for the time in names."""
+        """Return every path and its content, with the timestamps in directory names removed."""
         return frozenset(
             (
                 re.sub(r"before-restore-\w+", "aside", str(path.relative_to(self.data_dir))),
@@ -158,11 +160,11 @@ class Host:
         )
 
     def start(self, killed_at_step: int = NEVER) -> bool:
-        """Whether nodes were started before the manager was killed."""
+        """Run ``start``, and return whether it started a node before the manager was killed."""
         return self._serves(lambda manager: manager.start(silent), killed_at_step)
 
     def restore(self, killed_at_step: int = NEVER) -> bool:
-        """Like ``start``, but with the data of the backup."""
+        """Run ``restore``, and return whether it started a node before the manager was killed."""
         return self._serves(
             lambda manager: manager.restore(self._backup, True, silent), killed_at_step
         )
@@ -175,7 +177,7 @@ class Host:
                 action(its_manager)
             serves = True
             assert started.value.args == (False,), "a cluster without data is founded"
-        # Whoever starts single nodes without the manager: they refuse, or have the same cluster.
+        # Nodes that are started by hand must either refuse to start, or all belong to one cluster.
         if not is_being_restored(self.data_dir / "node1"):
             assert clusters(self.data_dir) in (self._old, NEW)
         return serves
@@ -183,9 +185,10 @@ class Host:
 
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
-    """One without data, and with a backup."""
-    monkeypatch.setattr(parsing, "_parser", functools.cache(parsing._parser))  # it takes longest
-    # Other tests may use these ports meanwhile.
+    """Return a host that has a backup but no data."""
+    # Building the argument parser is the slowest step, so cache it.
+    monkeypatch.setattr(parsing, "_parser", functools.cache(parsing._parser))
+    # Other tests may be using these ports, so never probe them.
     monkeypatch.setattr(processes, "query_node", Mock(side_effect=ConnectionRefusedError))
     for module in (manager, processes, start_checks):
         monkeypatch.setattr(module, "is_port_free", lambda host, port: True)
@@ -201,14 +204,14 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
 def test_crash_during_a_restore_never_mixes_old_and_new_data(
     host: Host,
 ) -> None:
-    """Also if that start is killed too. And if the restore is repeated, the old data is kept."""
+    """The start after the crash is also killed at each step, and then the restore is repeated."""
     host.create_old_cluster()
     seen, outcomes = set(), []
     for step in itertools.count(1):
         killed = host.copy(f"killed-{step}")
         if killed.restore(step):
             break
-        if killed.content() in seen:  # the step was a sync
+        if killed.content() in seen:  # The step changed no file, so this state was already tested.
             continue
         seen.add(killed.content())
         for second in itertools.count(1):
@@ -235,7 +238,6 @@ def test_crash_during_a_restore_never_mixes_old_and_new_data(
 def test_cluster_with_one_empty_node_can_start_after_an_interrupted_restore(
     host: Host,
 ) -> None:
-    """The first node, whose data would be taken for that of the old cluster, or the other way round."""
     host.create_old_cluster(["node2", "node3"])
     for step in itertools.count(1):
         killed = host.copy(f"killed-{step}")
@@ -247,7 +249,7 @@ def test_cluster_with_one_empty_node_can_start_after_an_interrupted_restore(
 def test_cluster_never_starts_empty_after_a_restore_was_interrupted(
     host: Host,
 ) -> None:
-    """It would look as if the backup had been empty. The restore can be repeated."""
+    """An empty cluster would look as if the backup had been empty."""
     host.data_dir.mkdir()
     refusals = 0
     for step in itertools.count(1):
@@ -271,7 +273,7 @@ def test_cluster_never_starts_empty_after_a_restore_was_interrupted(
 def test_crash_while_removing_a_node_never_leaves_a_member_without_its_data(
     host: Host,
 ) -> None:
-    """The next start would bring it back."""
+    """The next start would bring such a member back with an empty directory."""
     host.create_old_cluster()
     for step in itertools.count(1):
         killed = host.copy(f"killed-{step}")

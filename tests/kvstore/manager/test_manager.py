@@ -44,7 +44,7 @@ def cluster(make: Callable[..., Cluster]) -> Cluster:
 def test_manager_prints_exactly_the_expected_output_when_it_creates_a_cluster(
     cluster: Cluster, monkeypatch
 ):
-    """Scripts compare this output. The nodes outlive the program."""
+    """Scripts depend on this exact output."""
     monkeypatch.setenv("KV_TLS_CA", "ca.pem")
     monkeypatch.setenv("KV_MAX_MEMORY", "1gb")
     port = cluster.base_port
@@ -64,12 +64,12 @@ def test_manager_prints_exactly_the_expected_output_when_it_creates_a_cluster(
     assert all(node.voter for node in status.nodes)
     node = psutil.Process(status.nodes[2].pid)
     assert os.getsid(node.pid) == node.pid, "a hang-up of the terminal would reach it"
-    # A server would take a client's KV_TLS_CA for its own setting, and lack two others.
+    # KV_TLS_CA is meant for clients here. A server would take it as an incomplete TLS setup.
     assert node.environ().keys() & {"KV_TLS_CA", "KV_MAX_MEMORY"} == {"KV_MAX_MEMORY"}
 
 
 def test_cluster_start_runs_nodes_with_the_given_python(make, tmp_path: Path):
-    """It may have packages that the manager's own Python lacks."""
+    """The given Python may have packages that the manager's own Python lacks."""
     cluster = make(nodes=1, python=str(tmp_path / "missing"))
 
     with pytest.raises(FileNotFoundError, match="missing"):
@@ -78,7 +78,6 @@ def test_cluster_start_runs_nodes_with_the_given_python(make, tmp_path: Path):
 
 @pytest.mark.cluster
 def test_starting_a_partly_running_cluster_leaves_the_running_nodes_alone(cluster: Cluster):
-    """The nodes that run are left alone."""
     cluster.begin()
     cluster.failover("node2", cluster.output_lines.append)
     pid = cluster.status().nodes[1].pid
@@ -111,7 +110,7 @@ def test_manager_prints_the_elected_primary_after_starting_a_stopped_cluster(clu
 
 @pytest.fixture
 def namesake(tmp_path: Path) -> Iterator[psutil.Popen]:
-    """A process that does nothing, with node1's flags and a name that is easily misread."""
+    """Yield an idle process with node1's flags, whose name could confuse a parser of /proc."""
     program = tmp_path / "a) S 1 (b"
     program.symlink_to(Path(sys.executable).resolve())
     code = "import signal; signal.pause()"
@@ -132,18 +131,19 @@ def write_pid_file(cluster: Cluster, index: int, pid: int, start: Mapping[str, o
 def test_pid_file_with_another_boot_id_or_start_time_matches_no_process(
     cluster: Cluster, namesake: psutil.Popen, other: Mapping[str, object], monkeypatch
 ):
-    """With another boot or start time, the file refers to a process that has exited."""
+    """A different boot id or start time means that another process has reused the pid."""
     start = process_start_time(namesake)
     up_s = float(Path("/proc/uptime").read_text().split()[0])
     assert isinstance(ticks := start["start_ticks"], int)
-    assert up_s - 3600 < ticks / os.sysconf("SC_CLK_TCK") <= up_s  # no test takes an hour
+    # The process started within the last hour.
+    assert up_s - 3600 < ticks / os.sysconf("SC_CLK_TCK") <= up_s
 
     for mark in ({**start, **other}, {"create_time": "?"}, {}):
         write_pid_file(cluster, 0, namesake.pid, mark)
         assert cluster.running() == []
 
     write_pid_file(cluster, 0, namesake.pid, start)
-    # Creation times move when the clock is set, by NTP or after a machine was suspended.
+    # psutil's creation time changes when the clock is set, so it must not be used on Linux.
     monkeypatch.setattr(psutil.Process, "create_time", lambda _: 1000.0)
     assert cluster.running() == ["node1"]
 
@@ -151,7 +151,6 @@ def test_pid_file_with_another_boot_id_or_start_time_matches_no_process(
 def test_stale_or_torn_pid_file_matches_no_process(
     cluster: Cluster,
 ):
-    """Another process may have the pid by now, with other flags."""
     own = psutil.Process()
     write_pid_file(cluster, 1, own.pid, process_start_time(own))
     cluster.nodes[2].pid_file.write_text("torn {")
@@ -169,9 +168,9 @@ def test_manager_recognizes_its_processes_by_start_time_on_systems_like_macos(
     tmp_path: Path,
     monkeypatch,
 ):
-    """macOS has nothing better."""
+    """Without /proc, the creation time is the only way to detect a reused pid."""
     monkeypatch.setattr(processes, "PROC", tmp_path / "missing")
-    # The real one moves with the clock.
+    # The real creation time shifts when the clock is set.
     monkeypatch.setattr(psutil.Process, "create_time", lambda _: 1000.0)
     assert process_start_time(namesake) == {"create_time": 1000.0}
     write_pid_file(cluster, 0, namesake.pid, {"create_time": 1000.0 + off_s})
@@ -182,7 +181,7 @@ def test_manager_recognizes_its_processes_by_start_time_on_systems_like_macos(
 @pytest.mark.slow
 @pytest.mark.parametrize("offset", [1, 1 + PEER_PORT_OFFSET])
 def test_cluster_start_names_the_process_that_occupies_a_port(cluster: Cluster, offset: int):
-    """Both ports of every node are tried before anything is started, and no directory is left."""
+    """All client and peer ports are checked before any node starts."""
     port = cluster.base_port + offset
 
     with (
@@ -198,7 +197,6 @@ def test_cluster_start_names_the_process_that_occupies_a_port(cluster: Cluster, 
 def test_manager_shows_the_log_of_a_node_that_crashes_during_its_first_start(
     cluster: Cluster, monkeypatch
 ):
-    """The message has the exit status, and the last 15 lines of the log."""
     monkeypatch.setenv("FAKE_DIES", "node2")
 
     with pytest.raises(ManagerError) as caught:
@@ -217,7 +215,7 @@ def test_manager_shows_the_log_of_a_node_that_crashes_during_its_first_start(
 def test_timed_out_start_of_an_existing_cluster_leaves_its_nodes_running(
     cluster: Cluster, make, monkeypatch, is_interrupted: bool
 ):
-    """To read a long log takes time. Stopping the nodes would make it longer."""
+    """Nodes may just be slow to replay a long log, and stopping them would waste that work."""
     cluster.begin()
     cluster.end()
     monkeypatch.setenv("FAKE_BEHIND", "node3")
@@ -234,14 +232,12 @@ def test_timed_out_start_of_an_existing_cluster_leaves_its_nodes_running(
     ("behaviour", "message"),
     [
         ("DIES", r"node2 exited with status 3(?s:.*)A majority"),
-        # Somebody may have copied the directory from elsewhere.
         ("FOREIGN", r"node2 belongs to cluster elsewhere, but .*data/node2"),
     ],
 )
 def test_other_nodes_keep_running_when_one_node_fails_to_start(
     cluster: Cluster, monkeypatch, behaviour, message
 ):
-    """One bad node is no reason to stop serving the data."""
     cluster.begin()
     cluster.end()
     monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
@@ -265,7 +261,7 @@ def test_other_nodes_keep_running_when_one_node_fails_to_start(
 def test_manager_stops_all_nodes_if_creating_the_cluster_times_out(
     make, monkeypatch, behaviour: str, message: str, is_interrupted: bool
 ):
-    """A node is ready when it votes and has applied what was committed. The error names the reason."""
+    """A node is ready only when it is a voter and has applied all committed entries."""
     monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
     clock = FakeTimeoutClock(message, is_interrupted)
     cluster = make(nodes=2, clock=clock)
@@ -297,7 +293,6 @@ def test_cluster_start_waits_while_a_loading_node_makes_progress(make, monkeypat
 
 @pytest.mark.cluster
 def test_starting_with_a_higher_node_count_adds_nodes_to_the_cluster(make):
-    """A higher --nodes makes the cluster larger. A lower one never makes it smaller."""
     two = make(nodes=2)
     two.begin()
     three = make(nodes=3, base_port=two.base_port)
@@ -308,7 +303,7 @@ def test_starting_with_a_higher_node_count_adds_nodes_to_the_cluster(make):
     assert three.status().failures_tolerated == 1
     with pytest.raises(ManagerError, match="has 3 nodes from port"):
         two.begin()
-    # To start a cluster twice is no error.
+    # Starting a running cluster again is not an error.
     again = run("--action", "start", "--data-dir", two.data_dir)
     assert again.stdout == "The cluster is already running (3 nodes, primary node1).\n"
     assert again.returncode == 0
@@ -326,9 +321,9 @@ RECORD = """{"format": 2, "cluster_id": "c", "base_port": PORT,
     [
         # A lost cluster is not silently replaced by an empty one.
         (RECORD, 0, r"holds data any more.*Restore.*delete .*cluster\.json"),
-        # Members know each other by their addresses.
+        # The ports can't change, because members know each other by their addresses.
         (RECORD, 1, "--base-port PORT"),
-        # What is damaged, or of another version, does not count as missing.
+        # A damaged record, or one of another format, must not be treated as missing.
         ("torn {", 0, r"cluster\.json cannot be read"),
         ('{"format": 2}', 0, r"cluster\.json cannot be read"),
         ('{"cluster_id": "c", "nodes": 3}', 0, "has format 1, but .* knows format 2"),
@@ -348,11 +343,10 @@ def test_start_subcommand_explains_what_is_wrong_with_an_invalid_cluster_file(
 
 @pytest.mark.cluster
 def test_second_start_does_not_bootstrap_the_cluster_again(cluster: Cluster):
-    """Only the very first start passes --primary, and only to node1."""
     cluster.begin()
     founded = cluster.cluster_id()
     cluster.end()
-    # The manager may have died before it wrote the record.
+    # Simulate a manager that died before it wrote ``cluster.json``.
     (cluster.data_dir / "cluster.json").unlink()
     shutil.rmtree(cluster.node("node1").directory)
 
@@ -368,7 +362,7 @@ def test_second_start_does_not_bootstrap_the_cluster_again(cluster: Cluster):
 
 @pytest.mark.cluster
 def test_cluster_with_data_on_disk_refuses_to_start_in_memory_only_mode(make):
-    """The store would be empty, and the way back would look like a mix-up of two clusters."""
+    """The cluster would start empty, and later conflict with the data on disk."""
     cluster = make(nodes=1)
     cluster.begin()
     in_memory = make(nodes=None, server_args=["--in-memory"])
@@ -385,7 +379,7 @@ def test_cluster_with_data_on_disk_refuses_to_start_in_memory_only_mode(make):
 
 @pytest.mark.cluster
 def test_manager_refuses_to_start_if_its_saved_cluster_id_matches_no_node(make):
-    """If no node fits the record, the record is wrong, and not the data of all nodes."""
+    """If no node matches ``cluster.json``, the manager blames that file, not the nodes' data."""
     cluster = make(nodes=2)
     cluster.begin()
     cluster.end()
@@ -408,7 +402,6 @@ def test_manager_refuses_to_start_if_its_saved_cluster_id_matches_no_node(make):
 
 @pytest.mark.cluster
 def test_manager_stops_the_primary_last(cluster: Cluster):
-    """Otherwise nodes that are about to stop would hold an election."""
     cluster.begin()
     pids = {node.node_id: node.pid for node in cluster.status().nodes}
 
@@ -423,16 +416,14 @@ def test_manager_stops_the_primary_last(cluster: Cluster):
 
 
 def test_stop_subcommand_succeeds_even_if_there_is_no_cluster(cluster: Cluster):
-    """To stop what does not run is no error."""
     arguments = ["--action", "stop", *map(str, cluster.layout_args)]
-    # A program that nobody runs. With the real one, other clusters on this host would count.
+    # Name a server script that no process runs, or other clusters on this host would be found.
     assert main(arguments, cluster.data_dir / "nobody.py") == 0
     assert not cluster.data_dir.exists()
 
 
 @pytest.mark.cluster
 def test_stop_subcommand_kills_a_node_that_ignores_sigterm(make, monkeypatch):
-    """The output says that SIGKILL was needed."""
     monkeypatch.setenv("FAKE_STUBBORN", "node2")
     cluster = make(nodes=2, stop_timeout_s=0.5)
     cluster.begin()
@@ -445,7 +436,7 @@ def test_stop_subcommand_kills_a_node_that_ignores_sigterm(make, monkeypatch):
 
 @pytest.mark.cluster
 def test_stopping_a_cluster_waits_until_its_ports_are_free(make, monkeypatch):
-    """Otherwise a start right after the stop would find them in use."""
+    """Otherwise a start right after the stop would find the ports in use."""
     cluster = make(nodes=1)
     cluster.begin()
     answers = [True, True, False, False]
@@ -466,7 +457,7 @@ def test_stopping_a_cluster_waits_until_its_ports_are_free(make, monkeypatch):
 def test_manager_commands_without_a_cluster_fail_and_create_no_directory(
     make, capsys, nobody: str, action: str
 ):
-    """Perhaps the name of the directory is mistyped. Nobody has asked for a new cluster."""
+    """The directory's name may be mistyped, and the user has not asked for a new cluster."""
     cluster = make(nodes=1)
     argv = ["--action", *action.replace("NOBODY", nobody).split(), *map(str, cluster.layout_args)]
 
@@ -482,7 +473,7 @@ def test_manager_commands_without_a_cluster_fail_and_create_no_directory(
 
 @pytest.mark.slow
 def test_manager_says_how_to_install_a_missing_package():
-    """It is easy to forget the virtual environment. -S hides what is installed."""
+    """Python's -S flag hides installed packages, as if the virtual environment were not active."""
     done = subprocess.run(
         [sys.executable, "-S", ROOT / "cluster_manager.py", "--help"],
         capture_output=True,
@@ -500,15 +491,15 @@ def test_manager_says_how_to_install_a_missing_package():
         ("backup --to DIR/missing/b.kv", 1, "there is no directory DIR/missing: --to names the"),
         ("export --to DIR", 1, "DIR is a directory: --to names the file to write"),
         ("certs --to DIR/file", 1, "DIR/file is a file: --to names the directory for the cert"),
-        ("verify DIR/pipe", 1, "DIR/pipe is not a file"),  # to read from it could take for ever
+        # Reading from a named pipe could block for ever.
+        ("verify DIR/pipe", 1, "DIR/pipe is not a file"),
         ("start --data-dir DIR/file", 2, "--data-dir: DIR/file is not a directory"),
     ],
 )
 def test_manager_says_why_a_path_argument_is_unusable(
     make, tmp_path, capsys, monkeypatch, action: str, exit_status: int, message: str
 ):
-    """Before anything is asked of the cluster, and without an errno."""
-    monkeypatch.chdir(tmp_path)  # where a person runs the tests there may be a cluster
+    monkeypatch.chdir(tmp_path)  # The real working directory may contain a cluster.
     (tmp_path / "file").touch()
     os.mkfifo(tmp_path / "pipe")
     ports = ["--base-port", str(make(nodes=1).base_port)]
@@ -521,7 +512,6 @@ def test_manager_says_why_a_path_argument_is_unusable(
 
 
 def test_manager_gives_up_waiting_for_another_managers_lock(make):
-    """Two managers never start or stop nodes of one directory at the same time."""
     one, other = make(), make(clock=itertools.count().__next__)
 
     with one._local.locked(), pytest.raises(ClusterBusyError, match="another"):
@@ -538,7 +528,7 @@ DESIGN_FIELDS = [
 
 @pytest.mark.cluster
 def test_status_exits_with_0_only_while_a_majority_is_healthy(cluster: Cluster):
-    """0 means that a majority is healthy. Scripts rely on the names of the fields in the JSON."""
+    """Scripts rely on the exit status and on the field names in the JSON."""
     argv = ("--action", "status", "--data-dir", cluster.data_dir)
     cluster.begin()
     # On a busy machine a node may answer late.
@@ -569,7 +559,7 @@ def test_status_exits_with_0_only_while_a_majority_is_healthy(cluster: Cluster):
 
 @pytest.mark.cluster
 def test_status_shows_a_hung_node_as_alive_but_not_healthy(make):
-    """A suspended process does not notice SIGTERM either, so the manager wakes it to stop it."""
+    """A suspended process can't handle SIGTERM, so the manager must resume it in order to stop it."""
     cluster = make(nodes=2)
     cluster.begin()
     cluster.suspend("node2")
@@ -586,7 +576,7 @@ def test_status_shows_a_hung_node_as_alive_but_not_healthy(make):
 
 
 def test_status_shows_a_node_whose_port_is_not_open_yet_as_starting(make, monkeypatch, capsys):
-    """It must not look dead. After a minute it does not count as starting any more."""
+    """A node counts as starting only for ``OPENS_PORT_S_MAX``, and then as not answering."""
     cluster = make(nodes=1)
     arguments = ["--action", "status", *map(str, cluster.layout_args)]
 
@@ -610,7 +600,6 @@ def test_manager_reports_a_connection_closed_without_an_answer():
 
 
 def test_status_table_omits_columns_without_data(make, capsys):
-    """The ports are left, where the nodes would be. The way out is named, --endpoints too."""
     cluster = make(nodes=1)
 
     assert main(["--action", "status", *map(str, cluster.layout_args)]) == 1
@@ -646,7 +635,6 @@ def test_status_raises_alarms_after_a_crash_but_not_after_a_stop(make, capsys):
 
 @pytest.mark.cluster
 def test_interrupting_the_cluster_monitor_leaves_the_nodes_running(make):
-    """A node that dies is back at once. Ctrl-C ends the monitor, not the nodes."""
     cluster = make(nodes=1)
     cluster.begin()
     cluster.end()
@@ -682,13 +670,13 @@ class Clock:
 def watched(
     make: Callable[..., Cluster], exit_status: int
 ) -> tuple[Cluster, Clock, list[tuple[object, ...]]]:
-    """A cluster of one node that dies at each start, with its clock and its starts."""
+    """Return a one-node cluster whose node exits at each start, its clock, and its list of starts."""
     clock = Clock()
     starts: list[tuple[object, ...]] = []
 
     def spawn(*argv: object, **_: object) -> SimpleNamespace:
         starts.append(argv)
-        no_pid = 2**22  # higher than any on Linux
+        no_pid = 2**22  # higher than any pid on Linux
         return SimpleNamespace(pid=no_pid, create_time=lambda: 0.0, poll=lambda: exit_status)
 
     cluster = make(nodes=1, spawn=spawn, clock=clock)
@@ -699,7 +687,7 @@ def watched(
 
 @pytest.mark.slow
 def test_cluster_monitor_backs_off_exponentially_if_a_node_keeps_crashing(make):
-    """At once, then after 1, 2, 4 ... 30 s. The backoff resets after a minute's run."""
+    """The backoff is reset once the node has run for a minute."""
     cluster, clock, starts = watched(make, exit_status=3)
     pauses = []
 
@@ -724,7 +712,6 @@ def test_cluster_monitor_backs_off_exponentially_if_a_node_keeps_crashing(make):
     [(78, "its data or its cluster is wrong"), (79, "it was removed from the cluster")],
 )
 def test_cluster_monitor_does_not_restart_a_removed_or_misconfigured_node(make, exit_status, why):
-    """Its data or its cluster is wrong, or it was removed."""
     cluster, clock, starts = watched(make, exit_status)
 
     events = cluster.watch()
@@ -737,7 +724,7 @@ def test_cluster_monitor_does_not_restart_a_removed_or_misconfigured_node(make, 
 
 
 def test_cluster_monitor_does_not_restart_a_node_that_was_stopped_on_purpose(make):
-    """A node that is missing while another manager works has not died. A stop removes the pid file."""
+    """Another manager's stop holds the lock while it works, and then removes the pid file."""
     cluster, _, starts = watched(make, exit_status=1)
 
     with make(nodes=1)._local.locked():
@@ -794,7 +781,6 @@ def test_cluster_monitor_does_not_restart_a_node_that_was_stopped_on_purpose(mak
     ],
 )
 def test_manager_exits_with_2_and_a_reason_on_invalid_arguments(argv, message, capsys, make):
-    """Wrong arguments are refused before anything starts. That includes those for the servers."""
     cluster = make(nodes=1)
     where = ["--base-port", str(cluster.base_port), "--data-dir", str(cluster.data_dir)]
     with pytest.raises(SystemExit) as caught:
@@ -806,7 +792,7 @@ def test_manager_exits_with_2_and_a_reason_on_invalid_arguments(argv, message, c
 
 
 def test_manager_refuses_a_config_file_that_makes_every_node_bootstrap(make, tmp_path):
-    """Each node would bootstrap a cluster of its own."""
+    """Each node would bootstrap a separate cluster."""
     (tmp_path / "kv.toml").write_text("primary = true")
 
     with pytest.raises(ConfigError, match=r"remove `primary` from .*kv\.toml"):
@@ -815,7 +801,7 @@ def test_manager_refuses_a_config_file_that_makes_every_node_bootstrap(make, tmp
 
 @pytest.mark.cluster
 def test_manager_reuses_the_server_flags_each_time_it_starts_the_cluster(make):
-    """A restart without them would silently change the cluster."""
+    """Otherwise a restart would silently change the cluster's settings."""
     cluster = make(nodes=1)
     done = run("--action", "start", *cluster.layout_args, "--", "--replication", "async")
     assert done.stdout.splitlines()[0] == (
@@ -824,7 +810,7 @@ def test_manager_reuses_the_server_flags_each_time_it_starts_the_cluster(make):
     assert done.stdout.splitlines()[-1] == "Flags of all nodes: --replication=async"
     [argv] = cluster.argv("node1")
     assert argv[-2:] == ["--replication=async", "--primary"]
-    # With its own address alone it joins no other cluster.
+    # With only its own address in --join, the node can't join another cluster.
     assert f"--join=127.0.0.1:{cluster.base_port}" in argv
 
     def flags_of_next_start(*more: str) -> list[str]:
@@ -846,7 +832,7 @@ def test_manager_reuses_the_server_flags_each_time_it_starts_the_cluster(make):
 
 @pytest.mark.cluster
 def test_manager_asks_for_a_restart_if_new_flags_differ_from_those_of_running_nodes(make):
-    """They would reach none of the nodes, or only those that were down."""
+    """The new flags would reach only the nodes that are down, if any."""
     cluster = make(server_args=["--fsync", "no"])
     cluster.begin()
     other = make(nodes=None, server_args=["--backup-every", "6h"])
@@ -880,7 +866,6 @@ def test_manager_starts_no_node_if_a_server_flag_names_a_missing_file(make):
 
 
 def test_node_that_has_not_joined_yet_is_not_reported_as_part_of_another_cluster(make, monkeypatch):
-    """It was started by hand, and belongs to no cluster yet."""
     cluster = make(nodes=1)
     waiting = replace(cluster.status().nodes[0], role="LEARNER", managed=True)
     monkeypatch.setattr(cluster, "_status_locked", lambda: summarize([waiting], None, ()))
@@ -890,7 +875,7 @@ def test_node_that_has_not_joined_yet_is_not_reported_as_part_of_another_cluster
 
 @pytest.mark.cluster
 def test_manager_reports_nodes_that_run_from_another_data_directory(make, tmp_path: Path):
-    """With a mistyped directory, the ports of a running cluster look like its own."""
+    """With a mistyped --data-dir, the manager finds another cluster's nodes on its ports."""
     cluster = make(nodes=1)
     cluster.begin()
     other = tmp_path / "other"
@@ -900,7 +885,7 @@ def test_manager_reports_nodes_that_run_from_another_data_directory(make, tmp_pa
     status = run("--action", "status", *shape)
     remove = run("--action", "remove", "--node-id", "node1", *shape)
     start = run("--action", "start", *shape)
-    # This one finds the processes even if the cluster has other ports.
+    # ``stop`` finds the other cluster's processes even if they use different ports.
     stop = run("--action", "stop", "--base-port", find_free_ports(1)[0], "--data-dir", other)
 
     output = " ".join(status.stdout.split())
@@ -936,7 +921,6 @@ def test_cluster_start_completes_when_its_stdout_is_closed(make):
 
 
 def test_allocated_ports_are_consecutive_and_below_the_ephemeral_range():
-    """All are below the ports that the kernel gives to outgoing connections."""
     ports = find_free_ports(5)
 
     assert ports == list(range(ports[0], ports[0] + 5))

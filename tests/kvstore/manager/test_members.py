@@ -1,4 +1,4 @@
-"""The manager changes a running cluster: members, leadership, restarts. With fake nodes."""
+"""The manager changes a running cluster of fake nodes: members, leadership and restarts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def members(cluster: Cluster) -> list[str]:
 
 
 def aside(cluster: Cluster) -> list[str]:
-    """The names of the directories that were set aside, without the time in them."""
+    """Return the names of the data directories that were set aside, without their timestamps."""
     return sorted(path.name.split("-")[0] for path in cluster.data_dir.glob("*.*-*"))
 
 
@@ -40,7 +40,6 @@ def aside(cluster: Cluster) -> list[str]:
 
 
 def test_manager_refuses_to_add_an_existing_node_or_replace_a_running_node(cluster: Cluster):
-    """Two processes must never have one name, and a running node is not lost."""
     before = pids(cluster)
 
     with pytest.raises(ManagerError, match=r"node2 already exists.*cluster_manager.py replace"):
@@ -58,7 +57,6 @@ def test_manager_refuses_to_add_an_existing_node_or_replace_a_running_node(clust
 
 
 def test_last_remaining_voter_cannot_be_removed(make):
-    """A learner can't lead. To end a cluster, stop it."""
     cluster = make(nodes=1)
     cluster.begin()
     cluster.add("copy", True, cluster.output_lines.append)
@@ -75,10 +73,7 @@ def test_last_remaining_voter_cannot_be_removed(make):
 
 
 def test_rolling_restart_restarts_the_primary_last_after_a_leadership_transfer(cluster: Cluster):
-    """The next node goes only when the one before votes again. A node that is down is the first.
-
-    So the majority is as large as possible when a node that serves is stopped.
-    """
+    """A node that is already down is restarted first, so that the quorum is never at risk."""
     before = pids(cluster)
     cluster.kill_node("node3")
 
@@ -120,7 +115,6 @@ def test_rolling_restart_reports_its_result_after_the_nodes_have_reconnected(
 
 
 def test_rolling_restart_stops_at_a_node_that_does_not_come_back(cluster: Cluster, monkeypatch):
-    """The other nodes keep running, and the exit status is 1."""
     before = pids(cluster)
     monkeypatch.setenv("FAKE_DIES", "node2")
 
@@ -134,7 +128,6 @@ def test_rolling_restart_stops_at_a_node_that_does_not_come_back(cluster: Cluste
 
 
 def test_rolling_restart_refuses_to_break_the_majority(make):
-    """Two nodes tolerate no failure. To restart them, stop both."""
     cluster = make(nodes=2)
     cluster.begin()
     before = pids(cluster)
@@ -146,7 +139,6 @@ def test_rolling_restart_refuses_to_break_the_majority(make):
 
 
 def test_interrupted_rolling_restart_leaves_no_node_down(cluster: Cluster, monkeypatch):
-    """After a Ctrl-C during its stop, the node is started all the same."""
     monkeypatch.setenv("FAKE_STUBBORN", "node2")
     cluster.kill_node("node2")
     cluster.start_node("node2")
@@ -169,7 +161,6 @@ def test_interrupted_rolling_restart_leaves_no_node_down(cluster: Cluster, monke
 
 
 def test_restart_of_a_stopped_cluster_starts_its_nodes(make):
-    """The same command helps after a reboot. A change of the members needs a majority."""
     cluster = make(nodes=1)
     cluster.begin()
     cluster.end()
@@ -187,8 +178,7 @@ def test_restart_of_a_stopped_cluster_starts_its_nodes(make):
 
 
 def test_manual_failover_promotes_the_requested_node(make, monkeypatch):
-    """Without a name any other node leads. To name the primary changes nothing."""
-    monkeypatch.setenv("FAKE_BUSY", "node1")  # it is asked again
+    monkeypatch.setenv("FAKE_BUSY", "node1")  # node1 refuses at first, so the manager must retry.
     cluster = make()
     cluster.begin()
     cluster.output_lines.clear()
@@ -226,7 +216,6 @@ def test_manager_waits_until_an_added_node_becomes_a_voter(cluster: Cluster, mak
 
 
 def test_node_added_as_a_learner_stays_a_learner_after_a_restart(cluster: Cluster):
-    """Not after a later start either, and the cluster tolerates no further failure."""
     cluster.add("copy", True, cluster.output_lines.append)
 
     assert cluster.output_lines == [
@@ -251,7 +240,6 @@ def test_node_added_as_a_learner_stays_a_learner_after_a_restart(cluster: Cluste
 def test_failed_attempt_to_add_a_node_leaves_nothing_behind(
     make, monkeypatch, behaviour: str, is_interrupted: bool, message: str | None
 ):
-    """No member, no process and no record of the node is left."""
     monkeypatch.setenv(f"FAKE_{behaviour}", "node4")
     clock = FakeTimeoutClock("node4 is not a voter yet", is_interrupted)
     cluster = make(clock=clock)
@@ -270,7 +258,6 @@ def test_failed_attempt_to_add_a_node_leaves_nothing_behind(
 
 
 def test_removing_a_node_stops_its_process_but_keeps_its_data(cluster: Cluster):
-    """The primary hands over first: nobody waits for an election. A new member may take the name."""
     removed = cluster.status().member("node1")
     assert removed is not None
 
@@ -298,7 +285,6 @@ def test_removing_a_node_stops_its_process_but_keeps_its_data(cluster: Cluster):
 
 
 def test_manager_refuses_to_remove_a_node_that_the_majority_needs(cluster: Cluster):
-    """If one of three nodes is down, only that one may go."""
     cluster.kill_node("node3")
 
     with pytest.raises(ManagerError, match="node2 is not removed now: without it, it takes 2 of 2"):
@@ -310,7 +296,6 @@ def test_manager_refuses_to_remove_a_node_that_the_majority_needs(cluster: Clust
 
 
 def test_manager_can_remove_a_member_that_runs_on_another_host(cluster: Cluster, nobody: str):
-    """Its machine may be gone permanently."""
     join_from_elsewhere(cluster, nobody)
 
     cluster.remove("far", cluster.output_lines.append)
@@ -321,7 +306,7 @@ def test_manager_can_remove_a_member_that_runs_on_another_host(cluster: Cluster,
 
 
 def join_from_elsewhere(cluster: Cluster, address: str) -> None:
-    """Add "far", which is no node of this manager: a learner whose process has ended."""
+    """Add a learner named "far" that this manager does not run, and whose process has ended."""
     path = cluster.data_dir / "fake.json"
     fields = json.loads(path.read_text())
     host, port = address.split(":")
@@ -342,7 +327,7 @@ def join_from_elsewhere(cluster: Cluster, address: str) -> None:
 
 
 def test_manager_forgets_a_node_that_a_client_removed_from_the_cluster(cluster: Cluster):
-    """After MEMBER REMOVE the node ends by itself, and later starts leave it out."""
+    """After MEMBER REMOVE, the node exits by itself."""
     query_node(cluster.node("node1").local_address, "MEMBER REMOVE node3")
     eventually(lambda: cluster.running() == ["node1", "node2"], "node3 has exited")
 
@@ -363,7 +348,6 @@ def test_manager_forgets_a_node_that_a_client_removed_from_the_cluster(cluster: 
 
 
 def test_manager_shows_node_alarms_and_snapshot_progress(make, monkeypatch):
-    """A node with a full disk is healthy, but somebody has to know. A snapshot may take long."""
     monkeypatch.setenv("FAKE_TROUBLED", "node1")
     monkeypatch.setenv("FAKE_INSTALLING", "node2")
     clock = FakeTimeoutClock("node2 is copying the data: 42%")
@@ -379,7 +363,6 @@ def test_manager_shows_node_alarms_and_snapshot_progress(make, monkeypatch):
 
 
 def test_growing_a_cluster_reuses_the_names_of_removed_nodes(cluster, make):
-    """Recorded nodes keep their names and ports."""
     cluster.remove("node2", cluster.output_lines.append)
     four = make(nodes=4)
 
@@ -391,7 +374,7 @@ def test_growing_a_cluster_reuses_the_names_of_removed_nodes(cluster, make):
 
 
 def test_cluster_monitor_restarts_a_newly_added_node_that_crashes(cluster: Cluster, make):
-    """The monitor reads the record at every poll."""
+    """The monitor rereads ``cluster.json`` at every poll, and so sees the new node."""
     other = make(nodes=None)
     other.add("node4", report=other.output_lines.append)
     other.kill_node("node4")
@@ -409,7 +392,7 @@ def test_cluster_monitor_restarts_a_newly_added_node_that_crashes(cluster: Clust
 
 
 def test_replacing_a_lost_node_gives_it_a_new_member_id(cluster: Cluster):
-    """The vote of the old member never counts again."""
+    """With a new id, the node can't be mistaken for the old member, whose votes it has forgotten."""
     old = cluster.status().node("node2").member_id
     cluster.kill_node("node2")
     shutil.rmtree(cluster.node("node2").directory)
@@ -427,7 +410,7 @@ def test_replacing_a_lost_node_gives_it_a_new_member_id(cluster: Cluster):
 
 
 def test_replacing_a_node_can_be_retried_after_a_failed_attempt(cluster: Cluster, monkeypatch):
-    """The old member is gone by then. Its damaged directory is kept: it may show the cause."""
+    """The first attempt has already removed the old member, and set its directory aside."""
     cluster.kill_node("node2")
     (cluster.node("node2").directory / "identity.json").write_text("torn {")
     with monkeypatch.context() as patched:
@@ -442,7 +425,6 @@ def test_replacing_a_node_can_be_retried_after_a_failed_attempt(cluster: Cluster
 
 
 def test_replacement_for_a_lost_remote_node_starts_on_the_local_host(cluster: Cluster, nobody: str):
-    """The new node runs on this host."""
     join_from_elsewhere(cluster, nobody)
 
     cluster.replace("far", cluster.output_lines.append)
@@ -452,7 +434,7 @@ def test_replacement_for_a_lost_remote_node_starts_on_the_local_host(cluster: Cl
 
 
 def test_manager_refuses_to_replace_a_remote_node_that_is_still_running(cluster: Cluster):
-    """The manager asks the node itself, because it cannot see its process."""
+    """The manager can't see a remote process, so it queries the node."""
 
     class Far(socketserver.StreamRequestHandler):
         def handle(self) -> None:

@@ -1,4 +1,4 @@
-"""All keys migrate to a Redis Cluster, and back."""
+"""Migrating all keys to a Redis Cluster, and back."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_migration_treats_a_copied_key_as_equal_only_if_value_and_expiry_match()
 
 
 def test_migration_does_not_report_keys_of_unknown_types_as_equal() -> None:
-    """One that nobody here knows may be the same: that has to be said."""
+    """A value of an unknown type can't be compared, so the comparison must raise an error."""
     ours = KeyCopy(None, encode_dump(SetValue([b"a"])))
     array, unknown = bytes.fromhex("1c01000003016b"), b"\x63\x01v"
 
@@ -74,7 +74,7 @@ def test_migration_gives_up_without_pausing_writes_if_it_cannot_catch_up(
     source = mock.Mock()
     source.take_changed_keys.return_value = {b"large"}
     source.read.return_value = []
-    monkeypatch.setattr(migrate, "CATCH_UP_ROUND_S_MAX", 0.0)  # nothing is as short
+    monkeypatch.setattr(migrate, "CATCH_UP_ROUND_S_MAX", 0.0)  # No catch-up round can be this fast.
 
     with pytest.raises(ManagerError, match="too many writes"):
         migrate._Migration(source, mock.Mock(), 1, mock.Mock())._cut_over([])
@@ -84,13 +84,15 @@ def test_migration_gives_up_without_pausing_writes_if_it_cannot_catch_up(
 
 @pytest.fixture
 def steps() -> list[object]:
-    """What ``_cut_over`` of ``settled_move`` has done: how many keys it wrote, and what it asked for."""
+    """Return the list in which ``settled_move`` records its requests and its counts of written
+    keys.
+    """
     return []
 
 
 @pytest.fixture
 def settled_move(steps: list[object]) -> migrate._Migration:
-    """Two keys have changed since the comparison."""
+    """Return a migration between mocks, in which two keys have changed since the last copy."""
     source, target = mock.Mock(), mock.Mock(shards=[])
     source.take_changed_keys.side_effect = chain([{b"a", b"b"}], repeat(set()))
     source.read.side_effect = lambda keys: [dict.fromkeys(keys, NO_KEY)] if keys else []
@@ -105,7 +107,7 @@ def settled_move(steps: list[object]) -> migrate._Migration:
 def test_migration_copies_a_backlog_of_changed_keys_before_pausing_writes(
     settled_move: migrate._Migration, steps: list[object]
 ) -> None:
-    """Else the stop would be over before all are there, and in vain."""
+    """Otherwise the write pause could run out before all the keys are copied."""
     settled_move._cut_over([])
 
     assert steps == [2, "STOP", "DUMP", "FINISH"]
@@ -114,8 +116,8 @@ def test_migration_copies_a_backlog_of_changed_keys_before_pausing_writes(
 def test_migration_delays_the_cutover_until_the_target_has_replicated_all_writes(
     settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They would be lost if the target's master died now."""
-    monkeypatch.setattr(migrate, "WRITE_PAUSE_MS", 0)  # it has waited for so long
+    """Unreplicated writes would be lost if the target's master failed after the cutover."""
+    monkeypatch.setattr(migrate, "WRITE_PAUSE_MS", 0)  # The write pause runs out at once.
     is_replicated = mock.Mock(side_effect=[False, True])
     monkeypatch.setattr(settled_move._target, "is_replicated", is_replicated)
 
@@ -127,7 +129,9 @@ def test_migration_delays_the_cutover_until_the_target_has_replicated_all_writes
 def test_migration_does_not_copy_keys_again_once_clients_have_switched_to_the_target(
     settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Programs write to the target by then."""
+    """After the cutover, clients write to the target, and another copy would overwrite their
+    writes.
+    """
     for store in (settled_move._source, settled_move._target):
         monkeypatch.setattr(store, "scan_pages", list)
     monkeypatch.setattr(
@@ -178,7 +182,7 @@ def shared_target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.Re
 
 
 def _join(one: Any, other: Any) -> None:
-    """Let each have half of the slots."""
+    """Join two Redis servers into a cluster in which each has half of the slots."""
     for client, first in ((one, 0), (other, SLOTS // 2)):
         client.execute_command("CLUSTER", "ADDSLOTSRANGE", first, first + SLOTS // 2 - 1)
     port = other.connection_pool.connection_kwargs["port"]
@@ -197,14 +201,14 @@ def names(target: Any) -> list[str]:
 
 @pytest.fixture
 def target(shared_target: Any) -> Any:
-    """It is empty."""
+    """Empty the target cluster, and return a client of it."""
     shared_target.flushall(target_nodes="primaries")
     return shared_target
 
 
 @pytest.fixture
 def here(nodes: Cluster) -> Any:
-    """A client of the cluster, which is empty."""
+    """Reset the source cluster to empty and serving, and return a client of it."""
     nodes.heal()
     client: Any = redis.Redis(port=nodes.address("node2").port)
     client.execute_command("HANDOVER", "RETURN")
@@ -213,7 +217,7 @@ def here(nodes: Cluster) -> Any:
 
 
 def run(nodes: Cluster, target: Any, *, back: bool = False, **options: Any) -> str:
-    """The command's output, followed by the reason if it fails."""
+    """Run a migration and return its output, followed by the error if it fails."""
     (node, *_) = target.get_primaries()
     output: list[str] = []
     act = nodes.manager.move_back if back else nodes.manager.move
@@ -231,7 +235,7 @@ def test_keys_of_all_types_migrate_to_a_redis_cluster_and_back(
     contents = {
         f"type {data[0]}": encode_dump(value)
         for data, value in VALUES.items()
-        if not isinstance(value, ExpiringHashValue)  # Redis 7.0 does not know them
+        if not isinstance(value, ExpiringHashValue)  # Redis 7.0 has no hash field expiry.
     }
     for key, dump in contents.items():
         here.restore(key, 0, dump)
@@ -275,7 +279,6 @@ def test_import_from_one_redis_cluster_node_copies_the_keys_of_all_shards(
 def test_migration_under_load_applies_each_write_exactly_once(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
-    """Also if the primary dies meanwhile. The program goes on in the target."""
     counts = [0] * 4
     has_begun, has_moved = threading.Event(), threading.Event()
 
@@ -338,7 +341,7 @@ def test_migration_loses_no_acknowledged_write(nodes: Cluster, target: Any, here
 def test_migration_copies_keys_again_to_a_target_shard_that_lost_its_data(
     nodes: Cluster, target: Any, here: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one without a replica that was restarted. It is noticed even after the comparison."""
+    """A shard restarts without its data after the keys were compared, just before the cutover."""
     keys = {f"key {number}": b"%d" % number for number in range(100)}
     here.mset(keys)
     switch = migrate._Migration._cut_over
@@ -359,7 +362,7 @@ def test_migration_copies_keys_again_to_a_target_shard_that_lost_its_data(
 def test_migration_still_recognizes_its_target_redis_after_a_flushall(
     target: Any,
 ) -> None:
-    """Else the next command would take them for somebody else's."""
+    """Without the marker, a later run would take the copied keys for another application's."""
     (node, *_) = target.get_primaries()
     with closing(TargetStore(f"redis://127.0.0.1:{node.port}")) as keys:
         keys.set_marker("cluster")
@@ -388,7 +391,7 @@ def test_migration_lists_all_preflight_failures_and_writes_nothing(
 def test_second_concurrent_migration_is_refused(
     nodes: Cluster, target: Any, here: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The slower one would write old values over new ones in the target."""
+    """The slower migration would overwrite new values in the target with old ones."""
     here.set("k", 1)
     output: list[str] = []
     copy = migrate._Migration.run
@@ -410,9 +413,9 @@ def test_running_an_interrupted_migration_again_completes_it(
     here: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What was deleted here since is deleted there too."""
     here.mset({"a": 1, "b": 1, "c": 1})
-    copy = mock.Mock(side_effect=[None, KeyboardInterrupt])  # before writes stop, and after
+    # The first copy succeeds, and the one during the write pause is interrupted.
+    copy = mock.Mock(side_effect=[None, KeyboardInterrupt])
     with monkeypatch.context() as patch:
         patch.setattr(migrate._Migration, "_copy", copy)
         with pytest.raises(KeyboardInterrupt):

@@ -1,4 +1,4 @@
-"""How the manager describes nodes that run, but do not simply tell their status."""
+"""How the manager describes nodes that are running but don't answer STATUS normally."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NOT_JOINED = "Not healthy: no node that answers has joined a cluster yet."
 
 @contextmanager
 def answering(reply: Callable[[bytes], bytes]) -> Iterator[Address]:
-    """A node that serves one connection at a time."""
+    """Yield the address of a fake node that answers each request with ``reply(request)``."""
 
     def serve() -> None:
         while not done.is_set():
@@ -65,7 +65,7 @@ def test_manager_recognizes_an_unjoined_node_even_when_using_a_password(monkeypa
 
 @pytest.mark.slow
 def test_manager_distrusts_a_cluster_member_that_answers_without_tls(monkeypatch, tmp_path: Path):
-    """It never gets the password."""
+    """The manager must never send the password over a connection without TLS."""
     authority = make_certificates(tmp_path).authority
     login = Login(password="secret", speaks_tls=True, authority=authority)
     monkeypatch.setattr(node_client, "_login", login)

@@ -103,7 +103,7 @@ def test_manually_started_nodes_keep_their_flags_when_the_manager_restarts_them(
 
 
 def leave_data(home: Path, port: int, *flags: str, **environ: str) -> Path:
-    """The directory of a node1 that was started by hand with these settings, and has stopped."""
+    """Create and return the directory of a stopped node1 that was started by hand with ``flags``."""
     (directory := home / "node1").mkdir()
     (directory / IDENTITY_NAME).write_text('{"cluster_id": "c", "member_id": "m"}')
     write_last_flags(
@@ -113,7 +113,7 @@ def leave_data(home: Path, port: int, *flags: str, **environ: str) -> Path:
 
 
 def command_of(home: Path, port: int, node_id: str, given: list[str] | None = None) -> list[str]:
-    """The command with which the manager would start this node."""
+    """Return the command with which the manager would start this node."""
     spawn = Mock(return_value=psutil.Process())
     ClusterManager(None, port, home, given, spawn=spawn).start_node(node_id)
     return spawn.call_args.args[0]

@@ -38,9 +38,9 @@ RESCUED_WRITES = 200
 
 @contextmanager
 def writing(cluster: Cluster) -> Iterator[Callable[[], None]]:
-    """A client that writes beside the ``with`` block. In the end every node has all that it wrote.
+    """Keep a client writing during the ``with`` block, and then check that no write was lost.
 
-    Gives a function that waits until more writes are answered.
+    Yield a function that waits until more writes have been acknowledged.
     """
     written = 0
     enough = threading.Event()
@@ -74,27 +74,26 @@ def writing(cluster: Cluster) -> Iterator[Callable[[], None]]:
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Cluster]:
-    """A cluster with endless election timeouts: a test that needed one would never end."""
+    """Yield a cluster with endless election timeouts, so a test that relies on one hangs."""
     with Cluster(*ENDLESS_TIMERS) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def cluster(shared: Cluster) -> Cluster:
-    """Its nodes run, whatever the last test did."""
+    """Return the shared cluster, after restarting any node that an earlier test left down."""
     shared.heal()
     return shared
 
 
 def silent(_: str) -> None:
-    """A report that drops its line."""
+    """Discard a line of the manager's output."""
 
 
 # ---- Leadership ----------------------------------------------------------------------------------
 
 
 def test_client_keeps_writing_without_errors_during_a_manual_failover(cluster):
-    """The old primary hands over, and the new one serves at once."""
     with writing(cluster) as goes_on:
         cluster.manager.failover("node3", silent)
         goes_on()
@@ -104,7 +103,6 @@ def test_client_keeps_writing_without_errors_during_a_manual_failover(cluster):
 
 
 def test_writing_client_sees_no_error_during_a_rolling_restart(cluster):
-    """Members and data are as before, and no election timeout passes."""
     before = cluster.manager.status()
 
     with writing(cluster):
@@ -120,7 +118,7 @@ def test_writing_client_sees_no_error_during_a_rolling_restart(cluster):
 
 
 def test_node_that_lost_its_directory_rejoins_as_a_new_member_at_the_next_start(cluster):
-    """The new member has another id, so the old vote never counts again."""
+    """With a new id, the node can't be mistaken for the old member, whose votes it has forgotten."""
     victim = cluster.secondaries()[0]
     old = cluster.manager.status().member(victim)
     assert old is not None
@@ -138,7 +136,6 @@ def test_node_that_lost_its_directory_rejoins_as_a_new_member_at_the_next_start(
 
 
 def test_writing_client_sees_no_error_while_the_cluster_grows_and_shrinks():
-    """From 1 node to 3, to 5 and back to 3. The first primary is among those that leave."""
     with Cluster(nodes=1) as cluster:
         manager = cluster.manager
         with writing(cluster):
@@ -153,7 +150,6 @@ def test_writing_client_sees_no_error_while_the_cluster_grows_and_shrinks():
 
 
 def test_added_learner_gets_the_data_but_no_vote(cluster):
-    """It answers stale reads, and no majority waits for it."""
     cluster.manager.add("copy", True, report=silent)
     cluster.ask(cluster.primary(), "SET shared value")
 
@@ -168,7 +164,6 @@ def test_added_learner_gets_the_data_but_no_vote(cluster):
 
 
 def test_new_node_is_refused_if_a_running_node_has_the_same_name(cluster, tmp_path):
-    """A directory and ports of its own do not make it another node."""
     [port] = find_free_ports(1)
     join = ",".join(map(str, cluster.manager.addresses))
     argv = ["--node-id", "node2", "--port", str(port), "--data-dir", str(tmp_path / "node2")]
@@ -187,14 +182,13 @@ def test_new_node_is_refused_if_a_running_node_has_the_same_name(cluster, tmp_pa
 
 
 def test_manager_does_not_restart_a_node_that_exited_because_it_was_removed(cluster):
-    """A removed node must not come back by itself."""
     victim = cluster.secondaries()[0]
 
     answer = cluster.ask(cluster.primary(), f"MEMBER REMOVE {victim}")
 
     assert answer["status"] == "OK"
-    # As in life, the monitor has not started the node, so the kernel does not tell it the exit
-    # status.
+    # This monitor is not the node's parent process, so it can't get the exit status from the
+    # kernel.
     monitor = ClusterManager(None, None, cluster.manager.data_dir)
     [event] = cluster.eventually(monitor.watch, "the removed node ends")
     assert event.startswith(f"{victim} exited with status {EXIT_REMOVED}: it was removed")
@@ -207,7 +201,6 @@ def test_manager_does_not_restart_a_node_that_exited_because_it_was_removed(clus
 
 
 def test_cluster_stops_cleanly_while_a_client_is_connected(cluster):
-    """The primary hands over if it can, and waits for nobody else."""
     output: list[str] = []
     with cluster.resp(cluster.primary()) as connection:
         assert connection.ask("PING") == "PONG"
@@ -221,7 +214,6 @@ def test_cluster_stops_cleanly_while_a_client_is_connected(cluster):
 
 
 def test_cluster_restored_from_a_backup_has_every_key(tmp_path: Path):
-    """Even the last write before the backup. The old nodes cannot join."""
     path = tmp_path / "backup.kv"
     with Cluster(*STEADY_TIMERS) as cluster, cluster.client() as client:
         old = cluster.manager.status()
@@ -253,14 +245,14 @@ def test_cluster_restored_from_a_backup_has_every_key(tmp_path: Path):
 
 @pytest.mark.proof
 def test_backup_from_the_last_surviving_node_has_every_acknowledged_write(tmp_path):
-    """The survivor does not know what is committed, and has applied nothing since its restart."""
+    """The survivor does not know the commit index, and has applied nothing since its restart."""
     path = tmp_path / "rescued.kv"
     with Cluster(*STEADY_TIMERS) as cluster:
         with cluster.client() as client:
             for number in range(RESCUED_WRITES):
                 assert client.set(f"key:{number}", number)
             client.incr("counter", 5)
-        cluster.await_in_sync()  # so the survivor's log has everything
+        cluster.await_in_sync()  # Make sure that the survivor's log has every write.
         cluster.kill(*cluster.node_ids)
         cluster.start("node3")
         address = cluster.node("node3").local_address
@@ -293,7 +285,7 @@ def test_backup_from_the_last_surviving_node_has_every_acknowledged_write(tmp_pa
 
 
 def test_node_without_persistence_rejoins_as_a_new_member_after_a_crash(tmp_path: Path):
-    """No write is lost while a majority lives. After a stop of all, only a backup has the data."""
+    """Once all nodes have stopped, only a backup still has the data."""
     with Cluster("--in-memory", *STEADY_TIMERS) as cluster:
         victim = cluster.secondaries()[0]
         old = cluster.manager.status().member(victim)

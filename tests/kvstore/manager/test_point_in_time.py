@@ -30,11 +30,11 @@ VALUE: Final = "x" * 400
 
 
 class Accident(NamedTuple):
-    """A cluster in which all keys were deleted, and the last timestamp before that."""
+    """A cluster in which FLUSHALL has deleted all keys, and the time just before that."""
 
     cluster: Cluster
     at: str
-    killed: str  # the node that was down meanwhile, and has a gap in its log
+    killed: str  # the node that was down during some writes, and so has a gap in its log
 
 
 def write(client: KVStoreClient, first: int, end: int) -> None:
@@ -43,7 +43,7 @@ def write(client: KVStoreClient, first: int, end: int) -> None:
 
 @pytest.fixture(scope="module")
 def accident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Accident]:
-    """The log is so short that most of what is written leaves it at once."""
+    """Yield an ``Accident``. The small --max-log makes the nodes compact most entries at once."""
     with Cluster(*STEADY_TIMERS, "--backup-every=1h", "--max-log=1MiB") as cluster:
         cluster.eventually(
             lambda: all(
@@ -69,7 +69,7 @@ def accident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Accident]:
 
 
 def time_before_the_deletion(cluster: Cluster, directory: Path) -> str:
-    """Find the time as an operator would who does not know it: from a restore of the present state."""
+    """Find the time before the FLUSHALL as an operator would, from the hint that a restore prints."""
     output: list[str] = []
     now = datetime.now(UTC).isoformat()
     PointInTimeRestore(cluster.manager.restore_places, now, output.append, silent).write_backup(
@@ -80,7 +80,7 @@ def time_before_the_deletion(cluster: Cluster, directory: Path) -> str:
 
 
 def check(client: KVStoreClient) -> None:
-    """All is as it was before the accident, but for ``other``."""
+    """Check that the ``user:`` keys are as they were before the FLUSHALL."""
     found = client.execute_many([("GET", f"user:{n}") for n in range(2 * KEYS)])
     assert found == [f"{VALUE}{n}".encode() for n in range(2 * KEYS)]
     assert client.hash_at("user:h").copy() == {"a": 1, "b": 2}
@@ -96,7 +96,6 @@ def restore(*args: str | Path) -> int:
 def test_point_in_time_restore_writes_a_backup_file_without_a_running_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It says what a person wants to check, and takes the place of an older file."""
     for name in "ab":
         write_member(tmp_path / "data", name, entries(1, 30))
     path = tmp_path / "then.kv"
@@ -126,7 +125,6 @@ def test_point_in_time_restore_searches_only_the_clusters_own_directories(
 def test_restore_to_a_time_out_of_range_lists_the_restorable_periods(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """An older file stays as it is."""
     for name in "ab":
         write_member(tmp_path / "data", name, entries(1, 10), entries(13, 30))
     path = tmp_path / "then.kv"
@@ -149,7 +147,7 @@ def test_restore_to_a_time_out_of_range_lists_the_restorable_periods(
 def test_error_explains_that_point_in_time_restore_needs_a_newer_backup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The log of a restored cluster begins with the backup, not with the first entry."""
+    """A restored cluster's log begins at its backup, so it can't be replayed from the first entry."""
     old = tmp_path / "before-restore"
     for name in "ab":
         write_member(old, name, entries(1, 30), cluster="old")
@@ -169,7 +167,9 @@ def test_error_explains_that_point_in_time_restore_needs_a_newer_backup(
 def test_point_in_time_restore_suggests_no_backup_of_another_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Several clusters may share the folder. Without data of ours, a person has to know whose it is."""
+    """Clusters may share a backup folder. Without a data directory, the tool lists each one's
+    latest.
+    """
     data, backups = tmp_path / "data", tmp_path / "backups"
     backups.mkdir()
     for name in "ab":
@@ -194,7 +194,7 @@ def test_point_in_time_restore_suggests_no_backup_of_another_cluster(
 def test_point_in_time_restore_searches_the_backup_directory_set_in_the_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nodes get the variables of the manager, but not those for clients."""
+    """Nodes inherit the manager's environment, except for client variables such as KV_TLS_CA."""
     monkeypatch.setenv("KV_TLS_CA", "ca.pem")
     assert ClusterManager(data_dir=tmp_path).restore_places == (tmp_path, tmp_path / "backups")
     monkeypatch.setenv("KV_BACKUP_TO", "/srv/shared")
@@ -206,7 +206,8 @@ def test_point_in_time_restore_searches_the_backup_directory_set_in_the_environm
     [
         (1, 30, "the state after entry 30"),
         (1, 31, "entry 31, which the log here lacks"),
-        (2, 30, "entry 30, which the log here lacks"),  # another primary has replaced it
+        # Entry 30 is from another term: a later primary has replaced it.
+        (2, 30, "entry 30, which the log here lacks"),
         (1, 29, "not sure yet"),
     ],
 )
@@ -251,7 +252,7 @@ def test_offline_restore_suggests_the_latest_time_known_to_be_committed(
 def test_point_in_time_restore_from_a_replaced_clusters_log_does_not_advise_starting_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a restore, the old nodes must stay off, and the new cluster has their addresses."""
+    """After a restore, the new cluster has the old nodes' addresses, so those must stay stopped."""
     write_member(tmp_path, "a", entries(1, 30))
     restored = Mock(cluster_id="restored", address="10.0.0.1:6379", locked=False)
     monkeypatch.setattr(recovery_queries, "query_nodes", lambda _: [restored])
@@ -267,7 +268,7 @@ def test_point_in_time_restore_from_a_replaced_clusters_log_does_not_advise_star
 def test_point_in_time_restore_asks_the_running_cluster_which_writes_are_committed(
     accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """As on a machine of a real cluster: there is no record of a manager either."""
+    """The tool gets only one node's log and no ``cluster.json``, as on a production machine."""
     cluster, path = accident.cluster, tmp_path / "look.kv"
     backups = cluster.manager.restore_places[1]
     endpoints = ["--endpoints", str(cluster.address("node1"))]
@@ -300,7 +301,6 @@ def test_point_in_time_restore_names_the_node_that_has_the_needed_backup(
 def test_point_in_time_restore_puts_selected_keys_back_into_a_running_cluster(
     accident: Accident,
 ) -> None:
-    """What was written since under other keys stays. Done again, it changes nothing."""
     cluster, at, _ = accident
     output: list[str] = []
     with cluster.client() as client:
@@ -327,7 +327,7 @@ def test_point_in_time_restore_puts_selected_keys_back_into_a_running_cluster(
 def test_point_in_time_restore_undoes_a_flushall_issued_after_a_failover(
     accident: Accident,
 ) -> None:
-    """A second restore can go back further, into the time of the old cluster."""
+    """The second restore must find the logs of the cluster that the first one replaced."""
     cluster, at, _ = accident
     with pytest.raises(ManagerError, match=r"cluster_manager\.py stop"):
         cluster.manager.restore_to_time(at, force=True, report=silent)

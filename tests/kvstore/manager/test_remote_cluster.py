@@ -1,4 +1,4 @@
-"""A cluster that is seen and changed through its client ports only."""
+"""Managing a cluster through its client ports only, with ``--endpoints``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 
 def endpoints(cluster: Cluster, *node_ids: str) -> str:
-    """The addresses of some nodes, as arguments for the program."""
+    """Return the addresses of the given nodes as a value for ``--endpoints``."""
     return ",".join(str(cluster.node(node_id).address) for node_id in node_ids)
 
 
@@ -32,7 +32,7 @@ def endpoints(cluster: Cluster, *node_ids: str) -> str:
 
 @pytest.mark.cluster
 def test_status_with_one_endpoint_shows_all_members(cluster: Cluster):
-    """Pids and memory are not known, because only the node's own host can see them."""
+    """The pids are unknown, because only a node's own host can see them."""
     argv = ("--action", "status", "--endpoints", endpoints(cluster, "node2"))
 
     done = run(*argv, "--json")
@@ -60,10 +60,11 @@ def test_status_with_one_endpoint_shows_all_members(cluster: Cluster):
 
 @pytest.mark.cluster
 def test_status_counts_members_that_run_on_other_hosts(cluster, make):
-    """The nodes of a majority may run on several hosts, each with a manager."""
+    """A cluster may span several hosts, each with its own manager."""
     far = psutil.Process(cluster.status().node("node3").pid)
     here = make(nodes=None)
-    here._local.unrecord_node(here.node("node3"), "elsewhere")  # its process keeps running
+    # node3 keeps running, but this manager no longer knows it.
+    here._local.unrecord_node(here.node("node3"), "elsewhere")
     assert [node.node_id for node in here.nodes] == ["node1", "node2"]
 
     status = here.status()
@@ -74,7 +75,7 @@ def test_status_counts_members_that_run_on_other_hosts(cluster, make):
 
 
 def test_status_names_the_endpoints_that_do_not_answer(monkeypatch, capsys, nobody):
-    """Their addresses are all that is known. The login is that of the URL, as in other programs."""
+    """The ``rediss://`` scheme in the endpoint must also turn on TLS."""
     used: list[Login] = []
     monkeypatch.setattr(subcommands, "use_login", used.append)
 
@@ -111,7 +112,6 @@ def locked() -> Iterator[socketserver.TCPServer]:
 def test_status_names_the_environment_variable_to_set_when_access_is_refused(
     locked, capsys, tmp_path, message: str, shown: str
 ):
-    """Whether the cluster is healthy is not known then."""
     locked.message = message
     where = ["--endpoints", str(Address(*locked.server_address))]
 
@@ -128,7 +128,6 @@ def test_status_names_the_environment_variable_to_set_when_access_is_refused(
 
 @pytest.mark.slow
 def test_status_names_a_missing_ca_file(locked, monkeypatch):
-    """It is our file, and no node's fault."""
     monkeypatch.setenv("KV_TLS_CA", "missing.pem")
 
     done = run("--action", "status", "--endpoints", str(Address(*locked.server_address)))
@@ -140,7 +139,7 @@ def test_status_names_a_missing_ca_file(locked, monkeypatch):
 def test_backup_of_a_specific_node_uses_the_login_from_the_environment(
     monkeypatch, tmp_path, capsys, nobody
 ):
-    """No cluster is recorded here, so there are no flags that would know better."""
+    """There is no local cluster record from which the tool could take a login."""
     monkeypatch.setenv("KV_TLS_CA", "missing.pem")
     monkeypatch.chdir(tmp_path)
     used: list[Login] = []
@@ -153,7 +152,6 @@ def test_backup_of_a_specific_node_uses_the_login_from_the_environment(
 
 
 def test_backup_error_suggests_choosing_a_node_if_there_is_no_primary(capsys, tmp_path, nobody):
-    """A cluster that has lost its majority needs a backup most."""
     path = str(tmp_path / "backup.kv")
 
     assert main(["--action", "backup", "--to", path, "--endpoints", nobody]) == 1
@@ -163,7 +161,7 @@ def test_backup_error_suggests_choosing_a_node_if_there_is_no_primary(capsys, tm
 
 @pytest.mark.cluster
 def test_status_subcommand_with_the_wait_flag_returns_once_all_nodes_are_back(cluster: Cluster):
-    """After that it is safe to restart the next machine."""
+    """Operators use this to know when it is safe to restart the next machine."""
     where = endpoints(cluster, "node1", "node2")
     cluster.kill_node("node2")
     waiting = subprocess.Popen(
@@ -184,7 +182,6 @@ def test_status_subcommand_with_the_wait_flag_returns_once_all_nodes_are_back(cl
 
 @pytest.mark.cluster
 def test_failover_and_remove_subcommands_work_on_a_remote_cluster(cluster: Cluster):
-    """Another node leads, and a member is removed. Its process then ends by itself."""
     where = ("--endpoints", endpoints(cluster, "node3"))
 
     moved = run("--action", "failover", "--to", "node2", *where)
@@ -199,7 +196,6 @@ def test_failover_and_remove_subcommands_work_on_a_remote_cluster(cluster: Clust
 
 @pytest.mark.cluster
 def test_monitoring_a_remote_cluster_prints_health_changes_with_timestamps(cluster: Cluster):
-    """Each line has its time. Nothing is restarted, because no process is in reach."""
     argv = ("--action", "monitor", "--endpoints", endpoints(cluster, "node1"))
     watching = subprocess.Popen(command(*argv), stdout=subprocess.PIPE, text=True)
     assert watching.stdout is not None
@@ -229,7 +225,6 @@ def test_monitoring_a_remote_cluster_prints_health_changes_with_timestamps(clust
 def test_endpoints_flag_cannot_be_combined_with_options_that_need_local_nodes(
     argv, message, capsys, nobody
 ):
-    """Processes can only be started and stopped where they run."""
     with pytest.raises(SystemExit) as caught:
         main(["--endpoints", nobody, *argv])
 

@@ -32,7 +32,7 @@ KEYS: Final = (
 
 
 def known_to(kv: KVStoreClient, changes: Changes) -> dict[str, str]:
-    """The types of the keys, as known to a watcher that has received all changes so far."""
+    """Read the change feed up to the present, and return the type of each key that it reports."""
     kv.delete("mark")
     kv.set("mark", mark := kv.incr("marks"))
     known = {}
@@ -46,7 +46,7 @@ def known_to(kv: KVStoreClient, changes: Changes) -> dict[str, str]:
 def check_watchers_start_anew(
     kv: KVStoreClient, changes: Changes, kinds: dict[str, str], addresses: Iterable[tuple[str, int]]
 ) -> None:
-    """After a restore no node continues an old feed, and a new one has all keys."""
+    """Check that no node resumes a feed from before the restore, and that a new feed has all keys."""
     kv.execute_many([("SET", "new", str(number)) for number in range(200)])
     with pytest.raises(ChangesGoneError):
         next(changes)
@@ -102,7 +102,7 @@ def test_change_feeds_and_redis_replicas_resynchronize_after_a_restore(
 
 @simulated
 def test_change_feeds_and_replicas_notice_a_restore_even_if_the_clock_was_set_back() -> None:
-    """The time does not tell the two clusters apart then."""
+    """With the clock set back, time alone can't tell the restored cluster from the old one."""
     cluster, backup = SimulatedCluster.found(), MOUNT_ROOT / "backup"
     with KVStoreClient(cluster.endpoints.split(",")) as kv:
         kv.execute_many([line.split() for line in KEYS])

@@ -1,4 +1,4 @@
-"""``kv-cluster --cluster-secret-file``: the status and the repair of users, without a login."""
+"""``kv-cluster --cluster-secret-file`` shows the status and repairs users without a login."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECRET, REPAIR = "--cluster-secret-file=secret", "repair.acl"
 
 @pytest.fixture
 def flags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, ...]]:
-    """For nodes whose only user is admin. The current directory has the tool's files."""
+    """Yield flags for nodes whose only user is admin, and write the tool's files to the cwd."""
     monkeypatch.chdir(tmp_path)
     for name in LOGIN_VARIABLES:
         monkeypatch.delenv(name, raising=False)
@@ -37,7 +37,7 @@ def flags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str
 
 
 def run(cluster: Cluster, *args: str, tls: Login | None = None) -> int:
-    """Run the tool as on another machine: it knows one address, and no password."""
+    """Run the tool as if on another machine, with one node's address and no password."""
     use_login(tls or Login())
     return main([*args, f"--endpoints={cluster.address('node2')}"])
 

@@ -23,7 +23,6 @@ COLUMNS = 80
 
 
 def healthy(node_id: str, role: str = "SECONDARY", **more) -> NodeReport:
-    """A healthy node."""
     known = {"term": 3, "commit_index": 10, "applied_index": 10, "cluster_id": "c", **more}
     return NodeReport(node_id, 6379, alive=True, role=role, member_id=f"m-{node_id}", **known)
 
@@ -33,7 +32,7 @@ def down(node_id: str) -> NodeReport:
 
 
 def status_of(*nodes: NodeReport, voters: int = 3) -> ClusterStatus:
-    """The status of a cluster whose voters are node1, node2 and so on."""
+    """Return the status of a cluster whose voters are node1, node2 and so on."""
     primary = find_primary(nodes, "c")
     names = [f"node{number}" for number in range(1, voters + 1)]
     members = [MemberReport(name, f"m-{name}", "127.0.0.1", 6379, voter=True) for name in names]
@@ -41,7 +40,7 @@ def status_of(*nodes: NodeReport, voters: int = 3) -> ClusterStatus:
 
 
 def partly_healthy(well: int, voters: int) -> ClusterStatus:
-    """node1 leads, and the first ``well`` voters are healthy."""
+    """Return a status in which node1 leads, and only the first ``well`` voters are healthy."""
     names = [f"node{number}" for number in range(2, voters + 1)]
     others = [*map(healthy, names[: well - 1]), *map(down, names[well - 1 :])]
     return status_of(healthy("node1", "PRIMARY"), *others, voters=voters)
@@ -69,7 +68,6 @@ def shown(status: ClusterStatus) -> list[str]:
     ],
 )
 def test_status_says_how_many_more_node_failures_are_tolerated(well, voters, text):
-    """A node that is down already does not count twice."""
     assert partly_healthy(well, voters).tolerance_text == text
 
 
@@ -82,15 +80,15 @@ def test_status_says_how_many_more_node_failures_are_tolerated(well, voters, tex
         (3, 3, "node1", 2, ""),
         (2, 3, "node1", 2, "it takes 2 of 2 voters, and 1 would be left"),
         (1, 3, "node1", 3, "no majority of the voters follows a primary"),
-        # Two of five are no majority, even if these two are all that was looked at.
+        # Two of five voters are not a majority.
         (2, 5, "node1", 5, "no majority of the voters follows a primary"),
-        (2, 3, "node3", 2, ""),  # it is down: the majority does without it already
+        (2, 3, "node3", 2, ""),  # node3 is already down, so the majority does not depend on it.
     ],
 )
 def test_manager_computes_whether_a_majority_remains_without_a_given_node(
     well, voters, leaving, voters_then, text
 ):
-    """A restart keeps the number of voters, a removal makes it smaller."""
+    """``voters_then`` is the number of voters afterwards: a removal lowers it, a restart does not."""
     assert quorum_risk(partly_healthy(well, voters), leaving, voters=voters_then) == text
 
 
@@ -98,7 +96,7 @@ def test_manager_computes_whether_a_majority_remains_without_a_given_node(
 
 
 def test_status_picks_the_higher_term_when_two_nodes_claim_to_be_primary():
-    """A deposed primary may not know it yet, but nobody follows it."""
+    """node1 was deposed, but does not know it yet."""
     status = status_of(
         healthy("node1", "PRIMARY", term=3),
         healthy("node2", "PRIMARY", term=4, commit_index=15, applied_index=15),
@@ -112,7 +110,6 @@ def test_status_picks_the_higher_term_when_two_nodes_claim_to_be_primary():
 
 
 def test_status_does_not_count_a_node_of_another_cluster_as_a_voter():
-    """It is neither a voter nor the primary, however high its term is."""
     foreign_node = healthy("node3", "PRIMARY", term=9, cluster_id="x")
 
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), foreign_node)
@@ -124,7 +121,6 @@ def test_status_does_not_count_a_node_of_another_cluster_as_a_voter():
 
 
 def test_lag_is_not_measured_against_a_node_of_another_cluster():
-    """The indexes of two clusters have nothing to do with each other."""
     foreign_node = healthy("node3", "PRIMARY", cluster_id="x", commit_index=99, applied_index=99)
 
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), foreign_node)
@@ -133,7 +129,7 @@ def test_lag_is_not_measured_against_a_node_of_another_cluster():
 
 
 def test_restarted_node_does_not_count_as_available_until_it_knows_the_primary():
-    """It knows the term from its disk. To restart the next node now would leave too few."""
+    """The node reads its term from disk, so a current term does not show that it has rejoined."""
     starting = healthy("node3", knows_primary=False)
 
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), starting)
@@ -142,7 +138,6 @@ def test_restarted_node_does_not_count_as_available_until_it_knows_the_primary()
 
 
 def test_status_still_lists_a_down_voter_as_a_voter():
-    """Without a primary nobody knows the voters."""
     assert partly_healthy(2, 3).nodes[2].voter
     assert status_of(healthy("node1"), healthy("node2")).nodes[0].voter is None
 
@@ -161,7 +156,6 @@ def test_status_still_lists_a_down_voter_as_a_voter():
     ],
 )
 def test_status_is_degraded_and_yellow_when_one_node_is_unhealthy(third, problem):
-    """A majority serves, but somebody has to repair something."""
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third).with_flaws(10)
 
     assert status.healthy
@@ -172,7 +166,7 @@ def test_status_is_degraded_and_yellow_when_one_node_is_unhealthy(third, problem
 
 
 def test_status_stays_healthy_when_a_learner_is_unreachable():
-    """Machines of programs come and go. A rolling restart of the voters must not wait for them."""
+    """Learners on application hosts come and go, and must not hold up a rolling restart."""
     trio = (healthy("node1", "PRIMARY"), healthy("node2"), healthy("node3"))
     voters = [
         MemberReport(row.node_id, f"m-{row.node_id}", "127.0.0.1", 6379, True) for row in trio
@@ -202,9 +196,10 @@ def test_status_stays_healthy_when_a_learner_is_unreachable():
     ("first", "others", "message", "colour"),
     [
         (healthy("node1", "PRIMARY"), {}, "Healthy: node1 is primary", "green"),
-        (healthy("node1", "PRIMARY"), {"term": 1}, "Not healthy: ", "red"),  # nobody follows it
+        # The other nodes are in a different term.
+        (healthy("node1", "PRIMARY"), {"term": 1}, "Not healthy: ", "red"),
         (healthy("node1", "CANDIDATE"), {}, "Not healthy: ", "red"),
-        # It says itself that it has no majority.
+        # The primary itself reports that it has no majority.
         (
             healthy("node1", "PRIMARY", serving=False),
             {},
@@ -240,7 +235,6 @@ def test_status_is_green_when_healthy_and_red_without_a_serving_primary(
     ],
 )
 def test_status_ends_with_the_troubleshooting_section_for_the_problem(others, section):
-    """It is what people see at night."""
     last = shown(status_of(healthy("node1", "PRIMARY"), *others).with_flaws(10))[-1]
 
     assert last.startswith("What to do: docs/") == bool(section)
@@ -248,7 +242,7 @@ def test_status_ends_with_the_troubleshooting_section_for_the_problem(others, se
 
 
 def test_status_suggests_another_endpoint_when_the_only_one_is_dead(capsys, nobody):
-    """The other nodes may be well: nobody should start a disaster recovery because of this."""
+    """The other nodes may be healthy, so the output must not suggest that the cluster is lost."""
     where = ["--endpoints", nobody]
 
     assert main(["--action", "status", *where]) == 1
@@ -261,7 +255,7 @@ def test_status_suggests_another_endpoint_when_the_only_one_is_dead(capsys, nobo
 
 
 def test_status_does_not_report_a_lost_majority_for_an_unjoined_node():
-    """The cluster that it is to join may be well."""
+    """The cluster that the node wants to join may be healthy."""
     new = healthy(
         "node4", "LEARNER", cluster_id=None, trouble="waiting to join: node1 does not answer"
     )
@@ -276,7 +270,7 @@ def test_status_does_not_report_a_lost_majority_for_an_unjoined_node():
 
 
 def test_health_check_warns_if_the_primary_has_not_contacted_every_voter_yet():
-    """To take down the next machine now could cost the majority."""
+    """Stopping another node at this moment could break the quorum."""
     primary = healthy("node1", "PRIMARY", tolerates=0)
 
     status = status_of(primary, healthy("node2"), healthy("node3")).with_flaws(10)
@@ -288,7 +282,7 @@ def test_health_check_warns_if_the_primary_has_not_contacted_every_voter_yet():
 def test_subcommands_that_need_a_primary_keep_polling_until_it_is_available(
     argv, monkeypatch, capsys, nobody
 ):
-    """It was elected just now, say. The loop of an upgrade would end half-way."""
+    """Failing during a brief election would abort an upgrade script halfway."""
     others = healthy("node2"), healthy("node3")
     looks = [
         status_of(healthy("node1"), *others),
@@ -327,7 +321,6 @@ def test_identical_problems_from_several_nodes_are_reported_only_once():
 
 
 def test_status_does_not_report_a_lost_majority_for_one_partitioned_node():
-    """It sees no majority, but there is one."""
     lost = Problem.of(Code.NO_MAJORITY, "no majority can be reached", "node3")
     gone = Problem.of(Code.NODE_DOWN, "node1 does not answer node3", "node1")
     nodes = healthy("node1", "PRIMARY"), healthy("node2"), reporting("node3", lost, gone)
@@ -338,7 +331,7 @@ def test_status_does_not_report_a_lost_majority_for_one_partitioned_node():
 
 
 def test_status_treats_a_warning_from_an_older_node_as_a_problem():
-    """A newer node's ``trouble`` also has what the primary has told it."""
+    """Newer nodes send ``own_problems``, and their ``trouble`` may only repeat the primary's."""
 
     def codes(**fields: object) -> list[str]:
         third = healthy("node3", trouble="it is slow", **fields)
@@ -385,7 +378,7 @@ def test_status_shows_an_unknown_problem_code_of_a_newer_version():
 
 
 def test_status_table_fits_80_columns_with_long_names_and_numbers():
-    """Long names lose their middle, because most names differ at their ends."""
+    """Long names are shortened in the middle, because most names differ at the end."""
     figures = {
         "host": "192.168.100.101",
         "pid": 4194303,
@@ -415,7 +408,7 @@ def test_status_table_fits_80_columns_with_long_names_and_numbers():
 
 
 def test_status_lists_each_nodes_version_during_an_upgrade():
-    """That is no flaw: nodes are upgraded one after the other."""
+    """Mixed versions are normal during a rolling upgrade, so the cluster is not degraded."""
     old, new = {"version": "0.1.0"}, {"version": "0.2.0"}
     nodes = healthy("node1", "PRIMARY", **new), healthy("node2", **old), healthy("node3", **old)
 
@@ -426,7 +419,7 @@ def test_status_lists_each_nodes_version_during_an_upgrade():
 
 
 def test_status_shows_settings_that_were_changed_at_runtime():
-    """Whoever has changed a flag in vain looks here."""
+    """This tells an operator why changing a flag had no effect."""
     primary = healthy("node1", "PRIMARY", config_set={"maxmemory": "2gb", "timeout": "60"})
 
     text = " ".join(shown(status_of(primary, healthy("node2"), healthy("node3"))))
@@ -437,7 +430,6 @@ def test_status_shows_settings_that_were_changed_at_runtime():
 
 
 def test_status_table_shows_the_progress_of_a_snapshot_transfer():
-    """This may take long, and somebody may be waiting."""
     status = partly_healthy(3, 3)
     loading = replace(status.nodes[2], installing=0.42)
 
@@ -452,7 +444,7 @@ def test_status_table_shows_the_progress_of_a_loading_node():
 
 
 def test_node_is_not_reported_as_lagging_for_missing_only_the_newest_writes():
-    """Later entries do not count: under load no secondary is ever fully caught up."""
+    """Under load, a secondary always lacks the very latest entries."""
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2", applied_index=9), voters=2)
 
     assert status.has_lagging_node(10)
@@ -461,7 +453,7 @@ def test_node_is_not_reported_as_lagging_for_missing_only_the_newest_writes():
 
 
 def test_primary_counts_as_lagging_if_a_follower_reports_a_later_commit_index():
-    """The primary is not behind itself, but the node that was asked last knows of a later entry."""
+    """The nodes are queried at different moments, so a follower may know a later commit index."""
     early = {"commit_index": 9, "applied_index": 9}
     status = status_of(healthy("node1", "PRIMARY", **early), healthy("node2"))
 
@@ -495,7 +487,7 @@ def test_error_messages_escape_control_characters_in_file_names(capsys):
 
 
 def test_cluster_has_no_fault_tolerance_if_its_two_secondaries_cannot_reach_each_other():
-    """The primary reaches both. The answer has only the fields of version 0.6.0."""
+    """The primary reaches both secondaries. node2's reply has only the fields of version 0.6.0."""
     links = [{"node_id": "node1", "link": "up"}, {"node_id": "node3", "link": "timed out"}]
     second = NodeReport("node2", 6379).with_status_reply(
         {"node_id": "node2", "member_id": "m-node2", "cluster_id": "c", "role": "SECONDARY"}

@@ -13,7 +13,7 @@ from kvstore.manager.timestamps import format_time, parse_time, to_unix_ms
 
 @pytest.fixture(autouse=True)
 def _berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """An hour ahead of UTC in winter, two in summer."""
+    """Use the time zone of Berlin: UTC+1 in winter, and UTC+2 in summer."""
     monkeypatch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
     time.tzset()
     yield
@@ -33,7 +33,8 @@ def parsed(text: str) -> str:
         ("9:05", "2026-12-23 09:05:00.000+01:00"),
         ("10:32:07", "2026-12-23 10:32:07.000+01:00"),
         ("10:32:07.25", "2026-12-23 10:32:07.250+01:00"),
-        ("00:32:07+14:00", "2026-12-23 11:32:07.000+01:00"),  # where it is the 24th
+        # In that time zone, it is already 24 December.
+        ("00:32:07+14:00", "2026-12-23 11:32:07.000+01:00"),
         ("22:32-12:00", "2026-12-23 11:32:00.000+01:00"),
         ("2026-12-22 10:32", "2026-12-22 10:32:00.000+01:00"),
         ("2026-07-22T10:32", "2026-07-22 10:32:00.000+02:00"),
@@ -44,7 +45,7 @@ def parsed(text: str) -> str:
     ],
 )
 def test_times_can_be_given_without_a_date_or_relative_to_now(text: str, expected: str) -> None:
-    """What is shown can be given again."""
+    """The formatted result must itself be accepted as input."""
     assert parsed(text) == expected
     assert parsed(expected) == expected
 

@@ -1,4 +1,4 @@
-"""The fair queue: who gets the next turn, how much is in flight, and that nobody waits for good."""
+"""The fair queue: which client runs next, how much work is in flight, and that none starves."""
 
 import random
 from collections import Counter, deque
@@ -11,7 +11,7 @@ from tests.raft.support.clock import ManualLoop, SteppedClock
 
 
 class Node:
-    """A queue whose turns end in the order in which they were granted."""
+    """A fair queue in a fake node, where turns finish in the order in which they were granted."""
 
     def __init__(self):
         self.clock, self.has_leader = SteppedClock(), True
@@ -25,14 +25,14 @@ class Node:
         return flow
 
     def finish(self, took_s=None):
-        """End the oldest turn, which has taken as long as was estimated."""
+        """Finish the oldest turn after ``took_s``, or after its estimated cost. Return its flow."""
         flow = self.running.popleft()
         self.clock.skip(flow.turn.cost_s if took_s is None else took_s)
         self.queue.end_turn(flow)
         return flow
 
     def saturate(self, count=8, cost_s=QUANTUM_S):
-        """Clients that have been served before, and each send more."""
+        """Fill the queue with ``count`` clients that have been served before and keep sending."""
         for _ in range(count):
             self.send(Flow(), cost_s)
         for _ in range(3 * count):

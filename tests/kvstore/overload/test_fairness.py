@@ -1,6 +1,6 @@
-"""A client with one request goes ahead of the rest of others' pipelines, on real nodes (G17).
+"""A single request overtakes the rest of other clients' pipelines, on real nodes.
 
-All clients increment one counter, so each reply tells its place in the order. Nothing is timed.
+All clients increment one counter, so each reply shows its position in the order of execution.
 """
 
 import math
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 PIPELINES, DEPTH = 8, 100
 INCREMENT = "return redis.call('INCR', KEYS[1])"
-# The commands of one step, and how to find the counter in the last reply.
+# For each kind of request: its commands, and a function that gets the counter from the last reply.
 STEPS = {
     "write": ([("INCR", "n")], int),
     "script": ([("EVAL", INCREMENT, "1", "n")], int),
@@ -37,7 +37,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture
 def short_quantum(cluster):
-    """Some ten commands, whatever the machine's speed. No turn expires, and nobody is alone."""
+    """Limit a turn to about ten commands, regardless of timing and of the number of clients."""
     limits = {"QUANTUM_S": 0.0006, "LATENCIES_PER_QUANTUM": 0}
     with patch.multiple(fair_queue, **limits, EXPIRY_QUANTA=1e9, LONE_QUANTUM_S=0):
         queues = [*map(queue_of, cluster.nodes)]
@@ -51,7 +51,7 @@ def queue_of(node):
 
 @contextmanager
 def backlog(cluster, node, step):
-    """Pipelines that wait at a node, which applies nothing within this context."""
+    """Yield clients whose pipelines are queued at ``node``, which applies nothing meanwhile."""
     clients = [node.connect() for _ in range(PIPELINES)]
     node.call("SET", "n", "0")
     for client in clients:

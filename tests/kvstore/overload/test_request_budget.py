@@ -1,4 +1,4 @@
-"""The budget for requests and replies in flight: who waits, and for how long."""
+"""The memory budget for requests and replies in flight: who waits, and for how long."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
 
 class Limited:
-    """A budget of 100 bytes for each lane, and its clock."""
+    """A request budget with a fake clock and a limit of 100 bytes for each lane."""
 
     def __init__(self) -> None:
         self.now_s = 0.0

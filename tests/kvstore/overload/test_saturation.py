@@ -1,4 +1,4 @@
-"""When a node says that it is saturated, and whom it names."""
+"""When a node reports that it is saturated, and which clients it names as the cause."""
 
 from types import SimpleNamespace
 
@@ -18,7 +18,7 @@ class Node:
         self.monitor = SaturationMonitor(self.loop, self.queue, lambda: work)
 
     def run(self, seconds, *, waiting=0, loop_share=0.0, tick_s=0.1):
-        """The problem's text at each tick."""
+        """Simulate ``seconds`` of the given load, and return the problem's text at each tick."""
         self.queue.waiting_count, texts = waiting, []
         for _ in range(round(seconds / tick_s)):
             self.loop.clock.skip(tick_s)

@@ -1,4 +1,4 @@
-"""In a burst of connections, no accept waits for a thread."""
+"""In a burst of connections, accepting a client never waits for a thread to start."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _bursts_last(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def may_start(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """No deferred thread starts until it is set."""
+    """Yield an event. No deferred thread starts until the event is set."""
     event, take = threading.Event(), ThreadStarter._take
 
     def take_later(self: ThreadStarter) -> Any:
@@ -44,7 +44,7 @@ def may_start(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
 
 @pytest.fixture
 def burst(server: TCPServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Burst]:
-    """Opens connections, all of which are in the backlog before the first is served."""
+    """Yield a function that opens many connections before the server serves the first."""
     start_serving, has_connected = server.start_serving, threading.Event()
 
     def start_later(*args: Any) -> None:
@@ -92,7 +92,8 @@ def test_threads_waiting_to_start_count_toward_the_cgroup_pid_limit(
     server: TCPServer, burst: Burst, may_start: threading.Event, tmp_path: Path
 ) -> None:
     server._task_limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 66})
-    socks = burst(33)  # the count of tasks stands still, so the first thread is not in it
+    # The fake ``pids.current`` never changes, so it does not include the first client's thread.
+    socks = burst(33)
 
     assert [_reply(sock, PING) for sock in socks[:31]] == [PONG] * 31
     eventually(lambda: len(server._reserved) == 2, "the others get only reserved connections")

@@ -1,4 +1,4 @@
-"""Ids of clients: unique in the cluster, and growing with time."""
+"""Client ids are unique in the cluster, and increase with time."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from raft.core.membership import Member, Membership
 from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import write
 
-NOW_MS = 1_800_000_000_000  # 2027
+NOW_MS = 1_800_000_000_000
 JAVASCRIPT_MAX = 2**53 - 1
 YEAR_2109_MS = 4_386_528_000_000
 
 
 class Machine:
-    """The clocks of a machine. ``start`` begins a process there."""
+    """A machine with fake clocks. ``start`` simulates starting a node on it."""
 
     def __init__(self, now_ms: int = NOW_MS) -> None:
         self.wall_ms = self.steady_ms = now_ms
@@ -75,7 +75,7 @@ def test_client_ids_increase_when_the_clock_is_set_back() -> None:
 
 
 def test_client_ids_increase_across_a_restart_with_the_clock_set_back() -> None:
-    """The log's last timestamp shows that it is later."""
+    """The timestamp of the last log entry shows the node that its clock is behind."""
     machine = Machine()
     before = machine.start(3).next()
     machine.wall_ms -= 3_600_000
@@ -98,7 +98,7 @@ def test_client_ids_fit_into_javascript_numbers_until_2109() -> None:
 
 
 def test_client_ids_are_unique_even_on_nodes_that_have_just_joined() -> None:
-    """Newcomers count from numbers of their own, and so does a node that does not know the time."""
+    """New members, and nodes that are unsure of the time, count from a random fallback range."""
     machine = Machine()
     nodes = [machine.start(None), machine.start(None), machine.start(5, is_sure=False)]
 

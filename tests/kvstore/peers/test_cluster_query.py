@@ -1,4 +1,4 @@
-"""Cluster queries: which nodes are waited for, and how silent ones are reported."""
+"""Queries to all nodes: which nodes are waited for, and how silent ones are reported."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class Wire:
 
     def __init__(self) -> None:
         self.now_ms = 1_000_000
-        self.hung: set[str] = set()  # they receive, but do nothing until resumed
+        self.hung: set[str] = set()  # nodes that ignore their messages until ``resume``
         self.unheard: list[tuple[str, bytes]] = []
-        self.old: set[str] = set()  # they do not know cluster queries
+        self.old: set[str] = set()  # nodes whose version has no cluster queries
         self.dead: set[str] = set()
-        self.queried: list[str] = []  # who was asked
+        self.queried: list[str] = []  # the recipient of each query so far
         self.answers_count = 0
         self.services = {name: SimpleNamespace(name=name, count=0) for name in NAMES}
         self.nodes = {name: self._make(name) for name in NAMES}
@@ -67,14 +67,16 @@ class Wire:
         if kind == QUERY_MESSAGE:
             node.on_query(*args)
             self.queried.append(to)
-            if self.hung:  # then time is short, so these answers have to be there before it begins
+            # Tests with a hung node use a short timeout, so let the other nodes answer before it
+            # starts.
+            if self.hung:
                 self._await_answers()
         else:
             node.on_answer(*args)
             self.answers_count += 1
 
     def resume(self) -> None:
-        """Deliver to the hung nodes what was sent meanwhile."""
+        """Deliver the messages that the hung nodes have missed."""
         self.hung.clear()
         unheard, self.unheard = self.unheard, []
         for to, notice in unheard:
@@ -93,7 +95,7 @@ def wire(monkeypatch: pytest.MonkeyPatch) -> Wire:
 
 @pytest.fixture
 def question() -> Iterator[Callable[..., ClusterQuery]]:
-    """Makes cluster queries that no other test knows."""
+    """Yield ``ClusterQuery``, and afterwards unregister the queries that the test has defined."""
     before = {*cluster_query._QUERIES}
     yield ClusterQuery
     for name in {*cluster_query._QUERIES} - before:
@@ -152,7 +154,7 @@ def test_query_to_all_nodes_reports_a_hung_node_as_missing(
             assert (len(answers.found), answers.missing) == (2, ["node3"])
     assert caplog.messages == ["cluster query timed out nodes=node3"]
 
-    wire.resume()  # and says so
+    wire.resume()
 
     assert wire.nodes["node1"].query_all(name).missing == []
 
@@ -170,7 +172,8 @@ def test_peer_does_not_execute_a_request_that_has_already_timed_out(
 
     wire.now_ms += 60_000
     wire.resume()
-    wire.nodes["node1"].query_all(question("NAME", _name))  # behind the other one
+    # node3 answers in order, so after this query it has handled the earlier one.
+    wire.nodes["node1"].query_all(question("NAME", _name))
 
     assert wire.services["node3"].count == 0
 
@@ -238,7 +241,7 @@ def test_request_is_not_broadcast_to_peers_if_it_fails_locally(
 def test_node_may_not_broadcast_a_request_while_answering_a_peer(
     wire: Wire, question: type[ClusterQuery], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Two that ask each other would both wait."""
+    """Two nodes that queried each other from their handlers would deadlock."""
     name = question("NAME", _name)
 
     def ask_again(service: Any, args: Argv) -> Argv:
@@ -277,7 +280,7 @@ def test_busy_node_computes_one_answer_for_identical_queries_from_a_peer(
 def test_node_sends_keepalives_while_it_prepares_a_slow_answer(
     wire: Wire, question: type[ClusterQuery], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A keepalive extends the wait. A busy node needs a while to list ten thousand clients."""
+    """Each keepalive extends the caller's timeout. A part number of -1 marks a keepalive."""
     monkeypatch.setattr(cluster_query, "KEEPALIVE_INTERVAL_S", 0.0)
     asking, parts = wire.nodes["node1"], list[bytes]()
     hear = asking.on_answer
@@ -328,7 +331,7 @@ def test_malformed_query_from_a_peer_does_not_block_the_next_query(
 def test_unreadable_peer_message_is_logged_and_dropped(
     server: TCPServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The receiving thread is essential to the node, and all nodes get the same message."""
+    """An exception would end the receiving thread, and so stop every node that gets the message."""
     for notice in (encode_payload(0, [QUERY_MESSAGE, b"a newer form"]), b"\xff"):
         server.service.on_app_message(notice)
 

@@ -1,4 +1,4 @@
-"""The file with the cluster's secret: made once, renewed while nodes run."""
+"""The cluster secret's file: how it is created, found, and renewed while nodes run."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_nodes_that_start_at_once_create_the_same_default_cluster_secret(
 def test_new_default_cluster_secret_and_its_directory_are_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a power loss could leave this host with another secret than its cluster has."""
+    """Otherwise a power loss could leave this host with a different secret than its cluster."""
     path, durable = tmp_path / "home" / "cluster-secret", []
     monkeypatch.setattr(cluster_secret, "default_paths", lambda: [path])
     monkeypatch.setattr(
@@ -43,8 +43,6 @@ def test_new_default_cluster_secret_and_its_directory_are_synced(
 def test_nodes_without_a_home_directory_share_the_default_cluster_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As in containers and services."""
-
     def no_home() -> Path:
         raise RuntimeError("Could not determine home directory.")
 
@@ -72,7 +70,7 @@ def test_cluster_secret_is_kept_in_the_data_directory_if_home_is_not_writable(
 def test_default_secret_file_is_ignored_if_another_user_controls_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str
 ) -> None:
-    """Everybody may write to /var/tmp, and could let root believe in a secret of theirs."""
+    """Anyone may write to /var/tmp, and could plant a known secret there for root to use."""
     if os.getuid() != 0 and planted != "in a place for everybody":
         pytest.skip("only root can make files of others")
     theirs, default_path = tmp_path / "theirs", tmp_path / "place"
@@ -133,7 +131,7 @@ def test_cluster_secret_change_is_detected_despite_the_same_mtime_and_size(
 def test_secret_file_with_a_byte_order_mark_matches_the_plain_file(
     tmp_path: Path,
 ) -> None:
-    """Versions that took the byte order mark as part of the secret still authenticate, both ways."""
+    """Older versions kept the byte order mark in the secret, so both forms must be accepted."""
     plain, marked, other = (tmp_path / name for name in ("plain", "marked", "other"))
     plain.write_bytes(b"the first secret of all\n")
     marked.write_bytes(b"\xef\xbb\xbfthe first secret of all \r\n")
@@ -149,7 +147,7 @@ def test_secret_file_with_a_byte_order_mark_matches_the_plain_file(
 def test_node_keeps_its_cluster_secret_when_another_user_starts_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """sudo and cron have other home directories, and that of a container may be new each time."""
+    """The home directory differs under sudo and cron, and may be new at each container start."""
     data, home = tmp_path / "data", tmp_path / "home" / "cluster-secret"
     data.mkdir()
     monkeypatch.setattr(cluster_secret, "default_paths", lambda: [home])
@@ -177,7 +175,7 @@ def test_node_keeps_its_cluster_secret_when_another_user_starts_the_node(
 
 
 def test_peer_authentication_stays_required_after_a_restart(tmp_path: Path) -> None:
-    """The data directory of a cluster from before 0.4.0 does not want them at first."""
+    """A data directory from before version 0.4.0 does not require authentication at first."""
     rule = PeerAuthPolicy(tmp_path)
     assert not rule.is_required()
     rule.require()

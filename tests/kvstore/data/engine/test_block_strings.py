@@ -1,4 +1,4 @@
-"""Strings stored in blocks: clients see no difference, and a change costs only its size."""
+"""Long strings are stored in blocks. Clients see no difference, and small changes stay cheap."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS = (b"a", b"b", b"c")
 
 @pytest.fixture(scope="module")
 def tiny_blocks() -> Iterator[None]:
-    """Let a few bytes be a long string."""
+    """Shrink the thresholds, so that strings of a few dozen bytes are stored in blocks."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(keyspace, "STRING_BYTES_MAX", 40)
         for module in (blocks, block_strings):
@@ -38,7 +38,7 @@ def store_at(level: int) -> KeyValueStore:
 
 
 def joined(reply: Reply) -> Reply:
-    """A reply as a client sees it."""
+    """Join the chunks of a reply, so that it can be compared."""
     if isinstance(reply, ChunkedBytes):
         return b"".join(reply)
     return [*map(joined, reply)] if isinstance(reply, list) else comparable(reply)
@@ -102,7 +102,6 @@ READS = st.one_of(
 def test_splitting_strings_into_blocks_does_not_change_any_reply(
     tmp_path_factory: pytest.TempPathFactory, history: list[list[bytes] | str], upgrade_at: int
 ) -> None:
-    """All replies are those of a store without blocks, before and after an upgrade and a restart."""
     directory = tmp_path_factory.mktemp("state")
     store, other = store_at(USERS_LEVEL), store_at(USERS_LEVEL)
     for number, step in enumerate([*history, "save", "load"]):
@@ -122,7 +121,7 @@ def test_splitting_strings_into_blocks_does_not_change_any_reply(
 
 
 def check_blocks(store: KeyValueStore) -> None:
-    """There is a block for each part of a long string, and no other; and the sums are right."""
+    """Check the state hash, and that the store has exactly the blocks that its strings need."""
     assert store.state_hash == store.recompute_state_hash()
     pointers = [
         unpack(value)[0]
@@ -139,11 +138,11 @@ def check_blocks(store: KeyValueStore) -> None:
 def test_bitpos_reads_a_long_string_only_about_as_far_as_the_first_match(
     bit: int, position: int
 ) -> None:
-    """The positions lie around the ends of its growing chunks, which begin within a byte here."""
+    """BITPOS reads in chunks of growing size. The tested positions lie near the chunk ends."""
     store = store_at(PROGRAM.level)
     write(store, b"SET", b"a", (b"\0" if bit else b"\xff") * 200_000)
     write(store, b"SETBIT", b"a", b"%d" % position, b"%d" % bit)
-    write(store, b"SETBIT", b"a", b"1", b"%d" % bit)  # just before the range
+    write(store, b"SETBIT", b"a", b"1", b"%d" % bit)  # a match just before the searched range
     store.keys.blocks.read_budget = 1 + position // 200
 
     reply = COMMAND_FUNCTIONS["BITPOS"](store.keys, (b"BITPOS a %d 2 -1 BIT" % bit).split())

@@ -28,14 +28,12 @@ from tests.support.states import NOW, read_one
 
 pytestmark = pytest.mark.usefixtures("short_pages")
 
-_LETTERS = (b"a", b"b", b"\0", b"\1", b"\xfc", b"\xfd", b"\xfe", b"\xff")  # some are marks
+# The alphabet of random strings. It includes the bytes that the block encoding reserves.
+_LETTERS = (b"a", b"b", b"\0", b"\1", b"\xfc", b"\xfd", b"\xfe", b"\xff")
 
 
 def _text(rng: random.Random) -> bytes:
-    """A few bytes, and sometimes so many that they need a block of their own.
-
-    Some begin with the same hundreds of bytes.
-    """
+    """Return a random string. Some fill a whole block, and some share a long prefix."""
     start = b"y" * rng.choice((0, 0, 0, 400))
     return (
         start
@@ -45,7 +43,7 @@ def _text(rng: random.Random) -> bytes:
 
 
 def _loaded(blocks: Blocks) -> Blocks:
-    """What a restarted node makes of the rows."""
+    """Return a copy of ``blocks`` as a restarted node would load it."""
     loaded = Blocks(17)
     loaded.load((key, 1, 0, blocks.get(key)) for key in blocks)
     return loaded
@@ -61,7 +59,7 @@ def _columns(blocks: Blocks) -> dict[int, list[object]]:
 
 
 def check_blocks(blocks: Blocks) -> None:
-    """A restarted node would put the next element into the same block, and has the same sums."""
+    """Check that a restarted node would have the same block directories, hash and memory count."""
     loaded = _loaded(blocks)
     assert _columns(loaded) == _columns(blocks)
     assert (loaded.hash, loaded.memory_bytes) == (blocks.hash, blocks.memory_bytes)
@@ -114,7 +112,6 @@ def _pages(names: BlockMap) -> Iterator[list[tuple[bytes, bytes]]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_map_stored_in_blocks_matches_a_dict_after_bulk_inserts_and_removals(seed: int) -> None:
-    """Whether they stand close together or not."""
     rng = random.Random(seed)
     blocks, expected = Blocks(17), dict[bytes, bytes]()
     names = BlockMap(blocks)
@@ -139,7 +136,6 @@ def test_map_stored_in_blocks_matches_a_dict_after_bulk_inserts_and_removals(see
 def test_many_fields_can_be_deleted_from_a_hash_that_holds_one_huge_value(
     position: int,
 ) -> None:
-    """Its block may be too long with all that is in it, and stays so until something is added."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
     expected = {b"%03d" % number: b"x" * 50 for number in range(200)}
@@ -203,7 +199,7 @@ def test_list_stored_in_blocks_behaves_like_a_python_list(seed: int) -> None:
 
 @pytest.mark.slow
 def test_list_metadata_stays_small_after_many_inserts_at_the_same_position() -> None:
-    """The numbers of its blocks get longer there, but not without end."""
+    """Each insert at the same position lengthens the block boundaries, which must stay bounded."""
     blocks = Blocks(17)
     values = BlockList(blocks)
     values.push([b"first", b"last"], left=False)
@@ -216,10 +212,9 @@ def test_list_metadata_stays_small_after_many_inserts_at_the_same_position() -> 
 
 
 def test_hash_scan_misses_no_field_while_other_fields_are_added_and_deleted() -> None:
-    """Whatever comes and goes between its steps, so that blocks are divided and joined."""
     rng = random.Random(1)
     names = BlockMap(Blocks(17))
-    names.fill((b"%04d" % number, b"x" * 50) for number in range(5000))  # each tenth one stays
+    names.fill((b"%04d" % number, b"x" * 50) for number in range(5000))
     found, position = set(), 0
     while True:
         page, position = names.scan(position, 10)
@@ -235,7 +230,7 @@ def test_hash_scan_misses_no_field_while_other_fields_are_added_and_deleted() ->
 
 @pytest.mark.parametrize("seed", range(12))
 def test_snapshot_of_a_list_is_unaffected_by_writes_made_during_the_save(seed: int) -> None:
-    """Whatever is written, copied or deleted while it runs. One that fails is made up for."""
+    """Every third save fails, and the next save must then include its changes."""
     rng, blocks, disk = random.Random(seed), Blocks(17), dict[bytes, KeyRow]()
     parts = [b""] * 4
 
@@ -272,7 +267,6 @@ def test_snapshot_of_a_list_is_unaffected_by_writes_made_during_the_save(seed: i
 
 
 def test_element_of_a_large_collection_is_found_by_its_index() -> None:
-    """It counts in pages, whose sums have to follow each change."""
     directory, rng = BlockDirectory(1), random.Random(1)
     for number in range(700):
         directory.insert_all([(number, (b"%03d" % number, b"%03d" % number, rng.randrange(1, 5)))])
@@ -285,7 +279,7 @@ def test_element_of_a_large_collection_is_found_by_its_index() -> None:
 
 @pytest.mark.parametrize("in_order", [True, False])
 def test_hash_fields_with_a_long_common_prefix_have_little_memory_overhead(in_order: bool) -> None:
-    """The boundary between two blocks is as long as what such names have in common."""
+    """Each block boundary repeats the common prefix, so the boundaries are counted too."""
     names = [b"x" * 500 + b"%05d" % number for number in range(2000)]
     blocks = Blocks(17)
     elements = BlockMap(blocks)
@@ -300,7 +294,7 @@ def test_hash_fields_with_a_long_common_prefix_have_little_memory_overhead(in_or
 
 
 def test_sequential_inserts_leave_spare_room_in_each_storage_block() -> None:
-    """Else nearly each of them would divide a block, and so write two."""
+    """Without spare room, nearly every later insert would split a block and write two."""
     blocks = Blocks(17)
     elements = BlockMap(blocks)
     for number in range(0, 100_000, 20):
@@ -314,7 +308,7 @@ def test_sequential_inserts_leave_spare_room_in_each_storage_block() -> None:
 
 
 def test_stored_hashes_add_no_work_for_the_python_garbage_collector() -> None:
-    """Its pauses would grow with each of them."""
+    """Each object that the collector tracks makes its pauses longer."""
     store = new_store()
     for number in range(100):
         write(store, b"HSET", b"%d" % number, b"field", b"value")
@@ -324,7 +318,6 @@ def test_stored_hashes_add_no_work_for_the_python_garbage_collector() -> None:
 
 
 def test_reads_return_current_data_after_rename_copy_or_swapdb() -> None:
-    """It goes with its key, and no other takes its place."""
     store = new_store()
     scores = {b"%030d" % number: number for number in range(500)}
 
@@ -355,7 +348,6 @@ def test_reads_return_current_data_after_rename_copy_or_swapdb() -> None:
 
 
 def test_slow_read_of_a_large_list_appears_in_the_slowlog() -> None:
-    """They leave the store to others, but keep the node busy all the same."""
     store = new_store()
     write(store, b"RPUSH", b"l", *(b"%d" % number for number in range(store_module.READ_MAX + 1)))
     store.local.slow_log.slower_than_s = 0.0
@@ -372,7 +364,6 @@ def test_slow_read_of_a_large_list_appears_in_the_slowlog() -> None:
 def test_hrandfield_with_a_large_count_releases_the_store_lock(
     monkeypatch: pytest.MonkeyPatch, request_line: str
 ) -> None:
-    """Before anything is drawn."""
     monkeypatch.setattr(store_module, "READ_MAX", 50)
     monkeypatch.setattr(collection, "INLINE_BYTES_MAX", 100)
     store = new_store()
@@ -396,7 +387,7 @@ _AT_ONCE = {b"SUNION", b"SORT", b"ZUNION", b"ZINTER", b"HMGET", b"SMISMEMBER"}
     "request_line",
     [
         *("HGETALL h", "HKEYS h", "HVALS h", "SMEMBERS s", "LRANGE l 5 -1"),
-        "SUNION t t",  # each time it reads less than it may at once
+        "SUNION t t",  # Each operand is below READ_MAX, but their sum is above it.
         *("ZRANGE z 5 70 WITHSCORES", "ZREVRANGE z 3 -1", "ZRANGE z 20 90 BYSCORE LIMIT 2 60"),
         *("XRANGE x - +", "XREVRANGE x + - COUNT 75"),
         *("SORT l ALPHA DESC GET #", "SORT l DESC", "SORT l BY nosort LIMIT 5 80"),

@@ -1,4 +1,4 @@
-"""Large results are those of the commands' simple form, and take little memory to build."""
+"""Commands that store large results need little memory, and match the older implementation."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ MORE_STORES = [
 
 
 def store_with_sources(level, names, rng):
-    """A store with collections of all types, most of which have most of these names."""
+    """Return a store with collections of several types, most of which hold 90% of ``names``."""
 
     def some():
         return rng.sample(names, len(names) * 9 // 10)
@@ -85,7 +85,7 @@ def contents(store):
 def test_commands_like_zunionstore_store_the_same_result_as_in_older_versions(
     line, has_small_blocks
 ):
-    """Names with the bytes that blocks escape, in slices of about ten."""
+    """The names contain bytes that blocks must escape, and are loaded about ten at a time."""
     rng = random.Random(line)
     names = [*{bytes(rng.choices(b"\0ab\xfd\xfe\xff", k=rng.randrange(6))): 0 for _ in range(200)}]
 
@@ -113,7 +113,7 @@ def large_store():
 def test_commands_like_zunionstore_need_less_memory_than_four_times_their_result(
     large_store, line, monkeypatch
 ):
-    """Batches are a sixteenth of their size here, so that this counts as a large result."""
+    """The memory thresholds are lowered, so that the result counts as large."""
     monkeypatch.setattr(bulk_load, "DECODED_BYTES_MAX", MIB // 16)
     monkeypatch.setattr("kvstore.data.engine.keyspace.SMALL_TEMPORARY_BYTES_MAX", MIB // 16)
     store = large_store

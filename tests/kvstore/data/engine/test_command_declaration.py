@@ -61,7 +61,7 @@ def test_command_handler_receives_named_args_then_varargs_then_options() -> None
 
     @commands.read("X key skipped new-key member [member ...]", "1.0.0", len)
     def function(keys: Keyspace, key: bytes, new_key: bytes, rest: Argv, count: int) -> Reply:
-        """Shows them."""
+        """Return the arguments."""
         return [key, new_key, rest, count]
 
     ((_, do),) = commands.declared
@@ -136,7 +136,7 @@ def test_one_docstring_can_provide_the_help_text_for_several_commands() -> None:
 def test_keys_can_be_extracted_from_a_command_with_malformed_arguments(
     line: str, keys: str
 ) -> None:
-    """Users pass such arguments to ACL DRYRUN."""
+    """ACL DRYRUN looks up the keys of a command without validating its arguments."""
     row = lookup(to_argv(line))
 
     assert keys_of(row, to_argv(line)) == to_argv(keys)

@@ -23,7 +23,7 @@ from kvstore.version import DATABASES_LEVEL, PROGRAM
 from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import NOW, flush, load, open_db, write
 
-LONG = b"long " * 20_000  # it has blocks
+LONG = b"long " * 20_000  # long enough to be stored in blocks
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def server(node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
 
 
 def selecting(server: TCPServer, number: int) -> Any:
-    """A client of redis-py that has one connection, so SELECT lasts."""
+    """Return a redis-py client with a single connection, so that its SELECT stays in effect."""
     client: Any = redis.Redis(port=server.socket.getsockname()[1], single_connection_client=True)
     client.execute_command("SELECT", number)
     return client
@@ -134,7 +134,7 @@ def test_commands_that_span_databases_work_on_databases_above_15(server: TCPServ
 def test_command_that_names_a_nonexistent_database_is_refused_before_replication(
     server: TCPServer, node: PromptNode, line: str
 ) -> None:
-    """An older member would stop at an entry that names one."""
+    """A member of an older version would crash on such a log entry."""
     client: Any = redis.Redis(port=server.socket.getsockname()[1], db=19)
     client.set("k", "v")
     last = node.store.applied_index
@@ -218,7 +218,6 @@ def test_databases_and_internal_tables_get_distinct_table_numbers() -> None:
 
 
 def test_snapshot_restores_all_databases_and_the_database_count(tmp_path: Path) -> None:
-    """Backups and new members get the same file."""
     store = store_with(64)
     for number in (0, 15, 16, 17, 40):
         write(store, b"IN", b"%d" % number, b"SET", b"k", b"%d" % number)
@@ -226,7 +225,8 @@ def test_snapshot_restores_all_databases_and_the_database_count(tmp_path: Path) 
     with open_db(tmp_path) as db:
         flush(store, db)
         begun = store.begin_flush()
-        write(store, b"IN", b"63", b"SET", b"later", b"")  # a database that the flush does not know
+        # This creates a database after the flush has begun.
+        write(store, b"IN", b"63", b"SET", b"later", b"")
         assert not any(part.rows for part in begun.slices(nullcontext()))
         store.end_flush(saved=True)
         flush(store, db)

@@ -1,4 +1,4 @@
-"""The samplers of a keyspace hold exactly its keys, whatever changes them."""
+"""A keyspace's random key samplers hold exactly its keys, after every kind of change."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ DAY_MS = 86_400_000
 
 @pytest.fixture(autouse=True)
 def _is_quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is new never waits."""
+    """Make every flush process the new key accesses, however few there are."""
     monkeypatch.setattr(lru_lfu_tracking, "UNFLUSHED_BYTES_MAX", 0)
 
 
@@ -92,7 +92,7 @@ def test_key_idle_time_counts_from_the_last_read_or_write() -> None:
 def test_commands_that_only_inspect_a_key_do_not_count_as_an_access(
     line: str, is_use: bool
 ) -> None:
-    """As in Redis: else all keys would count as used when somebody browses them."""
+    """As in Redis, browsing the keys with an admin tool must not make them all look used."""
     node = Node(counts=True)
     record_key_access(node.uses, 0, [line.encode().split()])
     node.settle()
@@ -103,7 +103,7 @@ def test_commands_that_only_inspect_a_key_do_not_count_as_an_access(
 def test_idle_time_of_a_key_is_never_overestimated(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whoever deletes what is idle must not delete what is in use."""
+    """An application that deletes idle keys must never delete a key that is in use."""
     monkeypatch.setattr(lru_lfu_tracking, "FINGERPRINTS_MIN", 10)
     node = Node()
     began_ms = node.now_ms
@@ -125,7 +125,6 @@ def test_idle_time_of_a_key_is_never_overestimated(
 def test_access_tracker_capacity_grows_with_the_number_of_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nothing is forgotten while clients use the keys that are there."""
     monkeypatch.setattr(lru_lfu_tracking, "FINGERPRINTS_MIN", 10)
     node = Node()
     node.keys_count = 100
@@ -140,7 +139,6 @@ def test_access_tracker_capacity_grows_with_the_number_of_keys(
 def test_nodes_exchange_lru_data_less_often_when_many_keys_are_in_use(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """That is what they cost. At this node nobody sees it."""
     monkeypatch.setattr(lru_lfu_tracking, "FLUSHED_KEYS_PER_S", 100)
     monkeypatch.setattr(lru_lfu_tracking, "UNFLUSHED_BYTES_MAX", 10**6)
     node, reported = Node(), list[int]()
@@ -157,7 +155,7 @@ def test_nodes_exchange_lru_data_less_often_when_many_keys_are_in_use(
 def test_lru_tracking_does_not_keep_long_key_names_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A client may ask for keys that are not there, with names of many KiB."""
+    """A client may read missing keys whose names are many KiB long."""
     monkeypatch.setattr(lru_lfu_tracking, "FLUSHED_KEYS_PER_S", 0)
     monkeypatch.setattr(lru_lfu_tracking, "UNFLUSHED_BYTES_MAX", 500_000)
     node = Node()
@@ -173,10 +171,10 @@ def test_lru_tracking_does_not_keep_long_key_names_in_memory(
 
 
 def test_lru_tracking_tolerates_key_accesses_from_another_thread() -> None:
-    """Cron runs on a thread that is essential to the node."""
+    """An exception here would end the cron thread, and with it the node."""
 
     class Busy(set[bytes]):
-        """A new key comes between the first step of a loop and the second."""
+        """A set that grows during iteration, as if another thread had added a key."""
 
         def __iter__(self) -> Iterator[bytes]:
             rest = super().__iter__()
@@ -192,7 +190,7 @@ def test_lru_tracking_tolerates_key_accesses_from_another_thread() -> None:
 
 
 def test_swapdb_resets_key_idle_times(node: PromptNode, server: TCPServer) -> None:
-    """The uses of their keys are known by the number of the database."""
+    """Accesses are recorded by database number, so after SWAPDB they describe the wrong keys."""
     uses, clock = node.machine.key_access, node.cluster_clock
     uses.flush(clock.now_ms() - DAY_MS, node.store.revision, 0)
     agree_on(node.store, PROGRAM.level)
@@ -215,7 +213,7 @@ def test_swapdb_resets_key_idle_times(node: PromptNode, server: TCPServer) -> No
     [(0, 5), (1, 5), (2, 6), (12, 6), (13, 7), (101, 9), (1001, 19), (10**5, 146), (10**6, 255)],
 )
 def test_lfu_counter_grows_as_in_redis(uses_count: int, frequency: int) -> None:
-    """In Redis it grows probabilistically. The first access created the key."""
+    """Redis' counter grows probabilistically, and counts the key's creation as an access."""
     node = Node(counts=True)
     node.uses.record(0, [b"k"] * uses_count)
 
@@ -229,7 +227,7 @@ def test_lfu_counter_is_correct_even_when_read_during_an_update() -> None:
 
     def acquire() -> None:
         if lock.locked():
-            has_asked.set()  # and waits for the flush
+            has_asked.set()
         lock.acquire()
 
     def merge_and_ask(used: dict[int, int]) -> None:
@@ -252,7 +250,6 @@ def test_lfu_counter_is_correct_even_when_read_during_an_update() -> None:
 def test_lfu_count_decays_after_many_accesses_to_other_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What was popular last year must not stay for ever, nor fill the memory."""
     monkeypatch.setattr(lru_lfu_tracking, "FINGERPRINTS_MIN", 10)
     node = Node(counts=True)
     node.use(*[b"old"] * 10)
@@ -314,7 +311,6 @@ class ClusterNode(Node):
 
 @pytest.mark.parametrize("counts", [False, True])
 def test_key_accesses_at_one_node_are_gossiped_to_the_others(counts: bool) -> None:
-    """However often a key is accessed, the message stays small."""
     here, there = ClusterNode(counts=counts), ClusterNode(counts=counts)
     here.uses.record(0, [b"a"] * 200)
     here.uses.record(3, [b"b"])
@@ -331,7 +327,6 @@ def test_key_accesses_at_one_node_are_gossiped_to_the_others(counts: bool) -> No
 
 @pytest.mark.parametrize("counts", [False, True])
 def test_node_that_missed_lru_updates_gets_a_full_copy_from_a_peer(counts: bool) -> None:
-    """As one that has just started. It then knows as much as if it had always been there."""
     here = ClusterNode(counts=counts)
     here.use(*(b"%d" % number for number in range(12_000)))
     here.now_ms += DAY_MS
@@ -343,7 +338,7 @@ def test_node_that_missed_lru_updates_gets_a_full_copy_from_a_peer(counts: bool)
 
     here.node.peers.message_gaps = {"b": 1}
     here.look()
-    for _ in range(2):  # receiving it twice does no harm
+    for _ in range(2):  # A duplicate of the copy must change nothing.
         there.receive(here.reported)
         other_policy.receive(here.reported)
 
@@ -358,7 +353,7 @@ def test_node_that_missed_lru_updates_gets_a_full_copy_from_a_peer(counts: bool)
 
 
 def test_key_accesses_are_not_gossiped_until_all_members_are_upgraded() -> None:
-    """A node of version 0.5.0 (level 6) would exit on such an app message, and sends none itself."""
+    """A node of version 0.5.0 (feature level 6) would exit on receiving such a message."""
     node = ClusterNode(counts=False, level=6)
     node.uses.record(0, [b"a"])
     node.look()
@@ -401,7 +396,7 @@ def test_accesses_to_thousands_of_keys_are_tracked_within_a_small_memory_budget(
         tracemalloc.stop()
 
     unused = node.uses.eviction_rank(0, b"unused", 0, node.now_ms)
-    archive = node.uses._archive  # which is mapped, and so not traced
+    archive = node.uses._archive  # The archive is memory-mapped, so tracemalloc does not see it.
     assert archive is not None
     assert peak_bytes + archive.slots_count * archive.slot_bytes(is_lfu=counts) < 480_000
     assert sum(node.uses.eviction_rank(0, key, 0, node.now_ms) > unused for key in keys) > 4800

@@ -1,4 +1,4 @@
-"""Commands that create more than their request: what fits is done, and the rest changes nothing."""
+"""A command whose result would exceed the memory limit gets OOM, and changes nothing."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ COUNT = 4000
 
 
 def compressed(head: bytes, unit: bytes, count: int, tail: bytes = b"") -> bytes:
-    """The LZF string for ``head + unit * count + tail``."""
+    """Return ``head + unit * count + tail`` as an LZF-compressed RDB string."""
     left = len(unit) * (count - 1)
     data = bytes([len(head + unit) - 1]) + head + unit
     data += bytes([0xE0, 255, len(unit) - 1]) * (left // 264)
@@ -46,7 +46,7 @@ def compressed(head: bytes, unit: bytes, count: int, tail: bytes = b"") -> bytes
 
 
 def list_dump(nodes_count: int) -> bytes:
-    """The dump of a list with 2,000 equal elements in each node, as Redis compresses it."""
+    """Return the compressed dump of a list with 2,000 equal elements in each quicklist node."""
     node = write_listpack([b"ab"] * 2000)
     packed = b"\x02" + compressed(node[:6], node[6:10], 2000, node[-1:])
     return with_trailer(b"\x12" + write_length(nodes_count) + packed * nodes_count)
@@ -54,7 +54,7 @@ def list_dump(nodes_count: int) -> bytes:
 
 @pytest.fixture(scope="module")
 def store() -> KeyValueStore:
-    """Sources of all types. Tests change only the key ``d``."""
+    """Return a store with large values of several types. Tests change only the key ``d``."""
     store, random = KeyValueStore(), Random(1)
     agree_on(store, PROGRAM.level)
     names = [b"%040d" % number for number in range(COUNT)]
@@ -136,7 +136,8 @@ def test_command_with_a_large_result_gets_oom_unless_the_result_fits(
     taken_bytes = peak_bytes(lambda: write(store, *argv))
     kept_bytes = store.keys.memory_usage(b"d")
     write(store, b"DEL", b"d")
-    if not line.startswith("PFMERGE"):  # its temporary memory is small, and always the same
+    # PFMERGE needs only a small, constant amount of temporary memory.
+    if not line.startswith("PFMERGE"):
         assert isinstance(within(store, max(taken_bytes, kept_bytes) // 2, argv), OutOfMemoryError)
     assert not isinstance(within(store, 3 * max(taken_bytes, kept_bytes), argv), Exception)
     assert store.keys.memory_usage(b"d") == kept_bytes
@@ -205,7 +206,7 @@ def test_getrange_copies_a_long_string_only_once(store: KeyValueStore) -> None:
 def test_restore_command_refuses_an_oversized_list_without_fully_decompressing_it(
     store: KeyValueStore,
 ) -> None:
-    dump = list_dump(40)  # whose elements take 3 MiB
+    dump = list_dump(40)  # 3 MiB of elements once decompressed
     write(store, b"DEL", b"d")
 
     assert peak_bytes(lambda: check_dump(dump)) < MIB

@@ -1,4 +1,4 @@
-"""Keys that stay open between commands save work, and change nothing else."""
+"""The cache of decoded values ("open keys") saves work, and changes no result."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_cache_of_recently_used_values_has_a_bounded_size() -> None:
 def test_old_data_is_freed_as_soon_as_a_snapshot_replaces_it(
     tmp_path,
 ) -> None:
-    """The garbage collector ignores what a node has loaded at its start."""
+    """Data loaded at startup is hidden from the garbage collector, so refcounts must free it."""
     with closing(StateDb(tmp_path, fsync=False)) as file:
         machine = StoreMachine(file)
         write_lines(machine.store, f"LEVEL {PROGRAM.level} x", "RPUSH l a")

@@ -1,4 +1,4 @@
-"""Paged lists behave as lists do, and keep the cost of a job independent of its queue's length."""
+"""``PagedList`` behaves like a list, and keeps push and pop cheap however long a queue is."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def _run(store: KeyValueStore, command: str, number: int) -> None:
 
 
 def _lists_in(holder: object) -> list[list[object]]:
-    """All Python lists of which a directory is made."""
+    """Return all Python lists that ``holder`` refers to, directly or through other lists."""
     found = [holder] if type(holder) is list else []
     for part in gc.get_referents(holder):
         if isinstance(part, list | PagedList):
@@ -75,7 +75,7 @@ def _lists_in(holder: object) -> list[list[object]]:
 def test_push_and_pop_stay_cheap_on_a_long_queue(
     queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In flat lists, each job would move thousands."""
+    """The test counts moved list items. Without paging, each job would move thousands."""
     monkeypatch.setattr(PagedList, "page_items_max", 64)
     monkeypatch.setattr(PagedCounts, "page_items_max", 64)
     store, jobs_count, moved_count = new_store(), 20, 0

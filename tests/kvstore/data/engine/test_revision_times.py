@@ -21,7 +21,7 @@ def test_time_of_a_past_write_is_rounded_up_to_the_next_recorded_time() -> None:
 
 
 def test_estimated_age_of_a_write_is_accurate_to_two_percent() -> None:
-    """It is never too early: the key would look unused for longer than it was."""
+    """The estimate may only err toward recent, or a key would look idle for longer than it was."""
     random, times, made_ms = Random(1), RevisionTimes(), dict[int, int]()
     now_ms = revision = 0
     for poll in range(30_000):
@@ -37,7 +37,7 @@ def test_estimated_age_of_a_write_is_accurate_to_two_percent() -> None:
 
 
 def test_restarted_node_learns_from_a_peer_when_keys_were_last_written() -> None:
-    """If both know a time, the earlier one is right: a node may learn of a change late."""
+    """If both nodes have a time for a revision, the earlier one wins: a node may apply it late."""
     old, new = RevisionTimes(), RevisionTimes()
     for revision in range(1, 10):
         old.record(revision, 1000 * revision)

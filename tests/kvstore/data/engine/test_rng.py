@@ -1,4 +1,4 @@
-"""Elements that are drawn: each is as likely as the others, and all nodes draw the same."""
+"""Random sampling is uniform, and gives the same result on every node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.errors import TooLargeError
 
 
 def test_deterministic_rng_matches_the_splitmix64_reference_values() -> None:
-    """They decide what an entry of the log does. Source: SplitMix64 with the seed 1234567."""
+    """Log replay depends on these numbers. Source: SplitMix64 with the seed 1234567."""
     rng = DeterministicRng(1234567)
 
     assert [rng.below(2**64) for _ in range(3)] == [
@@ -24,7 +24,6 @@ def test_deterministic_rng_matches_the_splitmix64_reference_values() -> None:
 
 
 def test_random_sampling_is_uniform_even_with_consecutive_seeds() -> None:
-    """Also between seeds that follow each other, as revisions do."""
     context = ExecutionContext()
     counts: Counter[tuple[int, ...]] = Counter()
     for context.next_revision in range(10_000):

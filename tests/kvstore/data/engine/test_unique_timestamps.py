@@ -1,4 +1,4 @@
-"""Timestamps that applications use as names: they are unique, and follow the clock."""
+"""Timestamps are unique, as applications use them for ids, and stay close to the clock."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_unique_timestamps_increase_while_the_clock_is_frozen() -> None:
 
 
 def test_timestamps_stay_unique_when_a_new_primarys_clock_is_behind() -> None:
-    """Also if the lead is lost again at once. Nodes that answer TIME are sources too."""
+    """The last digit tells the sources apart: primaries of three terms, and seven nodes."""
     digits = [
         *map(timestamp_digit_for_term, (7, 8, 9)),
         *(node_timestamp_slot(node, 7)[0] for node in range(7)),
@@ -75,7 +75,7 @@ def test_timestamps_stay_unique_even_if_the_clock_stands_still() -> None:
 def test_timestamps_go_backwards_only_if_the_clock_is_set_far_back(
     set_back_us: int, is_followed: bool
 ) -> None:
-    """For an hour a rate limiter would let nobody pass."""
+    """If timestamps waited an hour for the clock, a rate limiter would block for that hour."""
     times = UniqueTimestamps()
     first = times.next(NOW_US, 0)
 
@@ -85,7 +85,7 @@ def test_timestamps_go_backwards_only_if_the_clock_is_set_far_back(
 def test_clients_get_the_time_agreed_by_the_cluster_rather_than_the_local_time(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """By it keys expire, and scripts see it too. The clock of one machine may be wrong."""
+    """Keys expire by the cluster's time, and one machine's clock may be wrong."""
     agree_on(node.store, PROGRAM.level)
     node.cluster_clock.agreed_offset_ms += 3_600_000
     with client_of(server) as client:

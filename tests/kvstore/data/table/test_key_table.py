@@ -1,4 +1,4 @@
-"""The key table and its expiry index behave like a plain dict, and no step handles all keys."""
+"""The key table and its expiry index behave like a dict, and no operation visits all keys."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _shard_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def random_row(rng: Random, version: int) -> Row:
-    """Many share an expiry. A negative one is in Unix time."""
+    """Return a random row. Many rows share an expiry, and a negative expiry is in Unix time."""
     expiry = rng.choice((0, NOW, NOW + rng.randint(-99, 99), -NOW + rng.randint(-9, 9), 2**63 - 1))
     return b"%d" % rng.randrange(1000), version, expiry, rng.choice(VALUES)
 
@@ -91,7 +91,7 @@ def test_key_table_exposes_few_objects_to_the_garbage_collector() -> None:
 
 
 def test_newly_expired_key_is_deleted_promptly_despite_a_backlog_of_expired_keys() -> None:
-    """Its ``expired`` event must not wait for all others."""
+    """The key's ``expired`` event must not wait until the whole backlog is deleted."""
     store = large_store(1000)
     write_lines(store, "SET late v PX 50", "SET alive v PX 51")
 
@@ -175,7 +175,7 @@ def test_save_after_swapdb_handles_only_a_few_keys_at_a_time() -> None:
 
 
 def test_upgraded_node_counts_the_same_memory_usage_as_a_freshly_started_node() -> None:
-    """Members of 0.7.0 count the former overheads, and all must refuse the same writes."""
+    """Until the upgrade, memory is counted as in 0.7.0, so that all refuse the same writes."""
     store = KeyValueStore()
     agree_on(store, COMPACT_KEYS_LEVEL - 1)
     write_lines(store, "SET a 1", "SET b 2 EX 9", "HSET h f v", "HEXPIRE h 9 FIELDS 1 f")
@@ -212,7 +212,7 @@ def test_deleted_large_collection_is_freed_lazily(
 def test_flushall_leaves_the_same_state_as_deleting_large_values_one_by_one(
     tmp_path: Path,
 ) -> None:
-    """The same as on a member of 0.7.0, which drops them one by one."""
+    """A member of version 0.7.0 deletes the values one by one, and must reach the same state."""
     one_by_one, store = KeyValueStore(), KeyValueStore()
     for each in (one_by_one, store):
         agree_on(each, COMPACT_KEYS_LEVEL)

@@ -37,11 +37,11 @@ def scan(store: KeyValueStore, cursor: bytes, *options: bytes) -> tuple[bytes, l
 def test_scan_command_misses_no_key_when_its_calls_go_to_different_nodes(
     seed: int,
 ) -> None:
-    """The guarantee of SCAN: what is there from the first call to the last is returned."""
+    """SCAN must return every key that exists from its first call to its last."""
     rng = random.Random(seed)
     staying = names("staying", rng.choice((1, 50, 3000)))
     nodes = [KeyValueStore(), KeyValueStore()]
-    for store in nodes:  # one of them got its keys in another order, from a snapshot
+    for store in nodes:  # Each node gets the keys in a different order.
         fill(store, rng.sample(staying, len(staying)))
     seen: set[Reply] = set()
     cursor, calls = b"0", 0
@@ -66,7 +66,7 @@ def test_scan_command_misses_no_key_when_its_calls_go_to_different_nodes(
 
 
 def test_scan_of_an_unchanged_keyspace_returns_each_key_once() -> None:
-    """Also if a key was deleted and came back. A cursor can be read by JavaScript."""
+    """Some keys were deleted and recreated. Cursors stay below 2**53 for JavaScript clients."""
     store = KeyValueStore()
     keys = names("key", 1000)
     fill(store, keys)
@@ -88,7 +88,7 @@ def test_scan_of_an_unchanged_keyspace_returns_each_key_once() -> None:
 
 
 def test_scan_in_a_transaction_deletes_no_expired_key() -> None:
-    """Which keys a call meets is another matter on each node, and their states must stay equal."""
+    """SCAN visits different keys on each node, so deleting them would make the nodes diverge."""
     store = KeyValueStore()
     write(store, b"SET", b"a", b"1", b"PX", b"5")
     run = [[b"SCAN", b"0"], [b"RANDOMKEY"], [b"SET", b"b", b"1"]]
@@ -102,7 +102,7 @@ def test_scan_in_a_transaction_deletes_no_expired_key() -> None:
 
 
 def test_index_built_for_a_key_scan_is_discarded_after_many_writes() -> None:
-    """Writes pay for it. A scan makes a new one."""
+    """Keeping the index up to date slows every write, and the next SCAN can rebuild it."""
     store = KeyValueStore()
     order = store.keys._table.scan_order()
 
@@ -113,7 +113,7 @@ def test_index_built_for_a_key_scan_is_discarded_after_many_writes() -> None:
 
 
 def test_scan_returns_smaller_pages_for_long_keys() -> None:
-    """All of them are compared with a pattern while the store is held."""
+    """Every key of a page is matched against the pattern while the store lock is held."""
     order = ScanOrder([[name.ljust(60_000) for name in names("key", 200)]])
     page, position = order.page(0, 1000)
 
@@ -135,7 +135,6 @@ def test_first_scan_call_sorts_only_a_small_part_of_a_large_keyspace() -> None:
 
 
 def test_repeated_randomkey_returns_nearly_every_key() -> None:
-    """Every key can be drawn."""
     store = KeyValueStore()
     keys = names("key", 100)
     fill(store, keys)

@@ -1,4 +1,4 @@
-"""Blocked clients at a secondary of a cluster in this process."""
+"""Blocked clients at a secondary node, in an in-process cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.processes.cluster import eventually
 def test_secondary_forwards_lpush_and_a_waiting_brpop_in_one_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So they share a commit."""
+    """In one message, the push and the pop need only one Raft commit."""
     with local_cluster(tmp_path, nodes=2) as cluster:
         primary, secondary = cluster.nodes
         inbox, forwarded = primary.server.inbox._handler, list[list[bytes]]()

@@ -42,7 +42,7 @@ Wait = Callable[[str], RawClient]
 
 @pytest.fixture
 def wait(server: TCPServer, node: PromptNode) -> Wait:
-    """Lets another client say this, and returns when it waits."""
+    """Return a function that sends a command on a new connection, and waits until it blocks."""
     agree_on(node.store, PROGRAM.level)
 
     def wait(line: str) -> RawClient:
@@ -59,7 +59,7 @@ def say(server: TCPServer, line: str) -> object:
 
 
 def come_from_elsewhere(node: PromptNode, line: str) -> None:
-    """Apply what a client of another node has written."""
+    """Apply a write as if a client of another node had sent it."""
     with node.machine.lock:
         write(node.store, *line.encode().split())
     node.machine.apply([])  # notifies the observers
@@ -145,7 +145,7 @@ def test_blpop_does_not_get_an_element_pushed_and_popped_in_one_transaction(
 def test_pushed_element_skips_blocked_clients_that_have_disconnected(
     server: TCPServer, wait: Wait
 ) -> None:
-    """The connection may have more requests on the way, which are not done any more."""
+    """The SET that a disconnected client sent behind its BLPOP must not run either."""
     gone, busy, there = wait("BLPOP q 0"), wait("BLPOP q 0"), wait("BLPOP q 0")
     gone.sock.close()
     gone.file.close()
@@ -186,7 +186,7 @@ def test_blocking_command_returns_null_at_its_timeout(
 
 
 def test_blpop_with_a_huge_timeout_still_gets_its_element(server: TCPServer, wait: Wait) -> None:
-    """``epoll`` can't wait for as long as a client may."""
+    """The timeout is longer than ``epoll`` accepts."""
     client = wait("BLPOP q 1000000000")
 
     client_of(server).rpush("q", 1)
@@ -197,7 +197,7 @@ def test_blpop_with_a_huge_timeout_still_gets_its_element(server: TCPServer, wai
 def test_blpop_is_served_as_soon_as_a_client_pause_expires(
     clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
-    """No request comes to this node that would notice the end of the pause."""
+    """The node gets no further request, so a timer must notice the end of the pause."""
     client = wait("BLPOP q 0")
     server.service.pause_clients(20)
 
@@ -229,7 +229,6 @@ def test_pausing_writes_delays_blpop_but_not_a_blocking_xread(
 def test_blocking_xread_is_answered_even_while_writes_are_paused(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Redis answers it at once."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"XADD", b"s", b"1-1", b"f", b"v")
     server.service.pause_clients(60_000, only_writes=True)
@@ -243,7 +242,6 @@ def test_blocking_xread_is_answered_even_while_writes_are_paused(
 def test_blpop_times_out_while_writes_are_paused_even_if_an_element_arrives(
     clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
-    """Though there is an element: as in Redis, the time of those who wait goes on."""
     client = wait("BLPOP q 2")
     server.service.pause_clients(60_000, only_writes=True)
 
@@ -256,7 +254,7 @@ def test_blpop_times_out_while_writes_are_paused_even_if_an_element_arrives(
 def test_blpop_on_a_non_empty_list_does_not_time_out_during_client_pause(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
-    """It has not waited for an element, so its time does not count."""
+    """The client waits for the pause to end, not for an element, so its timeout does not run."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"RPUSH", b"q", b"1")
     ends: SimpleQueue[Result | None] = SimpleQueue()
@@ -306,7 +304,6 @@ def test_element_goes_to_the_next_blocked_client_if_the_first_lost_its_permissio
 def test_blpop_without_a_primary_gets_a_loading_error(
     server: TCPServer, node: PromptNode, wait_s: str
 ) -> None:
-    """There is an element, and nobody who could give it away."""
     agree_on(node.store, PROGRAM.level)
     come_from_elsewhere(node, "RPUSH q 1")
     node.refusals = 10**9
@@ -330,7 +327,6 @@ def test_node_that_lost_the_primary_disconnects_its_blocked_clients(
 def test_blocked_clients_stay_connected_while_an_election_may_still_succeed(
     server: TCPServer, wait: Wait
 ) -> None:
-    """Here the first election has failed, so that it is repeated."""
     client = wait("BLPOP q 0")
 
     server.service.disconnect_waiting_clients(is_sure=False)
@@ -342,7 +338,6 @@ def test_blocked_clients_stay_connected_while_an_election_may_still_succeed(
 def test_memory_of_a_blocking_request_is_freed_as_soon_as_it_is_served(
     server: TCPServer, wait: Wait
 ) -> None:
-    """What the client has got may be large."""
     client = wait("BLPOP q 3600")
     (waiter,) = (ref(each.blocked) for each in server.service.clients.values() if each.blocked)
 
@@ -356,7 +351,7 @@ def test_memory_of_a_blocking_request_is_freed_as_soon_as_it_is_served(
 def test_time_spent_blocked_does_not_count_as_client_idle_time(
     clock: SteppedClock, server: TCPServer, wait: Wait, line: str
 ) -> None:
-    """CONFIG SET timeout would end the connection while it works on what it got."""
+    """Otherwise the ``timeout`` setting would disconnect a worker right after it got its job."""
     raw = wait(line)
     (client,) = (each for each in server.service.clients.values() if each.blocked)
     clock.skip(3600)
@@ -392,7 +387,7 @@ def test_blocked_xread_gets_an_entry_that_is_deleted_right_after_xadd(
 def test_chained_blmove_requests_are_served_in_one_log_entry(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
-    """So nobody can write between these steps."""
+    """With one entry, no other write can come between the two moves."""
     last, first = wait("BLMOVE b c LEFT RIGHT 0"), wait("BRPOPLPUSH a b 0")
     before = len(node.entries)
 
@@ -417,7 +412,7 @@ def test_chained_blmove_requests_are_served_in_one_log_entry(
 def test_readers_do_not_see_an_element_that_is_on_its_way_to_a_blocked_client(
     server: TCPServer, node: PromptNode, wait: Wait, monkeypatch: pytest.MonkeyPatch, look: str
 ) -> None:
-    """Not even while the log takes long to give it to that client."""
+    """The test holds back the pop's log entry, so the element is still in the list meanwhile."""
     client, reader = wait("BLPOP q 0"), RawClient(server)
     propose_later, kept = node.propose_later, list[Callable[[], None]]()
 
@@ -454,7 +449,7 @@ def test_blpop_with_its_reply_turned_off_does_not_hold_back_earlier_replies(
 
 
 def test_blpop_with_too_many_keys_is_refused(server: TCPServer, node: PromptNode) -> None:
-    """Handling all of them would take too long for the thread that receives from other nodes."""
+    """Registering so many keys would stall the event loop, which also handles Raft messages."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
 
@@ -498,7 +493,8 @@ def test_blocked_pop_is_retried_after_a_brief_loss_of_the_primary(
     client = wait("BLPOP q 0")
     node.refusals = 3
 
-    node.propose([encode_payload(node.stamp_ms(), [b"RPUSH", b"q", b"1"])])  # of another node
+    # as if a client of another node had pushed
+    node.propose([encode_payload(node.stamp_ms(), [b"RPUSH", b"q", b"1"])])
 
     clock.advance_until(client.has_reply, "the pop is tried again")
     client.expect("*2 $1 q $1 1")
@@ -507,7 +503,7 @@ def test_blocked_pop_is_retried_after_a_brief_loss_of_the_primary(
 def test_blpop_on_a_lagging_node_gets_an_element_committed_before_the_call(
     clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The element existed before the client came, but this node has not applied it yet."""
+    """The element was committed before BLPOP arrived, but this node has not applied it yet."""
     agree_on(node.store, PROGRAM.level)
     read_later = node.read_later
 
@@ -518,14 +514,14 @@ def test_blpop_on_a_lagging_node_gets_an_element_committed_before_the_call(
     monkeypatch.setattr(node, "read_later", catch_up)
     client = RawClient(server)
 
-    client.send_lines("BLPOP q 0.05")  # otherwise a failure would take until the timeout
+    client.send_lines("BLPOP q 0.05")
 
     clock.advance_until(client.has_reply, "it has caught up")
     assert client.file.readline() == b"*2\r\n"
 
 
 def test_flushing_a_database_wakes_blocked_clients_even_if_one_leaves_meanwhile() -> None:
-    """Entries may be applied by another thread than the one that lets clients leave."""
+    """One thread may apply the flush while another thread removes a blocked client."""
     changes = DirtyTracker[bytes](Table.KEY)
     awaited: dict[bytes, object] = {}
 
@@ -559,7 +555,6 @@ def test_xread_accepts_the_same_stream_twice_with_different_ids(
 def test_client_timeout_does_not_cut_a_blocking_command_short(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """For longer than it waits for other answers."""
     agree_on(node.store, PROGRAM.level)
     address = f"127.0.0.1:{server.socket.getsockname()[1]}"
     with KVStoreClient([address], timeout_s=3.0) as kv, ThreadPoolExecutor(1) as pool:
@@ -573,9 +568,9 @@ def test_client_timeout_does_not_cut_a_blocking_command_short(
 
 
 def hold_write(server: TCPServer, *lines: str) -> RawClient:
-    """Send a write, and keep it in flight until the write gate opens."""
+    """Send a write, and keep it in flight until the test opens ``scripts.gate``."""
     loop = server.service.node.loop
-    step_loop(loop)  # the blocked clients have been checked
+    step_loop(loop)  # Let the event loop finish its check of the blocked clients.
     gate, client = server.service.scripts.gate, RawClient(server)
     gate.close()
     client.send_lines(*lines)
@@ -683,7 +678,7 @@ def test_identical_blocked_xreads_are_executed_once(
 def test_blocked_client_keeps_its_queue_position_when_a_push_fails(
     server: TCPServer, wait: Wait
 ) -> None:
-    """The early pop meets a string. A blocked client is never told WRONGTYPE for its own key."""
+    """The pop is proposed along with the push. Both fail, but only the pusher gets WRONGTYPE."""
     first, _second = wait("BLPOP q 0"), wait("BLPOP q 0")
     say(server, "SET q x")
     pusher = hold_write(server, "RPUSH q lost")
@@ -732,7 +727,7 @@ def test_primary_serves_a_short_blpop_without_an_extra_quorum_check(
 def test_blpop_at_a_deposed_primary_gets_an_error_instead_of_null(
     server: TCPServer, node: PromptNode, clock: SteppedClock, wait: Wait, wait_s: float
 ) -> None:
-    """The new primary may have an element. The barrier comes at the timeout or after the delay."""
+    """The new primary may have an element, so the node must confirm that the list is empty."""
     node.read_errors.append(NoLeaderError())
     client = wait(f"BLPOP q {wait_s}")
     step_loop(node.loop)

@@ -1,4 +1,4 @@
-"""Blocked clients under random events, on one thread: no order of them is an illegal transition."""
+"""Blocked clients make only legal state transitions under random sequences of events."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ OnDone = Callable[[PendingRequest], None]
 
 
 class Node:
-    """Stands for Raft. Requests end in order, when and how the test says."""
+    """A fake Raft node. Requests finish in order, when and how the test decides."""
 
     boot_id, has_caught_up = "boot", True
 
@@ -84,7 +84,7 @@ class Node:
 
 
 class Run:
-    """One node's blocked clients, and all that can happen to them."""
+    """One node's blocked clients, with a method for each event that can affect them."""
 
     def __init__(self, machine: StoreMachine, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -102,7 +102,7 @@ class Run:
             **parts,
         )
         self.started: list[BlockedClient] = []
-        self.answered = Counter[int]()  # by position in ``started``
+        self.answered = Counter[int]()  # the number of replies, by index in ``started``
         self.pushed: list[bytes] = []
         self.popped: list[bytes] = []
 
@@ -138,7 +138,7 @@ class Run:
                 self.pushed.append(element)
 
         self.node.requests.append(([(NO_ENVELOPE, argv)], on_done))
-        if self.rng.random() < 0.5:  # it is this node's
+        if self.rng.random() < 0.5:  # Half of the pushes come from a client of this node.
             self.clients.start_early_pops([[(0, argv)]])
 
     def pop_elsewhere(self) -> None:
@@ -149,7 +149,7 @@ class Run:
         self.node.requests.appendleft(([(NO_ENVELOPE, pop)], on_done))
 
     def cancel(self) -> None:
-        """CLIENT UNBLOCK or a disconnect, which may come twice, or too late."""
+        """Simulate CLIENT UNBLOCK or a disconnect, which may come twice or after the reply."""
         if self.started:
             result = self.rng.choice((None, (NULL_ARRAY, 0), (KVError("unblocked"), 0)))
             self.clients.unblock(self.rng.choice(self.started[-4:]), result)
@@ -229,7 +229,6 @@ def check_run(directory: Path, seed: int) -> None:
 def test_each_blocked_client_finishes_exactly_once_under_random_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No element is lost or duplicated either."""
     seen, transition = set(), BlockedClient.transition
 
     def record(client: BlockedClient, event: str) -> None:

@@ -28,7 +28,7 @@ from tests.support.states import write
 
 @pytest.fixture
 def push(server: TCPServer, node: PromptNode) -> Callable[[], None]:
-    """Adds an element, and returns when somebody has taken it."""
+    """Return a function that pushes an element, and waits until a client has popped it."""
     agree_on(node.store, PROGRAM.level)
 
     def push() -> None:
@@ -42,7 +42,7 @@ def has_settled(node: PromptNode) -> bool:
     return not node.store.deliveries
 
 
-# Another request in the same bytes: then the client's own thread does them.
+# With a PING pipelined beside it, the BLPOP runs on the client's thread, not on the event loop.
 @pytest.fixture(params=[b"", encode_request([b"PING"])], ids=["alone", "in a pipeline"])
 def waiter(server: TCPServer, node: PromptNode, request: pytest.FixtureRequest) -> RawClient:
     agree_on(node.store, PROGRAM.level)
@@ -72,7 +72,7 @@ def test_delivered_element_is_never_put_back_when_the_connection_ends(
     *,
     is_settled: bool,
 ) -> None:
-    """A close with unread bytes sends the same reset as Jedis does after it has read them."""
+    """A reset does not prove that the reply was unread: Jedis also resets after reading."""
     push()
     waiter.sock.recv(1, socket.MSG_PEEK)
     if ending != "unread":
@@ -137,7 +137,6 @@ def test_popped_element_is_not_put_back_if_the_client_read_it_before_closing(
 def test_next_request_from_a_client_confirms_that_it_received_the_popped_element(
     node: PromptNode, waiter: RawClient, push: Callable[[], None], clock: SteppedClock
 ) -> None:
-    """So if its node is killed just then, the others know of it."""
     push()
     waiter.sock.recv(1, socket.MSG_PEEK)
     clock.advance(0.8 * ASSUME_READ_S)
@@ -162,7 +161,7 @@ def test_popped_element_is_requeued_if_the_client_closes_just_before_the_reply(
     monkeypatch: pytest.MonkeyPatch,
     size_bytes: int,
 ) -> None:
-    """The connection closes after the last check, and before the reply."""
+    """The connection closes between the node's last check of the socket and its reply."""
 
     def misses(pops: UnackedPops, delivery: Delivery) -> bool:
         close(waiter)
@@ -178,7 +177,7 @@ def test_popped_element_is_requeued_if_the_client_closes_just_before_the_reply(
 
 @pytest.fixture
 def subscriber(server: TCPServer, node: PromptNode) -> RawClient:
-    """A client with an output buffer, and an element for it."""
+    """Push an element, and return a subscriber, whose replies go through an output buffer."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"RPUSH", b"q", b"element")
     client = RawClient(server, protocol=3)
@@ -207,7 +206,7 @@ def test_delivered_element_is_not_put_back_if_a_later_message_fails_to_send(
     monkeypatch: pytest.MonkeyPatch,
     at_once: type[OSError],
 ) -> None:
-    """The reset has overtaken the TCP acknowledgment of the reply."""
+    """The connection's reset arrives before the TCP acknowledgment of the reply."""
     monkeypatch.setattr(client_sockets, "_unacked_bytes", lambda _: 1000)
     monkeypatch.setattr(client_sockets, "FINAL_ACK_WAIT_S", 0.0)
     subscriber.send_lines("BLPOP q 0")
@@ -265,7 +264,6 @@ def test_stopping_node_does_not_put_back_an_element_that_the_client_has_read(
 def test_node_requeues_popped_elements_that_may_not_have_been_delivered(
     server: TCPServer, node: PromptNode, push: Callable[[], None]
 ) -> None:
-    """The outcome of its request was unknown, or it is from before a restart."""
     write(node.store, b"RPUSH", b"q", b"a", b"b")
     own = f"m {node.boot_id} 77".encode()
     for name in (own, b"m former 1"):
@@ -299,7 +297,7 @@ def test_node_retries_requeuing_an_element_only_if_the_first_attempt_failed(
 def test_confirming_a_delivered_pop_waits_for_a_running_script(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
-    """An entry in between would spoil what the script has seen, and it would run again."""
+    """A log entry in the middle of a script would force that script to run again."""
 
     def is_reported() -> bool:
         return any(b"DELIVERED" in data for data in node.entries)
@@ -339,7 +337,7 @@ def test_undelivered_element_is_requeued_if_the_node_that_popped_it_stops_respon
     *,
     is_requeued: bool,
 ) -> None:
-    """Its connection stays open. None stands for a node that is no longer a member."""
+    """The silent node's connection stays open. With ``silent_s=None`` it is no longer a member."""
     agree_on(node.store, PROGRAM.level)
     other = SimpleNamespace(member=SimpleNamespace(member_id="other"), silent_s=silent_s)
     monkeypatch.setattr(node, "status", lambda: Mock(members=[other] if silent_s else []))
@@ -366,7 +364,7 @@ def test_primary_waits_before_requeuing_popped_elements_after_a_partition_heals(
     monkeypatch: pytest.MonkeyPatch,
     healed_s: float,
 ) -> None:
-    """After the cut, it hears a third node at once, but never the one with the delivery."""
+    """After the partition, a third node is heard again, but the node that popped never is."""
     agree_on(node.store, PROGRAM.level)
     other, third = (
         SimpleNamespace(member=SimpleNamespace(member_id=name)) for name in ("other", "third")
@@ -420,7 +418,7 @@ def test_blocked_client_still_gets_its_element_after_an_uncertain_commit(
     waiter: RawClient,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """This node is still cut off, so its own state can't show a requeue."""
+    """The node may be partitioned, so its own state can't show whether the element was requeued."""
     doubts = [True]
     monkeypatch.setattr(
         server.service.pop_acks, "may_be_requeued", lambda _: bool(doubts and doubts.pop())
@@ -442,7 +440,7 @@ def test_partitioned_node_does_not_deliver_an_element_that_went_to_another_clien
     waiter: RawClient,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The primary took this node for gone, and so a client of another one has the element by now."""
+    """The primary gave up on this node and requeued the element, which another client then took."""
     began_s = clock.now_s()
     propose_later = node.propose_later
 
@@ -469,7 +467,10 @@ def test_partitioned_node_does_not_deliver_an_element_that_went_to_another_clien
 def lose_outcome(
     node: PromptNode, arg: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> list[OutcomeUnknownError]:
-    """Apply the first entry with this argument, but lose its outcome. Then the result is empty."""
+    """Apply the first entry that contains ``arg``, but report its outcome as unknown.
+
+    Return a list that becomes empty once this has happened.
+    """
     unsure = [OutcomeUnknownError("the connection to the primary broke")]
     propose_later = node.propose_later
 

@@ -1,4 +1,4 @@
-"""No timer loses a job, or leaves a worker waiting for ever. These run on the simulator."""
+"""No timeout loses a popped job or leaves a worker waiting for ever. These run on the simulator."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ pytestmark = pytest.mark.proof
 
 HTTP_PORT = 8080
 PLAIN_WAYS = pytest.mark.parametrize("way", ["node", "proxy", "text", "http"])
-# The longer job fills the buffers of both kernels, so its sender has to wait.
+# The larger job fills the socket buffers at both ends, so the node has to wait to send it.
 EITHER_SIZE = pytest.mark.parametrize("size_bytes", [10, 1_000_000])
 RETRANSMISSION_S_MAX = 120
 
 
 def start_worker(address: Address, library_options: dict | None = None) -> tuple[Program, list]:
-    """A blocked worker on a machine of its own, and the list that gets its job."""
+    """Start a blocked worker on its own machine. Return it and the list that gets its job."""
     jobs = []
 
     def work() -> None:
@@ -56,7 +56,7 @@ def start_worker(address: Address, library_options: dict | None = None) -> tuple
 
 
 def start_plain_worker(way: str, keepalive_s: int = 300) -> tuple[Node, Program, bytearray]:
-    """A node, a worker without a timeout that is blocked there, and all that the worker receives."""
+    """Start a node and a worker that blocks there. Return both, and the worker's received bytes."""
     network.buffer_bytes = 64 << 10
     request, received = b"BLPOP q 0\n" if way == "text" else encode(["BLPOP", "q", 0]), bytearray()
     if way == "http":
@@ -81,7 +81,7 @@ def start_plain_worker(way: str, keepalive_s: int = 300) -> tuple[Node, Program,
 
 
 def cut_off_at_ack(program: Program, node_program: Program) -> ExitStack:
-    """Cut the link between the two when the next ONCE ACK is applied, until the result is closed."""
+    """Cut the link between the programs at the next ONCE ACK. Closing the result restores it."""
     outage, settle = ExitStack(), UnackedPopTable._settle_pop
 
     def cut_and_settle(*args):
@@ -110,7 +110,8 @@ def test_blocked_worker_gets_its_job_after_minutes_without_network(way, size_byt
 
 
 @PLAIN_WAYS
-@pytest.mark.parametrize("size_bytes", [100_000, 1_000_000])  # more than its own kernel takes
+# Both sizes exceed the worker's socket buffer.
+@pytest.mark.parametrize("size_bytes", [100_000, 1_000_000])
 @simulated
 def test_job_is_not_requeued_while_its_frozen_client_is_still_reachable(way, size_bytes) -> None:
     node, worker, received = start_plain_worker(way, keepalive_s=10)
@@ -145,7 +146,7 @@ def test_job_of_a_dead_worker_is_put_back_after_two_keepalive_periods(way, size_
 @pytest.mark.parametrize("has_outage", [False, True])
 @simulated
 def test_proxy_eventually_requeues_the_job_of_an_unreachable_worker(has_outage) -> None:
-    """In the outage, some of the proxy's renewals are lost."""
+    """During the outage, some of the proxy's session renewals are lost."""
     node, worker, _ = start_plain_worker("proxy", keepalive_s=330)
 
     with network.cut((worker.machine, None)):
@@ -156,7 +157,7 @@ def test_proxy_eventually_requeues_the_job_of_an_unreachable_worker(has_outage) 
         time.sleep(GONE_CLIENT_S - 150)
         assert (
             node.call("SET", "clock", "goes on") == "OK"
-        )  # sessions expire when an entry is applied
+        )  # Sessions expire only when a log entry is applied.
         assert node.call("LLEN", "q") == 0
 
         eventually(lambda: node.call("LLEN", "q"), "the job is back", 15)
@@ -316,9 +317,8 @@ def test_proxy_delivers_a_popped_job_once_a_long_partition_heals(
     assert eventually(lambda: jobs, "it gets the job", RETRANSMISSION_S_MAX) == [b"job"]
 
 
-@pytest.mark.parametrize(
-    "outage_s", [1, 25]
-)  # after 25 s, the failover timeout comes before the exit
+# With the outage of 25 s, the proxy's failover timeout expires before the proxy exits.
+@pytest.mark.parametrize("outage_s", [1, 25])
 @simulated
 def test_proxy_delivers_a_popped_job_at_shutdown_even_if_the_cluster_is_unreachable(
     outage_s,

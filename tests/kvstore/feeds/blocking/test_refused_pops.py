@@ -1,4 +1,4 @@
-"""A pop that the store refuses, because its user has just changed, is tried again."""
+"""A blocking pop is retried if a concurrent ACL change makes the store refuse it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.proof
 def test_blpop_with_a_short_timeout_gets_its_element_despite_a_concurrent_acl_change():
     cluster = Cluster.found()
     for node in cluster.nodes:
-        node.disk.sync_s = 0.05  # so the change is still in flight when the pop follows it
+        node.disk.sync_s = 0.05  # A slow disk keeps the ACL change in flight until the pop arrives.
     for node in cluster.nodes:
         with cluster.primary().connect() as admin, node.connect() as worker:
             for number in range(10):

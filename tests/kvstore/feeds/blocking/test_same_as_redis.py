@@ -1,8 +1,7 @@
-"""Clients that wait get what Redis 7.0.15 gives them, in its order: ``blocking_cases.txt`` has its
-replies.
+"""Blocked clients get the same replies as from Redis 7.0.15, in the same order.
 
-In each paragraph clients block, send requests, and read all replies. Requests separated by a
-semicolon are sent together. In replies, a blank stands for CR LF, and an underscore for a blank.
+Each paragraph of ``blocking_cases.txt`` is one scenario with Redis' replies. Requests separated by
+a semicolon are sent together. In replies, a space stands for CRLF, and an underscore for a space.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ def test_blocked_clients_get_the_same_replies_as_from_redis(
             talks[name].send_lines(*text.split(" ; "))
             if does == "waits":
                 eventually(partial(_is_above, server, count), text)
-            else:  # the others come after it
+            else:  # Wait for the reply, so that the next client's request comes after this one.
                 select([talks[name].sock], [], [], WAIT_TIMEOUT_S)
                 eventually(partial(_is_settled, server), text)  # replies may come in several parts
 
@@ -52,7 +51,7 @@ def _is_above(server: TCPServer, count: int) -> bool:
 
 
 def _is_settled(server: TCPServer) -> bool:
-    """Whether every client is blocked, or has had all its requests answered."""
+    """Return whether every client is either blocked or has no unanswered request."""
     asleep = ConnectionState.IDLE, ConnectionState.LISTENING
     return all(
         each.client.is_blocked or (not each.items and each.state in asleep)

@@ -1,7 +1,7 @@
-"""Workers whose host vanishes, or is out of reach for a while, as they wait for a job.
+"""Blocked workers whose host vanishes, or is unreachable for a while.
 
-A socket filter makes a worker's own socket deaf. In TCP's repair mode it closes without a packet, as
-in a reboot; that needs CAP_NET_ADMIN.
+A socket filter drops all packets to a worker. TCP repair mode then closes its socket without
+sending a packet, as a reboot does. That mode needs CAP_NET_ADMIN.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ pytestmark = [
 ]
 
 TCP_REPAIR, SO_ATTACH_FILTER, SO_DETACH_FILTER = 19, 26, 27
-DROP_ALL: Final = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))  # BPF: return 0
+# A BPF program that drops every packet.
+DROP_ALL: Final = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
 OUTAGE_S: Final = 4 * PROBE_INTERVAL_S
 WAYS: Final = ("primary", "secondary", "proxy")
 
@@ -61,7 +62,8 @@ KINDS: Final = (
     Kind(
         "XREADGROUP GROUP g me BLOCK 0 STREAMS {key} >",
         "XADD {key} * job 1",
-        "EVAL return(redis.call('XINFO','GROUPS',KEYS[1])[1][12]) 1 {key}",  # its lag
+        # the consumer group's lag
+        "EVAL return(redis.call('XINFO','GROUPS',KEYS[1])[1][12]) 1 {key}",
     ),
 )
 POPS: Final = [kind for kind in KINDS if ":taken" not in kind.wait and "XADD" not in kind.push]
@@ -69,7 +71,7 @@ _numbers = itertools.count()
 
 
 class Worker:
-    """A client that waits at a key of its own, and an operator who fills that."""
+    """A client that blocks on its own key, and a second connection that pushes jobs to that key."""
 
     def __init__(self, kind: Kind, connection: RespConnection, operator: RespConnection) -> None:
         self.kind, self.connection, self._operator = kind, connection, operator
@@ -111,7 +113,7 @@ class Scene(NamedTuple):
     connect: Callable[[str], RespConnection]
 
     def blocked_count(self) -> int:
-        """At all nodes."""
+        """Return the number of blocked clients in the whole cluster."""
         clients = self.operator.ask("CLIENT", "LIST")
         assert isinstance(clients, bytes)
         return clients.count(b" flags=b ")
@@ -176,7 +178,7 @@ def test_job_is_put_back_if_the_host_of_its_worker_reboots_before_receiving_it(
 
 
 def test_blocked_workers_get_their_job_exactly_once_after_a_short_outage(scene: Scene) -> None:
-    """Meanwhile a node leaves the job to others. That they close with a reset repeats nothing."""
+    """An unreachable worker is given no job, and a reset after delivery does not requeue the job."""
     direct = scene.workers(KINDS, *(way for way in WAYS if way != "proxy"))
     proxied = Worker(KINDS[0], scene.connect("proxy"), scene.operator)
     scene.cluster.eventually(lambda: scene.blocked_count() > len(direct), "all wait")

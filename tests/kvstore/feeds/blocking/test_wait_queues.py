@@ -22,7 +22,7 @@ def new_store() -> KeyValueStore:
 
 
 def serving_order(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
-    """Let clients wait with these requests, do ``writes``, and say what is asked for then."""
+    """Block a client on each line, apply ``writes``, and return who is served, in order."""
     store = new_store()
     queues = WaitQueues[int]({})
     for number, line in enumerate(lines):
@@ -86,7 +86,7 @@ def test_element_goes_to_the_next_waiter_if_the_first_is_served_from_another_key
 
 
 def test_blmove_to_a_key_of_the_wrong_type_wakes_no_waiter_of_that_key() -> None:
-    """The first one gets an error, and the element stays where it is."""
+    """The BLMOVE fails with WRONGTYPE, so no element reaches ``b``."""
     lines = ("BLMOVE a b LEFT LEFT 0", "BLPOP b 0")
 
     assert requests(*lines, woken="a", writes=("RPUSH a x", "SET b y")) == [lines[0]]
@@ -130,7 +130,7 @@ def test_pipelined_command_cannot_overtake_a_blocked_client(line: Line, is_cut: 
 def test_blocked_clients_are_checked_after_a_script_that_declares_no_keys(
     line: Line, is_cut: bool
 ) -> None:
-    """It may have written anything."""
+    """Such a script may write to any key."""
     queues = WaitQueues[int]({})
     queues.enqueue(0, wait_targets(new_store().databases[0], b"BLPOP a 0".split()))
     pipeline = PipelineSplitter(queues)

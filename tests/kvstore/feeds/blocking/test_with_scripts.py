@@ -1,4 +1,4 @@
-"""A blocked client gets an element before the next command of a pipeline, whatever keys scripts declare."""
+"""A blocked client is served before a pipeline's next command, whichever keys scripts declare."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ pytestmark = pytest.mark.slow
 _CALL = "return redis.call(unpack(ARGV))"
 _LIBRARY = f"#!lua name=calls\nredis.register_function('call', function(_, ARGV) {_CALL} end)"
 _SCRIPT, _FUNCTION = ["EVAL", _CALL, "1", "other"], ["FCALL", "call", "1", "other"]
-# What blocks, what feeds it, and what would take the element away.
+# Each case has a blocking command, a write that wakes it, and a command that could steal its
+# element.
 _KINDS = [
     ("BLPOP q 0", "RPUSH q x", "LPOP q"),
     ("BLMOVE q target LEFT LEFT 0", "RENAME source q", "LPOP q"),
@@ -31,7 +32,7 @@ _KINDS = [
 
 
 def _last_reply(port: int, blocks: str, requests: list[list[str]]) -> Any:
-    """The reply to the last of these pipelined requests, while another client is blocked."""
+    """Pipeline the requests while another client is blocked, and return the last reply."""
     client: Any = redis.Redis(port=port, socket_timeout=WAIT_TIMEOUT_S)
     client.flushall()
     client.function_load(_LIBRARY, replace=True)
@@ -40,7 +41,8 @@ def _last_reply(port: int, blocks: str, requests: list[list[str]]) -> Any:
     waiting, sender = (client.connection_pool.get_connection() for _ in range(2))
     waiting.send_command(*blocks.split())
     eventually(lambda: client.info()["blocked_clients"] == 1, "the client is blocked")
-    client.set("barrier", 1)  # by its reply the blocked client is in its queue
+    # Once this write is answered, the blocked client is in its wait queue.
+    client.set("barrier", 1)
     sender.send_packed_command(sender.pack_commands(requests))
     *_, last = (sender.read_response() for _ in requests)
     assert last or waiting.read_response()

@@ -19,7 +19,7 @@ _LONG = "x" * 100_000
 
 
 def _effects(setup: str, command: str, *, after_ms: int = 0) -> list[Argv]:
-    """The rewritten form of a command, after the commands of ``setup``, one per line."""
+    """Apply the lines of ``setup``, and return what Redis replicas are sent for ``command``."""
     store = new_store()
     write_lines(store, "CLOCK 5000", *filter(None, setup.split("\n")))
     heard = RecordedEffects(store)
@@ -82,7 +82,7 @@ def test_commands_are_rewritten_deterministically_for_redis_replicas(
 
 
 def test_replica_gets_del_for_an_expired_key_before_the_command_that_touches_it() -> None:
-    """A replica waits for that."""
+    """A Redis replica never expires a key by itself, but waits for its primary's DEL."""
     setup = "SET n 5 PX 10\nIN 2 SET k 1 PX 10\nSET k 2"
 
     assert _spelled(_effects(setup, "INCR n", after_ms=10)) == "DEL n\nINCR n"
@@ -104,7 +104,7 @@ def test_replica_is_sent_a_del_for_a_watched_key_that_has_expired() -> None:
 
 
 def test_replica_gets_hdel_when_expired_hash_fields_are_purged() -> None:
-    """Until then a replica has them: Redis 7.0 knows no fields that expire."""
+    """Redis 7.0 has no field expiry, so a replica keeps the fields until it gets HDEL."""
     setup = "HSET h f 1 g 2\nHPEXPIRE h 10 FIELDS 1 f"
 
     assert _spelled(_effects(setup, f"PURGE h {NOW + 10}", after_ms=10)) == "HDEL h f"
@@ -120,7 +120,6 @@ def test_sorting_into_a_key_is_replicated_as_a_dump_of_the_result() -> None:
 
 
 def test_dump_payload_in_a_newer_format_is_rewritten_for_redis_7_replicas() -> None:
-    """Here of a hash with a field that expires."""
     store = new_store()
     heard = RecordedEffects(store)
     newer = encode_dump(ExpiringHashValue([(b"f", b"1", NOW + 100)]))
@@ -137,7 +136,7 @@ def test_dump_payload_in_a_newer_format_is_rewritten_for_redis_7_replicas() -> N
 def test_hash_field_expiry_reaches_redis_replicas_only_after_the_cluster_is_upgraded(
     level: int,
 ) -> None:
-    """Before, nodes of version 0.6.0 have to write the same bytes."""
+    """Until then, the stream must have the same bytes as on members of version 0.6.0."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", "CLOCK 5000", "HSET h f 1 g 2")
     heard = RecordedEffects(store)
@@ -151,7 +150,7 @@ def test_hash_field_expiry_reaches_redis_replicas_only_after_the_cluster_is_upgr
 
 
 def test_expired_keys_are_deleted_on_replicas_in_a_deterministic_order() -> None:
-    """The order in which a node finds them depends on how it got its state."""
+    """The order in which a node finds expired keys depends on how it loaded its state."""
     setup = f"SET b 1 PXAT {NOW + 5010}\nSET a 1 PXAT {NOW + 5010}"
 
     assert _spelled(_effects(setup, "CLOCK 0", after_ms=10)) == "DEL a b"
@@ -192,5 +191,6 @@ def test_reencoding_values_during_an_upgrade_sends_nothing_to_redis_replicas() -
 
     write_lines(store, f"LEVEL {PROGRAM.level} x")
 
-    assert isinstance(store.keys.peek(b"a"), str)  # in blocks
+    # A ``str`` is a pointer to blocks, so the value was re-encoded.
+    assert isinstance(store.keys.peek(b"a"), str)
     assert heard.take() == []

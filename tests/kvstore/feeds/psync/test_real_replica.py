@@ -23,8 +23,8 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed"),
 ]
 
-KEYS: Final = 40  # of each kind
-# Requests with their keys: {0} is a key, {1} and {2} are numbers.
+KEYS: Final = 40  # the number of keys of each type
+# Templates of requests. {0} is the suffix of a key, and {1} and {2} are numbers.
 REQUESTS: Final = (
     *(
         "SET s{0} {1}",
@@ -51,7 +51,7 @@ READS: Final[Mapping[str, Callable[[redis.Redis, str], Any]]] = {
 
 def connect(address: Address, database: int = 0) -> Any:
     host, port = address
-    # Bytes that are no text may be a value: PFADD makes some.
+    # Latin-1 decodes any bytes, including the binary values that PFADD creates.
     return redis.Redis(
         host,
         port,
@@ -63,7 +63,7 @@ def connect(address: Address, database: int = 0) -> Any:
 
 
 class Writer:
-    """A client that changes all kinds of keys at one node, until it is stopped."""
+    """A client that keeps writing keys of all types at one node, until it is stopped."""
 
     def __init__(self, address: Address) -> None:
         self._address = address
@@ -89,7 +89,7 @@ class Writer:
                 self.count += 1
 
     def go_on(self) -> None:
-        """Return when it has written more."""
+        """Wait until 20 more writes have been made."""
         goal = self.count + 20
         eventually(lambda: self.count >= goal, "writes go on")
 
@@ -99,7 +99,7 @@ class Writer:
 
 
 def contents(address: Address) -> dict[tuple[int, str], tuple[str, int, Any]]:
-    """All keys of all databases, with their types, expiries and values, and all functions."""
+    """Return every key with its type, expiry and value, and the code of all function libraries."""
     found = {}
     with closing(connect(address)) as client:
         codes = sorted(library[-1] for library in client.function_list(withcode=True))
@@ -113,7 +113,7 @@ def contents(address: Address) -> dict[tuple[int, str], tuple[str, int, Any]]:
 
 
 def load(address: Address, name: str) -> None:
-    """Keep a library of functions."""
+    """Load a function library named ``name``."""
     with closing(connect(address)) as client:
         code = f"redis.register_function('{name}', function() return 1 end)"
         client.function_load(f"#!lua name={name}\n{code}")
@@ -135,7 +135,7 @@ def test_redis_replica_needs_only_one_full_sync_across_failovers_and_node_change
         writer = Writer(ours)
 
         def follows() -> None:
-            """It is up to date with what is written from now on."""
+            """Write a marker key, and wait until the replica has it."""
             with closing(connect(ours)) as client:
                 client.set("mark", mark := str(time.monotonic()))
             eventually(lambda: replica.get("mark") == mark, "the replica follows")
@@ -160,7 +160,7 @@ def test_redis_replica_needs_only_one_full_sync_across_failovers_and_node_change
             writer.stop()
         follows()
 
-        # Keys expire while they are compared.
+        # The comparison is retried, because keys may expire in the middle of it.
         eventually(lambda: contents(address) == contents(ours), "the replica has the same data")
         copies = (tmp_path / "redis.log").read_text().count("Full resync from master")
         assert copies == 1

@@ -1,7 +1,4 @@
-"""Redis replicas of one node: what they are sent, and that they can't harm the node.
-
-``tests/kvstore/feeds/psync/test_real_replica.py`` has a real one.
-"""
+"""PSYNC and SYNC: what a node sends to Redis replicas, and that replicas can't harm the node."""
 
 from __future__ import annotations
 
@@ -57,7 +54,7 @@ def client(server: TCPServer) -> Iterator[redis.Redis]:
 
 @pytest.fixture
 def files(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """The files that were made: here they say nothing but FILE."""
+    """Replace the RDB writer by one that writes ``FILE``. Return the list of files written."""
     made: list[Path] = []
 
     def start(snapshot: SnapshotReader, path: Path, *_: object) -> subprocess.Popen[bytes]:
@@ -71,15 +68,15 @@ def files(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 
 class FakeReplica:
-    """A replica that compares what it gets."""
+    """A minimal Redis replica that checks the replication stream against expected commands."""
 
     def __init__(self, server: TCPServer, stream_id: bytes = b"?", offset: int = -2) -> None:
-        """It has got so many bytes of the stream."""
+        """Send PSYNC as a replica that already has ``offset`` bytes of the stream."""
         self.sock = connect(server)
         self._file = self.sock.makefile("rb")
         self.sock.sendall(encode_request([b"PSYNC", stream_id, b"%d" % (offset + 1)]))
         line = b"\n"
-        while line == b"\n":  # a sign of life
+        while line == b"\n":  # Skip the newlines that are sent as keepalives.
             line = self._file.readline()
         self.answer, *args = line.split(maxsplit=2)
         self.stream_id, self.offset, self.file = stream_id, offset, b""
@@ -88,7 +85,7 @@ class FakeReplica:
             self.file = self._file.read(int(self._file.readline()[1:]))
 
     def expect(self, *argv: bytes) -> None:
-        """The next bytes are this command."""
+        """Check that the next command in the stream is ``argv``."""
         data = encode_request(argv)
         assert self._file.read(len(data)) == data
         self.offset += len(data)
@@ -172,7 +169,7 @@ def test_redis_cli_rdb_backup_has_all_previously_acknowledged_writes(
     monkeypatch: pytest.MonkeyPatch,
     says_more: bool,
 ) -> None:
-    """A replica gets the rest from the stream, so an older file is good enough for it alone."""
+    """A replica may get an older RDB, as the stream has the rest. A backup has no stream."""
 
     def start(snapshot: SnapshotReader, path: Path, *_: object) -> subprocess.Popen[bytes]:
         path.write_bytes(b"%d keys" % snapshot.header.keys)
@@ -213,7 +210,7 @@ def test_redis_cli_never_gets_an_rdb_file_older_than_its_request(
 
 
 def saved_by_redis_cli(server: TCPServer, *, says_more: bool = True) -> bytes:
-    """What ``redis-cli --rdb`` writes to its file."""
+    """Do what ``redis-cli --rdb`` does, and return the file's content."""
     with connect(server) as sock, sock.makefile("rb") as file:
         sock.sendall(encode_request([b"REPLCONF", b"capa", b"eof"]))
         if says_more:
@@ -249,7 +246,7 @@ def test_replication_backlog_keeps_all_writes_made_during_a_full_sync(
 def test_replica_is_told_to_retry_when_the_rdb_cannot_be_written(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Any other error makes Redis try the old SYNC."""
+    """After an error other than NOMASTERLINK or LOADING, Redis falls back to the old SYNC."""
     fail: Start = lambda *_: subprocess.Popen([sys.executable, "-c", "exit(1)"])  # noqa: E731
     monkeypatch.setattr(rdb_writer, "start_rdb_writer", fail)
 
@@ -260,7 +257,6 @@ def test_replica_is_told_to_retry_when_the_rdb_cannot_be_written(
 def test_full_sync_is_refused_when_it_would_fill_the_disk(
     server: TCPServer, files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Then no client could write any more."""
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=10**6))
 
     with closing(FakeReplica(server)) as copy:
@@ -338,7 +334,7 @@ def test_idle_replication_stream_carries_periodic_pings(
 ) -> None:
     with closing(FakeReplica(server)) as copy:
         for _ in range(2):
-            clock.advance(0)  # the periodic task sees the last heartbeat
+            clock.advance(0)  # Let the periodic task see the previous heartbeat.
             clock.advance(replica_server.HEARTBEAT_S + 1)
             copy.expect(b"PING")
 
@@ -362,10 +358,11 @@ def test_replication_stream_ends_after_a_long_time_without_replicas(
 def test_replica_gets_a_full_resync_if_nodes_disagree_on_the_replication_stream(
     node: PromptNode, server: TCPServer, files: list[Path]
 ) -> None:
-    """To go on would give them wrong data, which nobody would notice."""
     with closing(FakeReplica(server)) as copy:
         version = b"%d" % node.store.system_version(REPLICA_STREAM)
-        text = b"%b 5 77" % copy.stream_id  # another node says that it had come to 5 bytes
+        # Another node reports the stream at offset 5 with checksum 77, which differs from this
+        # node's.
+        text = b"%b 5 77" % copy.stream_id
         with node.machine.lock:
             write(node.store, b"SYSTEM", REPLICA_STREAM, version, text)
         rest = copy.sock.recv(100)
@@ -394,7 +391,7 @@ def test_repeated_full_syncs_of_a_replica_are_delayed_exponentially() -> None:
 
 
 def test_full_sync_backoff_is_capped_at_a_minute() -> None:
-    """It may be a tool that does not read the answer."""
+    """The client may be a tool that ignores refusals and retries at once."""
     now_s = 0.0
     pace = SyncBackoff(Clock(lambda: now_s))
     for _ in range(2000):

@@ -1,4 +1,4 @@
-"""What commands of the log write into the stream for replicas, on all nodes alike."""
+"""The replication stream for Redis replicas, which every node derives from the log alike."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ BEGIN = [b"SYSTEM", REPLICA_STREAM, b"0", b"id"]
 
 
 class Written:
-    """A node's state, whose stream somebody writes."""
+    """A state machine that writes a replication stream."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -56,7 +56,7 @@ class Written:
         return self.machine.store.applied_index
 
     def say(self, *lines: str) -> None:
-        """A command in database 0 for each line."""
+        """Apply each line as a command in database 0."""
         for line in lines:
             self.apply((NO_ENVELOPE, line.encode().split()))
 
@@ -65,7 +65,7 @@ class Written:
 
     @property
     def text(self) -> str:
-        """The stream, with a blank between arguments and a line for each command."""
+        """Return the stream as text, with one command on each line."""
         stream = self.machine.store.stream
         assert stream is not None
         data = stream.read(0, 10_000)
@@ -107,7 +107,7 @@ def test_plain_set_commands_are_replicated_verbatim(node: Written) -> None:
 def test_replication_stream_switches_back_to_database_0_after_using_another_database(
     node: Written,
 ) -> None:
-    """A replica that starts there after a full sync has selected no database."""
+    """A replica may start at any entry after a full sync, and then assumes database 0."""
     node.apply((IN_DATABASE[3], [b"INCR", b"n"]))
 
     assert node.text.split("\n")[1:-1] == [
@@ -210,7 +210,7 @@ def test_write_still_succeeds_if_it_cannot_be_rewritten_for_redis_replicas(
 def test_node_without_a_replication_backlog_starts_one_only_under_a_new_id(
     node: Written,
 ) -> None:
-    """A heartbeat begins no stream: only another id does."""
+    """The first entry is a heartbeat with the current id, and the second sets a new id."""
     store = node.machine.store
     store.stream = None
     version = b"%d" % store.system_version(REPLICA_STREAM)
@@ -224,7 +224,7 @@ def test_node_without_a_replication_backlog_starts_one_only_under_a_new_id(
 
 
 def test_restored_cluster_does_not_reuse_the_old_replication_id(node: Written) -> None:
-    """The old cluster may go on with the same id, and with other data."""
+    """The original cluster may keep using that id for different data."""
     node.say("RENEW 100000")
 
     assert node.machine.store.stream is None

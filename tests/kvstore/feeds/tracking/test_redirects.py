@@ -1,4 +1,4 @@
-"""Invalidations redirected across nodes: the target gets each one, or is disconnected."""
+"""CLIENT TRACKING REDIRECT across nodes: the target gets every invalidation, or is disconnected."""
 
 from __future__ import annotations
 
@@ -40,15 +40,15 @@ class Listener:
 
 
 class Wire:
-    """Two nodes, and the link between them. The clients that read are at node1."""
+    """Two nodes and the link between them. The tracking clients are at node1."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
         self.is_up = True
         self.sent: list[tuple[str, bytes]] = []  # sent but not yet delivered
-        self.lost: list[int] = []  # targets of node1
+        self.lost: list[int] = []  # the ids of the targets that node1 has reported as lost
         self.listener = Listener()
-        self.clients = {TARGET: self.listener}  # of node2
+        self.clients = {TARGET: self.listener}  # the clients of node2
         self.one, self.two = self._make("node1", {}), self._make("node2", self.clients)
 
     def _make(self, name: str, clients: dict[int, Listener]) -> Redirects:
@@ -75,7 +75,7 @@ class Wire:
             (self.one if to == "node1" else self.two).message_handlers[kind](*args)
 
     def begin(self) -> bool:
-        """A client of node1 names the target."""
+        """Redirect a client of node1 to the target, and return whether that succeeded."""
 
         def ask(name: bytes) -> str | None:
             return "node2" if self.two.accept(name, "node1") else None
@@ -83,7 +83,7 @@ class Wire:
         return self.one.connect(TARGET, ask)
 
     def pass_time(self, duration_s: float, *sides: Redirects) -> None:
-        """Advance time while both nodes, or one, run their cron at its usual interval."""
+        """Advance time, and run the cron of the given nodes, or of both, every half second."""
         for _ in range(round(duration_s / 0.5)):
             self.now_s += 0.5
             for side in sides or (self.one, self.two):
@@ -141,7 +141,6 @@ def test_invalidation_too_large_to_forward_becomes_a_full_cache_flush(wire: Wire
 
 
 def test_client_that_missed_invalidations_while_busy_gets_one_full_cache_flush(wire: Wire) -> None:
-    """It may be in the middle of a request."""
     wire.listener.receives_pushes = False
     wire.one.send_invalidations(TARGET, [[b"a"]])
     wire.deliver()
@@ -168,7 +167,7 @@ def test_invalidations_still_reach_another_node_after_a_long_idle_period(wire: W
 def test_caching_client_is_disconnected_if_an_invalidation_is_lost_between_nodes(
     wire: Wire, more: int
 ) -> None:
-    """With the next message, or when the other node says how many there were."""
+    """The gap shows in the next message, or in the sender's periodic count of its messages."""
     wire.one.send_invalidations(TARGET, [[b"a"]])
     wire.sent.clear()
     for _ in range(more):
@@ -195,7 +194,7 @@ def test_caching_client_is_disconnected_if_the_link_between_nodes_breaks(
 def test_caching_client_is_disconnected_if_the_node_tracking_its_keys_goes_silent(
     wire: Wire,
 ) -> None:
-    """It may hang, or be cut off by a network that says nothing. The connection still looks well."""
+    """The other node may hang or be partitioned, while the TCP connection still looks healthy."""
     wire.pass_time(TIMEOUT_S - 1, wire.two)
     assert not wire.listener.is_cut_off
     wire.pass_time(2, wire.two)

@@ -34,7 +34,8 @@ def invalidation(*keys: str) -> str:
     return " ".join(f">2 $10 invalidate *1 ${len(key)} {key}" for key in keys)
 
 
-# What Redis 7.0.15 was seen to answer: to a reader in RESP3, and between that another client writes.
+# Scenarios with the replies of Redis 7.0.15. A RESP3 client sends each request, except that another
+# client sends those that begin with "<".
 SCENES = {
     "a key is told once": [
         ("GET a", "_"),
@@ -111,7 +112,7 @@ SCENES = {
     "BCAST": [
         ("CLIENT TRACKING OFF", "+OK"),
         ("CLIENT TRACKING ON BCAST PREFIX b PREFIX a", "+OK"),
-        # A message for each prefix, in order.
+        # Each prefix gets its own message, in the order of the prefixes.
         ("<MSET b1 1 a2 1 c 1 a1 1", ">2 $10 invalidate *2 $2 a1 $2 a2 " + invalidation("b1")),
         ("<SET a1 2", invalidation("a1")),
     ],
@@ -141,7 +142,7 @@ def test_tracking_client_gets_the_same_invalidations_as_from_redis(
 def test_enabling_tracking_in_a_transaction_with_reads_invalidates_the_whole_cache(
     server: TCPServer,
 ) -> None:
-    """They are done before that."""
+    """The transaction's reads run before tracking is on, so their keys are not tracked."""
     reader = RawClient(server, 3)
     reader.send_lines("MULTI", "CLIENT TRACKING ON", "GET a", "EXEC")
     reader.expect("+OK +QUEUED +QUEUED *2 +OK _ >2 $10 invalidate _")
@@ -150,7 +151,7 @@ def test_enabling_tracking_in_a_transaction_with_reads_invalidates_the_whole_cac
 def test_reply_to_a_pipelined_read_arrives_before_the_key_is_invalidated(
     server: TCPServer,
 ) -> None:
-    """Even a value so long that another thread sends it in chunks."""
+    """The value is so long that another thread sends it in chunks."""
     reader = RawClient(server, 3)
     reader.send_lines("CLIENT TRACKING ON", f"SETRANGE a 300000 {'x' * 50}")
     reader.expect("+OK :300050")
@@ -180,7 +181,7 @@ def test_blocked_client_still_gets_invalidations(
 def test_noloop_client_still_gets_invalidations_for_another_clients_blmove(
     server: TCPServer,
 ) -> None:
-    """What they ask for is proposed at the same time."""
+    """Both BLMOVEs are proposed together, so each client's own write must be told apart."""
     one, two = RawClient(server, 3), RawClient(server, 3)
     for client, move in ((one, "a b"), (two, "c d")):
         client.send_lines("CLIENT TRACKING ON NOLOOP", "MGET b d", f"BLMOVE {move} LEFT LEFT 0")
@@ -200,7 +201,7 @@ def test_noloop_client_still_gets_invalidations_for_another_clients_blmove(
 def test_client_still_gets_invalidations_while_it_stays_blocked_in_blmove(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Invalidations are held while it is about to get an element. But now it may wait for hours."""
+    """Invalidations are held back during a pop, and must be released if the pop finds nothing."""
     raw = RawClient(server, 3)
     raw.send_lines("CLIENT TRACKING ON NOLOOP", "GET k", "BLMOVE a b LEFT LEFT 0")
     raw.expect("+OK _")
@@ -213,7 +214,7 @@ def test_client_still_gets_invalidations_while_it_stays_blocked_in_blmove(
         propose(*request, **options)
 
     monkeypatch.setattr(node, "propose_later", take_first)
-    with node.machine.lock:  # the loop may be checking the key
+    with node.machine.lock:  # The event loop may be reading the key.
         write(node.store, b"RPUSH", b"a", b"x")
     node.machine.apply([])  # notifies the observers
     eventually(lambda: taken == [b"x"], "another node was faster")
@@ -234,10 +235,7 @@ def test_client_still_gets_invalidations_while_it_stays_blocked_in_blmove(
 def test_tracking_redirect_sends_invalidations_to_the_target_connection(
     server: TCPServer, protocol: int, first: str, message: str
 ) -> None:
-    """That is how clients in RESP2 keep what they read. If the other one leaves, RESP3 can say so.
-
-    It does at once: the last message to the other one may not have arrived.
-    """
+    """If the target leaves, a RESP3 reader is told at once, as an invalidation may be lost."""
     target, reader = RawClient(server, protocol), RawClient(server, 3)
     number = id_of(target)
     target.send_lines(first)
@@ -261,7 +259,6 @@ def test_tracking_redirect_sends_invalidations_to_the_target_connection(
 
 
 def test_info_command_reports_statistics_on_client_tracking(server: TCPServer) -> None:
-    """And nothing follows the state when the last one has left."""
     one, two, all_keys = (RawClient(server, 3) for _ in range(3))
     for raw in (one, two):
         raw.send_lines("CLIENT TRACKING ON", "MGET a b")
@@ -291,7 +288,7 @@ def test_info_command_reports_statistics_on_client_tracking(server: TCPServer) -
 def test_large_cut_in_the_limit_of_tracked_keys_invalidates_the_whole_cache(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log waits for that: key by key it would take seconds for a million."""
+    """Invalidating a million keys one by one would delay applying the log for seconds."""
     monkeypatch.setattr("kvstore.feeds.tracking.tracker.KEYS_PER_LOCK_MAX", 2)
     reader = RawClient(server, 3)
     reader.send_lines("CLIENT TRACKING ON", "MGET a b c d")
@@ -343,7 +340,7 @@ def test_invalid_client_tracking_options_get_the_same_errors_as_in_redis(
 def test_losing_the_primary_sends_tracking_clients_one_full_invalidation(
     server: TCPServer,
 ) -> None:
-    """Others may write without this node knowing. The connections stay open."""
+    """Without a primary, this node does not learn of writes, so cached values may be stale."""
     reader = RawClient(server, 3)
     reader.send_lines("CLIENT TRACKING ON", "GET a")
     reader.expect("+OK _")
@@ -359,7 +356,7 @@ def test_losing_the_primary_sends_tracking_clients_one_full_invalidation(
 
 
 class State:
-    """A state that counts its apply observers."""
+    """A fake state machine that keeps the list of its apply observers."""
 
     followers: Sequence[ApplyObserver] = ()
 
@@ -403,7 +400,6 @@ def test_invalidation_waits_for_the_in_flight_reply_with_the_old_value() -> None
 
 
 def test_snapshot_install_sends_tracking_clients_a_full_invalidation() -> None:
-    """Nobody knows what has changed."""
     tracking, reader = Tracker(State(), PromptNode(), lambda _: None), Reader()
     tracking.start(reader, TrackingMode())
     assert reader.cache is not None

@@ -1,4 +1,4 @@
-"""The tracking table: which clients track which keys, and what each has to drop."""
+"""The tracking table: which client caches which key, and which invalidations are pending."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvstore.feeds.tracking.tracking_table import (
 
 @pytest.fixture
 def table() -> Iterator[TrackingTable]:
-    """A table that must be empty once all that a test has tracked is forgotten."""
+    """Yield a table. Afterwards, check that untracking all keys leaves it empty."""
     table = TrackingTable()
     yield table
     for cache in {cache for caches in table.tracked.values() for cache in caches}:
@@ -81,12 +81,12 @@ def test_each_client_gets_its_invalidated_keys_in_the_order_they_were_written(
 def test_noloop_client_keeps_tracking_a_key_after_writing_it(
     table: TrackingTable,
 ) -> None:
-    """The client may keep what it has written, and must be notified when that is replaced."""
+    """The client may cache what it has written, and must be notified when another replaces it."""
     cache = cache_in(table, b"a", b"b", b"c", no_loop=True)
     table.invalidate_keys([b"a", b"b"], 7)
-    table.invalidate_keys([b"b"], 8)  # by another client
+    table.invalidate_keys([b"b"], 8)  # a write by another client
     table.invalidate_keys([b"c"], 7)
-    table.invalidate_keys([b"c"], NO_CLIENT)  # evicted by the entry that the client has brought
+    table.invalidate_keys([b"c"], NO_CLIENT)  # an eviction that the client's own write caused
 
     cache.skip_own_writes(range(7, 8))
 
@@ -98,7 +98,6 @@ def test_noloop_client_keeps_tracking_a_key_after_writing_it(
 def test_full_tracking_table_evicts_its_oldest_key(
     table: TrackingTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever has that key drops it. The length of the names counts too."""
     table.keys_max = 2
     old, new = cache_in(table, b"a", b"b"), cache_in(table)
 
@@ -113,7 +112,6 @@ def test_full_tracking_table_evicts_its_oldest_key(
 def test_too_many_pending_invalidations_become_one_full_invalidation(
     table: TrackingTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A client may stay long without a reply while others write."""
     monkeypatch.setattr(tracking_table, "PENDING_MAX", 2)
     cache = cache_in(table, b"a", b"b", b"c", b"d")
     table.invalidate_keys([b"a", b"b", b"c"], 1)

@@ -21,7 +21,7 @@ from kvstore.in_place_of_redis.readers.rdb_file_reader import (
 )
 from tests.support.rdb_values import VALUES
 
-_VECTOR_SET = bytes.fromhex("81bde72da2bb1eb400")  # the number of that module's type
+_VECTOR_SET = bytes.fromhex("81bde72da2bb1eb400")  # The RDB type id of Redis' vector set module.
 _MODULE = b"\x07\x01m" + _VECTOR_SET + b"\x02\x07" + b"\x04" + bytes(8) + b"\x05\x03abc\x00"
 _ARRAY = bytes.fromhex("1c01610401010301780201050000000000000003020000000000002940090003616263")
 _PARTS = (
@@ -50,7 +50,6 @@ def data(tmp_path: Path) -> Iterator[mmap]:
 
 
 def test_rdb_reader_returns_either_a_value_or_an_explanation_for_every_key(data: mmap) -> None:
-    """What can't be stored says why."""
     verify_checksum(data)
     found = [*read_records(data, 0, 0)]
 
@@ -66,13 +65,13 @@ def test_rdb_reader_returns_either_a_value_or_an_explanation_for_every_key(data:
     assert len({sentence for record in found for sentence in record.dropped}) == 1
 
 
-# Hashes of which the file has the names of fields only once, as Redis 8.10 writes them, and what modules know of a key.
+# An RDB file in the format of Redis 8.10, whose hashes share their field names through a template.
 _WITH_TEMPLATE = (
     b"REDIS0015\xf2\x05\x02\x01a\x01b\xf5\x03lib\xfe\x00"
     b"\x1e\x01k" + bytes.fromhex("0f0f00000003000501813502817802ff") + b"\xfe\x02"
     b"\xf3\x01abcd\x02\x07\x00\x20\x01l\x05\xc0\x05\x01x\xff"
 )
-# One whose server was getting the slots of "foo" (12182) and "bar" (5061) when Valkey wrote it.
+# An RDB file that Valkey wrote while importing the slots of "foo" (12182) and "bar" (5061).
 _WITH_SLOTS_COMING = (
     b"VALKEY080\xf3\x04name\x02\x6f\x96\x6f\x96\x53\xc5\x53\xc6\xfe\x00\xf4\x00\x01\x00"
     b"\x00\x03foo\x01x\x00\x03bar\x01x\x00\x03baz\x01x\xff"
@@ -90,7 +89,7 @@ def test_rdb_reader_decodes_hashes_that_share_a_template_of_field_names(tmp_path
 
 
 def test_rdb_reader_skips_keys_of_slots_that_were_being_imported(tmp_path: Path) -> None:
-    """They may be incomplete, and the file of the other shard has them."""
+    """Those keys may be incomplete, and the RDB file of the exporting shard still has them."""
     with written(tmp_path / "dump.rdb", _WITH_SLOTS_COMING) as data:
         found = {record.key: record.content for record in read_records(data, 0, 0)}
 
@@ -114,7 +113,7 @@ def test_reading_an_rdb_file_can_be_resumed_after_any_key(tmp_path: Path, conten
 def test_rdb_reader_reports_an_unknown_type_after_returning_the_earlier_keys(
     tmp_path: Path, beginning: bytes, kind: int
 ) -> None:
-    """Valkey gives numbers of its own, and so does Dragonfly, whose files look like those of an old Redis."""
+    """Valkey and Dragonfly add their own type numbers, and Dragonfly's header looks like Redis'."""
     content = beginning + b"\xfe\x00\x00\x01k\x01v" + bytes([kind]) + b"\x03new\x01v\xff"
     with written(tmp_path / "dump.rdb", content) as data:
         found = read_records(data, 0, 0)
@@ -145,7 +144,6 @@ def test_rdb_file_may_end_with_the_eof_marker_that_redis_cli_leaves(data: mmap) 
 
 
 def test_rdb_file_truncated_within_a_key_is_refused(data: mmap) -> None:
-    """Also without a checksum, as Redis may write it."""
     with pytest.raises(RdbError):
         [*read_records(cast(mmap, data[:100]), 0, 0)]
 
@@ -157,7 +155,7 @@ _DUMP = b"REDIS0010\xfa\x05ctime\x04" + b"1000" + b"\xff" + bytes(8)
 def test_aof_beside_an_rdb_file_is_found_whatever_its_modification_time(
     tmp_path: Path, name: str
 ) -> None:
-    """Times only tell whether it seems newer. A copy may be newer than what it is of."""
+    """Modification times only hint at which file is newer, because copying a file changes them."""
     path, log = tmp_path / "dump.rdb", tmp_path / name
     path.write_bytes(_DUMP)
     log.parent.mkdir(exist_ok=True)
@@ -173,7 +171,7 @@ def test_aof_beside_an_rdb_file_is_found_whatever_its_modification_time(
 
 
 def test_reader_finds_the_aof_that_belongs_to_an_rdb_file(tmp_path: Path) -> None:
-    """The base itself has all data, as long as its increment is empty."""
+    """An AOF's base file has all the data as long as the incremental file is empty."""
     path, base = tmp_path / "dump.rdb", tmp_path / "appendonlydir/appendonly.aof.2.base.rdb"
     increment = base.with_name("appendonly.aof.2.incr.aof")
     base.parent.mkdir()
