@@ -133,10 +133,8 @@ class NodeLifecycle:
     def _confirm_running(self, deadline: Deadline, report: Report, progress: Report) -> None:
         """Wait until the nodes, which are all running already, are ready, and report that."""
         self.await_ready(self.local.nodes, deadline, progress)
-        runs = (
-            f"{pluralize(len(self.local.nodes), 'node')}, primary {self.operator.status().primary}"
-        )
-        report(f"The cluster is already running ({runs}).")
+        nodes, primary = pluralize(len(self.local.nodes), "node"), self.operator.status().primary
+        report(f"The cluster is already running ({nodes}, primary {primary}).")
 
     def describe_settings(self, node: LocalNode) -> list[str]:
         """Return lines of output that list all the flags with which this node is about to start."""

@@ -19,7 +19,6 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import closing
 from enum import StrEnum
 from itertools import chain, starmap
 from pathlib import Path
@@ -50,7 +49,7 @@ from kvstore.data.rdb.serialization import (
 )
 from kvstore.data.rdb_value_conversion import export_value, write_value_pieces
 from kvstore.persistence import state_loading, state_schema
-from kvstore.persistence.snapshots import SnapshotReader
+from kvstore.persistence.snapshots import SnapshotReader, open_read_only
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.system.background_process import in_background, start_module
@@ -100,10 +99,7 @@ def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0)
 
     No node may be using the state file. Raises StateDbError or OSError.
     """
-    with (
-        state_schema.translate_sqlite_errors(state, state_schema.DAMAGED_COPY_ADVICE),
-        closing(state_schema.connect(state, "mode=ro&immutable=1")) as connection,
-    ):
+    with open_read_only(state) as connection:
         state_schema.check_format(connection, state, state_schema.DAMAGED_COPY_ADVICE)
         saved = _RecordEncoder(connection, state, dialect)
         file.write(_DEFAULT_HEADER)

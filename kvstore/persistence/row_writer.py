@@ -176,7 +176,7 @@ def _append_changes(
     removals: list[Any] = [(key, TOMBSTONE, 0, b"") for key in deleted]
     for changes in _rows_by_statement([*rows, *removals]):
         values = [value for change in changes for value in (database, *change)]
-        connection.execute(_insert_changes(len(changes)), values)
+        connection.execute(_insert("change", len(changes)), values)
 
 
 def _update_in_place(
@@ -191,7 +191,7 @@ def _update_in_place(
         _delete_keys(connection, "change", database, [*deleted, *(row[0] for row in rows)])
     for part in _rows_by_statement(sorted(rows, key=itemgetter(0))):
         values = [value for row in part for value in (database, *row)]
-        connection.execute(_upsert_keys(len(part)), values)
+        connection.execute(_insert("key", len(part), ON_KEY_CONFLICT), values)
     # Delete after the inserts, which is faster. Otherwise the inserts would reuse pages that this
     # transaction has just freed, and sqlite must read each such page first.
     _delete_keys(connection, "key", database, deleted)
@@ -240,13 +240,8 @@ def _upsert(table: Table, count: int) -> str:
 
 
 @cache
-def _insert_changes(count: int) -> str:
-    return f"INSERT INTO change VALUES {', '.join(['(?, ?, ?, ?, ?)'] * count)}"
-
-
-@cache
-def _upsert_keys(count: int) -> str:
-    return f"INSERT INTO key VALUES {', '.join(['(?, ?, ?, ?, ?)'] * count)} {ON_KEY_CONFLICT}"
+def _insert(table: str, count: int, on_conflict: str = "") -> str:
+    return f"INSERT INTO {table} VALUES {', '.join(['(?, ?, ?, ?, ?)'] * count)} {on_conflict}"
 
 
 @cache

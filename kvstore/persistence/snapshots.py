@@ -79,7 +79,7 @@ def _check_trailer(fd: int, path: Path, *, reads_data: bool = True) -> int:
 
 
 @contextmanager
-def _open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
+def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
     with (
         state_schema.translate_sqlite_errors(path, state_schema.DAMAGED_COPY_ADVICE),
         closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
@@ -89,13 +89,13 @@ def _open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
 
 def load_state_from_db_file(path: Path) -> tuple[StateHeader, KeyValueStore]:
     """Load the state from a database that no node uses. The file is not changed."""
-    with _open_read_only(path) as connection:
+    with open_read_only(path) as connection:
         return state_loading.load(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
 def read_header(path: Path) -> StateHeader:
     """Read only the header of a state file that no node has open, such as a backup."""
-    with _open_read_only(path) as connection:
+    with open_read_only(path) as connection:
         state_schema.check_format(connection, path, state_schema.DAMAGED_COPY_ADVICE)
         return state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
@@ -105,7 +105,7 @@ def read_system_version(path: Path, name: bytes) -> int:
 
     A system key is a replicated value outside all databases. Raises StateDbError.
     """
-    with _open_read_only(path) as connection:
+    with open_read_only(path) as connection:
         # Reading the table ``key`` is enough. The table ``change``, which normally holds recent
         # updates, is empty in a backup.
         query = "SELECT version FROM key WHERE database = ? AND key = ?"
@@ -144,7 +144,7 @@ def verify_backup(path: Path, progress: LoadProgress | None = None) -> StateHead
     This takes as long as loading it, but little memory. Raises StateDbError or OSError.
     """
     verify_backup_checksum(path)
-    with _open_read_only(path) as connection:
+    with open_read_only(path) as connection:
         return state_loading.verify(connection, path, state_schema.DAMAGED_COPY_ADVICE, progress)
 
 
@@ -307,13 +307,13 @@ class SnapshotWriter:
 
         Raises StateDbError if it is damaged, or OSError.
         """
-        with _open_read_only(self._path) as connection:
+        with open_read_only(self._path) as connection:
             state_loading.verify(connection, self._path, state_schema.DAMAGED_COPY_ADVICE, progress)
 
     def load(self, progress: LoadProgress | None = None) -> KeyValueStore:
         """Load the received state, which also checks it. Raises StateDbError or OSError."""
         failpoint("snapshot-loading")
-        with _open_read_only(self._path) as connection:
+        with open_read_only(self._path) as connection:
             connection.execute(f"PRAGMA cache_size = -{self._cache_bytes >> 10}")
             advice = state_schema.DAMAGED_COPY_ADVICE
             _, store = state_loading.load(connection, self._path, advice, progress)

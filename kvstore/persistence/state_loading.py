@@ -123,9 +123,7 @@ def load_rows(
     """Load the state without sqlite's integrity check. Raises StateDbError if its hash is wrong."""
     with _reading_rows(connection, path, advice):
         sessions = connection.execute("SELECT id, data FROM session")
-        tables = key_rows(connection)
-        if progress is not None:
-            tables = _with_progress(tables, header.keys, progress)
+        tables = _with_progress(key_rows(connection), header.keys, progress)
         store = KeyValueStore.load(
             header.applied_index,
             header.last_stamp_ms,
@@ -164,9 +162,11 @@ def _check_totals(
 
 
 def _with_progress(
-    tables: dict[int, Iterable[KeyRow]], total: int, progress: LoadProgress
+    tables: dict[int, Iterable[KeyRow]], total: int, progress: LoadProgress | None
 ) -> dict[int, Iterable[KeyRow]]:
     """Wrap the rows of each database, so that reading them calls ``progress``."""
+    if progress is None:
+        return tables
     loaded = 0
 
     def slices(rows: Iterator[KeyRow]) -> Iterator[Iterable[KeyRow]]:
@@ -263,9 +263,7 @@ def verify(
         _checking_integrity(path, _VERIFY_CACHE_SIZE, advice),
         _reading_rows(connection, path, advice),
     ):
-        tables = key_rows(connection)
-        if progress is not None:
-            tables = _with_progress(tables, header.keys, progress)
+        tables = _with_progress(key_rows(connection), header.keys, progress)
         system = [*tables.pop(SYSTEM_TABLE, ())]
         sessions = connection.execute("SELECT id, data FROM session")
         state_hash = load_store(

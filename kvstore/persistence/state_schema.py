@@ -212,20 +212,24 @@ class StateHeader(NamedTuple):
 _pack_numbers = struct.Struct(">QQQQQQ").pack
 
 
+def _digest(data: bytes) -> bytes:
+    return blake2b(data, digest_size=8).digest()
+
+
 def _checksum(header: StateHeader) -> bytes:
     """Return the checksum of the header's fields. ``state_hash`` covers the rows."""
     index, term, membership, membership_index, *numbers = header[:7]
     packed = _pack_numbers(index, term, membership_index, *numbers)
-    return blake2b(packed + membership, digest_size=8).digest()
+    return _digest(packed + membership)
 
 
 def _cluster_level_checksum(cluster_level: ClusterLevel, revision: int) -> bytes:
-    return blake2b(repr((*cluster_level, revision)).encode(), digest_size=8).digest()
+    return _digest(repr((*cluster_level, revision)).encode())
 
 
 def _digest_of_stream(stream: SavedStream) -> bytes:
     about = repr(stream._replace(tail=b"")).encode()
-    return blake2b(about + stream.tail, digest_size=8).digest()
+    return _digest(about + stream.tail)
 
 
 def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
@@ -344,7 +348,7 @@ def write_chunks(connection: sqlite3.Connection, chunks: Iterable[bytes]) -> Non
     saved = connection.execute("SELECT name FROM part").fetchall()
     gone = [(name,) for (name,) in saved if new.pop(name, None) is None]
     connection.executemany("DELETE FROM part WHERE name = ?", gone)
-    rows = ((name, _chunk_digest(data), data) for name, data in new.items())
+    rows = ((name, _digest(data), data) for name, data in new.items())
     connection.executemany("INSERT INTO part VALUES (?, ?, ?)", rows)
 
 
@@ -356,13 +360,9 @@ def read_chunks(connection: sqlite3.Connection) -> Iterator[bytes]:
     """
     if format_version(connection) >= 6:
         for digest, data in connection.execute("SELECT digest, data FROM part ORDER BY name"):
-            if digest != _chunk_digest(data):
+            if digest != _digest(data):
                 raise ValueError("a chunk of a long command has a wrong checksum")
             yield data
-
-
-def _chunk_digest(data: bytes) -> bytes:
-    return blake2b(data, digest_size=8).digest()
 
 
 # ---- A database --------------------------------------------------------------------------------
