@@ -8,6 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024  # the largest request before a login
+# Redis' default proto-max-bulk-len. A client that announces a longer string is taken to be broken.
+BULK_BYTES_MAX: Final = 512 * 1024 * 1024
 
 # A client that uses ``ONCE BATCH`` sends its requests in batches that it can retry safely
 # (``kvstore/client_state/batch_session.py``). These are the most requests in one batch, and the

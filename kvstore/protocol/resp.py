@@ -40,6 +40,7 @@ from kvstore.errors import (
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
 from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES, inline_arguments
+from kvstore.protocol.limits import BULK_BYTES_MAX
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import (
     ARRAY_TYPES,
@@ -65,8 +66,6 @@ from kvstore.protocol.replies import (
     result_size_bytes,
 )
 
-# Redis' default proto-max-bulk-len. A client that announces a longer string is taken to be broken.
-_BULK_BYTES_MAX: Final = 512 * 1024 * 1024
 _INT32_MAX: Final = 2**31 - 1
 _CRLF: Final = b"\r\n"
 
@@ -203,7 +202,7 @@ class RequestScanner:
             got = (header[:1] or b" ").decode("utf-8", "backslashreplace")
             raise ProtocolError(f"Protocol error: expected '$', got '{got}'")
         length = parse_canonical_int(header[1:])
-        if length is None or not 0 <= length <= _BULK_BYTES_MAX:
+        if length is None or not 0 <= length <= BULK_BYTES_MAX:
             raise ProtocolError("Protocol error: invalid bulk length")
         self._request_bytes += len(header) + length + 4
         if self._request_bytes > self._request_bytes_max:

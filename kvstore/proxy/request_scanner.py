@@ -18,8 +18,8 @@ from kvstore.protocol.inline import (
     HangUpError,
     inline_arguments,
 )
+from kvstore.protocol.limits import BULK_BYTES_MAX
 
-_BULK_BYTES_MAX: Final = 512 * 1024 * 1024  # Redis' proto-max-bulk-len
 _ARGUMENTS_MAX: Final = 2**31 - 1
 _NAME_BYTES_MAX: Final = 32  # longer than any command's name
 _NUMBER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
@@ -160,7 +160,7 @@ def _parse_length(header: bytes) -> int:
     if header[:1] != b"$":
         got = (header[:1] or b" ").decode("utf-8", "backslashreplace")
         raise _MalformedError(f"Protocol error: expected '$', got '{got}'")
-    if not (_NUMBER.fullmatch(header, 1) and 0 <= int(header[1:]) <= _BULK_BYTES_MAX):
+    if not (_NUMBER.fullmatch(header, 1) and 0 <= int(header[1:]) <= BULK_BYTES_MAX):
         raise _MalformedError("Protocol error: invalid bulk length")
     return int(header[1:])
 
