@@ -116,6 +116,12 @@ def choose_route(
     return THREAD, None
 
 
+def _is_stale_read(client: Client, kind: str) -> bool:
+    # The client's thread must execute stale reads, because the event loop executes only
+    # linearizable ones. ``is_readonly`` comes first because it is cheaper than the property.
+    return client.is_readonly and kind == "read" and client.allows_stale_reads
+
+
 # ---- FAST_PATH and SIMPLE ----
 
 
@@ -127,9 +133,7 @@ def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Req
     client, kind = connection.client, commands.kind
     if len(commands.keys) > REQUEST_COMMANDS_MAX or not shortcut.is_open_for_kind(kind):
         return None
-    if client.is_readonly and kind == "read" and client.allows_stale_reads:
-        # The client's thread must execute stale reads, because the event loop executes only
-        # linearizable ones.
+    if _is_stale_read(client, kind):
         return None
     if client.database and kind == "write":
         # Plain SETs are normally copied into the log as raw bytes, which implies database 0. This
@@ -152,8 +156,7 @@ def _take_simple(
     if not (kind and shortcut.is_open_for_kind(kind)):
         return None
     client = connection.client
-    if client.is_readonly and kind == "read" and client.allows_stale_reads:
-        # This client allows stale reads, but the event loop executes only linearizable ones.
+    if _is_stale_read(client, kind):
         return None
     if client.wire_protocol == "lines" and not client.service.node.is_leader:
         return None  # A plain-text client must be redirected to the primary.
@@ -257,7 +260,7 @@ def _fits_in_batch(request: Request) -> bool:
         case "script":
             return client.wire_protocol == "resp"
         case "read":
-            return not (client.allows_stale_reads or request.has_long_read)
+            return not (_is_stale_read(client, request.kind) or request.has_long_read)
     return not clock_entry_for(request)
 
 
