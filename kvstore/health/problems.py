@@ -43,7 +43,10 @@ class Problem:
 
     @classmethod
     def of(cls, code: Code, text: str, *nodes: str) -> Problem:
-        """Create a problem that affects ``nodes``. Its severity and advice come from ``code``."""
+        """Create a problem that affects ``nodes``. Its advice comes from ``code``.
+
+        So does its severity, except that an expired or not yet valid certificate is critical.
+        """
         keeps_clients_out = code is Code.CERTIFICATE and _INVALID.search(text)
         severity = Severity.CRITICAL if keeps_clients_out else code.severity
         return cls(code.value, severity.value, nodes, text, code.cure, code.section)

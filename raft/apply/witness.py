@@ -44,14 +44,14 @@ from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry
 from raft.core.membership import Snapshot
 
-# The next three limits keep a witness's memory small, however long its log is. This one is for the
+# The next two limits keep a witness's memory small, however long its log is. This one is for the
 # newest entries, which are cached in memory.
 WITNESS_WINDOW_BYTES_MAX: Final = 1024 * 1024
-# The size limit for a segment file of a witness's log. Each file is read into memory at startup.
-SEGMENT_BYTES_MAX: Final = 16 * 1024 * 1024
 # The most entries that a witness's log keeps. The log's in-memory index takes up to 24 bytes for
 # each (``raft/storage/wal_index.py``).
 WITNESS_ENTRIES_MAX: Final = 1_000_000
+# The size limit for a segment file of a witness's log.
+SEGMENT_BYTES_MAX: Final = 16 * 1024 * 1024
 # The largest snapshot that a witness accepts. Such a snapshot has no data, so it is little more
 # than the membership.
 POSITION_BYTES_MAX: Final = 1024 * 1024
