@@ -134,7 +134,7 @@ class Client:
         self.touches_keys = True  # whether reads count for LRU and LFU; see CLIENT NO-TOUCH
         self.database = 0  # set by SELECT
         self.queue: CommandQueue | None = None  # the commands queued since MULTI
-        self.watched = WatchedKeys()  # the keys of WATCH, for the next EXEC
+        self.watched = WatchedKeys()
         # Set once the client has asked for safe retries, with ONCE HELLO.
         self.session_mode: BatchSessionMode | None = None
         self.state = OPEN
@@ -314,7 +314,6 @@ class Client:
         return queue
 
     def unwatch(self) -> None:
-        """Unwatch all keys."""
         if self.watched.versions:
             self.service.machine.unwatch(self.watched)
             self.watched = WatchedKeys()

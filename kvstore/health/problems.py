@@ -76,7 +76,6 @@ def listed(names: Sequence[str]) -> str:
 
 
 def to_json(problems: Iterable[Problem]) -> list[dict[str, Any]]:
-    """The problems as JSON objects."""
     return [*map(asdict, problems)]
 
 

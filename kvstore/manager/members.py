@@ -94,7 +94,6 @@ def _start_new_member(
 
 
 def _roll_back_add(lifecycle: NodeLifecycle, node_id: str, report: Report) -> None:
-    """Undo a failed ``add``."""
     try:
         lifecycle.operator.remove_member(node_id, report, silent, within_s=ROLLBACK_TIMEOUT_S)
     except ManagerError as error:

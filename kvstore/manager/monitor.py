@@ -52,8 +52,7 @@ def restart_if_dead(
             f"purpose. To start it again: {local.command('start', node.node_id, '--node-id')}"
         )
     if runs or not node.pid_file.exists():
-        # Nothing to restart: the node runs, or was stopped on purpose, which removes its pid
-        # file.
+        # Nothing to restart: the node runs, or was stopped on purpose, which removes its pid file.
         restarts.due, restarts.given_up = None, False
     elif restarts.due is None and not restarts.given_up:
         status = processes.exit_status(node)

@@ -333,7 +333,6 @@ def _with_identity(seen: NodeReport, node: LocalNode) -> NodeReport:
 
 @lru_cache
 def _settings_of(*flags: str) -> Settings:
-    """The settings of a node that runs with these flags."""
     return parse_settings(flags, {})
 
 

@@ -165,11 +165,9 @@ class ClusterQueries(Generic[ContextT]):
         )
 
     def start(self) -> None:
-        """Start answering queries."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop answering queries."""
         self._queries.put(None)
 
     # ---- A client's thread ----

@@ -359,7 +359,6 @@ class StateDb:
             writer.abort()
 
     def close(self) -> None:
-        """Close the files."""
         with self._lock:
             self._connection.close()
 
@@ -502,7 +501,6 @@ class StateDb:
             self._install_compacted()
 
     def _install_compacted(self, pause: Callable[[], None] | None = None) -> None:
-        """Replace the state file by a compacted copy."""
         with self._new_file() as path:
             with self.disk.grant(self.used_bytes, Purpose.SNAPSHOT), self.compactions.running():
                 self._write_copy(path, self.cache_bytes, pause)

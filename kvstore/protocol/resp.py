@@ -268,7 +268,6 @@ def split_inline(line: bytes) -> list[bytes]:
 
 
 def encode_request(argv: Sequence[bytes]) -> bytes:
-    """A request in RESP."""
     parts = [b"*%d\r\n" % len(argv)]
     parts += [b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in argv]
     return b"".join(parts)

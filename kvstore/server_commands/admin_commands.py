@@ -80,7 +80,6 @@ class NodeRole(StrEnum):
 
     @classmethod
     def of(cls, status: NodeStatus) -> NodeRole:
-        """The role of a node with this status."""
         if status.is_witness:
             return cls.WITNESS
         if status.role is Role.LEADER:
@@ -102,7 +101,6 @@ def cluster(client: Client, argv: Argv) -> Reply:
 
 
 def cluster_fields(service: Service) -> dict[str, object]:
-    """Return the fields of the reply to CLUSTER."""
     status = service.node.status()
     loading = service.health.loading_members
     members = [_member_fields(each, loading.get(each.member.node_id)) for each in status.members]

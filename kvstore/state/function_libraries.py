@@ -201,7 +201,6 @@ def dump_libraries(libraries: Iterable[Library]) -> bytes:
 
 
 def libraries_to_rdb_records(libraries: Iterable[Library]) -> bytes:
-    """The libraries as records of a ``dump.rdb``."""
     return b"".join(_MARK + write_string(library.code) for library in libraries)
 
 

@@ -300,7 +300,6 @@ class Statistics:
             self.commands_count += count
 
     def errors_by_code(self) -> Counter[str]:
-        """Return the error counts by error code."""
         found = Counter[str]()
         for (_, code), count in list(self.error_counts.items()):
             found[code] += count

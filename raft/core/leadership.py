@@ -86,7 +86,6 @@ class Progress:
         self.state = ProgressState.PROBE
         # The follower's disk holds our log up to here. This never goes back.
         self.match_index = 0
-        # The next entry to send.
         self.next_index = next_index
         # In the state PROBE: an append is in flight, so the next one must wait for the reply or for
         # the next heartbeat.
@@ -249,8 +248,8 @@ class Leadership:
         is_witness: bool = False,
     ) -> None:
         """``log_events`` collects messages for the operator's log."""
-        self._member_id = member_id  # this server's id
-        self._is_witness = is_witness  # whether this server is a witness
+        self._member_id = member_id
+        self._is_witness = is_witness
         self.config = config
         self.log = log
         self.log_events = log_events

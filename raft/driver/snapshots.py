@@ -374,7 +374,6 @@ class Snapshotter:
 
     @property
     def is_receiving(self) -> bool:
-        """Whether a snapshot is being received."""
         return self._incoming is not None
 
     @property

@@ -369,7 +369,6 @@ def _is_zero(data: bytes) -> bool:
 
 
 def identity_fields(identity: Identity, *, is_witness: bool) -> dict[str, object]:
-    """The fields of the identity file."""
     if is_witness:
         return {"format_version": WITNESS_FORMAT_VERSION, **identity._asdict(), "witness": True}
     return {"format_version": FORMAT_VERSION, **identity._asdict()}

@@ -151,14 +151,14 @@ class PeerLink:
         self._send_timeout_s = send_timeout_s
 
         self._loop = loop  # watches the socket, to notice when the peer closes it
-        self._broken_reason = ""  # why the connection is unusable
+        self._broken_reason = ""
         self._wakeup = threading.Event()  # set when the link's thread has work
         # Posted messages. A full queue drops its oldest: Raft tolerates loss.
         self._queue: deque[Message] = deque(maxlen=QUEUE_MESSAGES_MAX)
         self._app_messages_lock = threading.Lock()  # guards the next two fields
         self._app_messages: deque[AppMessage] = deque()
         self._app_messages_bytes = 0
-        self.sent_bytes = 0  # the total size of all frames sent
+        self.sent_bytes = 0
         # A counter that grows whenever the peer may have missed application messages: when one is
         # dropped, and at each reconnect. Any thread may read it.
         self.gaps_count = 0
@@ -182,7 +182,7 @@ class PeerLink:
         # Only the link's thread changes the remaining fields.
         self._failures = 0  # consecutive failures; they determine the backoff
         self._peer_boot_id = ""  # the boot id of the process that answered last
-        self.peer_version = FIRST_VERSION  # the peer's version; any thread may read it
+        self.peer_version = FIRST_VERSION  # any thread may read it
         # Whether the peer has authenticated with the same secret that this node uses, and not
         # merely with another accepted one. Any thread may read it.
         self.is_authenticated = False
@@ -209,7 +209,6 @@ class PeerLink:
 
     @property
     def is_started(self) -> bool:
-        """Whether the link's thread has been started."""
         return self._thread.ident is not None
 
     @property

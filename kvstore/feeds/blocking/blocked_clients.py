@@ -183,7 +183,6 @@ class BlockedClients(ApplyObserver):
         # will then have been idle long enough to be claimed.
         self._claim_timers: dict[tuple[int, bytes], float] = {}
         self._next_claim_s = math.inf  # a lower bound for the times in ``_claim_timers``
-        # Clients whose keys have yet to be checked.
         self._unchecked: list[BlockedClient] = []
         self._retry_at_s = 0.0
         # One callback for each client whose result is known, but has yet to be sent. These clients

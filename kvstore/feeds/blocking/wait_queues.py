@@ -68,7 +68,6 @@ class WaitQueues(Generic[W]):
                 self.targets[target] += 1
 
     def remove(self, client: W, wait_entries: WaitTargets) -> None:
-        """Remove a client from all its queues."""
         self.release_reservation(client)
         for key, (queue, request) in wait_entries.items():
             _decrement(self.ends, (key, list_pop_side(request)))

@@ -656,5 +656,4 @@ def _request_to_delete(key: bytes, local: LocalKey) -> Request:
 
 
 def _dump_sha1(local: LocalKey) -> str:
-    """The SHA-1 of the key's DUMP."""
     return sha1(local.dump or encode_dump(local.content), usedforsecurity=False).hexdigest()
