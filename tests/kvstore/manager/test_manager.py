@@ -21,6 +21,7 @@ import pytest
 from cluster_manager import ClusterBusyError, ManagerError, main
 from kvstore.health.cluster_checks import summarize
 from kvstore.manager import processes
+from kvstore.manager.lifecycle import NodeLifecycle
 from kvstore.manager.node_client import parse_reply
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.processes import process_start_time
@@ -868,7 +869,7 @@ def test_manager_starts_no_node_if_a_server_flag_names_a_missing_file(make):
 def test_node_that_has_not_joined_yet_is_not_reported_as_part_of_another_cluster(make, monkeypatch):
     cluster = make(nodes=1)
     waiting = replace(cluster.status().nodes[0], role="LEARNER", managed=True)
-    monkeypatch.setattr(cluster, "_status_locked", lambda: summarize([waiting], None, ()))
+    monkeypatch.setattr(NodeLifecycle, "inspect", lambda _: summarize([waiting], None, ()))
 
     assert cluster.status().stranger == ""
 
