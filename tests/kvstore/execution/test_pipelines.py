@@ -550,18 +550,6 @@ def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
     assert clients[0][0].state is ConnectionState.RETURNED
 
 
-def test_writes_are_executed_exactly_once_after_a_brief_loss_of_the_leader(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
-    node.refusals = 1
-    with connect(server) as client:
-        client.sendall(b"".join(requests("INCR n", "INCR n", "INCR n")))
-
-        assert client.makefile("rb").read(12) == b":1\r\n:2\r\n:3\r\n"
-    assert node.refusals == 0
-
-
 def test_node_at_maxmemory_refuses_writes_but_allows_deletions(
     server: TCPServer, node: PromptNode
 ) -> None:

@@ -55,7 +55,7 @@ def fetch(
         return error.code, error.read()
 
 
-def test_readyz_tells_load_balancers_which_node_is_primary_and_which_can_serve(
+def test_readyz_tells_load_balancers_the_primary_after_a_failover_and_which_nodes_can_serve(
     trio: Cluster,
 ) -> None:
     primary = trio.primary()
@@ -67,13 +67,22 @@ def test_readyz_tells_load_balancers_which_node_is_primary_and_which_can_serve(
         503,
         f"{primary} is the primary\n".encode(),
     )
+    trio.manager.failover(other, lambda _: None)
+    trio.eventually(
+        lambda: (
+            [fetch(url(trio, each, "/readyz?primary"))[0] for each in (primary, other)]
+            == [503, 200]
+        ),
+        "only the new primary says that it is the primary",
+    )
+
     trio.kill(*trio.others(other))
     _, why = trio.eventually(
         lambda: found if (found := fetch(url(trio, other, "/readyz")))[0] == 503 else None,
         "a node without a majority is not ready",
     )
     assert b"majority" in why or b"leader" in why
-    # The survivor may have won an election between the two kills, and leads until it notices.
+    # The survivor stays primary until it notices that it has lost its majority.
     figures = [f"{name} 0.0\n" for name in ("kv_up", "kv_is_primary", "kv_failures_tolerated")]
     figures.append("kv_has_trouble 1.0\n")
     trio.eventually(

@@ -856,14 +856,23 @@ def test_manager_asks_for_a_restart_if_new_flags_differ_from_those_of_running_no
     assert other.output_lines[-1] == "Flags of all nodes: --fsync=no --backup-every=6h"
 
 
-def test_manager_starts_no_node_if_a_server_flag_names_a_missing_file(make):
+def test_manager_starts_and_stops_no_node_if_a_server_flag_names_a_missing_file(make):
     """Otherwise a restart would take a node down that can't come back."""
-    cluster = make(nodes=1, server_args=["--password-file", "missing"])
-
-    with pytest.raises(ConfigError, match=r"--password-file: can't read .*/missing: No such"):
+    flags, message = (
+        ["--password-file", "missing"],
+        r"--password-file: can't read .*/missing: No such",
+    )
+    cluster = make(nodes=1, server_args=flags)
+    with pytest.raises(ConfigError, match=message):
         cluster.begin()
-
     assert cluster.argv("node1") == []
+
+    cluster = make(nodes=3)
+    cluster.begin()
+    with pytest.raises(ConfigError, match=message):
+        make(nodes=None, server_args=flags).restart(print)
+    assert cluster.running() == ["node1", "node2", "node3"]
+    assert [len(cluster.argv(node_id)) for node_id in cluster.running()] == [1, 1, 1]
 
 
 def test_node_that_has_not_joined_yet_is_not_reported_as_part_of_another_cluster(make, monkeypatch):

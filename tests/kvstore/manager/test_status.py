@@ -452,13 +452,21 @@ def test_node_is_not_reported_as_lagging_for_missing_only_the_newest_writes():
     assert status.with_flaws(9).flaws == ()
 
 
-def test_primary_counts_as_lagging_if_a_follower_reports_a_later_commit_index():
+def test_health_check_polls_again_if_the_primary_seems_to_lag_behind_a_follower(monkeypatch):
     """The nodes are queried at different moments, so a follower may know a later commit index."""
-    early = {"commit_index": 9, "applied_index": 9}
-    status = status_of(healthy("node1", "PRIMARY", **early), healthy("node2"))
+    polls = (
+        status_of(
+            healthy("node1", "PRIMARY", commit_index=index, applied_index=index),
+            healthy("node2"),
+            voters=2,
+        )
+        for index in (9, 10)
+    )
+    monkeypatch.setattr(ClusterOperator, "status", lambda _: next(polls))
 
-    assert status.committed == 10
-    assert status.has_lagging_node(status.committed)
+    status = ClusterOperator(clock=lambda: 0.0).health()
+
+    assert (status.node("node1").applied_index, status.flaws) == (10, ())
 
 
 # ---- Text of others ------------------------------------------------------------------------------

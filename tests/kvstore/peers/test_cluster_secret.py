@@ -175,7 +175,7 @@ def test_node_keeps_its_cluster_secret_when_another_user_starts_the_node(
 
 
 def test_peer_authentication_stays_required_after_a_restart(tmp_path: Path) -> None:
-    """A data directory from before version 0.4.0 does not require authentication at first."""
+    """``tests/cluster/crash_points/test_power_loss.py`` checks that this survives a crash."""
     rule = PeerAuthPolicy(tmp_path)
     assert not rule.is_required()
     rule.require()

@@ -314,25 +314,23 @@ def test_blpop_without_a_primary_gets_a_loading_error(
     assert client.file.readline().startswith(b"-LOADING")
 
 
-def test_node_that_lost_the_primary_disconnects_its_blocked_clients(
-    server: TCPServer, wait: Wait
+def test_blocked_clients_are_disconnected_only_after_two_election_timeouts_without_a_primary(
+    clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
+    """The first election may fail, so clients get the time for a second one."""
+    timeout_s = server.service.settings.election_timeout_max_s
     client = wait("BLPOP q 0")
-
-    server.service.disconnect_waiting_clients()
-
-    assert client.file.readline() == b""
-
-
-def test_blocked_clients_stay_connected_while_an_election_may_still_succeed(
-    server: TCPServer, wait: Wait
-) -> None:
-    client = wait("BLPOP q 0")
-
-    server.service.disconnect_waiting_clients(is_sure=False)
+    node.has_leader = False
+    clock.advance(1.9 * timeout_s)
+    node.has_leader = True
+    clock.advance(0)
     client_of(server).rpush("q", 1)
-
     client.expect("*2 $1 q $1 1")
+
+    client = wait("BLPOP q 0")
+    node.has_leader = False
+    clock.advance(2.1 * timeout_s)
+    assert client.file.readline() == b""
 
 
 def test_memory_of_a_blocking_request_is_freed_as_soon_as_it_is_served(

@@ -265,15 +265,19 @@ def test_full_sync_is_refused_when_it_would_fill_the_disk(
 
 
 @pytest.mark.slow
-def test_replica_that_stops_reading_is_disconnected(
+def test_replica_that_stops_reading_delays_no_write_and_is_disconnected(
     server: TCPServer, client: redis.Redis, files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_stream, "BACKLOG_BYTES_MAX", 1 << 20)
-    monkeypatch.setattr(replica_stream, "PENDING_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(replica_stream, "PENDING_BYTES_MAX", 20 << 20)
     with closing(FakeReplica(server)) as copy:
-        for number in range(40):
-            client.set("a", bytes([number]) * (1 << 20))
+        # 16 MiB exceed the socket buffers, but not the limit, so the replica is stuck but attached.
+        for number in range(16):
+            assert client.set("a", bytes([number]) * (1 << 20))
+        assert client.info("replication")["attached_replicas"] == 1
 
+        for number in range(24):
+            client.set("a", bytes([number]) * (1 << 20))
         with suppress(ConnectionError):
             while copy.sock.recv(1 << 20):
                 pass
