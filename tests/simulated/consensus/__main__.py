@@ -1,4 +1,4 @@
-"""``python -m tests.simulated.consensus``."""
+"""The entry point of ``python -m tests.simulated.consensus``."""
 
 from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
 

@@ -1,12 +1,9 @@
-"""Runs many long histories on all processors: ``make sim``.
+"""Runs many long simulations on all processors: ``make sim``.
 
     python -m tests.simulated.consensus.batch --seeds 1000 --steps 20000
 
-It goes on after a failure. In the end it prints how often each kind of thing has happened, which
-lines and branches of Raft's core no history has taken, and the command that replays each failure.
-The exit status is 1 if a history failed, or if a line was not taken.
-
-Measuring coverage makes a history four times as long, so that only the first ones are measured.
+It prints how often each event happened, which code of the Raft core was never reached, and the
+command that replays each failure. Coverage is measured only for the first seeds, as it is slow.
 """
 
 from __future__ import annotations
@@ -34,25 +31,25 @@ CORE = [
     ),
     "raft/requests/read_index.py",
 ]
-TRACED_CHUNK = 5  # histories that one process measures
+TRACED_CHUNK = 5  # The number of runs whose coverage one process measures.
 
-# Lines that are only taken if the driver or the core is wrong, each with the reason.
+# Patterns for the lines of the Raft core that no simulated run can reach. Coverage leaves them out.
 UNREACHABLE = [
-    r'raise TypeError\(f"not a message for the core',  # the driver handles other messages itself
-    # The core asks the log for no entry that it does not have.
+    # The driver passes the core only messages that the core handles.
+    r'raise TypeError\(f"not a message for the core',
+    # The core never asks the log for an entry outside its range.
     "if not self.first_index - 1 <= index <= self.last_index:",
-    # Only a disk that forgets what it synced gets here; tests/raft/core/test_paper_rules.py simulates one.
+    # These lines need a disk that loses synced data. test_paper_rules.py tests them.
     r"if reply.round > progress.matched_round:",
     "def _record_lost_entries|def alarms|def _lost_entries_message",
-    # Messages that no server sends which keeps to the protocol; tests/raft/core/test_paper_rules.py makes them
-    # up.
+    # These lines need a message that violates the protocol. test_paper_rules.py tests them.
     "if self.leader_id not in .None, sender.:|if message.prev_index >= base and",
     "if entry.index <= self.log.commit_index:|if reply.match_index > self.log.last_index or",
-    # The simulation has no signs of life but whole messages, and no disk that runs full.
+    # The simulator delivers no partial messages, and never tells the core that a disk is full.
     "def is_term_durable|def on_partial_message|def voters_with_disk_space",
-    # A leader's removal is committed by voters that have just answered, so it has a successor.
+    # A leader that commits its own removal has just heard from voters, so it has a successor.
     "if transferees := self.list_transferees",
-    # Questions that only a real node asks, and bytes that are no membership.
+    # Only a real node calls these methods, or decodes a malformed membership.
     "def new_id|def silent_ticks|def added_or_moved|def reason_not_to_add|def just_ended|except .TypeError, AttributeError",
 ]
 
@@ -68,10 +65,10 @@ def _data(directory: str, suffix: str | None = None) -> coverage.Coverage:
 
 
 def _run(task: tuple[Sequence[int], int, str]) -> tuple[int, Counter[str], list[str]]:
-    """Run some histories; returns how many, what happened, and the text of each failure.
+    """Run some seeds. Return their number, the counts of events, and the text of each failure.
 
-    With a directory, it measures their coverage. This needs a process of its own, in which the core
-    is imported only after measuring has begun.
+    If the task names a directory, record coverage there. That needs a fresh process, because the
+    core must be imported after the measurement has started.
     """
     seeds, steps, directory = task
     measured = _data(directory, suffix=f"{seeds[0]}") if directory else None
@@ -119,7 +116,7 @@ def _parsed() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Run all histories; returns 1 if one fails, or if a line of the core was not taken."""
+    """Run all seeds. Return 1 if one fails, or if some code of the Raft core was never reached."""
     args = _parsed()
     began = time.monotonic()
     counts: Counter[str] = Counter()

@@ -1,15 +1,12 @@
-"""Clients with batch sessions (ONCE), which resume a batch at any server when an answer is late.
+"""Clients that send batches with ``ONCE``, and resume a batch at any server when an answer is late.
 
-What must be true of each session:
-- The log executes each command at most once, in the order of batches and positions.
-- No attempt executes anything after the fence of a later one.
-- A reply, replayed or not, is the original one. What was reported as not executed never is.
+The servers' side imitates ``kvstore/execution/resume.py``. The checks for each session are:
 
-Sessions expire and are evicted far sooner than in a node. Each server has its own budget for kept
-replies, as if their sizes differed, and its state hash must not show that.
+- Each command is executed at most once, in the order of batches and positions.
+- No attempt executes anything after a later attempt has fenced it.
+- A replayed reply equals the original. A command reported as not executed is never executed.
 
-The servers' part follows ``kvstore/execution/resume.py``. Used by ``tests/simulated/consensus/history.py``;
-``tests/simulated/consensus/cluster.py`` tells what the log has.
+The servers have different budgets for cached replies, which must not affect their state hashes.
 """
 
 from __future__ import annotations
@@ -42,11 +39,11 @@ if TYPE_CHECKING:
     from tests.simulated.consensus.invariants import LogPosition
 
 CLIENTS = 4
-COMMANDS_MAX = 4  # in a batch
+COMMANDS_MAX = 4
 SETS = "SET b0 1", "SET b1 2"
 COMMANDS = *SETS, "INCR b0", "INCR b1", "GET b0", "LPUSH b0 x", "DEL b0"
-LATE_TICKS_MAX = 30  # until a late attempt arrives
-REPLIES_BYTES = 300, 10_000  # the budgets of servers
+LATE_TICKS_MAX = 30  # The longest delay of an attempt that arrives late.
+REPLIES_BYTES = 300, 10_000  # Each server gets one of these two budgets for cached replies.
 
 CommandId = tuple[int, int, int]  # session, batch, position
 
@@ -67,15 +64,13 @@ def _id_of(tag: BatchTag) -> CommandId:
 
 
 class BatchClient:
-    """A client with one batch in flight."""
-
     def __init__(self, clients: BatchClients, session: int) -> None:
         self._clients, self._cluster = clients, clients.cluster
         self._session, self._batch = session, 0
-        self.attempt: Attempt | None = None  # the one whose answer it waits for
+        self.attempt: Attempt | None = None  # The attempt whose answer this client awaits.
 
     def think(self) -> None:
-        """Wait for a while, and then begin a batch, unless that is over."""
+        """Schedule the next batch after a random pause."""
         self.attempt = None
         self._cluster.at(self._cluster.pause(self._cluster.rng.choice((1, 1, 15))), self._begin)
 
@@ -94,18 +89,18 @@ class BatchClient:
         ticks = cluster.rng.uniform(0, LATE_TICKS_MAX) if cluster.chance(0.2) else cluster.delay()
         cluster.at(ticks, self._clients.serve, attempt)
         timeout_ticks = cluster.rng.choice((2, 10, 2 * cluster.config.election_ticks_max))
-        if self._clients.are_stopped:  # else retries may come faster than a slow cluster commits
+        # Near the end, wait longer. Otherwise retries may come faster than a slow cluster commits.
+        if self._clients.are_stopped:
             timeout_ticks = 10 * cluster.config.election_ticks_max
         cluster.at(timeout_ticks, self.resume, attempt)
 
     def resume(self, attempt: Attempt, answered_count: int = 0) -> None:
-        """Make the next attempt, unless it was made already."""
         if attempt is self.attempt:
             first = attempt.tag(answered_count)._replace(attempt=attempt.first.attempt + 1)
             self._send(Attempt(self, first, attempt.commands[answered_count:]))
 
     def on_answer(self, attempt: Attempt, count: int, *, is_expired: bool = False) -> None:
-        """The first ``count`` commands are answered. If the batch has expired, the rest is dropped."""
+        """Handle ``count`` replies. Resend the other commands, unless the batch has expired."""
         if attempt is not self.attempt:
             return
         if is_expired or count == len(attempt.commands):
@@ -116,27 +111,28 @@ class BatchClient:
 
 
 class BatchClients:
-    """All such clients, the servers' part in their batches, and what the log has of them."""
+    """All batch clients, the servers' handling of their batches, and the checks against the log."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
         self.are_stopped = True
         self._clients: list[BatchClient] = []
-        self._replies: dict[LogPosition, bytes] = {}  # to all commands since the start
-        self._executed: dict[CommandId, bytes] = {}  # with the original reply
-        self._never: set[CommandId] = set()  # reported as not executed
-        self._last: dict[int, CommandId] = {}  # executed, by session
-        self._fenced: dict[int, tuple[int, int]] = {}  # the latest batch and attempt, by session
+        self._replies: dict[LogPosition, bytes] = {}
+        self._executed: dict[CommandId, bytes] = {}  # The original reply to each executed command.
+        # These were reported as not executed.
+        self._never: set[CommandId] = set()
+        self._last: dict[int, CommandId] = {}  # The last executed command of each session.
+        self._fenced: dict[int, tuple[int, int]] = {}
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Start the clients, under small limits. The history must end with this block."""
+        """Start the clients, with small limits on sessions. Nothing may run after this block."""
         rng = self.cluster.rng
         with patch.multiple(
             batch_sessions,
             BATCH_SESSIONS_MAX=rng.choice((CLIENTS - 1, CLIENTS)),
             BATCH_SESSION_TTL_MS=rng.choice((3000, 600_000, 600_000)),
-            ALL_REPLIES_BYTES_MAX=0,  # see ``before_command``
+            ALL_REPLIES_BYTES_MAX=0,  # ``before_command`` sets this for each server.
         ):
             self.are_stopped = False
             self._clients = [BatchClient(self, session + 1) for session in range(CLIENTS)]
@@ -146,13 +142,11 @@ class BatchClients:
 
     @property
     def are_idle(self) -> bool:
-        """Whether nobody waits for an answer."""
         return not any(client.attempt for client in self._clients)
 
     # ---- A server ----
 
     def serve(self, attempt: Attempt) -> None:
-        """An attempt reaches some server."""
         cluster = self.cluster
         awake = [
             server
@@ -190,7 +184,7 @@ class BatchClients:
             self.cluster.after_step(server)
 
     def _replay(self, server: SimServer, attempt: Attempt, fence_replies: list[Reply]) -> None:
-        """Check the kept replies as a client would get them, and then execute the rest."""
+        """Check the cached replies of a resumed batch, and then execute its remaining commands."""
         counts, require = self.cluster.counts, self.cluster.invariants.require
         session = server.store.sessions.batches.get(attempt.first.session)
         if isinstance(fence_replies[0], BatchExpiredError):
@@ -213,7 +207,7 @@ class BatchClients:
         self.cluster.later(0, server, self._execute, attempt, done_count)
 
     def _execute(self, server: SimServer, attempt: Attempt, start: int) -> None:
-        """Propose the commands from ``start`` on: as one entry, one each, or fast-path SETs."""
+        """Propose the commands from ``start`` on, in a randomly chosen encoding."""
         commands = attempt.commands[start:]
         if not commands:
             self._answer(attempt, start)
@@ -235,7 +229,8 @@ class BatchClients:
                 self._answer(attempt, offset)
                 return
             if isinstance(reply, BatchExpiredError):
-                # A client that has moved on does not read this: a later attempt may have executed.
+                # Only the client's current attempt proves that the commands never run. A later
+                # attempt may have executed them.
                 if attempt is attempt.client.attempt:
                     self.cluster.counts["batches: expired"] += 1
                     for rest in range(offset, len(attempt.commands)):
@@ -260,13 +255,12 @@ class BatchClients:
     # ---- The log ----
 
     def before_command(self, server: SimServer) -> None:
-        """Put this server's budget for kept replies in force."""
+        """Set the global budget for cached replies to the value for this server."""
         if self._clients:
             budget = REPLIES_BYTES[sum(server.name.encode()) % len(REPLIES_BYTES)]
             vars(batch_sessions)["ALL_REPLIES_BYTES_MAX"] = budget
 
     def on_command(self, server: SimServer, write: Write, reply: Reply) -> None:
-        """A server has applied its next command."""
         (_, _, tag), argv = write
         if tag is None and argv[0] != b"FENCE":
             return

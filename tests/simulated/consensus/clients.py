@@ -1,20 +1,12 @@
-"""Clients of a simulated cluster: they send requests, time out, try another server, and record what
-they saw.
+"""Simulated clients, which send requests, time out, try another server, and record what they saw.
 
-Rule 1: a client knows only what a real one can know: what it sent, and the answers that reached it.
-Rule 2: a refusal says that nothing was done, so the request may be sent again. Silence says
-nothing. After it only reads are sent again, and writes in a session under the same serial.
+A refused request was not executed, so a client may resend it. After a timeout, a client resends
+only reads, idempotent writes, and writes with a session's serial number. The checks are:
 
-What must be true of all that clients saw:
-- What was answered OK is in the log, where the answer says.
-- A refused request was never done. All others were done at most once, and once if they were
-  answered. Those with a serial may come again, and plain ones may be asked of any server.
-- For each key there is an order of all operations that explains each answer
-  (``tests/support/linearizability.py``).
-- A value that was once seen gone never comes back.
+- An acknowledged write is in the log, at the position that its answer names.
+- A refused request is never executed, and any other at most once.
+- Each key's history is linearizable, and an expired value never comes back.
 - In the end each client has its answers, whichever server it asked first.
-
-``tests/simulated/consensus/service.py`` answers them. Used by ``tests/simulated/consensus/cluster.py``.
 """
 
 from __future__ import annotations
@@ -53,13 +45,16 @@ if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster
     from tests.simulated.consensus.invariants import LogPosition
 
-# The kinds of work for clients, by name. They always use registers too.
+# The optional kinds of request. Clients always use registers too.
 WORKLOADS = ("collection", "counter", "expiring", "fork", "other", "session")
-TIMEOUT_TICKS = 40  # how long a client waits for an answer
-REFUSALS_MAX = 12  # then it gives up, unless the request may have been done
-KEY_OPERATIONS_MAX = 50  # then another key takes its place: longer histories take too long to check
+TIMEOUT_TICKS = 40  # How long a client waits for an answer.
+# A client gives up after this many refusals, unless it is safe to resend its request.
+REFUSALS_MAX = 12
+# Then clients switch to a new key, because a longer history takes too long to check.
+KEY_OPERATIONS_MAX = 50
 CHECK_STEPS_MAX = 100_000
-# Writes on collections: ``#`` is one of a few keys, ``?`` one of some elements, ``!`` a new one.
+# Templates for writes to collections. ``#`` becomes a key number, ``?`` one of 30 elements, and
+# ``!`` a new element.
 COLLECTION_WRITES = (
     *("HSET hash# ? ! ? !", "HSET hash# ! !", "HDEL hash# ? ? ?", "HINCRBY hash# ? 1"),
     *("HPEXPIRE hash# 3000 FIELDS 2 ? ?", "HPERSIST hash# FIELDS 1 ?", "HGETDEL hash# FIELDS 1 ?"),
@@ -73,44 +68,41 @@ COLLECTION_WRITES = (
     "XREADGROUP GROUP group ? COUNT 3 STREAMS stream# >",
     *("COPY set# set# REPLACE", "RENAME list# list#", "EXPIRE zset# 3", "PEXPIREAT hash# 9"),
 )
-PROBES = 100  # the number of the first client that wants one thing only
+PROBES = 100  # Clients with this number or a higher one are probes: each makes only one request.
 
 
 @dataclass(slots=True)
 class ClientRequest:
-    """A request, as the client means it."""
+    """A client's request, with the state that lasts across its retries."""
 
-    kind: Kind | None  # None: it is not recorded in the history
+    kind: Kind | None  # None keeps the request out of the recorded history.
     key: str
     argv: list[bytes]
     called_at: float
     argument: str | None = None
     expected_version: int | None = None
-    seen: str | None = None  # the value that had the expected version, if the client knows it
-    until_answered: bool = False  # it may be sent again, because done twice is as good as once
-    forward_to_leader: bool = False  # any server may answer
+    seen: str | None = None
+    until_answered: bool = False  # Resend until answered, because the request is idempotent.
+    forward_to_leader: bool = False  # Any server may take the request, not only the leader.
     may_be_done: bool = False
     serial: int = 0
     refusals: int = 0
 
     @property
     def is_read(self) -> bool:
-        """Whether it changes nothing."""
         return self.argv[0] == b"GETS"
 
     @property
     def is_once(self) -> bool:
-        """Whether it has a serial."""
         return self.argv[:2] == [b"SESSION", b"DO"]
 
     @property
     def may_be_sent_again(self) -> bool:
-        """Whether it may be sent again, though it may have been done."""
         return self.is_once or self.is_read or self.until_answered
 
 
 class Session:
-    """One session. Several clients may share it, as the threads of a real client do."""
+    """A client session. Several clients may share it, as the threads of a real client do."""
 
     def __init__(self, session_id: int) -> None:
         self.id = session_id
@@ -119,43 +111,39 @@ class Session:
         self._unanswered: set[int] = set()
 
     def fork(self) -> Session:
-        """The copy in a forked process whose client does not notice: it uses the same serials."""
+        """Return the copy that a forked process inherits, which reuses serial numbers."""
         child = Session(self.id)
         child._last_serial, child._unanswered = self._last_serial, set(self._unanswered)
         self.is_forked = child.is_forked = True
         return child
 
     def begin(self, wanted: ClientRequest) -> None:
-        """Give this request the next serial."""
+        """Give the request the next serial number, and wrap it in ``SESSION DO``."""
         self._last_serial = wanted.serial = self._last_serial + 1
         self._unanswered.add(wanted.serial)
         once = b"SESSION DO %d %d %d" % (self.id, wanted.serial, min(self._unanswered))
         wanted.argv[:0] = once.split()
 
     def end(self, wanted: ClientRequest) -> None:
-        """This request will not be sent again."""
         self._unanswered.discard(wanted.serial)
 
 
 class Client:
-    """A client that does one thing at a time."""
-
     def __init__(self, clients: Clients, number: int, *, in_session: bool = False) -> None:
         self._clients = clients
         self._cluster = clients.cluster
         self.number = number
         self.in_session = in_session
         self.session: Session | None = None
-        self.home: MemberId | None = None  # the server that it takes for the leader
+        self.home: MemberId | None = None  # The server that this client believes to be the leader.
         self.wanted: ClientRequest | None = None
         self._attempt = 0
         self._asleep_until = 0.0
-        # The versions of keys as last seen, and the values that had them.
+        # The version and the value of each key, as this client last saw them.
         self.versions: dict[str, int] = {}
         self.values: dict[str, str | None] = {}
 
     def think(self) -> None:
-        """Wait for a while, and then want the next thing, unless the last storm is over."""
         cluster = self._cluster
         if self.session is not None and self.wanted is not None:
             self.session.end(self.wanted)
@@ -174,7 +162,6 @@ class Client:
         return self._cluster.is_over or self.number >= PROBES
 
     def submit(self, wanted: ClientRequest) -> None:
-        """Send this request."""
         if self.session and wanted.argv[0] != b"SESSION" and not wanted.is_read:
             self.session.begin(wanted)
         wanted.forward_to_leader |= self._clients.is_for_any_server(self, wanted)
@@ -201,18 +188,17 @@ class Client:
         cluster.at(TIMEOUT_TICKS, self.on_silence, self._attempt)
 
     def _send_again(self, attempt: int) -> None:
-        """Ask once more, unless the client wants something else by now."""
         if attempt == self._attempt:
             self._send()
 
-    # ---- What it hears ----
+    # ---- Replies and timeouts ----
 
     def on_refusal(self, attempt: int, leader: MemberId | None) -> None:
-        """It was certainly not done. ``leader`` is a hint whom to ask next."""
+        """Retry or give up a request that was not executed. ``leader`` is a redirect hint."""
         wanted, cluster = self.wanted, self._cluster
         if attempt != self._attempt or wanted is None:
             return
-        self._attempt += 1  # no other answer to the last attempt counts
+        self._attempt += 1
         self.home = leader
         wanted.refusals += 1
         is_patient = cluster.is_over or wanted.may_be_sent_again
@@ -223,7 +209,7 @@ class Client:
             self.think()
 
     def on_silence(self, attempt: int) -> None:
-        """There is no answer: it may have been done or not."""
+        """Handle a timeout, after which the request may or may not have been executed."""
         wanted = self.wanted
         if attempt != self._attempt or wanted is None:
             return
@@ -241,11 +227,12 @@ class Client:
     def on_answer(
         self, attempt: int, reply: Reply, revision: int, position: LogPosition | None
     ) -> None:
-        """It was done. A write was done at this place in the log, and led to ``revision``."""
+        """Handle a reply. For a write, ``position`` is its place in the log."""
         wanted = self.wanted
         if attempt != self._attempt or wanted is None:
             return
-        if isinstance(reply, BusyError):  # the level has risen, and sessions need an id now
+        # The cluster was upgraded meanwhile, and now requires an id to open a session.
+        if isinstance(reply, BusyError):
             self.on_refusal(attempt, self.home)
             return
         self._attempt += 1
@@ -260,7 +247,7 @@ class Client:
                 f"client {self.number} did not fork, and is told {reply!r}",
             )
             self._clients.counts[type(reply).__name__] += 1
-            # If the serial stands for another client's command, this one was never done.
+            # If another client has used the same serial number, this request was never executed.
             is_refused = isinstance(reply, SerialReusedError) or not wanted.may_be_done
             if is_refused and not isinstance(reply, AnswerForgottenError):
                 self._clients.refused(wanted)
@@ -272,14 +259,13 @@ class Client:
         self.think()
 
     def lose_cluster(self) -> None:
-        """All servers are lost, and those of a new cluster will answer.
+        """Handle the loss of all servers, which a new cluster replaces.
 
-        The client does not know. It goes on with its session, and with the versions that it has
-        seen.
+        The client is not told. It keeps its session and the key versions that it has seen.
         """
         wanted = self.wanted
         if wanted is None:
-            # Some clients come back only after others have used the new cluster for long.
+            # Some clients come back only after others have used the new cluster for a long time.
             self._asleep_until = self._cluster.now + self._cluster.rng.choice((0, 30, 300))
             return
         if not wanted.is_read:
@@ -289,13 +275,14 @@ class Client:
         if wanted.is_once:
             wanted.may_be_done, wanted.called_at = True, self._cluster.now
             if not wanted.key.startswith("r"):
-                wanted.kind = None  # only registers keep their names in the new cluster
+                # Only the histories of registers continue in the new cluster.
+                wanted.kind = None
             self._cluster.at(0, self._send)
         else:
             self.think()
 
     def on_mistake(self, attempt: int) -> None:
-        """It can't be done: not all members understand this command."""
+        """Handle the rejection of a command that some member's version does not support."""
         if attempt == self._attempt and self.wanted is not None:
             self._attempt += 1
             self._clients.counts["commands that not all know"] += 1
@@ -304,8 +291,6 @@ class Client:
 
 
 class Clients:
-    """All clients, and what they saw."""
-
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
         self.counts = cluster.counts
@@ -318,30 +303,27 @@ class Clients:
         ]
         self._probes: list[Client] = []
         self._shares_session = cluster.chance(0.5)
-        self._shared: Session | None = None  # the session of all clients that need one
+        self._shared: Session | None = None
         drawn = [kind for kind in WORKLOADS for _ in range(rng.choice((0, 1, 10)))]
         self._kinds = ["register", *drawn]
         self._key_count = rng.choice((1, 3, 6))
-        self._reads = rng.choice((0.3, 0.6, 0.95))  # the share of reads where keys expire
-        self._operations_of: Counter[str] = Counter()  # by key
+        self._reads = rng.choice((0.3, 0.6, 0.95))
+        self._operations_of: Counter[str] = Counter()
         self.history: list[Operation] = []
-        self._expiring: dict[str, list[Operation]] = {}  # the same for keys that expire
-        self._refused: set[str] = set()  # values that were never written, by the servers' answers
+        self._expiring: dict[str, list[Operation]] = {}
+        self._refused: set[str] = set()  # The values of refused writes. None may appear in the log.
 
     def start(self) -> None:
-        """Let all clients begin, each in its own time."""
         for client in self._clients:
             client.think()
 
     @property
     def are_idle(self) -> bool:
-        """Whether nobody waits for an answer."""
         return all(client.wanted is None for client in self._clients) and self.have_answers
 
-    # ---- What clients want ----
+    # ---- Choosing requests ----
 
     def choose(self, client: Client) -> ClientRequest:
-        """The next thing that it wants."""
         kind = self.cluster.rng.choice(self._kinds)
         if client.in_session and client.session is None:
             client.session = self._shared
@@ -352,7 +334,8 @@ class Clients:
             case "fork" if client.session:
                 self._fork(client.session)
                 return self._use_register(client, self._key("r"))
-            # All INCRs look alike: after a fork, two clients would take one increment for theirs.
+            # A forked session must not count: its two clients could send identical INCRs with one
+            # serial number, and both get the same reply.
             case "counter" if client.session and not client.session.is_forked:
                 return self._count(self._key("n"))
             case "expiring":
@@ -367,9 +350,8 @@ class Clients:
                 return self._use_register(client, self._key("r"))
 
     def _fork(self, session: Session) -> None:
-        """Let another client go on with a copy of the session."""
+        """Give an idle client a forked copy of the session."""
         idle = [client for client in self._clients if client.in_session and client.wanted is None]
-        # Servers of level 1 can't tell such clients apart.
         if idle and not self.cluster.has_level_1:
             child = self.cluster.rng.choice(idle)
             if child.session is not session:
@@ -377,7 +359,7 @@ class Clients:
                 self.counts["sessions forked"] += 1
 
     def _key(self, letter: str) -> str:
-        """Draw one of a few keys. None is used more often than the checker can bear."""
+        """Pick a random key. A key is replaced before its history gets too long to check."""
         name = f"{letter}{self.cluster.rng.randrange(self._key_count)}"
         self._operations_of[name] += 1
         return f"{name}.{self._operations_of[name] // KEY_OPERATIONS_MAX}"
@@ -396,7 +378,6 @@ class Clients:
         return wanted
 
     def is_for_any_server(self, client: Client, wanted: ClientRequest) -> bool:
-        """Whether this is a write without a session that the client sends to any server."""
         is_plain = not (wanted.is_read or client.in_session)
         return is_plain and self.cluster.chance(self._habits.writes_anywhere)
 
@@ -404,7 +385,7 @@ class Clients:
         name, value, rng = key.encode(), f"v{next(self.cluster.numbers)}", self.cluster.rng
         what = rng.choice(("read", "read", "set", "cas", "cas", "delete"))
         if what == "delete" and client.session is not None and client.session.is_forked:
-            what = "set"  # see ``choose``
+            what = "set"
         match what:
             case "read":
                 return self._wanted(Kind.READ, key, b"GETS %b" % name)
@@ -435,7 +416,7 @@ class Clients:
         return self._wanted(Kind.WRITE, key, args, value)
 
     def _do_other(self) -> ClientRequest:
-        """Any other command. It changes the state, but is not noted in the history."""
+        """Return a random write to string keys. It is not recorded for the linearizability check."""
         rng = self.cluster.rng
         one, other = rng.choices((b"x0", b"x1", b"x2", b"x3", b"x4", b"x5"), k=2)
         number = next(self.cluster.numbers)
@@ -446,7 +427,7 @@ class Clients:
             *(expire, b"PERSIST %b" % one, b"GETDEL %b" % one),
             *(b"SET %b %b" % (one, b"%d" % number * 20), b"SETNX %b %d" % (one, number)),
             *(b"PEXPIRE %b 0" % one, b"GETSET %b %d" % (one, number), b"INCR %b" % one),
-            # A client may know commands that the cluster does not know yet.
+            # Only the next version has PREPEND. A client may send it before the upgrade is done.
             *((b"PREPEND %b %d" % (one, number),) * 3),
         )
         if self.cluster.levels[1] != NEXT.level:
@@ -454,7 +435,7 @@ class Clients:
         return self._wanted(None, "", rng.choice(commands))
 
     def _change_collection(self) -> ClientRequest:
-        """Only the invariants judge what comes of it: all states have to stay equal."""
+        """Return a random write to a collection. Only the state hashes check its effect."""
         rng, numbers = self.cluster.rng, self.cluster.numbers
         some = {
             "#": lambda: rng.randrange(2),
@@ -466,7 +447,7 @@ class Clients:
         args = "".join(str(some[char]()) if char in some else char for char in template)
         return self._wanted(None, "", args.encode())
 
-    # ---- What came of it ----
+    # ---- Recording outcomes ----
 
     def _record(
         self,
@@ -480,7 +461,7 @@ class Clients:
             return
         result: str | int | None = None
         version: int | None = None
-        value: str | None = None  # the value that has this version, if it is known
+        value: str | None = None
         if wanted.kind is Kind.READ and isinstance(reply, list):
             data, version = reply
             value = data.decode()
@@ -511,12 +492,12 @@ class Clients:
         revision: int,
         position: LogPosition | None,
     ) -> None:
-        """A client has its answer. Without a place, the write was done by an earlier attempt."""
+        """Check and record a reply. ``position`` is None for a read or a deduplicated write."""
         cluster = self.cluster
         self.counts["answers"] += 1
         if cluster.tracing:
             where = "" if wanted.is_read else f" at {position}, revision {revision}"
-            heard = None if reply is NULL_ARRAY else reply  # whose repr is a memory address
+            heard = None if reply is NULL_ARRAY else reply
             cluster.add_trace(f"client {client.number} hears {heard!r}{where}")
         if not wanted.is_read:
             done = cluster.ledger.commands.get(revision, [])
@@ -544,24 +525,21 @@ class Clients:
         self._record(client, wanted, cluster.now, reply, revision)
 
     def session_ended(self, client: Client) -> None:
-        """The session was closed, by this client or by another one that shared it."""
         if self._shared is client.session:
             self._shared = None
         client.session = None
 
     def unknown(self, client: Client, wanted: ClientRequest) -> None:
-        """A client will never know whether this was done."""
         if not wanted.is_read:
             self._record(client, wanted, None, None, 0)
 
     def refused(self, wanted: ClientRequest) -> None:
-        """A client knows that this was not done."""
         self.counts["refused for good"] += 1
         if wanted.argument is not None:
             self._refused.add(wanted.argument)
 
     def start_new_cluster(self, rows: StoredRows) -> None:
-        """Check what was seen until now; then go on with a new cluster, which has these rows."""
+        """Check the history so far, and begin a new one for a cluster that has ``rows``."""
         for client in [*self._clients, *self._probes]:
             client.lose_cluster()
         self.check()
@@ -574,13 +552,13 @@ class Clients:
                 begin = Operation(-1, Kind.WRITE, name, *times, value.decode(), version=version)
                 self.history.append(begin)
         for name in self._operations_of:
-            if not name.startswith("r"):  # from now on it is another key
+            if not name.startswith("r"):
                 self._operations_of[name] += KEY_OPERATIONS_MAX
 
-    # ---- In the calm ----
+    # ---- Probes and final checks ----
 
     def ask_each(self, names: Sequence[MemberId]) -> None:
-        """Let one new client for each of these servers ask it first, for a write."""
+        """Start one client for each named server, which sends a write to that server first."""
         self._probes = [Client(self, PROBES + i) for i in range(len(names))]
         for client, name in zip(self._probes, names, strict=True):
             client.home = name
@@ -590,11 +568,10 @@ class Clients:
 
     @property
     def have_answers(self) -> bool:
-        """Whether all these new clients have their answers."""
         return all(client.wanted is None for client in self._probes)
 
     def ask_for_all(self) -> None:
-        """After all storms: ask each server first for a write, and read each key once more."""
+        """Send a write to each server and read each key once more, after the faults have ended."""
         self.ask_each(sorted(self.cluster.servers))
         for key in sorted({operation.key for operation in self.history}):
             reader = Client(self, PROBES + len(self._probes))
@@ -602,7 +579,6 @@ class Clients:
             reader.submit(self._wanted(Kind.READ, key, b"GETS " + key.encode()))
 
     def check(self) -> None:
-        """Check all that the clients saw."""
         require = self.cluster.invariants.require
         for key, operations in by_key(self.history).items():
             if key.startswith("n"):
@@ -612,7 +588,7 @@ class Clients:
                 continue
             known = [o for operation in operations for o in self._as_known(operation)]
             verdict = check_register(known, CHECK_STEPS_MAX)
-            # A search that was given up would prove nothing, so it fails too.
+            # An inconclusive search proves nothing, so it counts as a failure too.
             is_fine = verdict.outcome is Outcome.LINEARIZABLE
             require(is_fine, f"{key} is {verdict.outcome}: {verdict.reason}")
             self.counts["registers linearizable"] += 1
@@ -622,7 +598,7 @@ class Clients:
             self._check_expiring(operations)
 
     def _as_known(self, operation: Operation) -> list[Operation]:
-        """Take from the log what the client never learned. That makes the search short."""
+        """Fill in an unknown outcome from the log, which shortens the linearizability search."""
         if operation.is_known or operation.argument is None:
             return [operation]
         revision = self.cluster.ledger.done.get(str(operation.argument))

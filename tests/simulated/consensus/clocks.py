@@ -1,15 +1,8 @@
-"""The clocks of simulated machines, and how the servers on them come to share one time.
+"""The clocks of simulated machines, and the checks of ``raft/apply/cluster_clock.py``.
 
-Rule 1: a wall clock is always a little wrong. Now and then somebody sets one wrong by up to an
-hour, and later right again. One at a time is wrong, because the servers take the median.
-Rule 2: servers tell each other the time as ``raft/node.py`` does: first on a new connection, then
-once a heartbeat interval, and when a wall clock was set.
-
-Compared with the true time, cluster time never gets ahead, and a new leader loses no more of it
-than the last report took to arrive. So a key with ten seconds to live is there for ten seconds, and
-gone soon after.
-
-The clock under test is the node's own, ``raft/apply/cluster_clock.py``. Used by ``tests/simulated/consensus/cluster.py``.
+Each wall clock is slightly wrong. A fault makes one wrong by up to an hour, but only one at a time,
+because the servers use the median. Cluster time must never run ahead of the true time. A change of
+leader may set it back by no more than the delay of a clock report.
 """
 
 from __future__ import annotations
@@ -25,79 +18,75 @@ from tests.simulated.consensus.world import TICK_MS, World
 if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster, SimServer
 
-STARTED_MS: Final = 1_700_000_000_000  # Unix time when a history begins
+STARTED_MS: Final = 1_700_000_000_000  # The Unix time at which a run begins.
 HOUR_MS: Final = 3_600_000
-# How much a steady clock runs fast or slow, and how much a wall clock is wrong that nobody has set.
+# The largest drift of a monotonic clock, and the largest skew of a wall clock without a fault.
 RATE_ERROR: Final = 0.001
 SKEW_MS: Final = 50
-# For this long after a clock was set right, servers may still go by what it said before.
+# After a wall clock is corrected, servers may still use its wrong time for this long.
 STALE_TICKS: Final = 200
-# The time lost by rounding to milliseconds, in all steps together.
+# The allowance for all rounding to whole milliseconds.
 ROUNDING_MS: Final = 20
 
 
 class SimClock:
-    """The clocks of one machine: a steady one, and a wall clock."""
-
     def __init__(self, world: World) -> None:
         self._world = world
         self._rate = 1 + world.rng.choice((0, -1, 1)) * RATE_ERROR
         self._booted_ms = world.rng.randrange(HOUR_MS)
         self._skew_ms = world.rng.randint(-SKEW_MS, SKEW_MS)
-        self.wrong_ms = 0  # by how much somebody has set it wrong
+        self.wrong_ms = 0  # The error that a fault has added to the wall clock.
 
     def steady_ms(self) -> int:
-        """A clock that never jumps, as ``raft.util.clock.steady_ms``."""
         return self._booted_ms + int(self._world.now * TICK_MS * self._rate)
 
     def wall_ms(self) -> int:
-        """Unix time, as this machine has it."""
         true_ms = STARTED_MS + int(self._world.now * TICK_MS)
         return true_ms + self._skew_ms + self.wrong_ms
 
 
 class WallClock(ClusterClock):
-    """The clock of the first version, which takes its timestamps from the wall clock."""
+    """The cluster clock of the product's first version, which takes timestamps from the wall clock."""
 
     def now_ms(self) -> int:
-        """Unix time, right or wrong."""
         return self._wall()
 
 
 class Clocks:
-    """The clocks of all servers, compared with the true time."""
-
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._wrong: SimClock | None = None
-        self._right_since = -inf  # when the last wrong clock was set right; inf: one is wrong now
+        # When the last wrong clock was corrected; inf while a clock is wrong.
+        self._right_since = -inf
         self.start_new_cluster()
 
     def start_new_cluster(self) -> None:
-        """A cluster is bootstrapped. Its first server's clock sets the time, so it must be right.
+        """Correct any wrong clock and reset the measurements, before a cluster is bootstrapped.
 
-        Revisions go on from Unix time: with a clock that is behind, they could repeat.
+        A new cluster derives its first revision from Unix time. With a clock that is behind,
+        revisions could repeat.
         """
         if self._wrong is not None:
             self.set_one()
-        # How far the time of the last leader was ahead of the true time, and the most that any
-        # leader's was. None: no leader has known the time yet.
+        # How far the latest leader's cluster time was ahead of the true time, and the maximum over
+        # all leaders. None until a leader's clock is synchronized.
         self._ahead_ms: float | None = None
         self._ahead_ms_max = 0.0
-        self.lost_ms = 0.0  # cluster time that was lost with leaders, in all
-        self._report_ms_max = 0.0  # the longest time that a report was in flight
-        self._term = 0  # of the last leader
-        self._missed_ms = 0.0  # see ``on_start``
+        # The total by which cluster time has fallen behind at changes of the leader.
+        self.lost_ms = 0.0
+        self._report_ms_max = 0.0  # The longest time that a clock report was in flight.
+        self._term = 0
+        self._missed_ms = 0.0
 
-    # ---- What goes wrong ----
+    # ---- Clock faults ----
 
     def set_one(self) -> None:
-        """Set a wall clock wrong; if one is wrong, set it right."""
+        """Correct the wall clock that is wrong. If none is, give a random machine a wrong one."""
         cluster = self._cluster
         if self._wrong is None and any(
             s.core.membership.voters == (s.name,) for s in cluster.servers.values()
         ):
-            return  # see ``fix_if_single_voter``
+            return
         if self._wrong is not None:
             self._wrong.wrong_ms, self._wrong, self._right_since = 0, None, cluster.now
             cluster.add_trace("the clock that was wrong is set right")
@@ -109,7 +98,7 @@ class Clocks:
         cluster.counts["clocks set wrong"] += 1
 
     def step_all(self, step_ms: int) -> None:
-        """Step all wall clocks alike, as a time server does that was wrong."""
+        """Step all wall clocks by the same amount, as after the correction of their time server."""
         if self._wrong is not None:
             self.set_one()
         self._cluster.add_trace(f"all clocks are stepped by {step_ms} ms")
@@ -117,24 +106,23 @@ class Clocks:
             machine.clock.wrong_ms += step_ms
 
     def fix_if_single_voter(self, core: RaftCore) -> None:
-        """Set the wrong clock right if there is only one voter, which can ask nobody else."""
+        """Correct the wrong clock if there is only one voter, which can't detect the error."""
         if self._wrong is not None and len(core.membership.voters) == 1:
             self.set_one()
 
     def on_start(self, server: SimServer) -> None:
-        """A server starts with the offset to Unix time that its saved state has.
+        """Widen the allowed error if a starting server has saved an outdated offset to Unix time.
 
-        If all servers were down, what they had found out since then is lost, which counts as an
-        error.
+        If all servers were down, none of them remembers a newer offset.
         """
         if self._ahead_ms is not None and not server.core.is_witness:
             missed_ms = abs(self._ahead_ms + server.store.cluster_level.clock_offset_ms)
             self._missed_ms = max(self._missed_ms, missed_ms)
 
-    # ---- What servers tell each other ----
+    # ---- Clock reports ----
 
     def send_clock_report(self, server: SimServer) -> None:
-        """Send the others the time, if it is due or if the wall clock was set."""
+        """Send this server's time to its peers at each heartbeat, or after a clock jump."""
         cluster, clock = self._cluster, server.cluster_clock
         self.fix_if_single_voter(server.core)
         self.check_leader_time(server)
@@ -154,8 +142,8 @@ class Clocks:
         self, sender: SimServer, to: SimServer, report: ClockReport, sent_at: float
     ) -> None:
         cluster = self._cluster
-        cluster.steps -= 1  # a report does not count as a step, or it would shorten the history
-        # A connection ends with the process on either side.
+        cluster.steps -= 1  # Clock reports must not use up the run's budget of steps.
+        # The report is lost if its sender or its receiver has stopped.
         if not (sender.up and to.up) or cluster.sleeps(
             to, self._deliver_report, sender, to, report, sent_at
         ):
@@ -163,7 +151,6 @@ class Clocks:
         self.on_report(to, report, sent_at)
 
     def on_report(self, server: SimServer, report: ClockReport, sent_at: float) -> None:
-        """A report has arrived. The first version neither sends nor understands any."""
         sender = server.met[report.sender]
         if min(server.program.level, sender.program.level) > 1:
             under_way_ms = (self._cluster.now - sent_at) * TICK_MS
@@ -173,12 +160,11 @@ class Clocks:
     # ---- Compared with the true time ----
 
     def check_leader_time(self, server: SimServer) -> None:
-        """Check the time of a leader, which is the time that counts."""
         cluster, core = self._cluster, server.core
         if not core.is_serving_leader or core.term < self._term or cluster.has_level_1:
             return
         if not server.cluster_clock.is_synchronized:
-            return  # it must first apply what earlier leaders have said of the time
+            return  # A new leader must first apply the timestamps of earlier leaders.
         true_ms = STARTED_MS + cluster.now * TICK_MS
         ahead_ms = server.cluster_clock.now_ms() - true_ms
         if self._ahead_ms is None:
@@ -201,9 +187,11 @@ class Clocks:
         self._ahead_ms = ahead_ms
 
     def error_ms(self) -> float:
-        """How much cluster time may be wrong, beside what was lost with leaders.
+        """Return the allowed error of cluster time, apart from the time lost at changes of the
+        leader.
 
-        Wall clocks count too: after all servers were down, the time goes on by them.
+        It includes the skew of wall clocks, because cluster time resumes from them after all
+        servers were down.
         """
         drift_ms = 2 * RATE_ERROR * self._cluster.now * TICK_MS
         skew_ms = ROUNDING_MS + STEP_MS + 2 * SKEW_MS

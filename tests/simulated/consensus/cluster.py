@@ -1,32 +1,26 @@
-"""The servers of a simulated cluster: real cores, stores and clocks under a simulated driver.
+"""The servers of a simulated cluster: real Raft cores, stores and clocks under a simulated driver.
 
-``raft/node.py`` drives a core with threads, sockets and a disk. This module plays the same part in
-one thread: whatever takes time there is an event here, which comes later and may be too late.
+``raft/node.py`` drives a core with threads, sockets and a disk. This module does the same in one
+thread, with a queued event for everything that takes time. The invariants are checked after every
+step of a server. A crash keeps a random part of the unsynced data. Every fourth seed has a witness.
 
-Rule 1: after every step of every server the invariants are checked
-(``tests/simulated/consensus/invariants.py``).
-Rule 2: a crash loses what the disk has not synced, keeps it, or keeps a part of it, at random.
-Rule 3: a server meets entries and states that its program does not understand only after a
-downgrade, and never leads with such a state.
-Rule 4: in every fourth history one server is a witness. Its store stays empty.
+``history.py`` runs the phases of a simulation. The other modules are:
 
-``tests/simulated/consensus/history.py`` says what happens to the cluster. The parts of the world around it:
-
-    world.py        time and randomness
-    network.py      links that are cut
-    clocks.py       clocks, right and wrong
-    faults.py       what goes wrong, and when
-    replication.py  appends, spares, and waiters
-    health.py       pings, and what the failure detector is told
-    members.py      servers that join, leave, and lose their disks
-    clients.py      requests, and what clients saw
-    pipelines.py    clients that send several writes at once
-    batch_clients.py  clients with batch sessions
-    service.py      the part of a server that answers clients
-    callers.py      the part that serves clients whoever leads
-    audit.py        the part that compares states
-    programs.py     other versions of the server
-    torn_writes.py  what a power cut leaves of a write
+    world.py            time and randomness
+    network.py          partitions
+    clocks.py           clocks and their faults
+    faults.py           which faults are injected, and when
+    replication.py      the sending of AppendEntries
+    health.py           pings and the failure detector
+    members.py          servers that join, leave, and lose their disks
+    clients.py          clients with one request at a time
+    pipelines.py        clients that send several writes at once
+    batch_clients.py    clients with batch sessions
+    service.py          a server's handling of client requests
+    request_tracker.py  the forwarding of requests to the leader
+    hash_check.py       the comparison of state hashes
+    versions.py         older and newer versions of the server
+    torn_writes.py      what a power cut leaves of a write
 """
 
 from __future__ import annotations
@@ -88,30 +82,29 @@ from tests.simulated.consensus.versions import NEXT, program_of
 from tests.simulated.consensus.world import CALM, World
 from tests.support.stored_rows import StoredRows, rows_of
 
-# The trace has what it would warn of.
 logging.getLogger("raft").addHandler(logging.NullHandler())
 
-# The levels of the program that is installed first and of the one that is installed last. A cluster
-# runs one program, is upgraded to the next one, or comes from the first version, which did not tell
-# its level.
+# The feature levels of the first and the last version that a run installs. A cluster keeps one
+# version, is upgraded to the next version, or is upgraded from an older one.
 LEVELS = (
     (PROGRAM.level, PROGRAM.level),
     (PROGRAM.level, NEXT.level),
     (USERS_LEVEL, PROGRAM.level),
     (1, PROGRAM.level),
 )
-APPLY_TICKS = 0.05  # between two batches of entries that are applied
-LONG_ENTRY_TICKS = 6  # the longest that an entry waits, half applied
+APPLY_TICKS = 0.05  # The pause between two batches of applied entries.
+LONG_ENTRY_TICKS = 6
 CHUNK_RETRY_TICKS = 8
 CHUNK_RETRIES_MAX = 5
-LEAVING_TICKS = 30  # at most, from when a server learns that it was removed until it ends
+LEAVING_TICKS = 30  # The longest time that a server runs on after it learns of its removal.
 
 
 def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
-    # With a long lease there is time to elect another leader before the old one hears of it.
+    # A long lease leaves time to elect a new leader while the old leader's lease is still valid.
     timeout_ticks = rng.choice(((10, 20), (30, 40))) if reads_by_lease else (10, 20)
-    append_bytes_max = rng.choice((1, 150, 1000))  # 1: each entry is a message of its own
-    # With one entry a round trip, chunks that queue would count as stalled again and again.
+    # With 1, each entry is sent alone.
+    append_bytes_max = rng.choice((1, 150, 1000))
+    # With one entry per round trip, a short stall limit would be hit by every long queue of chunks.
     stalled_ticks = rng.choice((5, 60)) if append_bytes_max > 1 else 60
     return RaftConfig(
         heartbeat_ticks=3,
@@ -129,7 +122,7 @@ def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
         stalled_log_ticks=rng.choice((6, 40)),
         append_bytes_max=append_bytes_max,
         uncommitted_bytes_max=rng.choice((400, 100_000)),
-        chunk_threshold_bytes=rng.choice((45, 80, 80)),  # 45: most commands are long
+        chunk_threshold_bytes=rng.choice((45, 80, 80)),
         chunk_bytes=rng.choice((25, 60)),
         stalled_ticks_max=NODE_TICKS * stalled_ticks,
         learner_ticks_max=rng.choice((40, 6000)),
@@ -138,7 +131,7 @@ def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
 
 
 def _bootstrapped_disk(name: MemberId, members: Membership, commands: Sequence[bytes]) -> SimDisk:
-    """The disk of a bootstrapping server, whose log begins with the first membership."""
+    """Return the disk of a founding server. Its log begins with the initial membership."""
     disk = SimDisk(Membership(), is_witness=name == members.witness_id)
     entries = [Entry(1, 1, EntryKind.MEMBERSHIP, members.encode())]
     entries += [Entry(i, 1, EntryKind.COMMAND, data) for i, data in enumerate(commands, 2)]
@@ -147,16 +140,14 @@ def _bootstrapped_disk(name: MemberId, members: Membership, commands: Sequence[b
 
 
 class Machine:
-    """A machine. It outlives the server on it: the clocks, and the program that is installed."""
-
     def __init__(self, world: World, level: int, level_max: int) -> None:
         self.clock = SimClock(world)
         self.level = level
-        self.level_max = level_max  # the highest that was ever installed
+        self.level_max = level_max  # The highest feature level ever installed here.
 
 
 class SimServer(ObservedServer):
-    """One run of a server, from its start to its crash."""
+    """One process of a server, from its start until it crashes or exits."""
 
     callers: SimRequestTracker
 
@@ -179,52 +170,50 @@ class SimServer(ObservedServer):
             steady=clock.steady_ms,
             wall=clock.wall_ms,
         )
-        self.clock_ticks = 0  # since this server last told the others the time
-        self.met: dict[MemberId, SimServer] = {}  # the servers that have a connection to this one
-        self.halt_reason = ""  # why it applies no more entries; "" if it does
-        self.tick_length = tick_length  # not 1 if its clock is fast or slow
+        self.clock_ticks = 0
+        self.met: dict[MemberId, SimServer] = {}  # The peers that have a connection to this server.
+        self.halt_reason = ""
+        self.tick_length = tick_length  # Differs from 1 if the clock runs fast or slow.
         self.lease = lease
         self.follows = (core.role, core.term, core.leader_id)
-        self.led_term = 0  # the last term of which it has heard a leader
+        self.led_term = 0
         self.desk = PendingRequests()
         self.readers = Readers(core)
         self.peers = self
         self.up = True
-        self.asleep_until = 0.0  # as after SIGSTOP
-        self.is_busy = False  # as it tells its peers
-        # The log writer: it has a Ready from ``ready`` until ``advance``.
+        self.asleep_until = 0.0  # The process is suspended until then, as by SIGSTOP.
+        self.is_busy = False
+        # ``writing`` is true from the core's ``ready`` until its ``advance``.
         self.writing = False
         self.writing_ticks = 0
-        self.unsynced: Ready | None = None  # what a crash may lose
+        self.unsynced: Ready | None = None  # The write that a crash may lose.
         self.disk_hangs_until = 0.0
-        # The applier: it applies some bytes at a time, and comes back soon for the rest. In between
-        # it may be halfway through an entry, of which ``begun`` does the other commands.
+        # Entries are applied in steps. While an entry is half applied, ``begun`` is the iterator
+        # that executes its remaining commands.
         self.applying = False
         self.begun: Iterator[Result] | None = None
-        # The links: followers for which entries are being read from the disk.
         self.reading: set[MemberId] = set()
-        self.replicates_at = math.inf  # when the replication policy wants to be asked again
-        self.waits_until = 0.0  # a client here waits for commits
-        # States that are saved, sent, received, installed.
+        self.replicates_at = math.inf  # When the replication policy must be called again.
+        self.waits_until = 0.0
+        # The snapshots that are being saved, sent and received.
         self.saving: Flush | None = None
         self.sending: dict[MemberId, Sending] = {}
         self.receiving = Receiving()
-        # How far a received state is; "" if there is none. Until it is in force, this server must
-        # not save its own.
+        # The stage that the installation of a received snapshot has reached, or "" if there is
+        # none. Meanwhile, this server must not save a snapshot of its own.
         self.installing = ""
-        self.last_chunk: SnapshotChunk | None = None  # the last one of the state that is installed
-        # The hash check. The reported state hash is wrong by ``lie``.
+        self.last_chunk: SnapshotChunk | None = None
+        # To simulate a diverged state, the server reports its state hash XOR ``lie``.
         self.hash_check = HashCheck(name)
         self.next_hash_check = 0.0
         self.lie = 0
         self.cron_ticks = 0
-        self.is_leaving = False  # it has heard that it was removed
-        self.lonely_ticks = 0  # since it last knew a leader
+        self.is_leaving = False
+        self.lonely_ticks = 0
 
-    # ---- As kvstore/state/internal_entries.py sees a node ----
+    # ---- The interface that kvstore/state/internal_entries.py needs ----
 
     def versions(self) -> Sequence[PeerVersion]:
-        """The programs of the other members; the first version for one that has not said."""
         others = (m.member_id for m in self.core.membership.members if m.member_id != self.name)
         return [
             self.met[name].program.program if name in self.met else FIRST_VERSION for name in others
@@ -232,41 +221,35 @@ class SimServer(ObservedServer):
 
     @property
     def membership(self) -> Membership:
-        """Nobody: only members get places for the ids of clients, and clients here have none."""
+        """An empty membership, which is enough because simulated clients need no client ids."""
         return Membership(())
 
     def unauthenticated_members(self) -> Sequence[str]:
-        """All have the same secret."""
         return ()
 
     def due_clock_offset_ms(self, agreed_ms: int) -> int | None:
-        """See ``ClusterClock.due_offset_ms``."""
         return self.cluster_clock.due_offset_ms(self.core.membership.voters, agreed_ms)
 
 
 class SimCluster(World):
-    """All servers, and the world that they live in."""
-
     def __init__(self, seed: int, trace: Callable[[str], None] | None = None) -> None:
         super().__init__(seed, trace)
-        # How this cluster is set up.
         self.reads_by_lease = self.chance(0.3)
         self.config = _config(self.rng, reads_by_lease=self.reads_by_lease)
         self.window_bytes_max = self.rng.choice((0, 600, 100_000))
-        self.save_ticks = self.rng.choice((4, 15, 60, 1e9))  # the mean time between two saves
-        # The chance that a server which has just started is sent a state, whether it needs it or
-        # not.
+        self.save_ticks = self.rng.choice((4, 15, 60, 1e9))
+        # The chance that a newly started server is sent a snapshot even if it needs none.
         self.needless = self.rng.choice((0, 0.7, 1))
-        self.tail_entries = self.rng.choice((0, 3, 20))  # stay in the log though the state has them
+        self.tail_entries = self.rng.choice((0, 3, 20))
         self.apply_bytes = self.rng.choice((200, 2000))
-        self.gather_ticks = self.rng.choice((0, 1, 4))  # until writes are proposed, together
+        self.gather_ticks = self.rng.choice((0, 1, 4))
         self.cron_ticks = self.rng.choice((10, 10, 1000))
         self.chunk_bytes = self.rng.choice((200, 1000, 10_000))
         self.names = "abcde"[: self.rng.choice((1, 2, 3, 3, 3, 3, 5, 5, 5))]
 
         self.levels = self.rng.choice(LEVELS)
         self.has_witness = seed % 4 == 3
-        self.witness_entries = 0  # stay in its log though it has saved a later position
+        self.witness_entries = 0
         if self.has_witness:
             self.names = "abc" if self.chance(0.8) else "abcde"
             self.levels = self.rng.choice([each for each in LEVELS if each[0] >= WITNESS_LEVEL])
@@ -276,20 +259,21 @@ class SimCluster(World):
         founders = membership(self.names, witness=self.names[-1] * self.has_witness)
         self.disks = {name: _bootstrapped_disk(name, founders, first) for name in self.names}
         self.servers: dict[MemberId, SimServer] = {}
-        self.retired: set[MemberId] = set()  # servers that were removed and have ended
+        self.retired: set[MemberId] = set()  # The servers that were removed and have exited.
         self.invariants = Invariants(self, self.names)
         self.storm_steps = self.rng.choice((500, 1000, 2000))
-        # The tick lengths of good clocks. Leases are only safe with such clocks, so then all are
-        # good.
+        # The tick lengths of clocks with little drift. Lease reads are only safe with such clocks.
         self.good_lengths = self.rng.choice(((1.0,), (0.8, 1.0, 1.25)))
         if self.reads_by_lease:
             self.good_lengths = (0.9, 1.0, 1.1)
-        self.lull_ticks = self.rng.choice((10, 40, 80))  # how long a lull lasts once it is answered
-        self.away: set[MemberId] = set()  # servers that take no part in a lull
-        # The chance that a lull ends with the loss of all servers.
+        # How long a pause between fault phases lasts after the clients have their answers.
+        self.lull_ticks = self.rng.choice((10, 40, 80))
+        # The servers that stay down or cut off during a pause between fault phases.
+        self.away: set[MemberId] = set()
+        # The chance that all servers are lost after a pause between fault phases.
         self.disasters = self.rng.choice((0, 0, 0.2, 0.5))
         self.backups: list[SimState] = []
-        self.last_arrival = 0.0  # when the last message in flight will arrive
+        self.last_arrival = 0.0  # When the last message in flight will arrive.
         self.network = Network(self, self._on_link_restored)
         self.members: Members = Members(self)
         self.clients = Clients(self)
@@ -305,15 +289,14 @@ class SimCluster(World):
 
     @property
     def has_level_1(self) -> bool:
-        """Whether the cluster began with programs of the first version, which go by wall clocks."""
+        """Whether the cluster began on the product's first version, which has no cluster time."""
         return self.levels[0] == 1
 
     def add_machine(self, name: MemberId) -> None:
-        """Add a machine for a newcomer; it has the newest program."""
         self.machines[name] = Machine(self, self.levels[1], self.levels[1])
 
     def first_payloads(self, founder: Machine, *, is_restored: bool) -> list[bytes]:
-        """The commands with which a bootstrapping server begins the log."""
+        """Return the commands with which a founding server begins the log."""
         if founder.level == 1:
             return []
         now_ns = founder.clock.wall_ms() * 1_000_000
@@ -323,13 +306,12 @@ class SimCluster(World):
         return payloads
 
     def leaders(self) -> list[SimServer]:
-        """The servers that believe they lead. There may be several, each in a term of its own."""
+        """Return the servers that believe they are the leader. Several may, in different terms."""
         return [s for s in self.servers.values() if s.core.role is Role.LEADER]
 
     # ---- A server's threads ----
 
     def start_server(self, name: MemberId) -> None:
-        """Start a server with what its disk holds."""
         disk = self.disks[name]
         core = disk.start(
             name,
@@ -372,7 +354,7 @@ class SimCluster(World):
                 self.send_needless_state(peer, name)
 
     def connect(self, server: SimServer, rng: float) -> None:
-        """Let a server make new connections, to each of the others with this chance."""
+        """Let a server reconnect to each of the others with the probability ``rng``."""
         for other in self.servers:
             if other != server.name and self.chance(rng):
                 self._link_up(server, other)
@@ -385,7 +367,7 @@ class SimCluster(World):
             server.callers.node.on_new_leader_link()
 
     def sleeps(self, server: SimServer, action: Callable[..., None], *args: object) -> bool:
-        """Whether the server is suspended. If so, ``action`` follows when it wakes up."""
+        """Return whether the server is suspended. If so, schedule ``action`` for when it resumes."""
         if self.now >= server.asleep_until:
             return False
         self.at_time(server.asleep_until, action, *args)
@@ -394,7 +376,7 @@ class SimCluster(World):
     def later(
         self, ticks: float, server: SimServer, action: Callable[..., None], *args: object
     ) -> None:
-        """Let a server do something after ``ticks``, unless it has ended by then."""
+        """Schedule ``action`` on a server. It is dropped if the server has stopped by then."""
         self.at(ticks, self._act, server, action, *args)
 
     def _act(self, server: SimServer, action: Callable[..., None], *args: object) -> None:
@@ -402,14 +384,14 @@ class SimCluster(World):
             action(server, *args)
 
     def _tick(self, server: SimServer) -> None:
-        # A follower whose own disk is slow has no reason to doubt its leader.
+        # A follower's core does not tick during a write, so a slow disk causes no election.
         if server.core.role is Role.LEADER or not server.core.is_writing:
             server.ticks += 1
             server.core.tick()
         self._watch_disk(server)
         self.clocks.send_clock_report(server)
-        # A server that was removed can start from a state that no longer has it. Then it only
-        # learns of its removal by asking.
+        # A removed server may restart from a snapshot that no longer lists it. It then learns of
+        # its removal only by asking.
         is_led = server.core.leader_id and server.core.membership.get(server.name)
         server.lonely_ticks = 0 if is_led else server.lonely_ticks + 1
         is_lonely = server.lonely_ticks > 2 * self.config.election_ticks_max
@@ -425,7 +407,7 @@ class SimCluster(World):
         self.later(server.tick_length, server, self._tick)
 
     def _watch_disk(self, server: SimServer) -> None:
-        """Run the failure detector. A leader resigns if its disk hangs, though heartbeats flow."""
+        """Run the failure detector, and make a leader resign if its disk hangs."""
         core = server.core
         server.writing_ticks = server.writing_ticks + 1 if core.is_writing else 0
         hangs = server.writing_ticks > self.config.election_ticks_min
@@ -439,7 +421,7 @@ class SimCluster(World):
                 core.step_down_temporarily()
 
     def after_step(self, server: SimServer) -> None:
-        """Act on what has changed in a core that was just called, as the driver does."""
+        """Act on the changes in a server's Raft core after a call, as the real driver does."""
         core = server.core
         if (server.role, server.term) != (core.role, core.term):
             self._follow_role(server)
@@ -459,7 +441,7 @@ class SimCluster(World):
             server.is_leaving = True
             self.at(self.rng.uniform(0, LEAVING_TICKS), self.retire, server)
         for notice in core.take_log_events():
-            assert "has lost" not in notice, notice  # no simulated disk forgets what it synced
+            assert "has lost" not in notice, notice  # No simulated disk loses synced data.
             self.add_trace(f"{server.name} says: {notice}")
             self.counts["learners dropped"] += "dropped" in notice
             self.health.count(notice)
@@ -494,7 +476,7 @@ class SimCluster(World):
             )
 
     def retire(self, server: SimServer) -> None:
-        """End a server that has heard that it is no member any more."""
+        """Stop a server that has learned of its removal."""
         if not server.up:
             return
         self.add_trace(f"{server.name} has heard that it was removed, and ends")
@@ -505,12 +487,11 @@ class SimCluster(World):
         self.pipelines.on_end(server)
 
     def sync_ticks(self) -> float:
-        """Draw how long a disk takes."""
         ticks = self.rng.uniform(0.01, self.fault_rates.sync_ticks)
         return ticks * 10 if self.chance(self.fault_rates.stall) else ticks
 
     def _fails_to_sync(self, server: SimServer) -> bool:
-        """Whether the disk fails now. That ends the server: nobody knows what the disk has."""
+        """Decide at random whether this sync fails. If so, crash the server and return True."""
         if not self.chance(self.fault_rates.sync_error):
             return False
         self.add_trace(f"the disk of {server.name} fails")
@@ -535,7 +516,7 @@ class SimCluster(World):
         server.unsynced = None
         for message in ready.messages:
             self.send(server, message)
-        if self.chance(self.fault_rates.late):  # answers may arrive before the writer goes on
+        if self.chance(self.fault_rates.late):
             self.later(1, server, self._advance, ready)
         else:
             self._advance(server, ready)
@@ -571,7 +552,7 @@ class SimCluster(World):
                 break
             results = server.results
             self.invariants.after_apply(server, entry)
-            # Before anybody is answered, as ``raft/apply/applier.py`` does.
+            # Update the clock before any client is answered, as ``raft/apply/applier.py`` does.
             self._follow_time(server)
             self.service.on_applied(server, entry, results)
             server.callers.on_applied(entry, *applied)
@@ -583,14 +564,16 @@ class SimCluster(World):
             self.later(ticks, server, self._apply_on)
 
     def _skip(self, server: SimServer) -> None:
-        """A witness only counts what is committed."""
         for entry in server.log[server.applied_index : server.core.log.commit_index]:
             self.invariants.before_apply(server, entry)
             server.applied.append(entry)
         server.core.applied_to(server.applied_index)
 
     def _apply_entry(self, server: SimServer, logged: Entry, seen: Sequence[Entry]) -> list[object]:
-        """As ``StateMachine.apply``, for one entry. It is a command in the place of an end."""
+        """Apply one entry, like ``StateMachine.apply``.
+
+        If ``logged`` ends a chunked write, ``seen`` holds the reassembled command instead.
+        """
         (entry,) = seen
         if entry is not logged:
             self.ledger.on_joined(logged, entry)
@@ -601,7 +584,7 @@ class SimCluster(World):
         return [(entry.index, server.results)]
 
     def _do_commands(self, server: SimServer, entry: Entry) -> bool:
-        """Do the commands of an entry, or go on with them; False if some are left for later."""
+        """Execute an entry's remaining commands. Return False if interrupted before its end."""
         if server.begun is None:
             server.begun = server.store.apply_steps(entry.index, entry.data)
         writes = decode_payload(entry.data)[1]
@@ -621,7 +604,10 @@ class SimCluster(World):
         return True
 
     def _follow_time(self, server: SimServer) -> None:
-        """Tell the clock what the applied entries say. A leader is sure once it has applied all."""
+        """Update the cluster clock from the applied entries.
+
+        A leader's clock becomes authoritative once it has applied an entry of its own term.
+        """
         core, clock = server.core, server.cluster_clock
         clock.advance_to(server.store.last_stamp_ms)
         clock.agreed_offset_ms = server.store.cluster_level.clock_offset_ms
@@ -630,21 +616,21 @@ class SimCluster(World):
             self.clocks.check_leader_time(server)
 
     def _check_level(self, server: SimServer) -> None:
-        """Halt a server that has just loaded a state which its program does not understand."""
+        """Halt the server if the snapshot that it has just loaded needs a newer version."""
         try:
             server.store.check_version_supported()
         except NewerProgramNeededError as error:
             self._halt(server, str(error))
 
     def _halt(self, server: SimServer, why: str) -> None:
-        """Stop applying, as the program does not understand an entry or the state.
+        """Stop applying entries, because an entry or the snapshot needs a newer version.
 
-        The server still stores and acknowledges entries, but it does not lead any more.
+        The server still stores and acknowledges entries, but never leads again.
         """
         self.add_trace(f"{server.name} halts: {why}")
         self.counts["halts"] += 1
         machine = self.machines[server.name]
-        # The members did not ask a server that they had removed.
+        # The cluster does not wait for a removed server before it raises its feature level.
         self.invariants.require(
             machine.level < machine.level_max or server.name in self.invariants.removed,
             f"{server.name} was never downgraded, but does not understand this: {why}",
@@ -657,19 +643,19 @@ class SimCluster(World):
         server.applying = False
         self._apply(server)
 
-    # ---- States, saved and sent ----
+    # ---- Snapshots ----
 
     def _next_step(self, server: SimServer, step: Callable[..., None], *args: object) -> None:
-        """Take the next step of a save or an installation, unless the server crashes before it."""
+        """Schedule the next step of saving or installing a snapshot, and perhaps a crash."""
         ticks = self.sync_ticks()
         if self.chance(self.fault_rates.slow_step):
-            ticks += self.rng.uniform(1, self.fault_rates.slow_ticks)  # a big state
+            ticks += self.rng.uniform(1, self.fault_rates.slow_ticks)
         self.later(ticks, server, step, *args)
         if self.chance(self.fault_rates.step_crash):
             self.at(self.rng.uniform(0, ticks), self.crash_for_a_while, server)
 
     def _save(self, server: SimServer) -> None:
-        """Begin to save the state, as the thread state-flusher does. The log is cut after that."""
+        """Begin to save a snapshot, as the thread ``state-flusher`` does. Log compaction follows."""
         if server.begun:  # no state is saved halfway through an entry
             self.counts["saves that wait for an entry"] += 1
             self.later(APPLY_TICKS, server, self._save)
@@ -684,7 +670,7 @@ class SimCluster(World):
             if server.core.is_witness:
                 self._next_step(server, self._saved_position, state)
                 return
-            # Some rows are taken now, and the rest later, when more entries have been applied.
+            # Read some rows now and the rest later, so that entries are applied during the save.
             flush = server.store.begin_flush()
             slices = flush.slices(nullcontext(), rows_max=2)
             taken = list(islice(slices, self.rng.randint(0, 3)))
@@ -696,7 +682,7 @@ class SimCluster(World):
     ) -> None:
         if server.saving is not flush or self._fails_to_sync(server):
             return
-        if self.chance(self.fault_rates.sync_error * 10):  # an error of sqlite, which is not fatal
+        if self.chance(self.fault_rates.sync_error * 10):
             self._end_saving(server, saved=False)
             return
         rows = rows_of(server.disk.state).with_slices(flush, slices)
@@ -708,15 +694,15 @@ class SimCluster(World):
         self._drop_log(server, self.tail_entries)
 
     def _saved_position(self, server: SimServer, state: SimState) -> None:
-        if state.snapshot.index > server.disk.state.snapshot.index:  # else it was sent a later one
+        if state.snapshot.index > server.disk.state.snapshot.index:
             self.invariants.on_save(server, state)
             server.disk.save(state)
             self._drop_log(server, self.witness_entries)
 
     def _drop_log(self, server: SimServer, tail_entries: int) -> None:
-        # The log must still reach back to every state that is being sent. It may end before the
-        # saved state, if the others committed faster than this disk wrote. It is cut by segments of
-        # 3 entries.
+        # Keep the entries that follow any snapshot being sent. The stable log may end before the
+        # saved snapshot, if the other servers committed faster than this disk wrote. A log segment
+        # has 3 entries.
         needed = [sending.index for sending in server.sending.values()]
         saved_index = server.disk.state.snapshot.index
         covered = min(saved_index, server.core.log.stable_index)
@@ -738,13 +724,13 @@ class SimCluster(World):
         self.after_step(server)
 
     def send_needless_state(self, server: SimServer, peer: MemberId) -> None:
-        """Send a state to a follower that does not need it: a state may come at any time."""
+        """Send a snapshot to a follower that needs none, which it must tolerate at any time."""
         idle = peer in server.core.leadership.progress and peer not in server.sending
         if idle and not server.core.is_witness and server.disk.state.snapshot.index > 0:
             self._act(server, self.open_state, peer, server.core.term)
 
     def open_state(self, server: SimServer, peer: MemberId, term: int) -> None:
-        """Begin to send the saved state, if the server still leads this term."""
+        """Begin to send the saved snapshot, if the server is still the leader of ``term``."""
         if not self._still_leads(server, term):
             return
         snapshot_id = self.rng.randrange(1, 1 << 64)
@@ -771,7 +757,7 @@ class SimCluster(World):
     def _repeat_chunk(
         self, server: SimServer, peer: MemberId, sending: Sending, seen: int, retries: int
     ) -> None:
-        """Send the chunk at ``seen`` again, unless the follower has asked for more since."""
+        """Resend the chunk at the offset ``seen``, unless the transfer has advanced since."""
         if server.sending.get(peer) is sending and sending.offset == seen:
             if retries > 0:
                 self._send_chunk(server, peer, sending, retries - 1)
@@ -803,11 +789,10 @@ class SimCluster(World):
 
     def _on_chunk(self, server: SimServer, chunk: SnapshotChunk) -> None:
         if chunk.term != server.core.term:
-            # The core sends no such answer.
             server.core.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.REFUSED)
             return
         if server.installing:
-            # A chunk of another transfer gets no answer.
+            # During an installation, chunks of any other transfer get no reply.
             assert server.last_chunk is not None
             if server.last_chunk.snapshot_id == chunk.snapshot_id:
                 received_bytes = server.last_chunk.offset + len(server.last_chunk.data)
@@ -820,21 +805,21 @@ class SimCluster(World):
             server.core.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.INSTALLED)
         else:
             self._end_saving(server, saved=False)
-            if server.core.is_witness:  # a leader that has removed it sends all
+            if server.core.is_witness:
                 result = result._replace(content=None)
             server.installing = "a state received"
             server.last_chunk = chunk
             self._next_step(server, self._install, result)
 
     def _install(self, server: SimServer, state: SimState) -> None:
-        """The received state is complete and synced: let it replace the one on the disk."""
+        """Replace the snapshot on disk with the completely received one."""
         self.invariants.on_save(server, state)
         server.disk.save(state)
         server.installing = "a state in place"
         self._next_step(server, self._restore, state)
 
     def _restore(self, server: SimServer, state: SimState) -> None:
-        """The received state is in place: load it."""
+        """Load a received snapshot that is already on disk."""
         if server.begun:
             self.later(APPLY_TICKS, server, self._restore, state)
             return
@@ -852,13 +837,13 @@ class SimCluster(World):
     # ---- The network ----
 
     def send(self, server: SimServer, message: Message) -> None:
-        """Send a message of this server, which may be lost, late or doubled."""
+        """Send a message, which may be lost, delayed or duplicated."""
         self.invariants.on_send(server, message)
         if self.is_lost(message.sender, message.to):
             return
         peer, greeting = self.servers.get(message.to), None
         if peer is not None and peer.met.get(server.name) is not server:
-            # On a new connection, a server first tells the time.
+            # The first message on a new connection carries a clock report.
             greeting = server.cluster_clock.report(peer.name, server.core.term)
         copies = 1
         if self.chance(self.fault_rates.duplicate):
@@ -868,20 +853,17 @@ class SimCluster(World):
             self.at(self.flight_ticks(message), self._deliver, message, server, greeting, self.now)
 
     def flight_ticks(self, message: Message) -> float:
-        """Draw how long a message that is sent now is in flight."""
         ticks = self.delay() + self.network.added_ticks(message.sender, message.to)
         self.last_arrival = max(self.last_arrival, self.now + ticks)
         return ticks
 
     def is_lost(self, sender: MemberId, to: MemberId) -> bool:
-        """Whether a message that is sent now gets lost."""
         if self.network.is_cut(sender, to) or self.chance(self.fault_rates.drop):
             self.counts["lost"] += 1
             return True
         return False
 
     def send_reports(self, server: SimServer, reports: Iterable[HashReport]) -> None:
-        """Send the messages of a hash check."""
         for report in reports:
             self.send(server, report)
 
@@ -895,7 +877,7 @@ class SimCluster(World):
             server.met[sender.name] = sender
             self.clocks.on_report(server, greeting, sent_at)
         if not server.program.program.supports(message):
-            self.counts["not sent to an older program"] += 1  # see raft/transport/links.py
+            self.counts["not sent to an older program"] += 1
             return
         if self.tracing:
             self.add_trace(describe(message))
@@ -926,7 +908,7 @@ class SimCluster(World):
             self.connect(self.servers[name], self.habits.links_up)
 
     def heal(self) -> None:
-        """Let all links work again, some of them with new connections."""
+        """Restore all links, and let servers reconnect to some of their peers."""
         self.network.heal()
         for server in list(self.servers.values()):
             self.connect(server, self.habits.links_up)
@@ -934,19 +916,18 @@ class SimCluster(World):
     # ---- Crashes ----
 
     def crash_for_a_while(self, server: SimServer) -> None:
-        """Crash a server now, and start it again later."""
         if server.up and self.fault_rates is not CALM:
             self.crash(server)
             self.at(self.rng.uniform(0.1, 40), self.restart, server.name)
 
     def restart(self, name: MemberId) -> None:
-        """Start a server that is down, unless it was removed, has lost its disk, or stays away."""
+        """Start a server that is down, unless it is gone for good or must stay down for now."""
         gone = self.retired | self.members.lost | self.away
         if name not in self.servers and name not in gone:
             self.start_server(name)
 
     def crash(self, server: SimServer) -> None:
-        """End a server at once. Its memory is lost, and perhaps what its disk has not synced."""
+        """Kill a server. It loses its memory, and perhaps the data that its disk has not synced."""
         self.counts["crashes"] += 1
         server.up = False
         del self.servers[server.name]
@@ -959,17 +940,17 @@ class SimCluster(World):
         self.add_trace(f"{server.name} crashes; of what was not synced: {fate}")
         for other in self.servers.values():
             if not self.network.is_cut(server.name, other.name):
-                other.met.pop(server.name, None)  # the connection is closed
+                other.met.pop(server.name, None)
             if self.chance(self.fault_rates.evidence):
                 self.at(self.rng.uniform(0.1, 5), self.notify_of_death, other, server.name)
 
     def _lose_power(self, server: SimServer, ready: Ready) -> str:
-        """Decide at random what the disk keeps of an unsynced write; returns a description."""
+        """Decide at random what the disk keeps of an unsynced write, and return a description."""
         disk = server.disk
         hard_state, entries = ready.hard_state, ready.entries
         if ready.log_base is not None:
             self.counts["crash with a log to empty"] += 1
-            # Steps: first the hard state, then the reset, then entries.
+            # The write has three steps: save the hard state, reset the log, append the entries.
             done = self.rng.randrange(3)
             if done > 0:
                 disk.append(hard_state, ())
@@ -981,8 +962,7 @@ class SimCluster(World):
             return "nothing"
         fate = self.rng.choice(("lost", "kept in part", "kept", "torn"))
         if fate == "torn":
-            # The log's own reader must take what is left for a whole or a torn record, not for
-            # damage.
+            # The log's real reader must never mistake a torn record for corruption.
             if not is_torn((hard_state, entries), self.rng):
                 fate = "torn, but whole"
                 disk.append(hard_state, entries)
@@ -993,7 +973,7 @@ class SimCluster(World):
         return fate
 
     def notify_of_death(self, server: SimServer, dead: MemberId) -> None:
-        """Give a server evidence, right or wrong, that the process of ``dead`` has ended."""
+        """Tell a server, rightly or wrongly, that the process of ``dead`` has exited."""
         if server.up and not self.sleeps(server, self.notify_of_death, server, dead):
             self.counts["evidence"] += server.core.leader_id == dead
             server.has_evidence = True

@@ -1,9 +1,7 @@
 """The faults of a simulated cluster, and how often they come.
 
-Rule: each seed leaves out some kinds of faults, and has others more often. A fault that is always
-there hides what another one would show (Groce and others, "Swarm testing", 2012).
-
-Used by ``tests/simulated/consensus/cluster.py``.
+Each seed leaves out some kinds of fault and has others more often, because a fault that is always
+present can hide what another would show (Groce and others, "Swarm testing", 2012).
 """
 
 from __future__ import annotations
@@ -20,28 +18,25 @@ if TYPE_CHECKING:
 
 
 class Faults:
-    """The faults of one seed."""
-
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         rng = cluster.rng
-        # Links are always healed again, or the cluster could hardly do anything.
+        # The action "heal" is never left out, or the cluster would hardly make progress.
         drawn = {name: rng.choice((0, 1, 1, 3)) if name != "heal" else 1 for name in FAULTS}
         if cluster.config.learner_ticks_max > 1000:
-            # The cluster would drop the learner only long after the history's end.
+            # The leader would drop an unreachable learner only long after the end of the run.
             drawn["mistype"] = 0
         self._weights = {
             name: weight * drawn[name] for name, (weight, _) in FAULTS.items() if drawn[name]
         }
 
     def start(self) -> None:
-        """Let faults come from now on, in each storm."""
         if self._weights and not self._cluster.is_over:
             self._cluster.at(self._cluster.pause(self._cluster.storm.fault_ticks), self._next)
 
     def _next(self) -> None:
         cluster = self._cluster
-        # The trials after the last storm have conditions of their own, and no faults.
+        # The final scenarios set their own fault rates, and must get no random faults.
         if cluster.fault_rates is not CALM and not cluster.is_over:
             self._inject()
         self.start()
@@ -53,7 +48,7 @@ class Faults:
         FAULTS[name][1](self)
 
     def _some_server(self) -> SimServer | None:
-        """Draw a server, a leader more often than not: leaders can do more harm."""
+        """Pick a random server, with a bias toward leaders, whose faults do more harm."""
         cluster = self._cluster
         leaders = cluster.leaders()
         strikes_leader = bool(leaders) and cluster.chance(cluster.habits.picks_leader)
@@ -79,14 +74,14 @@ class Faults:
                 self._cluster.notify_of_death(server, server.core.leader_id)
 
     def _differ(self) -> None:
-        """Let the states of one or two servers differ from what the log makes of them."""
+        """Make one or two servers report a wrong state hash."""
         for _ in range(self._cluster.rng.choice((1, 1, 2))):
             server = self._some_server()
             if server is not None:
                 self._cluster.audits.lie(server)
 
     def _pause_one(self) -> None:
-        """Suspend a server. When it wakes up, it may still believe that it leads."""
+        """Suspend a server. When it resumes, it may still believe that it is the leader."""
         cluster, server = self._cluster, self._some_server()
         if server is not None:
             ticks = cluster.rng.uniform(1, 3 * cluster.config.election_ticks_max)
@@ -96,7 +91,7 @@ class Faults:
             cluster.service.ask_at_once(server.name, ticks)
 
     def _stall_disk(self) -> None:
-        """Make a sync last until the others could elect a leader meanwhile."""
+        """Make a server's disk hang, possibly for long enough that the others elect a new leader."""
         server = self._some_server()
         if server is not None:
             ticks = self._cluster.rng.uniform(5, 3 * self._cluster.config.election_ticks_max)
@@ -104,23 +99,19 @@ class Faults:
             server.disk_hangs_until = self._cluster.now + ticks
 
     def _fill_disk(self) -> None:
-        """Let a server refuse plain writes for a while, if it leads."""
+        """Fill a server's disk for a while. As leader, it then refuses sessionless writes."""
         server = self._some_server()
         if server is not None:
             server.callers.full_until = self._cluster.now + self._cluster.rng.uniform(1, 30)
 
     def _set_clock(self) -> None:
-        """Set a wall clock wrong, or right again. Now and then all servers restart with it."""
+        """Make a wall clock wrong, or correct it. Sometimes restart all servers right afterwards."""
         self._cluster.clocks.set_one()
         if self._cluster.chance(0.3):
             self._crash_all()
 
     def _upgrade_one(self) -> None:
-        """Install another program on a machine, and restart its server.
-
-        The servers get the newer program one after another. Now and then one goes back to the
-        older.
-        """
+        """Upgrade or sometimes downgrade the version on one machine, and restart its server."""
         cluster, (first, last) = self._cluster, self._cluster.levels
         if first == last or not cluster.servers:
             return
@@ -163,7 +154,7 @@ class Faults:
         return self._cluster.rng.uniform(1, self._cluster.fault_rates.cut_ticks)
 
     def _send_needless_state(self) -> None:
-        """Let a leader send a state to a server that does not need it."""
+        """Make each leader send a snapshot to a random server, even if that server needs none."""
         for leader in self._cluster.leaders():
             self._cluster.send_needless_state(leader, self._cluster.rng.choice(self._names()))
 
@@ -173,21 +164,21 @@ class Faults:
     # ---- Leadership ----
 
     def _transfer(self) -> None:
-        """Hand the leadership over, also to a server that lags, is dead, or has no vote.
+        """Transfer the leadership to a random server, even one that lags, is dead, or has no vote.
 
-        Sometimes each new leader hands it over at once again.
+        Sometimes several transfers follow in quick succession.
         """
         self._transfer_times(self._cluster.rng.choice((1, 1, 5)))
 
     def learner_added(self) -> None:
-        """A learner was added: sometimes hand over the leadership just when it gets its vote."""
+        """Sometimes schedule a leadership transfer, to race with the promotion of a new learner."""
         if "transfer" in self._weights and self._cluster.chance(
             self._cluster.habits.hands_over_at_once
         ):
             self._cluster.at(self._cluster.rng.uniform(0, 15), self._transfer_times, 1)
 
     def hand_over_to_one_of(self, leaving: set[MemberId]) -> None:
-        """Hand the leadership over to a server that is about to vanish, which must not succeed."""
+        """Start a leadership transfer to a server that is about to crash or be cut off."""
         if "transfer" in self._weights and leaving:
             for leader in self._cluster.leaders():
                 self._hand_over(leader, self._cluster.rng.choice(sorted(leaving)))
@@ -207,7 +198,7 @@ class Faults:
         cluster.after_step(leader)
 
     def change_leader(self) -> None:
-        """Let another server lead soon, in one of several ways."""
+        """Disturb a leader by a transfer, a partition, a crash, or a needless snapshot."""
         cluster, leaders = self._cluster, self._cluster.leaders()
         if not leaders:
             return
@@ -237,7 +228,7 @@ class Faults:
         cluster.at(cluster.rng.uniform(1, 12), self._transfer_times, times - 1)
 
 
-# Each kind, with how often it comes, compared with the others.
+# Each kind of fault, with its relative frequency and the function that injects it.
 FAULTS: dict[str, tuple[int, Callable[[Faults], None]]] = {
     "crash": (4, Faults._crash_one),
     "crash-all": (1, Faults._crash_all),

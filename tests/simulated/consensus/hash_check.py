@@ -1,12 +1,7 @@
-"""The hash check in a simulated cluster: servers compare their states, using the node's own
-``raft/apply/hash_check.py``.
+"""Runs the real comparison of state hashes, ``raft/apply/hash_check.py``, on simulated servers.
 
-Rule 1: all states are really equal, as the invariants check. A server that is to differ reports
-another hash.
-Rule 2: as long as a majority does not differ, no server is stopped without a cause, whatever
-messages are lost, late or repeated, and whoever restarts.
-
-Used by ``tests/simulated/consensus/cluster.py``.
+All states are really equal, so a fault makes a server report a wrong hash. While a majority reports
+the right hash, no healthy server may be halted, whatever messages are lost, late or duplicated.
 """
 
 from __future__ import annotations
@@ -20,29 +15,28 @@ from raft.core.ready import Role
 if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster, SimServer
 
-# How long it takes until somebody restarts a server that has stopped serving.
+# How long a halted server waits until the operator restarts it.
 RESTART_TICKS = 40
-# How late a report may arrive.
+# The longest delay of a hash report.
 LATE_TICKS = 100
 
 
 class HashChecks:
-    """The driver's part in the hash check, for all servers."""
-
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._ask_ticks = cluster.rng.choice((10, 60))
-        self._differed_at: dict[MemberId, float] = {}  # when each server last differed
+        self._differed_at: dict[MemberId, float] = {}
 
     def lie(self, server: SimServer) -> None:
-        """Let a server report a wrong hash from now on. Only a restart ends that."""
+        """Make a server report a wrong state hash until it restarts."""
         if server.core.is_witness:
             return
         self._cluster.add_trace(f"the state of {server.name} differs")
-        server.lie = self._cluster.rng.choice((1, 1, 2))  # often several in the same way
+        # There are only two wrong values, so several servers often agree on a wrong hash.
+        server.lie = self._cluster.rng.choice((1, 1, 2))
 
     def compare(self, server: SimServer) -> None:
-        """Ask the others, as leader; answer the leader's question, as follower."""
+        """On a leader, request the followers' state hashes. On a follower, answer that request."""
         core, hash_check, question = server.core, server.hash_check, server.hash_check.request
         if core.is_witness:
             return
@@ -66,7 +60,6 @@ class HashChecks:
         self._cluster.send_reports(server, reports)
 
     def on_report(self, server: SimServer, report: HashReport) -> None:
-        """A question, an answer or a verdict has arrived."""
         core, hash_check, counts = server.core, server.hash_check, self._cluster.counts
         if report.term != core.term:
             return
@@ -88,11 +81,11 @@ class HashChecks:
             self._cluster.at(RESTART_TICKS, self._restart, server)
 
     def _is_misled(self, server: SimServer) -> bool:
-        """Whether the servers that do not differ are no majority."""
+        """Return whether the voters with a correct hash have recently lacked a majority."""
         cluster = self._cluster
         lately = cluster.now - LATE_TICKS
         differ = [name for name, at_ticks in self._differed_at.items() if at_ticks >= lately]
-        # The leader may know of other members than this server.
+        # Try every server's view of the membership, because the leader's view may differ.
         return any(
             not members.has_quorum(voter for voter in members.voters if voter not in differ)
             for members in (other.core.membership.full for other in cluster.servers.values())

@@ -1,11 +1,7 @@
-"""Early failover on a simulated server: what it tells its failure detector, and its pings.
+"""Drives the failure detector of each simulated server, and delivers its pings.
 
-Rule 1: a simulated election timeout is 10 ticks, not 500. So the detector's times are shortened
-too, or no history would last long enough to reach its rules.
-Rule 2: pings are lost and late like all messages, but they are no steps. They would use up a storm.
-Rule 3: a program from before protocol 8 has no detector.
-
-Used by ``tests/simulated/consensus/cluster.py``. ``tests/raft/core/test_early_failover.py`` has the real times.
+A simulated election timeout is 10 ticks instead of 500, so the detector's times are shortened too.
+``tests/raft/core/test_early_failover.py`` tests the real times. Pings do not count as steps.
 """
 
 from __future__ import annotations
@@ -24,8 +20,8 @@ from tests.simulated.consensus.request_tracker import NODE_TICKS
 if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster, SimServer
 
-DETECTOR_TICK_MS = 200  # what a tick is on the detector's clock
-# The core's log events, and the names under which they are counted.
+DETECTOR_TICK_MS = 200  # The length of one simulated tick on the failure detector's clock.
+# Text in the core's log events, and the name under which each such event is counted.
 EVENTS = {
     "a majority gets no answer": "leaders given up early",
     "finds this node slow": "automatic transfers: slow",
@@ -37,7 +33,7 @@ EVENTS = {
 
 @contextmanager
 def short_times() -> Iterator[None]:
-    """Scale the core's times that are not in ``RaftConfig`` to simulated ticks."""
+    """Shorten the core's timeouts that ``RaftConfig`` does not cover, to suit simulated ticks."""
     with (
         patch.multiple(
             failure_detector,
@@ -66,18 +62,16 @@ def short_times() -> Iterator[None]:
 
 
 def has_pings(server: SimServer) -> bool:
-    """Whether its program has a failure detector, and pipelines appends."""
+    """Return whether the server's version has a failure detector and pipelines its appends."""
     return server.program.program.protocol >= PINGS_PROTOCOL
 
 
 class Health:
-    """Runs the failure detectors of all servers."""
-
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
 
     def monitor(self, server: SimServer, *, disk_hangs: bool) -> None:
-        """Give the detector a tick, as ``raft/driver/health_probe.py`` does."""
+        """Give the failure detector a tick, as ``raft/driver/health_probe.py`` does."""
         if not has_pings(server):
             return
         cluster, leader_id = self._cluster, server.core.leader_id
@@ -126,7 +120,6 @@ class Health:
             cluster.after_step(server)
 
     def count(self, event: str) -> None:
-        """Count a log event of the core."""
         self._cluster.counts.update(name for text, name in EVENTS.items() if text in event)
 
     @property

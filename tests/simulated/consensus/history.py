@@ -1,18 +1,10 @@
-"""One simulated history: fault phases (storms), pauses (lulls), and final checks (the calm).
+"""The phases of one simulated run. Every wait in them has a limit.
 
-1. Storms. Faults are injected at the rates that the seed sets (``tests/simulated/consensus/faults.py``).
-2. Lulls between them. The faults end for a majority of the servers, and this majority must soon
-   have a leader and answer clients, whatever has become of the others. After some lulls all
-   servers are lost, and one machine bootstraps a new cluster, from a backup or from nothing.
-3. The calm after the last storm. All servers must agree on one log, and every client must get its
-   answers. Then the cluster has to master six trials, one after another: a follower is cut off and
-   returns, one server's state differs, a leader with a lease is mistaken for dead, leaders are
-   lost, leaders come and go while plain clients write, all servers restart.
-4. In some histories, clients with batch sessions then write through more changes of the leader.
-
-Rule: nothing here waits without a limit. "Soon" is a number of election timeouts.
-
-``tests/simulated/consensus/cluster.py`` plays the servers; ``tests/simulated/consensus/simulator.py`` runs histories.
+1. Storms: faults are injected at the rates that the seed picks.
+2. Lulls, between the storms: faults end for a majority, which must soon elect a leader and answer
+   clients. After some lulls all servers are lost, and a new cluster is bootstrapped.
+3. The calm, after the last storm: all servers must agree on one log, and all clients must get their
+   answers. Then the fixed scenarios at the end of ``History.run`` follow.
 """
 
 from __future__ import annotations
@@ -38,23 +30,21 @@ from tests.simulated.consensus.world import CALM
 from tests.support.stored_rows import rows_of
 
 STEPS = 8000
-# How long something may take in a calm, in the longest election timeouts. Clients get more time
-# than a leader, because the first servers that they ask may be down.
+# How long each goal may take without faults, in multiples of the longest election timeout. Answers
+# get more time than an election, because a client may first ask servers that are down.
 LEADER_TIMEOUTS = 5
 ANSWER_TIMEOUTS = 10
 REST_TIMEOUTS = 15
 LULL_TICKS_MAX = 10_000
 LEADERS_LOST = 3
-CHANGES = 8  # of the leader, while plain clients write
+CHANGES = 8
 WRITERS = 10
-BATCHES_CHANCE = 0.3  # that a history ends with batch sessions
+BATCHES_CHANCE = 0.3
 
 
 class History(SimCluster):
-    """One cluster, from its bootstrap to its end."""
-
     def run(self, steps: int = STEPS) -> Counter[str]:
-        """Play the whole history, with ``steps`` steps of storms; returns what happened."""
+        """Run the whole simulation, with ``steps`` steps under faults. Return the counts of events."""
         for name in self.names:
             self.start_server(name)
         self.faults.start()
@@ -89,16 +79,16 @@ class History(SimCluster):
     # ---- Lulls ----
 
     def _lull(self) -> None:
-        """End the storm for a majority, see that it works, and begin the next storm."""
+        """Pause the faults for a majority of the servers, and check that it serves clients."""
         self.away = self._minority()
         self._calm_down()
         self.faults.hand_over_to_one_of(self.away)
         self._send_away()
-        # Messages of a leader that is gone may still arrive, and keep its followers quiet.
+        # Delayed messages from a departed leader may still arrive, and postpone the election.
         under_way_ticks = max(0, self.last_arrival - self.now)
         self._await_leader(under_way_ticks)
         self.clients.ask_each([server.name for server in self._present()])
-        # There may be no majority without a follower that has to catch up first.
+        # The majority may depend on a follower that must catch up first.
         more_ticks = 2 * (self._entries_behind() + self._chunks_to_come())
         self._wait(ANSWER_TIMEOUTS, lambda: self.clients.have_answers, "no answers", more_ticks)
         self.counts["lulls"] += 1
@@ -112,7 +102,7 @@ class History(SimCluster):
             self.restart(name)
 
     def _minority(self) -> set[MemberId]:
-        """Servers that the others can do without, the leader first; in half of the lulls none."""
+        """Pick servers that the cluster can do without, leaders first. Often pick none."""
         away: set[MemberId] = set()
         if self.chance(0.5):
             leaders = [server.name for server in self.leaders()]
@@ -136,7 +126,7 @@ class History(SimCluster):
                 self.network.silence(name, others, LULL_TICKS_MAX, is_deaf=way == "deaf")
 
     def _calm_down(self) -> None:
-        """End the storm for all servers that are not away."""
+        """End all faults, except for the servers in ``self.away``."""
         self.add_trace("the storm ends")
         self.fault_rates = CALM
         self.network.heal()
@@ -146,7 +136,7 @@ class History(SimCluster):
             if server is not None and (
                 server.lie or server.hash_check.halt_reason or is_downgraded
             ):
-                self.crash(server)  # only a restart fixes its state
+                self.crash(server)
             machine.level = machine.level_max
             self.restart(name)
         for server in self._present():
@@ -157,9 +147,9 @@ class History(SimCluster):
             self.connect(server, 1)
 
     def _lose_cluster(self) -> None:
-        """Lose all servers. One machine bootstraps a new cluster, from a backup or from nothing.
+        """Destroy all servers, and bootstrap a new cluster on one machine, from a backup or empty.
 
-        The clients do not know: they go on with their sessions and versions. The clocks go on too.
+        The clients are not told, and keep their sessions and key versions.
         """
         states = (disk.state for disk in self.disks.values() if not disk.is_witness)
         backups = [None, *self.backups, *states]
@@ -173,7 +163,7 @@ class History(SimCluster):
         self.add_machine(name)
         disk = SimDisk(Membership())
         if backup is not None:
-            self.backups.append(backup)  # it may be restored once more
+            self.backups.append(backup)
             disk.save(backup)
             disk.append(HardState(backup.snapshot.term, None), ())
             disk.reset(backup.snapshot.index, backup.snapshot.term)
@@ -196,7 +186,7 @@ class History(SimCluster):
     def _wait(
         self, timeouts: int, reached: Callable[[], bool], otherwise: str, more_ticks: float = 0
     ) -> None:
-        """Let time pass until ``reached`` is true; fail after this many election timeouts."""
+        """Run until ``reached()`` is true. Fail after ``timeouts`` election timeouts."""
         limit = self.now + timeouts * self.config.election_ticks_max + more_ticks
         while not reached():
             roles = {name: server.core.role.value for name, server in self.servers.items()}
@@ -204,12 +194,12 @@ class History(SimCluster):
             self.run_until(self.now + 1)
 
     def _await_leader(self, more_ticks: float = 0) -> None:
-        if self.has_witness:  # it may have to pass its log on first
+        if self.has_witness:
             more_ticks += 2 * self._entries_behind()
         self._wait(LEADER_TIMEOUTS, self._is_led, "no leader", more_ticks)
 
     def _settle(self) -> None:
-        """Wait for a leader, and then until the cluster is at rest."""
+        """Wait for a leader, and then until all logs are applied and all clients are answered."""
         self._await_leader()
         self._wait(REST_TIMEOUTS, self._is_at_rest, "not at rest", 2 * self._entries_behind())
 
@@ -220,10 +210,10 @@ class History(SimCluster):
         return any(server.core.is_serving_leader for server in self._present())
 
     def _is_at_rest(self) -> bool:
-        """Whether all logs are equal and applied, and nobody waits for anything.
+        """Return whether all logs are equal and applied, and no client waits.
 
-        By then every learner has its vote, unless it is to stay a learner, and every removed server
-        has heard that it was removed.
+        Also, every learner that is due for promotion must be a voter, and every removed server must
+        have exited.
         """
         if len(self.leaders()) != 1:
             return False
@@ -249,26 +239,23 @@ class History(SimCluster):
         )
 
     def _entries_behind(self) -> int:
-        """How many entries of the longest log are missing on the server that is furthest behind.
-
-        If each of them is a message of its own, it takes the server a while to catch up.
-        """
+        """Return how many entries the server that is furthest behind still lacks."""
         logs = [server.log for server in self.servers.values()]
         longest = max(logs, key=len, default=[])
-        # Logs match up to some entry and differ behind it, so equal entries can be counted.
+        # By the Log Matching property, the equal entries of two logs form a common prefix.
         shared = [list(map(operator.eq, log, longest)).count(True) for log in logs]
         return len(longest) - min(shared, default=0)
 
     def _chunks_to_come(self) -> int:
-        """How many chunks a leader's snapshot has, if its log lacks entries that such a server needs."""
+        """Return how many snapshot chunks the server that is furthest behind needs, if any."""
         behind = min(server.core.log.commit_index for server in self.servers.values())
         senders = [each for each in self.leaders() if behind + 1 < each.core.log.first_index]
         return sum(size_bytes_of(each.disk.state) // self.chunk_bytes for each in senders)
 
-    # ---- Trials in the calm ----
+    # ---- The final scenarios ----
 
     def _cut_off_and_return(self) -> None:
-        """A follower that was cut off and returns changes neither leader nor term (thesis 9.6)."""
+        """Check that a follower's return from a partition causes no election (thesis 9.6)."""
         (leader,) = self.leaders()
         term = leader.core.term
         followers = [
@@ -280,7 +267,7 @@ class History(SimCluster):
         if not followers:
             return
         ticks, transfers = 3 * self.config.election_ticks_max, self._transfers_for_other_reasons()
-        # A transfer that began before the cut has already been counted, and may yet succeed.
+        # A leadership transfer that began before the partition may still succeed.
         was_transferring = leader.core.leadership.transferee is not None
         self.network.isolate(self.rng.choice(followers), self.disks, ticks)
         self.run_until(self.now + ticks)
@@ -292,11 +279,11 @@ class History(SimCluster):
         self.invariants.require(held, "a returning follower cost the leader its leadership")
 
     def _transfers_for_other_reasons(self) -> int:
-        """Automatic transfers so far: to the preferred leader, or for slowness in a storm."""
+        """Count the automatic leadership transfers to a preferred leader or away from a slow one."""
         return sum(self.counts[f"automatic transfers: {why}"] for why in ("preferred", "slow"))
 
     def _find_who_differs(self) -> None:
-        """A server whose state differs from the majority's is found, and stops serving."""
+        """Check that a server whose state differs from the majority's stops serving."""
         (leader,) = self.leaders()
         server = self.rng.choice([*self.servers.values()])
         is_outvoted = leader.core.membership.full.has_quorum(self.servers.keys() - {server.name})
@@ -314,10 +301,10 @@ class History(SimCluster):
         self.counts["differing states found in the calm"] += 1
 
     def _mistake_for_dead(self) -> None:
-        """A new leader waits until the lease of the old one has run out (thesis 6.4.1).
+        """Check that a new leader waits until the old leader's lease has expired (thesis 6.4.1).
 
-        The others take the leader for dead and elect another at once. The old leader does not hear
-        of that, and clients go on asking it.
+        The followers are told that the leader is dead, and elect another at once. The old leader is
+        cut off from them, but still gets client requests.
         """
         (leader,) = self.leaders()
         others = sorted(self.servers.keys() - {leader.name})
@@ -325,7 +312,8 @@ class History(SimCluster):
             return
         timeout_ticks = self.config.election_ticks_max
         self.fault_rates = CALM._replace(slow=0.2, slow_ticks=self.config.election_ticks_min)
-        self.run_until(self.now + timeout_ticks)  # so that replies to the leader are in flight
+        # Run with delays for a while, so that replies to the leader are in flight at the partition.
+        self.run_until(self.now + timeout_ticks)
         self.network.isolate(leader.name, others, 2 * timeout_ticks)
         for name in others:
             self.notify_of_death(self.servers[name], leader.name)
@@ -339,12 +327,12 @@ class History(SimCluster):
         self.counts["leaders mistaken for dead"] += 1
 
     def _lose_leaders(self) -> None:
-        """When a leader is lost, there is soon another, though all logs are equally good."""
+        """Check that a crashed leader is soon replaced, though equal logs favor split votes."""
         for _ in range(LEADERS_LOST):
             (leader,) = self.leaders()
             if not leader.core.membership.has_quorum(self.servers.keys() - {leader.name}):
                 return
-            # So that all followers have just heard it, and could time out together.
+            # Let all followers get a heartbeat first, so that they could time out together.
             self.run_until(self.now + self.config.heartbeat_ticks * 3)
             self.away = {leader.name}
             self.crash(leader)
@@ -355,9 +343,10 @@ class History(SimCluster):
             self.counts["leaders lost in the calm"] += 1
 
     def _write_through_changes(self) -> None:
-        """Plain clients that hardly pause write on while leaders come and go.
+        """Change the leader repeatedly while clients without sessions write almost continuously.
 
-        So there is always something in flight that one leader has taken, and the next one may have.
+        So each change meets writes that the old leader has accepted, and that the new one may or
+        may not have.
         """
         self.fault_rates = CALM._replace(duplicate=0.2, slow=0.1, slow_ticks=4, late=0.2)
         self.pipelines.start(WRITERS, pause_ticks=4)
@@ -377,7 +366,7 @@ class History(SimCluster):
 
     @staticmethod
     def _is_in_doubt(server: SimServer) -> bool:
-        """Whether its log has writes of its clients that another leader has taken, and may lose."""
+        """Return whether a follower's log has uncommitted writes that it has forwarded."""
         mark = server.callers.boot.to_bytes(8, "big")
         uncommitted = server.log[server.commit_index :]
         return server.core.role is not Role.LEADER and any(
@@ -385,7 +374,7 @@ class History(SimCluster):
         )
 
     def _restart_all(self) -> None:
-        """When all servers start together, they need not wait for an election timeout."""
+        """Restart all servers at once, and count the elections that need no timeout."""
         names = sorted(self.servers)
         for name in names:
             self.crash(self.servers[name])
@@ -399,7 +388,7 @@ class History(SimCluster):
         self._settle()
 
     def _step_all_clocks(self) -> None:
-        """When all wall clocks are stepped alike, the cluster agrees on a new offset to Unix time."""
+        """Check that the cluster adjusts its offset to Unix time after all wall clocks jump."""
         if self.has_level_1 or self.cron_ticks > self.config.election_ticks_max:
             return
         (leader,) = self.leaders()
@@ -412,7 +401,7 @@ class History(SimCluster):
         )
 
     def _resume_batches(self) -> None:
-        """Clients with batch sessions go on while leaders change and servers crash."""
+        """Check that clients finish their batches through leader changes and crashes."""
         levels = [leader.store.cluster_level.level for leader in self.leaders()]
         if min(levels, default=0) < BATCH_SESSIONS_LEVEL or not self.chance(BATCHES_CHANCE):
             return

@@ -1,28 +1,24 @@
-"""The invariants of a simulated cluster. They must hold after every step of every server.
+"""The invariants of a simulated cluster, which are checked after every step of every server.
 
-Rule 1: the invariants see all servers and disks at once, as no server can, and change nothing.
-Rule 2: a broken invariant is reported at the step that broke it.
+Raft's safety properties (figure 3 of the paper), and what they rest on:
 
-The safety of Raft (figure 3 of the paper), and what it rests on:
 - A term has at most one leader. A majority has voted for it, and has its votes on disk.
 - Two logs that have an entry of the same index and term are equal up to there.
-- Every later leader has all committed entries.
-- An index has one entry, wherever it is committed or applied.
-- A leader only appends to its log.
+- A leader has all entries committed in earlier terms, and only appends to its log.
+- All servers commit and apply the same entry at an index.
 - A server votes once a term, across restarts too.
-- Terms, commit indexes, and the match indexes of one leadership never go back.
-- A message promises only what is on its sender's disk when it leaves.
+- Terms, commit indexes, and a leader's match indexes never decrease.
+- A message promises only what is on its sender's disk.
 - A leader commits only what a majority has on disk.
 
-Beside that:
-- A state holds what was committed up to its index, no more and no less (section 7 of the paper).
-- Changes of membership follow section 4 of the thesis, reads section 6.4.
-- A witness takes no write, nobody hands the leadership to it, and nobody names it as the leader.
-- Servers that have applied the same index have the same state hash, and the same chunks of long commands.
-- Each write that changes something has the next revision. It is the same on all servers, it is the
-  version of the keys that were written, and it never comes again, even in a restored cluster.
+Further invariants:
 
-Called by ``tests/simulated/consensus/cluster.py``; ``tests/simulated/consensus/clients.py`` checks what clients see.
+- A snapshot holds exactly what was committed up to its index (section 7 of the paper).
+- Membership changes follow section 4 of the thesis, and reads follow section 6.4.
+- A witness takes no write, gets no leadership transfer, and is never named as the leader.
+- Servers that have applied the same index have the same state hash and the same pending chunks.
+- Each write that changes something gets the next revision, which becomes the version of its keys.
+  A revision is the same on all servers, and is never reused, even in a restored cluster.
 """
 
 from __future__ import annotations
@@ -60,11 +56,11 @@ from tests.support.stored_rows import rows_of
 if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster
 
-# Of a command in the log: the index of its entry, and its number there from 0 on.
+# A command's position: the index of its log entry, and its offset within that entry.
 LogPosition = tuple[int, int]
 
 EVERYTHING_BYTES = 1 << 30
-# How many of the entries that a follower acknowledges are compared with the leader's.
+# How many of the newest entries that a follower acknowledges are compared with the leader's.
 ACKNOWLEDGED_COMPARED = 20
 
 
@@ -73,11 +69,11 @@ class ViolationError(AssertionError):
 
 
 class InvalidRunError(Exception):
-    """Too little happened in this history to prove anything."""
+    """Too little happened in this run to prove anything."""
 
 
 class ObservedServer:
-    """One run of a server as the invariants know it: how it was after its last step."""
+    """What the invariant checker remembers about a server process, as of that server's last step."""
 
     def __init__(
         self,
@@ -89,30 +85,30 @@ class ObservedServer:
         self.name = name
         self.core = core
         self.disk = disk
-        # Every entry from the first on, those that the core's log has dropped too.
+        # The whole log from index 1, including the entries that the server has compacted.
         self.log = disk.found()
         self.term = core.term
         self.role = core.role
         self.commit_index = core.log.commit_index
-        self.applied = list(disk.state.entries)  # every entry that has led to the store's state
+        self.applied = list(disk.state.entries)  # All entries that the store has applied.
         self.store = rows_of(disk.state).load(disk.state.snapshot.index, program)
-        # The results of the next entry's commands, as many as are done: it may be applied in part.
+        # The results so far of an entry that is partly applied.
         self.results: list[Result] = []
-        # Before the command that is being applied: the revision, and the rows of all keys that it
-        # names.
+        # The store's revision and the rows of the named keys, from just before the current command.
         self.revision = self.store.revision
         self.rows_before: dict[bytes, KeyRow | None] = {}
         self.vote = (core.term, core.voted_for)
-        self.ticks = self.voted_at_ticks = 0  # that the core has got
-        self.has_evidence = False  # that a leader is dead, so that it need not wait for a timeout
-        self.began = 0.0  # the time of its start
+        self.ticks = self.voted_at_ticks = 0
+        # True once the server has suspected its leader, which allows an early campaign.
+        self.has_evidence = False
+        self.began = 0.0
         self.leads_since = 0.0
-        self.has_heard_leader = False  # since its start
+        self.has_heard_leader = False
         self.truncated_count = 0
         self.match: dict[MemberId, int] = {}
 
     def membership_at(self, index: int) -> tuple[int, Membership]:
-        """The membership in force at ``index``, after the index of the entry that has set it."""
+        """Return the index and the contents of the latest membership entry up to ``index``."""
         for entry in reversed(self.log[:index]):
             if entry.kind is EntryKind.MEMBERSHIP:
                 return entry.index, Membership.decode(entry.data)
@@ -120,38 +116,34 @@ class ObservedServer:
 
     @property
     def applied_index(self) -> int:
-        """The last entry that the state machine has applied."""
         return len(self.applied)
 
     @property
     def next_position(self) -> LogPosition:
-        """The place of the next command. The state machine has applied all before it."""
+        """The log position of the next command to apply."""
         return self.applied_index + 1, len(self.results)
 
 
 def _named_rows(server: ObservedServer, argv: Argv) -> dict[bytes, KeyRow | None]:
-    """The row of every key that the command may name. Any of its arguments may be a key."""
+    """Return the stored row for each argument of the command, since any argument may be a key."""
     keys = server.store._system if argv[0] == b"SYSTEM" else server.store.keys
     return {arg: keys.row(arg) for arg in argv[1:]}
 
 
-# Majorities are counted here, and not by the code that is under test.
+# These helpers count majorities independently of the code under test.
 
 
 def voters_of(membership: Membership) -> list[MemberId]:
-    """All members that are not learners."""
     return [member.member_id for member in membership.members if member.voter]
 
 
 def is_majority(names: Iterable[MemberId], membership: Membership) -> bool:
-    """Whether these are more than half of its voters."""
+    """Return whether ``names`` include more than half of the voters."""
     voters = voters_of(membership)
     return 2 * len(set(voters).intersection(names)) > len(voters)
 
 
 class Invariants:
-    """The history of the whole cluster since its bootstrap."""
-
     def __init__(
         self,
         cluster: SimCluster,
@@ -159,47 +151,49 @@ class Invariants:
         before: Invariants | None = None,
         restored: Iterable[Entry] = (),
     ) -> None:
-        """If all servers were lost, ``before`` are the invariants of the lost cluster.
+        """Create the checker for a new cluster.
 
-        ``restored`` are the entries in the backup from which this cluster was made.
+        If that cluster replaces a lost one, ``before`` is the lost cluster's checker, and
+        ``restored`` are the entries of the backup.
         """
         self._cluster = cluster
         self._counts = cluster.counts
         self.committed: list[Entry] = [*restored]
-        self.removed: set[MemberId] = set()  # by a committed change
-        self._members = set(founders)  # by the last committed change
+        self.removed: set[MemberId] = set()
+        self._members = set(founders)
         # For each committed entry, the term of the leader that committed it.
         self._committed_in = [entry.term for entry in self.committed]
         self._leader_of: dict[int, MemberId] = {}
         self._vote_of: dict[tuple[MemberId, int], MemberId] = {}
-        # By (index, term): the entry, and the term of the entry before it.
+        # For each (index, term): the entry, and the term of the entry before it.
         self._known: dict[tuple[int, int], tuple[Entry, int]] = {}
-        # Requests for a vote from a log that is good enough, and that were not granted yet.
+        # Counts the open vote requests whose candidate's log was up to date for the voter.
         self._grantable: Counter[tuple[MemberId, MemberId, int, bool]] = Counter()
-        # By the id of a transfer: the entries that have led to the state which is sent.
+        # For each snapshot transfer: the entries that its snapshot covers.
         self._sent: dict[int, tuple[Entry, ...]] = {}
-        self._hashes: dict[int, int] = {}  # of the state after each entry
-        self._chunks: dict[int, list[bytes]] = {}  # of long commands, in the same
-        self._revisions: dict[LogPosition, int] = {}  # of the state after each command
-        # By revision: which cluster made it, and with which command. Lost clusters count too.
+        self._hashes: dict[int, int] = {}  # The state hash after each log index.
+        self._chunks: dict[int, list[bytes]] = {}
+        self._revisions: dict[LogPosition, int] = {}  # The store's revision after each command.
+        # ``_life`` numbers the successive clusters of a run. ``_made`` maps each revision to the
+        # cluster and the log position that created it.
         self._life: int = 0 if before is None else before._life + 1
         self._made: dict[int, tuple[int, LogPosition]] = {} if before is None else before._made
-        self._timeouts_ticks: list[int] = []  # of all servers that stood for election
-        self._reads: dict[int, int] = {}  # by token: what was committed when the read was asked for
-        self._served_index = 0  # the newest state that any client may have seen
+        self._timeouts_ticks: list[int] = []  # The election timeouts that have led to a campaign.
+        # For each read's token: the lowest index that the read must see.
+        self._reads: dict[int, int] = {}
+        self._served_index = 0  # The highest index that any client may have seen.
 
     @staticmethod
     def require(holds: bool, broken: str) -> None:
-        """Raise ViolationError unless the fact holds."""
         if not holds:
             raise ViolationError(broken)
 
     # ---- After each step of a server -----------------------------------------------------------
 
     def observe(self, server: ObservedServer) -> None:
-        """Compare the server with what it was before this step."""
+        """Check the invariants after a step of this server."""
         core = server.core
-        core.check_invariants()  # what a server can see of itself
+        core.check_invariants()
         self.require(core.term >= server.term, f"{server.name}'s term went back")
         self._follow_log(server)
         if core.role is Role.LEADER:
@@ -230,7 +224,7 @@ class Invariants:
             server.vote, server.voted_at_ticks = (core.term, core.voted_for), ticks
 
     def _follow_start(self, server: ObservedServer) -> None:
-        """A server that has forgotten a leader by its restart must not end that leadership."""
+        """Check that a restarted server does not depose a leader elected before the restart."""
         core = server.core
         server.has_heard_leader |= core.leader_id not in (None, server.name)
         stands = core.role is Role.CANDIDATE and core.term > server.term
@@ -246,7 +240,7 @@ class Invariants:
             )
 
     def check_timeouts(self) -> None:
-        """Timeouts must be random, or votes could be split for ever (paper 5.2)."""
+        """Check that election timeouts vary, or votes could be split forever (paper 5.2)."""
         are_many = len(self._timeouts_ticks) >= 10
         is_random = len(set(self._timeouts_ticks)) > 1
         self.require(is_random or not are_many, "paper 5.2: election timeouts are not random")
@@ -306,14 +300,14 @@ class Invariants:
             first = self._leader_of.setdefault(core.term, server.name)
             self.require(first == server.name, f"{first} and {server.name} led term {core.term}")
             if server.disk.hard_state == (core.term, server.name):
-                self._on_vote(server, core.term, server.name)  # if it is alone, it asked nobody
+                self._on_vote(server, core.term, server.name)
             voters = voters_of(core.membership)
             votes = [v for v in voters if self._vote_of.get((v, core.term)) == server.name]
             self.require(
                 is_majority(votes, core.membership), f"paper 5.2: {server.name} leads by {votes}"
             )
             for entry, term in zip(self.committed, self._committed_in, strict=True):
-                # The election may have taken long: by now a later leader may have committed more.
+                # A leader of a later term may already have committed more entries.
                 has = server.log[entry.index - 1 : entry.index] == [entry]
                 if not has and term <= core.term:
                     lacking = describe_entry(entry)
@@ -336,9 +330,9 @@ class Invariants:
         self.require(core.log.commit_index >= before, f"{server.name}'s commit index went back")
         if core.log.commit_index == before:
             return
-        # It may have ended its leadership by this very commit (thesis 4.2.2).
+        # A leader that commits its own removal steps down in the same step (thesis 4.2.2).
         led = server.role is Role.LEADER and server.term == core.term
-        # A server may win an election while it installs a state, which ``on_save`` has checked.
+        # A leader's commit index may also come from a snapshot, which ``on_save`` has checked.
         is_restored = core.log.commit_index == server.disk.state.snapshot.index
         if (led or core.role is Role.LEADER) and not is_restored:
             last = server.log[core.log.commit_index - 1]
@@ -381,9 +375,8 @@ class Invariants:
     # ---- What goes in and out ------------------------------------------------------------------
 
     def before_step(self, server: ObservedServer, message: Message) -> None:
-        """A server is about to receive a message. Record what is needed to check its reply."""
         if isinstance(message, TimeoutNow):
-            server.has_heard_leader = True  # that one wants it to stand
+            server.has_heard_leader = True
             self.require(not server.core.is_witness, "the leadership is handed to a witness")
         if isinstance(message, VoteRequest):
             mine = (server.log[-1].term, server.log[-1].index) if server.log else (0, 0)
@@ -392,9 +385,9 @@ class Invariants:
                 self._grantable[key] += 1
 
     def on_send(self, server: ObservedServer, message: Message) -> None:
-        """A message leaves, so what it promises must be on disk at this moment."""
+        """Check that whatever an outgoing message promises is already on the sender's disk."""
         if isinstance(message, HashReport | Proposal | ProposalReply | CommitSubscription):
-            return  # it promises nothing
+            return
         saved = server.disk.hard_state
         asks = isinstance(message, VoteRequest | VoteReply) and message.pre_vote
         self.require(
@@ -427,7 +420,7 @@ class Invariants:
 
     def _on_vote(self, server: ObservedServer, term: int, candidate: MemberId) -> None:
         saved = server.disk.hard_state
-        # Once the term is over, the vote can't be given again, so the disk may have forgotten it.
+        # A vote need not be on disk if a later term is: the server can't vote in this term again.
         self.require(
             saved.term > term or saved == (term, candidate),
             f"{server.name} votes for {candidate} in {term}, its disk says {saved}",
@@ -437,13 +430,13 @@ class Invariants:
 
     def _on_acknowledge(self, server: ObservedServer, message: AppendReply) -> None:
         if server.disk.hard_state.term > message.term:
-            return  # a later leader may have replaced these entries
+            return  # A later leader may have replaced the acknowledged entries.
         count, disk = message.match_index, server.disk
         held = disk.found_last_index()
         self.require(held >= count, f"{server.name} acknowledges {count}, its disk ends at {held}")
         leader = self._cluster.servers.get(message.to)
         if leader and leader.core.role is Role.LEADER and leader.core.term == message.term:
-            # Only the newest entries: the others were compared before.
+            # Compare only the newest entries. Earlier acknowledgments covered the others.
             recent = range(max(0, count - ACKNOWLEDGED_COMPARED), count)
             self.require(
                 all(disk.found_at(position + 1) == leader.log[position] for position in recent),
@@ -451,8 +444,7 @@ class Invariants:
             )
 
     def on_proposed(self, server: ObservedServer, payload: bytes) -> None:
-        """A leader has appended commands of clients."""
-        # It has applied this level, so that the log tells it before this entry.
+        # The entry's format must be one that the cluster's feature level allows.
         level = server.store.cluster_level.level
         self.require(
             payload[0] <= (2 if level == 1 else 3 if level < ENVELOPES_LEVEL else 4),
@@ -460,13 +452,11 @@ class Invariants:
         )
 
     def on_start(self, server: ObservedServer) -> None:
-        """A server has loaded its state."""
         server.began = self._cluster.now
         if server.applied_index and not server.core.is_witness:
             self._compare_hash(server, server.applied_index, server.store.state_hash)
 
     def before_apply(self, server: ObservedServer, entry: Entry) -> None:
-        """An entry is about to reach a state machine."""
         text = f"{server.name} applies {entry.index}"
         self.require(entry.index == server.applied_index + 1, f"{text} out of order")
         is_same = self.committed[entry.index - 1] == entry
@@ -474,17 +464,17 @@ class Invariants:
         self.require(entry.index <= server.core.log.commit_index, f"{text} before it is committed")
 
     def before_command(self, server: ObservedServer, argv: Argv) -> None:
-        """The state machine is about to do the next command of an entry."""
+        """Record the revision and the named keys before a command is applied."""
         server.revision = server.store.revision
         server.rows_before = _named_rows(server, argv)
 
     def after_command(self, server: ObservedServer, argv: Argv, result: Result) -> None:
-        """The command is done. Check its revision."""
+        """Check the revision and the key versions that a command has produced."""
         position, store, before = server.next_position, server.store, server.revision
         self.require(result[1] == store.revision, f"the result of {position} has another revision")
         rows = _named_rows(server, argv)
         changed = [row for key, row in rows.items() if row != server.rows_before[key]]
-        # What consumers do to a stream shows in no version, and may show in its blocks alone.
+        # Consumer group commands can change a stream without changing its version or its row.
         is_of_consumers = argv[0] in {b"XGROUP", b"XREADGROUP"}
         due = position[0]
         if store.cluster_level.level > 1:
@@ -507,7 +497,6 @@ class Invariants:
             raise ViolationError(f"{text}, makes of {server.rows_before} {rows}")
 
     def after_apply(self, server: ObservedServer, entry: Entry) -> None:
-        """The state machine has applied the entry."""
         server.applied.append(entry)
         server.results = []
         self._compare_hash(server, entry.index, server.store.state_hash)
@@ -528,7 +517,7 @@ class Invariants:
     # ---- States (paper section 7) --------------------------------------------------------------
 
     def on_save(self, server: ObservedServer, state: SimState) -> None:
-        """A state is about to be saved, the server's own or a received one."""
+        """Check a snapshot that is about to be saved, whether the server has made or received it."""
         index, term, membership, membership_index = state.snapshot
         self.require(
             list(state.entries) == self.committed[:index] and state.entries[-1].term == term,
@@ -543,7 +532,7 @@ class Invariants:
             self._check_rows(server, state)
 
     def _check_rows(self, server: ObservedServer, state: SimState) -> None:
-        """The saved rows must be those of the store at that index."""
+        """Check that the snapshot's rows equal the store's state at the snapshot's index."""
         store = rows_of(state).load(state.snapshot.index)
         self._compare_hash(server, state.snapshot.index, rows_of(state).state_hash)
         self._compare_hash(server, state.snapshot.index, store.recompute_state_hash())
@@ -551,15 +540,14 @@ class Invariants:
         self._counts["states saved halfway through a long command"] += bool(store.parts.progress())
 
     def on_open(self, snapshot_id: int, state: SimState) -> None:
-        """A transfer of this state begins."""
         self._sent[snapshot_id] = state.entries
 
     def entries_of(self, snapshot_id: int) -> tuple[Entry, ...]:
-        """The entries that have led to the state of this transfer."""
+        """Return the entries that the snapshot of this transfer covers."""
         return self._sent[snapshot_id]
 
     def on_restore(self, server: ObservedServer, state: SimState) -> None:
-        """The core has just heard that a received state is in place."""
+        """Update the record of a server whose core has just restored a received snapshot."""
         index, *_ = state.snapshot
         had_it = server.log[index - 1 : index] == [state.entries[-1]]
         what = "kept" if had_it else "emptied" if len(server.log) < index else "replaced"
@@ -575,14 +563,15 @@ class Invariants:
     # ---- Linearizable reads (thesis 6.4) -------------------------------------------------------
 
     def on_read_asked(self, token: int, *, by_lease: bool = False) -> None:
-        """A client asks for a read. It must see all that is committed anywhere by now.
+        """Record the lowest index that a new read must see.
 
-        With leases, only what any client may have seen.
+        That is the highest index committed anywhere or, with leases, the highest that a client may
+        have seen.
         """
         self._reads[token] = self._served_index if by_lease else len(self.committed)
 
     def on_read_given(self, token: int, read_index: int) -> None:
-        """A leader allows the read at this index. It may do so once."""
+        """Check that a leader grants a read only once, and at a recent enough index."""
         self.require(token in self._reads, "thesis 6.4: a read is allowed twice")
         asked_at = self._reads.pop(token)
         self.require(
@@ -592,13 +581,13 @@ class Invariants:
         self._counts["reads"] += 1
 
     def on_served(self, index: int) -> None:
-        """A client gets an answer that shows the state as it was at this index, or later."""
+        """Record that a client has been shown the state at ``index`` or later."""
         self._served_index = max(self._served_index, index)
 
     def on_lease_read(self, server: ObservedServer) -> None:
-        """A leader answers a read by its lease, without asking the others.
+        """Check a read that a leader serves under its lease, without a quorum.
 
-        The read may miss what the next leader has committed, as long as no client has seen that.
+        The read may miss what a newer leader has committed, as long as no client has seen that yet.
         """
         self.require(
             server.core.log.commit_index >= self._served_index,

@@ -1,9 +1,6 @@
-"""The effect of the log on the clients' requests, worked out beside the store under test.
+"""Works out the effect of the log on the clients' requests, independently of the store under test.
 
-Clients are checked against it: an answer must name a command that the log has, what was refused
-must not be in the log, and a key must expire when its time is over, not before or long after.
-
-Used by ``tests/simulated/consensus/clients.py`` and ``tests/simulated/consensus/service.py``.
+An acknowledged command must be in the log, a refused one must not, and a key must expire on time.
 """
 
 from __future__ import annotations
@@ -32,52 +29,50 @@ if TYPE_CHECKING:
 
 Argv = Sequence[bytes]
 
-# Replies to commands that the log has, and that were not done this time.
+# These replies mean that a command is in the log, but was not executed at that position.
 NOT_DONE = (DeduplicatedReply, NoSessionError, AnswerForgottenError, SerialReusedError, BusyError)
 
 
 @dataclass(slots=True)
 class Lifetime:
-    """A value that expires, as it is from one command of the log on; None: there is no value."""
+    """An expiring key's value and deadline from one log position on. None means deleted."""
 
     position: LogPosition
     value: bytes | None = None
     deadline_ms: int = 0
     revision: int = 0
     ttl_ms: int = 0
-    began_at: float = 0.0  # in true time: when it was proposed
-    lost_ms: float = 0.0  # how much cluster time had been lost by then
+    began_at: float = 0.0  # The true time, in ticks, at which the write was proposed.
+    lost_ms: float = 0.0  # The value of ``Clocks.lost_ms`` at ``began_at``.
 
 
 class Ledger:
-    """All commands that any server has applied, and what they did."""
-
     def __init__(self, cluster: SimCluster, rows: StoredRows, applied_index: int) -> None:
-        """``rows`` are what the cluster begins with, at ``applied_index``."""
         self._cluster = cluster
-        self.done: dict[str, int] = {}  # the values that were written, with their revisions
-        self._tried: set[bytes] = set()  # such values, and those of commands that did nothing
-        self.replaced: dict[str, str] = {}  # by a compare-and-set; its value, and the one before
-        self.commands: dict[int, list[Argv]] = {}  # by the revision that each was to make
-        # When each write was proposed, in true time, and how much cluster time had been lost by
-        # then.
+        self.done: dict[str, int] = {}  # The revision at which each value was written.
+        self._tried: set[bytes] = set()
+        # For each value written by CAS: the value that it replaced.
+        self.replaced: dict[str, str] = {}
+        self.commands: dict[int, list[Argv]] = {}
+        # For each payload: the true time of its proposal, and ``Clocks.lost_ms`` at that time.
         self._proposed: dict[bytes, tuple[float, float]] = {}
-        self._written: set[bytes] = set()  # by callers, without their timestamps
-        self.joined: dict[int, Entry] = {}  # the long commands, by index
-        self._next_position = applied_index + 1, 0  # of the server that is furthest
-        self._log_ms = rows.last_stamp_ms  # the latest timestamp in the log
-        self._lifetimes: dict[bytes, list[Lifetime]] = {}  # of each key, in the log's order
+        # The payloads that servers have submitted for clients, with their timestamps zeroed.
+        self._written: set[bytes] = set()
+        self.joined: dict[int, Entry] = {}
+        self._next_position = applied_index + 1, 0
+        self._log_ms = rows.last_stamp_ms  # The latest timestamp in the log.
+        self._lifetimes: dict[bytes, list[Lifetime]] = {}
 
     def on_proposed(self, payload: bytes) -> None:
-        """A leader has appended this command."""
+        """Record when a leader has appended this payload."""
         self._proposed[payload] = self._cluster.now, self._cluster.clocks.lost_ms
 
     def on_written(self, payloads: Sequence[bytes]) -> None:
-        """A caller wants these in the log. They may travel in chunks."""
+        """Record submitted payloads, to compare them with those reassembled from chunks."""
         self._written.update(with_timestamp(payload, 0) for payload in payloads)
 
     def on_joined(self, end: Entry, joined: Entry) -> None:
-        """A server has joined the chunks before this end into a command."""
+        """Check a command that was reassembled from chunks. ``end`` is its last log entry."""
         require, counts = self._cluster.invariants.require, self._cluster.counts
         counts["long commands joined"] += end.index not in self.joined
         require(self.joined.setdefault(end.index, joined) == joined, f"{end.index} is two commands")
@@ -86,7 +81,7 @@ class Ledger:
             self._proposed[joined.data] = self._proposed[end.data]
 
     def on_command(self, server: SimServer, entry: Entry, argv: Argv, reply: Reply) -> None:
-        """A server has done the next command of an entry. Only the first one to do so counts."""
+        """Record a command's effect when the first server applies it. Ignore the other servers."""
         position = server.next_position
         if position < self._next_position:
             return
@@ -97,7 +92,7 @@ class Ledger:
             self._check_once(argv)
             self._cluster.pipelines.on_command(argv)
         if isinstance(reply, KVError | DeduplicatedReply):
-            args = []  # it did nothing, but its timestamp counts
+            args = []
         revision = server.store.revision
         if args[:1] == [b"CAS"] and (row := server.rows_before[args[1]]) is not None:
             assert isinstance(row[3], bytes)
@@ -107,7 +102,7 @@ class Ledger:
         self._follow_lifetimes(position, entry, args, revision)
 
     def _check_once(self, argv: Argv) -> None:
-        """A client gives each value to one request, and sends it again only if it was not done."""
+        """Check that no request is executed twice. Each request writes a unique value."""
         for arg in argv:
             if arg.startswith(b"v") and arg[1:].isdigit():
                 text = f"{b' '.join(argv)!r} was done before"
@@ -139,7 +134,7 @@ class Ledger:
         )
 
     def check_read(self, server: SimServer, key: bytes, reply: Reply, now_ms: int) -> None:
-        """A server is about to give this answer for a key that expires, as of this time."""
+        """Check the reply to a read of an expiring key at cluster time ``now_ms``."""
         life = self._life_before(key, server.next_position)
         is_gone = life.value is None or life.deadline_ms <= server.store.last_stamp_ms
         expected = None if is_gone else [life.value, life.revision]
@@ -148,19 +143,19 @@ class Ledger:
             reply == expected and not is_over,
             f"{server.name} answers {reply!r} for {key!r} at {now_ms} ms; the log: {life}",
         )
-        # A follower answers as of the time when its leader did, which may be long ago.
+        # Check only on a leader, since a follower may read as of a time that is long past.
         if reply is not None and server.core.role is Role.LEADER:
-            # A leader may have waited for a timestamp in the log. Then it answers as of that time.
+            # A leader that has waited for a timestamp to commit reads as of that timestamp.
             ago_ms = server.cluster_clock.now_ms() - now_ms
             self._check_duration(life, is_over=False, ago_ms=ago_ms)
 
     def _check_duration(self, life: Lifetime, *, is_over: bool, ago_ms: int = 0) -> None:
-        """By true time, a value lives as long as its client asked for, and not much longer."""
+        """Check that a value lives for its TTL in true time, within the allowed clock error."""
         cluster, clocks = self._cluster, self._cluster.clocks
         if cluster.has_level_1:
             return
         lived_ms = (cluster.now - life.began_at) * TICK_MS - ago_ms
-        # Time that was lost with a leader may come back, with a server that knows better.
+        # Cluster time that was lost at a change of leader may be regained under a later leader.
         fits = (
             lived_ms >= life.ttl_ms - clocks.error_ms() - life.lost_ms
             if is_over

@@ -1,9 +1,7 @@
-"""Servers that join a simulated cluster, leave it, move, and lose their disks.
+"""Servers that join a simulated cluster, leave it, change their address, and lose their disks.
 
-Rule: a disk is lost only while the other servers can go on without it. Everything else may happen
-at any time, and the cluster refuses what would harm it.
-
-Used by ``tests/simulated/consensus/cluster.py``.
+A disk is lost only if the other servers can go on without it. The other changes may be requested at
+any time, and the cluster must refuse the unsafe ones.
 """
 
 from __future__ import annotations
@@ -26,24 +24,23 @@ ASK_AGAIN_TICKS = 7
 
 
 class Members:
-    """The part of the operator, who adds and removes servers."""
+    """The simulated operator, who adds and removes servers."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
-        self._admitted: set[MemberId] = set()  # newcomers that have heard that they are members
-        self.count = 0  # of the servers that came after the initial members
-        # Members that have lost their disks, and are not removed yet.
+        self._admitted: set[MemberId] = set()  # The new servers that know that they were added.
+        self.count = 0
+        # The members that have lost their disks, and are not removed yet.
         self.lost: set[MemberId] = set()
 
     # ---- Joining ----
 
     def start(self) -> None:
-        """Perhaps let some newcomers come."""
         for _ in range(self._cluster.rng.choice((0, 0, 2))):
             self._cluster.at(self._cluster.rng.uniform(0, 250), self.join_next)
 
     def join_next(self) -> None:
-        """Start another server, with an empty disk and an id of its own."""
+        """Start a new server with an empty disk and a new id, and let it ask to join."""
         cluster = self._cluster
         there = cluster.disks.keys() - cluster.retired - self.lost
         if cluster.fault_rates is CALM or len(there) >= VOTERS_MAX:
@@ -60,17 +57,16 @@ class Members:
         self._join(newcomer)
 
     def next_name(self) -> MemberId:
-        """A name that no server had before."""
         self.count += 1
         letter = chr(ord("f") + (self.count - 1) % 20)
         return letter if self.count <= 20 else f"{letter}{(self.count - 1) // 20}"
 
     def _join(self, newcomer: Member) -> None:
-        """Let a newcomer ask the leader to add it, until it hears that it was added."""
+        """Let a new server ask the leader to add it, until the addition is committed."""
         cluster, name = self._cluster, newcomer.member_id
         server = cluster.servers.get(name)
         if server is not None and name in cluster.invariants.removed:
-            # Dropped before it heard that it was added; an id never comes back.
+            # The server was removed before it learned of its addition. Its id can't be added again.
             cluster.retire(server)
             return
         if server is not None and cluster.now >= server.asleep_until:
@@ -80,12 +76,12 @@ class Members:
             cluster.at(ASK_AGAIN_TICKS, self._join, newcomer)
 
     def retire_if_removed(self, server: SimServer) -> bool:
-        """Let a server that has known no leader for long ask whether it was removed; if so, it
-        ends.
+        """Let a server without a leader ask whether it was removed. If it was, stop it and return
+        True.
 
-        Most removed servers must learn that from the log. Only two kinds can't: a server that never
-        got the entry that added it, and one that does not know the present leader, and so never
-        asks it for a vote.
+        Most removed servers must learn of their removal from the log. Only two kinds may ask: a
+        server that never got the entry that added it, and one whose membership does not list the
+        current leader as a voter.
         """
         cluster, name = self._cluster, server.name
         for leader in cluster.leaders():
@@ -116,7 +112,7 @@ class Members:
         return len(leader.core.membership.members) < VOTERS_MAX
 
     def mistype_address(self) -> None:
-        """Add a learner at an address where nobody is. The leader must drop it some time."""
+        """Add a learner that does not exist. The leader must eventually drop it."""
         self.count += 1
         for leader in self._cluster.leaders()[:1]:
             nobody = member(f"nobody{self.count}", voter=False)
@@ -128,7 +124,7 @@ class Members:
     # ---- Leaving ----
 
     def remove_one(self) -> None:
-        """Remove any member, which may be the leader. Often a new server takes its place."""
+        """Remove a random member, possibly the leader. Often a new server replaces it."""
         cluster = self._cluster
         anyone = [s for s in cluster.servers.values() if s.core.membership.members]
         asks_anyone = cluster.chance(cluster.habits.picks_anyone)
@@ -145,7 +141,6 @@ class Members:
                     cluster.at(cluster.rng.uniform(0, 60), self.join_next)
 
     def move_one(self) -> None:
-        """Give a member another address."""
         for leader in self._cluster.leaders():
             core = leader.core
             moved = self._cluster.rng.choice(core.membership.members)
@@ -154,7 +149,7 @@ class Members:
                 self._cluster.counts["moves"] += 1
 
     def wipe_one(self) -> None:
-        """Lose a server's disk. Its member never comes back, and a new one takes its place."""
+        """Destroy a random server's disk, remove that member, and add a new server in its place."""
         cluster = self._cluster
         name = cluster.rng.choice(sorted(cluster.disks))
         if self.lost or name in cluster.retired or not self.can_do_without({name}):
@@ -169,9 +164,10 @@ class Members:
         self.join_next()
 
     def can_do_without(self, names: set[MemberId]) -> bool:
-        """Whether the other servers are a majority in every membership that may be in force now.
+        """Return whether a majority is left without ``names``, in every membership that may be in
+        effect.
 
-        That must hold even if all present learners get their votes.
+        That must still hold if any of the current learners is promoted.
         """
         cluster = self._cluster
         gone = names | cluster.retired | self.lost
@@ -194,14 +190,14 @@ class Members:
         return not cluster.has_witness or self._have_all(gone, settled_index)
 
     def _have_all(self, gone: set[MemberId], settled_index: int) -> bool:
-        """Whether a full voter that is left has all that is committed, or the witness has what it lacks."""
+        """Return whether one remaining voter, with the witness, has all committed entries."""
         cluster, committed = self._cluster, self._cluster.invariants.committed
         if not settled_index:
             return True
         voters = Membership.decode(committed[settled_index - 1].data).voters
         held, needed = 0, len(committed)
         for disk in (cluster.disks[name] for name in voters if name not in gone):
-            if disk.is_witness:  # it may yet drop what is beyond its limit
+            if disk.is_witness:
                 needed = max(disk.base[0], needed - cluster.witness_entries)
             else:
                 held = max(held, sum(map(operator.eq, disk.found(), committed)))

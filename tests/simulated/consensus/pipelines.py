@@ -1,13 +1,7 @@
-"""Plain clients that send several writes at once, and wait for all the answers before the next ones.
+"""Clients without sessions that send several writes at once, and then wait for all answers.
 
-What must be true of each connection:
-- The log has its writes in their order, and each at most once.
-- What was answered OK is in the log. What was refused never is.
-- All have an answer in the end.
-
-Each write carries its number on its connection, so the numbers in the log may only grow.
-
-Used by ``tests/simulated/consensus/cluster.py``; ``tests/simulated/consensus/ledger.py`` tells what the log has.
+Each write holds its sequence number on its connection. The log must have a connection's writes in
+order and at most once, with all that were acknowledged and none that were refused.
 """
 
 from __future__ import annotations
@@ -21,23 +15,22 @@ from raft.requests.pending import PendingRequest
 if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster, SimServer
 
-BATCH_MAX = 3  # writes at a time
-LONG_DIGITS = 40, 120  # of a long write's number, with zeros before it
+BATCH_MAX = 3
+LONG_DIGITS = 40, 120  # The range of widths to which a long write's number is padded with zeros.
 
 
 class Pipeline:
-    """A client that keeps to one server until that one ends."""
+    """A pipelining client, which stays connected to one server until that server stops."""
 
     def __init__(self, pipelines: Pipelines) -> None:
         self._pipelines = pipelines
         self._cluster = pipelines.cluster
         self._server: SimServer | None = None
         self._connection = 0
-        self._last = 0  # number on this connection
+        self._last = 0
         self.waits = False
 
     def think(self) -> None:
-        """Wait for a while, and then write again, unless that is over."""
         if self._pipelines.pause_ticks:
             self._cluster.at(self._cluster.pause(self._pipelines.pause_ticks), self._write)
 
@@ -84,7 +77,7 @@ class Pipeline:
         return cluster.rng.randint(*LONG_DIGITS) if is_long else 1
 
     def on_end(self, server: SimServer) -> None:
-        """This server is gone, and with it the connections of its clients."""
+        """Give up the writes in flight if this client's server has stopped."""
         if self.waits and self._server is server:
             self.waits = False
             self._cluster.counts["pipelined: lost"] += 1
@@ -92,38 +85,33 @@ class Pipeline:
 
 
 class Pipelines:
-    """All such clients, and what the log has of them."""
-
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
         self._clients: list[Pipeline] = []
-        self.pause_ticks = 0.0  # the mean time between an answer and the next writes; 0: they end
-        self._logged: dict[int, list[int]] = {}  # numbers, by connection
+        # The mean pause between an answer and the next writes. 0 stops the clients.
+        self.pause_ticks = 0.0
+        self._logged: dict[int, list[int]] = {}  # The numbers of the applied writes, by connection.
         self._refused: set[tuple[int, int]] = set()
 
     def start(self, count: int, pause_ticks: float) -> None:
-        """Let this many begin."""
         self.pause_ticks = pause_ticks
         self._clients = [Pipeline(self) for _ in range(count)]
         for client in self._clients:
             client.think()
 
     def stop(self) -> None:
-        """Let them begin nothing new."""
         self.pause_ticks = 0.0
 
     def on_end(self, server: SimServer) -> None:
-        """This server is gone."""
         for client in self._clients:
             client.on_end(server)
 
     @property
     def are_idle(self) -> bool:
-        """Whether nobody waits for an answer."""
         return not any(client.waits for client in self._clients)
 
     def on_command(self, argv: Argv) -> None:
-        """The log has this command, which the first server has just applied."""
+        """Check that an applied write comes in its connection's order, and was not refused."""
         if argv[0] != b"SET" or not argv[1].startswith(b"p"):
             return
         connection, number = int(argv[1][1:]), int(argv[2])
@@ -135,7 +123,7 @@ class Pipelines:
         logged.append(number)
 
     def on_answer(self, connection: int, run: range, error: RaftError | None) -> None:
-        """A server has answered."""
+        """Check that acknowledged writes are in the log, and that refused ones are not."""
         counts = self.cluster.counts
         if isinstance(error, OutcomeUnknownError):
             counts["pipelined: unknown"] += 1

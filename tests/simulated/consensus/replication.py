@@ -1,12 +1,8 @@
-"""Replication on a simulated leader: it carries out the core's policy, as the driver's replicator does.
+"""Sends a simulated leader's AppendEntries when the core's replication policy says so.
 
-Rule 1: a simulated round trip takes most of a tick, so the policy's times are scaled
-(``short_times``). In a calm, commits are on time and there are spares. With slow disks or lost messages, they are late.
-Rule 2: waiters come and go on every server, and subscribe it to commits.
-Rule 3: no commit that a follower waits for is held back from it.
-Rule 4: the policy's timers are no steps. They would use up a storm.
-
-Used by ``tests/simulated/consensus/cluster.py``. ``tests/raft/core/test_replication_policy.py`` has the real times.
+The policy may delay appends to a *spare*, a follower that is not needed for a majority. This module
+checks that it never delays a commit for which a follower waits. The policy's times are scaled here;
+``tests/raft/core/test_replication_policy.py`` tests the real ones.
 """
 
 from __future__ import annotations
@@ -25,24 +21,22 @@ from tests.simulated.consensus.health import has_pings
 if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster, SimServer
 
-WAIT_TICKS = 10  # how long a waiter stays, on average
+WAIT_TICKS = 10  # How long a client waits for commits on a server, on average.
 
 
 class Link(NamedTuple):
-    """A link to a follower, as the policy sees it at one moment."""
+    """The state of a link to a follower, as the replication policy sees it."""
 
     is_up: bool
     has_backlog: bool
 
 
 class Replication:
-    """Sends the appends of all leaders."""
-
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
 
     def tick(self, server: SimServer) -> None:
-        """Let a waiter come or stay on this server, as ``kvstore/service/commit_waiters.py`` reports it."""
+        """Simulate a client that waits for commits on this server, as a blocked client does."""
         cluster = self._cluster
         if cluster.chance(cluster.habits.waits):
             server.waits_until = cluster.now + cluster.pause(WAIT_TICKS)
@@ -55,7 +49,7 @@ class Replication:
             cluster.counts["subscriptions expired"] += has_expired
 
     def send_due(self, server: SimServer) -> None:
-        """Send what the policy says, and come back when it asks for that."""
+        """Send the appends that the replication policy finds due, and set the policy's next timer."""
         cluster, core = self._cluster, server.core
         if core.role is not Role.LEADER:
             return
@@ -83,7 +77,11 @@ class Replication:
             cluster.at_time(next_time, self._on_timer, server, next_time)
 
     def _link(self, server: SimServer) -> Link:
-        """A link that is down stands for a late thread too, and a full one for a program that never pipelines."""
+        """Return a random state of a link.
+
+        A link that is down also simulates a late sender thread. A permanent backlog simulates an
+        old version that never pipelines.
+        """
         cluster = self._cluster
         has_backlog = not has_pings(server) or cluster.chance(cluster.habits.backlogs)
         return Link(not cluster.chance(cluster.fault_rates.late), has_backlog)
@@ -113,7 +111,7 @@ class Replication:
     def _check_held_back(
         self, server: SimServer, peer: MemberId, progress: Progress, next_time: float
     ) -> None:
-        """This follower gets nothing now. Nobody may wait there, and a timer must be set."""
+        """Check that an append is delayed only if nobody waits for it and a timer is set."""
         cluster, log = self._cluster, server.core.log
         if progress.state is not ProgressState.REPLICATE:
             return

@@ -1,13 +1,7 @@
-"""Request tracking on a simulated server: the node's own ``raft/requests/tracker.py``, and stubs.
+"""Runs the real ``raft/requests/tracker.py`` on simulated servers, with stubs around it.
 
-Plain clients have no session, so nothing but the servers sees to it that a write is done once. They
-ask any server. It hands the writes to the leader, and answers from its own state.
-
-Rule: proposals, questions and their answers travel like all messages here. They are lost, late and
-doubled, and overtake each other. One of a connection that has ended may still come.
-
-Used by ``tests/simulated/consensus/cluster.py``, ``tests/simulated/consensus/service.py`` and
-``tests/simulated/consensus/pipelines.py``.
+A client may send a write to any server, which forwards it to the leader. Without a session, only
+the servers ensure that the write is executed once, although messages are lost, late and duplicated.
 """
 
 from __future__ import annotations
@@ -42,31 +36,30 @@ from raft.util.clock import Clock
 if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster, SimServer
 
-# A tick of the simulation is as long as ten of a node.
+# One simulated tick is as long as ten ticks of a real node.
 NODE_TICKS = 10
 
 
 class SimLinks:
-    """The links of a server, as its callers need them."""
+    """Stands in for a node's peer links, as far as ``RequestTracker`` uses them."""
 
     def __init__(self, cluster: SimCluster, server: SimServer) -> None:
         self._cluster = cluster
         self._server = server
 
     def put(self, messages: Iterable[Message]) -> None:
-        """Send these."""
         for message in messages:
             self._cluster.counts[f"sent: {type(message).__name__}"] += 1
             self._cluster.send(self._server, message)
 
     def version_of(self, member_id: MemberId) -> PeerVersion:
-        """The first version for one that has not said."""
+        """Return a peer's version. Assume the oldest version for a peer that has not connected."""
         peer = self._server.met.get(member_id)
         return peer.program.program if peer else FIRST_VERSION
 
 
 class SimMachine:
-    """The state machine of a server, as its callers need it."""
+    """Stands in for a node's state machine, as far as ``RequestTracker`` uses it."""
 
     stamped = staticmethod(with_timestamp)
 
@@ -91,13 +84,13 @@ class SimMachine:
 
 
 class SimRequestTracker:
-    """The pending requests of one run of a server."""
+    """Drives the real ``RequestTracker`` of one simulated server."""
 
     def __init__(self, cluster: SimCluster, server: SimServer) -> None:
         self._cluster = cluster
         self._server = server
         self._calls: deque[Callable[[], object]] = deque()
-        self.full_until = 0.0  # the disk has no space for writes
+        self.full_until = 0.0  # The disk counts as full until this time.
         self.boot = cluster.rng.getrandbits(64)
         needed: dict[str, Any] = {
             "config": SimpleNamespace(
@@ -122,16 +115,16 @@ class SimRequestTracker:
             **needed,
         )
 
-    # ---- What they want ----
+    # ---- Client requests ----
 
     @property
     def may_write(self) -> bool:
-        """Whether this server takes writes though another leads: all members have to know marks."""
+        """Whether the cluster's feature level lets this server forward writes to the leader."""
         server = self._server
         return bool(FORWARDING_LEVEL <= server.store.cluster_level.level == server.program.level)
 
     def write(self, commands: Sequence[Argv], on_done: Callable[[PendingRequest], None]) -> None:
-        """Have these done, each as an entry. Raises RaftError: then none was, or will be."""
+        """Propose each command as its own entry. After a RaftError, none will be executed."""
         level = self._server.store.cluster_level.level
         self.propose(
             lambda now_ms: [encode_batch(now_ms, [(NO_ENVELOPE, a)], level) for a in commands],
@@ -141,7 +134,7 @@ class SimRequestTracker:
     def propose(
         self, encode: Callable[[int], list[bytes]], on_done: Callable[[PendingRequest], None]
     ) -> None:
-        """Propose the payloads that ``encode`` makes for a timestamp. Raises like ``write``."""
+        """Propose the payloads that ``encode`` returns for the current timestamp."""
         server, clock = self._server, self._server.cluster_clock
         knows_time = server.core.role is Role.LEADER and clock.is_synchronized
         payloads = encode(clock.now_ms() if knows_time else 0)
@@ -151,7 +144,7 @@ class SimRequestTracker:
         self.node.write(pending)
 
     def read(self, on_done: Callable[[PendingRequest], None], *, needs_timestamp: bool) -> None:
-        """See ``RaftNode.read_later``."""
+        """Start a linearizable read, like ``RaftNode.read_later``."""
         self.node.start_linearizable_read(
             self._pending(on_done, (), needs_timestamp=needs_timestamp)
         )
@@ -177,7 +170,7 @@ class SimRequestTracker:
     # ---- What the driver does ----
 
     def move(self) -> None:
-        """Send what is due."""
+        """Send the queued writes, and any ReadIndex request that is due."""
         if not self._cluster.chance(self._cluster.fault_rates.late):
             self.node.flush_writes()
         if (question := self.node.read_index_client.next_request()) is not None:
@@ -186,7 +179,6 @@ class SimRequestTracker:
     def on_message(
         self, message: ReadIndexReply | Proposal | ProposalReply | CommitSubscription
     ) -> None:
-        """Another server has something to say about reads or writes."""
         match message:
             case ReadIndexReply():
                 self.node.on_read_index_reply(message)
@@ -204,7 +196,7 @@ class SimRequestTracker:
             self._calls.popleft()()
 
     def on_applied(self, entry: Entry, result: object) -> None:
-        """The server has applied an entry. The result of a command is its index, and what it came to."""
+        """Report an applied entry and its result to the tracker."""
         writes = self.node.writes
         waiting_bytes = writes.queued_bytes
         self.node.on_applied([entry], [result])
@@ -213,7 +205,6 @@ class SimRequestTracker:
         self._cluster.counts["writes for the next leader"] += writes.queued_bytes > waiting_bytes
 
     def tick(self) -> None:
-        """Time has passed."""
         self.node.disk_space = (
             DiskSpace.NONE if self._cluster.now < self.full_until else DiskSpace.PLENTY
         )

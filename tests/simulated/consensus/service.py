@@ -1,11 +1,6 @@
-"""The part of a simulated server that answers clients: between their requests and the core.
+"""A simulated server's handling of client requests, in place of ``kvstore/connections/``.
 
-Rule 1: a request that was refused was certainly not done. One that gets no answer may have been.
-Rule 2: a server serves only while it leads, its lease is in order, and it knows the time.
-Rule 3: the writes that arrive within a moment are proposed together, as few entries.
-
-``kvstore/connections/connection.py`` and ``raft/node.py`` play this part in a real node.
-Used by ``tests/simulated/consensus/cluster.py``.
+A refused request was certainly not executed. A request without an answer may have been.
 """
 
 from __future__ import annotations
@@ -43,34 +38,36 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One attempt of a client, as a server knows it."""
+    """One attempt of a client's request, as a server sees it."""
 
-    client: Client | None  # None: nobody waits for the answer
+    client: Client | None  # None if nobody waits for the answer.
     attempt: int
     argv: Sequence[bytes]
-    forward_to_leader: bool = False  # any server may answer it, whoever leads
-    question: ReadIndexRequest | None = None  # it stands for the reads of a follower
-    term: int = 0  # of the leadership that took it on
+    forward_to_leader: bool = False  # Any server may take the request, not only the leader.
+    question: ReadIndexRequest | None = None
+    term: int = 0
     read_index: int = 0
-    cluster_ms: int | None = None  # the leader's time, for a read on a follower
-    has_expired: bool = False  # it met a key that has expired just now
+    # For a read on a follower: the cluster time that the leader has sent.
+    cluster_ms: int | None = None
+    has_expired: bool = False
 
 
 @dataclass(slots=True)
 class PendingRequests:
     """The requests that a server has not answered yet."""
 
-    gathered: list[Request] = field(default_factory=list)  # writes to be proposed together
-    # By the index of their entry, in the order of its commands.
+    gathered: list[Request] = field(default_factory=list)
+    # The proposed writes by log index, in the order of the entry's commands.
     writes: dict[int, list[Request]] = field(default_factory=dict)
-    reads: dict[int, Request] = field(default_factory=dict)  # by token: they wait for their round
-    # By index: they wait until the state machine has come so far.
+    # The reads that wait for a quorum to confirm the leadership, by token.
+    reads: dict[int, Request] = field(default_factory=dict)
+    # The reads that wait until their read index is applied, each with that index.
     reads_at: list[tuple[int, Request]] = field(default_factory=list)
-    # By the index of an entry that only tells the time: they found keys that had just expired.
+    # The reads that met a newly expired key and wait for a timestamp entry, by that entry's index.
     stamps: dict[int, Request] = field(default_factory=dict)
 
     def take_all(self) -> list[Request]:
-        """Take all requests, but for the writes that are not proposed yet."""
+        """Remove and return all requests, except the writes that are not proposed yet."""
         reads = [*self.reads.values(), *(request for _, request in self.reads_at)]
         requests = [*chain.from_iterable(self.writes.values()), *reads, *self.stamps.values()]
         for waiting in (self.writes, self.reads, self.reads_at, self.stamps):
@@ -79,14 +76,12 @@ class PendingRequests:
 
 
 class Service:
-    """Answers the clients of all servers."""
-
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._counts = cluster.counts
 
     def ask_at_once(self, name: MemberId, delay: float) -> None:
-        """Send a server a write and a read that nobody waits for."""
+        """Send a server a write and a read after ``delay`` ticks, and ignore the answers."""
         number = next(self._cluster.numbers)
         for line in (b"SET awake %d" % number, b"GETS awake"):
             self._cluster.at(delay, self.serve, name, Request(None, 0, line.split()))
@@ -94,7 +89,6 @@ class Service:
     # ---- A request arrives ----
 
     def serve(self, name: MemberId, request: Request) -> None:
-        """A request reaches a server, if there is one."""
         cluster, server = self._cluster, self._cluster.servers.get(name)
         if server is None:
             self._refuse(request, None)
@@ -110,7 +104,6 @@ class Service:
             cluster.after_step(server)
 
     def _refuse_all(self, server: SimServer, requests: Sequence[Request], error: RaftError) -> None:
-        """Nothing of these was done."""
         leads = server.core.role is Role.LEADER
         for request in requests:
             self._counts[str(error) if leads else "another than the leader was asked"] += 1
@@ -135,7 +128,7 @@ class Service:
                 self._cluster.at(self._cluster.gather_ticks, self._propose_gathered, server)
 
     def _end_plain(self, server: SimServer, request: Request, pending: PendingRequest) -> None:
-        """It is known what has become of a plain client's write."""
+        """Tell a client without a session the outcome of its write."""
         if pending.error is None:
             ((index, ((reply, revision),)),) = pending.results
             self._cluster.invariants.on_served(index)
@@ -149,7 +142,7 @@ class Service:
 
     @staticmethod
     def _wait_for_old_lease(server: SimServer) -> None:
-        """Raises NoLeaderError as long as the last leader may still answer reads."""
+        """Raise NoLeaderError on a new leader while the previous leader's lease may still be valid."""
         if server.core.role is Role.LEADER and server.lease.must_wait():
             raise NoLeaderError("old leases waited for")
 
@@ -213,10 +206,9 @@ class Service:
             return (*argv, b"%d" % self._cluster.rng.randrange(1, 1 << 62))
         return argv
 
-    # ---- Its answer is due ----
+    # ---- Answering requests ----
 
     def on_applied(self, server: SimServer, entry: Entry, results: Sequence[Result]) -> None:
-        """A server has applied an entry: answer those who waited for it."""
         desk = server.desk
         if requests := desk.writes.pop(entry.index, ()):
             self._cluster.invariants.on_served(entry.index)
@@ -230,13 +222,12 @@ class Service:
         self.on_restored(server)
 
     def on_restored(self, server: SimServer) -> None:
-        """A server's state machine has come further: some reads can go on."""
         desk = server.desk
         while desk.reads_at and desk.reads_at[0][0] <= server.applied_index:
             self._read(server, desk.reads_at.pop(0)[1])
 
     def on_read_given(self, server: SimServer, token: int, index: int) -> None:
-        """The core allows this read, once the state machine has come as far as ``index``."""
+        """Continue a read for which the core has confirmed the read index ``index``."""
         self._cluster.invariants.on_read_given(token, index)
         request = server.desk.reads.pop(token, None)
         assert request is not None, "a read is allowed of which its client heard it was not done"
@@ -270,15 +261,15 @@ class Service:
             except RaftError:
                 self._refuse(request, server.name)
             return
-        # If a read hid a key before the log lets go of it, another primary with a slower clock could
-        # show it again.
+        # A read must not hide a key before the log's time has passed its deadline. Otherwise a new
+        # leader with a slower clock could show the key again.
         row = server.store.keys.row(request.argv[1])
         is_there = row is not None and not 0 < row[2] <= server.store.last_stamp_ms
         self._cluster.invariants.require(
             is_there == (reply is not None),
             f"{server.name} tells another story of {request.argv[1]!r} than the log",
         )
-        # Halfway through an entry, a client sees what its first commands have done.
+        # In a partly applied entry, a client sees the effects of the commands executed so far.
         self._cluster.invariants.on_served(server.applied_index + bool(server.results))
         self._counts["reads halfway through an entry"] += bool(server.results)
         if request.argv[1].startswith(b"t"):
@@ -286,7 +277,7 @@ class Service:
         self._answer(request, reply, 0)
 
     def _propose_timestamp(self, server: SimServer, request: Request) -> None:
-        """Propose a timestamp to the log before this read goes on."""
+        """Propose an entry with only a timestamp. The read continues when that entry is applied."""
         payload = encode_payload(server.cluster_clock.now_ms(), purge_request(()))
         server.desk.stamps[server.core.propose([payload])] = request
         self._counts["reads that need a stamp"] += 1
@@ -294,7 +285,6 @@ class Service:
     # ---- Reads on any server ----
 
     def _read_anywhere(self, server: SimServer, request: Request) -> None:
-        """Begin or restart a read, whoever leads."""
         token = next(self._cluster.numbers)
         self._cluster.invariants.on_read_asked(token, by_lease=self._cluster.reads_by_lease)
         end = partial(self._end_asking, server, request, token)
@@ -303,7 +293,7 @@ class Service:
     def _end_asking(
         self, server: SimServer, request: Request, token: int, reader: PendingRequest
     ) -> None:
-        """The read may go on, unless there is another term by now."""
+        """Execute a read that has got its read index, or restart it if the term has changed."""
         if reader.error is None and reader.term == server.core.term:
             self._cluster.invariants.on_read_given(token, reader.last_index)
             self._counts["reads on followers"] += reader.cluster_ms is not None
@@ -318,7 +308,7 @@ class Service:
             self._refuse(request, server.core.serving_id)
 
     def on_read_index_request(self, server: SimServer, question: ReadIndexRequest) -> None:
-        """A follower asks what its reads have to see."""
+        """Handle a follower's ReadIndex request on the leader."""
         core = server.core
         if (
             question.term != core.term
@@ -351,7 +341,6 @@ class Service:
         self._cluster.send(server, ReadIndexReply(*ids, request.read_index, now_ms))
 
     def leadership_lost(self, server: SimServer) -> None:
-        """Notify all who wait: a write may have been done, a read was not."""
         for request in server.desk.take_all():
             if request.client is None:
                 continue
@@ -375,10 +364,10 @@ class Service:
         if not cluster.chance(cluster.fault_rates.drop):
             cluster.at(cluster.delay(), callback, *args)  # type: ignore[arg-type]
 
-    # ---- What a primary does by itself ----
+    # ---- Periodic work ----
 
     def cron(self, server: SimServer) -> None:
-        """Propose what is due: the deletion of expired keys, a higher level, a better clock."""
+        """Run a server's periodic work. For example, a leader deletes expired keys."""
         core = server.core
         most = (len(core.membership.voters) - 1) // 2
         self._cluster.invariants.require(

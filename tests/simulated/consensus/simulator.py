@@ -1,14 +1,10 @@
-"""Runs simulated histories: one that is printed, or many that are only checked.
+"""The command line of the Raft simulator. ``--help`` explains the lines of a trace.
 
-    python -m tests.simulated.consensus --seed 7                  prints the history of seed 7
-    python -m tests.simulated.consensus --seed 7 --steps 20000    a longer one
-    python -m tests.simulated.consensus --seed 0 --count 100      runs a hundred, and prints sums
+    python -m tests.simulated.consensus --seed 7                  prints the trace of seed 7
+    python -m tests.simulated.consensus --seed 7 --steps 20000    prints a longer one
+    python -m tests.simulated.consensus --seed 0 --count 100      runs 100 seeds, and prints totals
 
-``tests/simulated/consensus/history.py`` says what a history is made of; ``tests/simulated/consensus/invariants.py``
-and ``tests/simulated/consensus/clients.py`` say what is checked. ``--help`` explains the printed lines.
-The exit status is 1 if a history fails, and 2 if clients had too few replies to prove anything.
-
-The times of the failure detector and the replication policy are scaled here. ``tests/raft/support/timed_cluster.py`` tests the defaults.
+``history.py`` describes the phases of a run. ``invariants.py`` and ``clients.py`` list the checks.
 """
 
 from __future__ import annotations
@@ -25,9 +21,10 @@ from tests.simulated.consensus.history import STEPS, History
 from tests.simulated.consensus.invariants import InvalidRunError, ViolationError
 from tests.support.states import small_blocks
 
-# One client's answer in this many steps is the least that a history must have; usual are five.
+# A valid run has at least one client answer per this many steps. Five answers are usual.
 STEPS_PER_ANSWER_MAX = 400
-BEGUN_BYTES_MAX = 600  # for a few of the long writes here
+# The limit on unfinished chunked writes. It holds only a few of the simulated long writes.
+BEGUN_BYTES_MAX = 600
 
 LEGEND = """\
 what printed lines mean, where they don't say it:
@@ -63,10 +60,11 @@ those with b are written in batch sessions
 def run(
     seed: int, trace: Callable[[str], None] | None = None, *, steps: int = STEPS
 ) -> Counter[str]:
-    """Run one history, and return how often each kind of thing happened.
+    """Run one seed, with ``steps`` steps under faults, and return how often each kind of event
+    happened.
 
-    ``steps`` is the length of its storms. Raises ViolationError, whose text has the command that
-    replays the history, and InvalidRunError if clients had too few answers to prove anything.
+    Raises ViolationError, whose text has the command that replays the run. Raises InvalidRunError
+    if clients got too few answers to prove anything.
     """
     history = History(seed, trace)
     replay = f"replay: python -m tests.simulated.consensus --seed {seed} --steps {steps}"
@@ -77,7 +75,7 @@ def run(
             patch.object(chunks, "INCOMPLETE_BYTES_MAX", BEGUN_BYTES_MAX),
         ):
             happened = history.run(steps)
-    except Exception as error:  # whatever a node would die of
+    except Exception as error:  # Any exception would crash a real node.
         raise ViolationError(
             f"seed={seed} step={history.steps} time={history.now:.2f}: "
             f"{type(error).__name__} {error}\n{replay}"
@@ -106,7 +104,7 @@ def _parsed() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Run what the command line asks for; returns 1 if a history fails, 2 if one is invalid."""
+    """Run the seeds. Return 1 if one fails, and 2 if one has too few client answers."""
     args = _parsed()
     trace = _print if args.count is None else None
     happened: Counter[str] = Counter()

@@ -1,7 +1,7 @@
-"""The simulated cluster over many seeds: no invariant breaks, and everything happens that should.
+"""Runs the simulated cluster with many seeds: no invariant breaks, and all expected events occur.
 
-A failure names its seed, and the command that prints its history. That the simulation would notice
-a mistake is shown by the mutants of ``tests/project/mutants/table.py``.
+A failure names its seed, and the command that prints its trace. The mutants in
+``tests/project/mutants/table.py`` show that the simulation notices bugs.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from tests.support.sampling import sample
 
 SEEDS = range(200)
 SEEDS_PER_TEST = 10
-# A process that has not answered by then prints where it is. pytest's own limit comes later.
+# A simulation that still runs after this long prints its stack, before pytest's timeout.
 STACK_S = 900
 
 Histories = Callable[[int], AsyncResult[Counter[str]]]
 
-# How often each thing has to happen in all histories together: what never happens is not tested.
+# The minimum count of each event over all seeds. An event that never happens is not tested.
 POLICY_EXPECTED = {
     "entries held back from a spare": 10_000,
     "batches sent to a spare": 3000,
@@ -168,9 +168,8 @@ EXPECTED = {
 
 @pytest.fixture(scope="module")
 def processes() -> Iterator[Pool]:
-    """One process a processor."""
-    # With "spawn", a process that tracks shared memory would stay until pytest ends.
-    # Histories only compute, so clusters of other tests come first.
+    # Use "fork", because "spawn" leaves a resource tracker process running until pytest ends. Lower
+    # the priority, so that the real clusters of other tests get the processor first.
     with multiprocessing.get_context("fork").Pool(initializer=os.nice, initargs=(5,)) as pool:
         yield pool
 
@@ -185,14 +184,14 @@ def _history(seed: int) -> Counter[str]:
 
 @pytest.fixture(scope="module")
 def histories(processes: Pool) -> Histories:
-    """A function that starts each seed's simulation once. Start all seeds before awaiting one."""
+    """Return a function that starts a seed's simulation in the background, once for each seed."""
     return cache(lambda seed: processes.apply_async(_history, (seed,)))
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("first", sample(SEEDS[::SEEDS_PER_TEST], every=20, offset=11))
 def test_simulation_of_many_seeds_breaks_no_invariant(histories: Histories, first: int) -> None:
-    """Whatever fails, Raft's safety holds (figure 3 of the paper), and clients see one store."""
+    """Under any faults, Raft's safety properties hold (paper, figure 3), and clients see one store."""
     for history in [histories(seed) for seed in SEEDS[first : first + SEEDS_PER_TEST]]:
         history.get()
 
@@ -201,7 +200,6 @@ def test_simulation_of_many_seeds_breaks_no_invariant(histories: Histories, firs
 def test_simulation_reaches_every_branch_of_the_default_replication_policy(
     histories: Histories,
 ) -> None:
-    """The first few histories do."""
     missing = set(POLICY_EXPECTED)
     for seed in SEEDS:
         missing -= {*+histories(seed).get()}
@@ -226,7 +224,7 @@ def test_simulation_seeds_cover_every_expected_event(histories: Histories) -> No
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", sample([5, 161], every=2, offset=1))
 def test_simulation_is_deterministic_for_a_given_seed(seed: int) -> None:
-    """A failure can be replayed in another process: nothing depends on the order of a set."""
+    """Two processes with different hash seeds print the same trace, so a failure can be replayed."""
     command = [sys.executable, "-m", "tests.simulated.consensus", "--seed", str(seed)]
     histories = {
         subprocess.check_output(command, cwd=ROOT, env={**os.environ, "PYTHONHASHSEED": hash_seed})

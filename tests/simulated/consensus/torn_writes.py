@@ -1,11 +1,8 @@
-"""The remains of a write to the log after a power cut.
+"""Simulates what a power cut leaves of a write to the log.
 
-The bytes are those that ``raft/storage/wal.py`` would write. They are torn at random, and then the
-log's own reader reads them, as it does after a real crash. So nothing here knows what a record
-looks like.
-
-Used by ``tests/simulated/consensus/cluster.py``. ``tests/cluster/crash_points/power_loss.py`` does the same to real
-nodes.
+The record is encoded as ``raft/storage/wal.py`` would write it, torn at random, and then read by
+the log's real reader, as after a crash. ``tests/cluster/crash_points/power_loss.py`` does the same
+to real nodes.
 """
 
 from __future__ import annotations
@@ -32,9 +29,10 @@ Written = tuple[HardState | None, Sequence[Entry]]
 
 
 def is_torn(write: Written, rng: random.Random) -> bool:
-    """Tear a write at random. Returns False if the reader still finds it whole.
+    """Tear a write at random. Return False if the log's reader still finds the whole record.
 
-    Raises CorruptLogError if the reader takes what is left for damage, which would stop a node.
+    Raises CorruptLogError if the reader mistakes the remains for corruption, which would stop a
+    node.
     """
     earlier = encode_record(None, rng.randbytes(rng.randint(1, 2 * SECTOR_BYTES)))
     start = next_record_offset(SEGMENT_HEADER_BYTES + len(earlier))
@@ -42,11 +40,12 @@ def is_torn(write: Written, rng: random.Random) -> bool:
     end = start + len(record)
     with tempfile.TemporaryFile() as file:
         fd = file.fileno()
-        os.ftruncate(fd, end + rng.choice((0, SECTOR_BYTES)))  # zeros, as before the write
+        os.ftruncate(fd, end + rng.choice((0, SECTOR_BYTES)))
         os.pwrite(fd, earlier, SEGMENT_HEADER_BYTES)
         for sector_start, sector_end in _arrived(start, end, rng):
             os.pwrite(fd, record[sector_start - start : sector_end - start], sector_start)
-        if rng.random() < 0.5:  # the write made the file longer, but the new length may be lost
+        # The write has made the file longer, but the new length may be lost.
+        if rng.random() < 0.5:
             os.ftruncate(fd, rng.randint(start, end))
         try:
             _, *found = scan_records(Path("torn"), fd, os.fstat(fd).st_size)
@@ -61,9 +60,9 @@ def is_torn(write: Written, rng: random.Random) -> bool:
 
 
 def _arrived(start: int, end: int, rng: random.Random) -> list[tuple[int, int]]:
-    """Draw which sectors between ``start`` and ``end`` have reached the disk."""
+    """Pick at random which sectors between ``start`` and ``end`` have reached the disk."""
     borders = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES), end]
     sectors = list(pairwise(borders))
-    if rng.random() < 0.5:  # those up to some place
+    if rng.random() < 0.5:  # Either a prefix of the sectors is kept, or a random subset.
         return sectors[: rng.randrange(len(sectors) + 1)]
     return [sector for sector in sectors if rng.random() < 0.5]

@@ -1,4 +1,4 @@
-"""Entries and messages as lines of a trace, with the store's commands in words."""
+"""Formats log entries and messages as readable lines of a trace."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.raft.support import raft_servers
 
 
 def describe_command(data: bytes) -> str:
-    """The arguments of a payload, with its serial if it has one. Other bytes stay as they are."""
+    """Format a payload's commands, with their session tags. Show any other bytes as plain text."""
     try:
         _, writes = decode_payload(data)
     except ValueError:

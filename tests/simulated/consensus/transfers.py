@@ -14,12 +14,12 @@ from raft.core.messages import (
 from tests.raft.support.raft_servers import SimState
 from tests.support.stored_rows import StoredRows, rows_of
 
-# CRC32 of what follows, three numbers, and the length of the membership.
+# The fields: CRC32 of the rest, index, term, membership index, length of the encoded membership.
 _STATE_HEADER = struct.Struct(">IQQQI")
 
 
 def _encode(state: SimState) -> bytes:
-    """As the bytes that travel; the entries do not."""
+    """Serialize a snapshot, without ``state.entries``, which only the checks use."""
     index, term, membership, membership_index = state.snapshot
     members = membership.encode()
     head = _STATE_HEADER.pack(0, index, term, membership_index, len(members))[4:]
@@ -28,12 +28,11 @@ def _encode(state: SimState) -> bytes:
 
 
 def size_bytes_of(state: SimState) -> int:
-    """How much has to be sent for it."""
     return len(_encode(state))
 
 
 def _decode(data: bytes, entries: tuple[Entry, ...]) -> SimState:
-    """The inverse of ``_encode``. Raises ValueError for bytes that are not a whole state."""
+    """Decode the result of ``_encode``. Raises ValueError if the checksum does not match."""
     crc, index, term, membership_index, length = _STATE_HEADER.unpack_from(data)
     if zlib.crc32(data[4:]) != crc:
         raise ValueError("not a whole state")
@@ -44,7 +43,7 @@ def _decode(data: bytes, entries: tuple[Entry, ...]) -> SimState:
 
 
 class Sending:
-    """A state on its way to one follower, as the leader's driver sees it."""
+    """The leader's side of a snapshot transfer to one follower."""
 
     def __init__(self, snapshot_id: int, term: int, state: SimState, chunk_bytes: int) -> None:
         self.snapshot_id = snapshot_id
@@ -55,7 +54,6 @@ class Sending:
         self._chunk_bytes = chunk_bytes
 
     def chunk(self, sender: MemberId, to: MemberId) -> SnapshotChunk:
-        """The next piece that the follower lacks."""
         end = self.offset + self._chunk_bytes
         data = self._data[self.offset : end]
         is_last = end >= len(self._data)
@@ -63,7 +61,7 @@ class Sending:
 
 
 class Receiving:
-    """A state on its way to this server, as its driver sees it."""
+    """The follower's side of a snapshot transfer."""
 
     def __init__(self) -> None:
         self._snapshot_id = 0
@@ -72,7 +70,7 @@ class Receiving:
     def take(
         self, chunk: SnapshotChunk, entries: tuple[Entry, ...]
     ) -> tuple[int, SnapshotOutcome] | SimState:
-        """The answer to a chunk, or the state if this completes it; ``entries`` have led to it."""
+        """Store a chunk. Return the snapshot if it is complete, and otherwise the reply."""
         if chunk.offset == 0 and chunk.snapshot_id != self._snapshot_id:
             self._snapshot_id, self._data = chunk.snapshot_id, b""
         if chunk.snapshot_id != self._snapshot_id:

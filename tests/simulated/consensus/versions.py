@@ -1,14 +1,8 @@
-"""Other versions of the server, so that a simulated cluster can be upgraded: the next one, and
-older ones.
+"""Builds older and newer versions of the server, so that a simulated cluster can be upgraded.
 
-The level of a program says which commands it understands.
-
-Rule 1: another program is a copy of the modules that depend on the level. It has the same mistakes
-as the present source.
-Rule 2: the next program has one more command. The older ones are the present program with a lower
-level.
-
-Used by ``tests/simulated/consensus/cluster.py`` and ``tests/simulated/consensus/clients.py``.
+A version's feature level says which commands it supports. Each version is a copy of the current
+modules that depend on that level, so it has the current source's bugs. The next version has one
+more command. An older version only has a lower level.
 """
 
 from __future__ import annotations
@@ -32,7 +26,7 @@ from raft.core.version import PINGS_PROTOCOL
 from tests.support.program import ROOT
 
 NEXT: Final = PeerVersion(PROGRAM.level + 1, "next")
-# The modules that are copied, in the order in which they import each other.
+# The modules that are copied for each version, in dependency order.
 _MODULES: Final = (
     *("kvstore.version", "kvstore.commands.registry", "kvstore.commands.dispatch"),
     *("kvstore.state.unacked_pops", "kvstore.state.store", "kvstore.state.internal_entries"),
@@ -40,7 +34,7 @@ _MODULES: Final = (
 
 
 class SimProgram:
-    """The parts of a program that depend on its level."""
+    """The parts of one version of the server that depend on its feature level."""
 
     def __init__(self, program: PeerVersion, modules: Mapping[str, ModuleType]) -> None:
         self.program = program
@@ -54,7 +48,6 @@ class SimProgram:
 
 @cache
 def program_of(level: int) -> SimProgram:
-    """The program of this level."""
     if level == PROGRAM.level:
         return SimProgram(PROGRAM, sys.modules)
     older = FIRST_VERSION._replace(level=level, protocol=min(level, PINGS_PROTOCOL))
@@ -76,7 +69,7 @@ def program_of(level: int) -> SimProgram:
 
 
 def _add_prepend_command(commands: Any, functions: Any) -> None:
-    """Add ``PREPEND key value``."""
+    """Add the command ``PREPEND key value``, which only the simulated next version has."""
     row = CommandSpec(
         "string", "PREPEND key value", 3, "write", ONE_KEY, "next", "", level=NEXT.level
     )

@@ -1,4 +1,4 @@
-"""Three voters and a learner on the simulator, where nothing but a timer takes time.
+"""A simulated cluster of three voters and a learner, in which only timers take time.
 
 Work, packets, syncs and the start of a thread or a process are instant. So a client that is served
 later than INSTANT_S has waited for a timer, such as the heartbeat that carries a commit index.
@@ -25,14 +25,14 @@ from tests.simulated.whole_system.kernel.network import network
 from tests.support.in_process.prompt_node import blocked
 
 PLACES: Final = ("primary", "secondary", "spare", "learner")
-# Half of the product's shortest timer. An instant sync still takes a microsecond.
+# Half of the product's shortest timer. Even an instant sync takes a microsecond.
 INSTANT_S: Final = 0.0005
-# All that needs no timer is done after this time.
+# Any work that needs no timer is finished after this time.
 QUIET_S: Final = 0.00005
 IDLE_S: Final = 30.0
 STEP_S: Final = 1.0
-# A step gives a node the ticks of one heartbeat interval, which is 10. Subscriptions to commits must
-# expire within that, or one row's would serve the next.
+# ``IdleCluster._step`` gives a node 10 ticks. A follower's subscription to commit notices must
+# expire within those, or it would carry over into the next test case.
 SUBSCRIPTION_TICKS: Final = 9
 _FLAGS: Final = (
     *("--early-failover=no", "--heartbeat-interval=0.1", "--election-timeout=200-201"),
@@ -42,10 +42,10 @@ _PLACE_FLAGS: Final = {"primary": ["--primary"], "learner": ["--learner"]}
 
 
 class Cost(NamedTuple):
-    """What the primary's log got."""
+    """What a request has cost in the primary's log."""
 
-    entries: int  # with commands; a follower's proposal also gets a short mark
-    commits: int  # one after the other: entries that are in flight together count once
+    entries: int  # The number of entries that hold commands.
+    commits: int  # The number of sequential commits. Entries in flight together count once.
 
 
 @contextmanager
@@ -58,14 +58,14 @@ def instantly(what: str) -> Iterator[None]:
 
 
 class IdleCluster:
-    """The nodes by their places. One simulation can have one such cluster."""
+    """Four nodes, one for each role in ``PLACES``. A simulation can have only one such cluster."""
 
     def __init__(self) -> None:
         network.delay_s = processes.PYTHON_START_S = 0.0
         threads.Thread.start = lambda thread: thread.start_in(processes.own_program())
         leadership.SUBSCRIPTION_TICKS = SUBSCRIPTION_TICKS
         commit_subscription.RENEWAL_TICKS = SUBSCRIPTION_TICKS // 3
-        # A replica's thread pauses after it has sent, so that a busy stream goes in chunks.
+        # Turn off the pause after each send to a Redis replica, which would count as a timer.
         replica_server.SEND_INTERVAL_S = 0.0
         self.servers: dict[Node, Server] = {}
         self.nodes: dict[str, Node] = {}
@@ -90,18 +90,18 @@ class IdleCluster:
             eventually(lambda: node.status()["ready"], f"{node} is ready")
 
     def idle(self) -> None:
-        """Let a long time pass. What timers propose is committed, and then is long ago too."""
+        """Let the cluster idle for a long time, until no entry has recently been replicated."""
         self._step(IDLE_S)
-        # Until a step has sent no entry, which would begin a delay.
+        # Repeat until a step replicates no entry, because a recent append would delay the next one.
         copied_index = 0
         while copied_index != self._core.log.last_index:
             copied_index = min(each.match_index for each in self._core.leadership.progress.values())
             self._step(STEP_S)
 
     def _step(self, duration_s: float) -> None:
-        """Freeze all nodes for a while. Then each timer fires once, and is a whole period away."""
-        # A step outlasts a subscription. So the primary's ticks must end it, and a follower's must
-        # make the renewal due, before that follower's periodic tasks renew it.
+        """Freeze all nodes for a while. Each timer then fires once, and starts a new period."""
+        # Resume the primary first. It must expire the followers' subscriptions to commit notices
+        # before their periodic tasks renew them.
         with self._frozen(*PLACES[1:]):
             with self._frozen("primary"):
                 time.sleep(duration_s)
@@ -119,12 +119,11 @@ class IdleCluster:
             yield
 
     def begin_delay(self) -> None:
-        """Commit a write without the spare and the learner. Their next append is now far away."""
+        """Commit a write without two followers, so the primary delays its next append to them."""
         with self._frozen("spare", "learner"), instantly("a write"):
             assert self.nodes["primary"].call("SET", "unrelated", "1") == "OK"
 
     def await_blocked(self, node: Node) -> None:
-        """Wait until a client is in a wait queue of this node."""
         time.sleep(QUIET_S)
         assert blocked(self.servers[node]._clients), f"at {node}, no client blocks without a timer"
 
@@ -135,7 +134,7 @@ class IdleCluster:
             assert server._node.driver.tracker.is_empty, f"at {node}, a request waits for a timer"
 
     def run_at(self, node: Node, call: Callable[[Server], object]) -> object:
-        """Call it with the node's server, on a new thread of the node's process."""
+        """Run ``call(server)`` on a new thread of the node's process, and return its result."""
         values = []
         thread = threads.Thread(target=lambda: values.append(call(self.servers[node])))
         thread.start_in(node.program)
@@ -143,8 +142,8 @@ class IdleCluster:
         return values[0]
 
     def cost_of(self, act: Callable[[], object], *, may_poll: bool) -> Cost:
-        """Call ``act``, and count the log entries. Unless ``may_poll``, no client's thread may sleep."""
-        log, commands, commits_until = self._core.log, [], {}  # by index
+        """Return the log cost of ``act()``. Unless ``may_poll``, no client thread may sleep."""
+        log, commands, commits_until = self._core.log, [], {}
         append, sleep, sleepers = log.append, time.sleep, []
 
         def counting_append(entries: Sequence[Entry]) -> None:
@@ -156,7 +155,8 @@ class IdleCluster:
         def noting_sleep(duration_s: float) -> None:
             if duration_s and threading.current_thread().name.startswith("client-"):
                 sleepers.append(sys._getframe(1).f_globals["__name__"])
-                duration_s = min(duration_s, QUIET_S)  # so that a poll does not count as a timer
+                # Shorten the sleep, so that polling does not count as waiting for a timer.
+                duration_s = min(duration_s, QUIET_S)
             sleep(duration_s)
 
         self._await_requests()

@@ -1,6 +1,7 @@
-"""The rows of the matrix: what a client asks for, or waits for. A class for each.
+"""The scenarios of ``test_matrix.py``. Each class is one request that a client makes or waits for.
 
-``begin`` prepares, and is not counted. ``finish`` returns once the client has what it wanted.
+``begin`` prepares the scenario, and is not measured. ``finish`` returns when the client has its
+result.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ _numbers = count(1)
 
 
 class Row:
-    """One client, with a new connection to its node, and a key of its own."""
+    """One scenario. It has a client with a new connection to its node, and a key of its own."""
 
-    cost: ClassVar = ONE_COMMIT  # at the primary
+    cost: ClassVar = ONE_COMMIT  # The expected cost in the primary's log.
     may_poll: ClassVar = False
 
     def __init__(self, cluster: IdleCluster, closing: ExitStack, node: Node) -> None:
@@ -44,15 +45,13 @@ class Row:
         """Prepare the keys and the connection."""
 
     def finish(self) -> None:
-        """Do what is counted, and check the replies."""
+        """Make the measured request, and check the replies."""
         raise NotImplementedError
 
     def end(self) -> None:
-        """Send something, which acknowledges a popped element."""
         self.client.call("PING")
 
     def call_all(self, *requests: tuple[str | bytes, ...]) -> Any:
-        """Send a pipeline, and return its last reply. Fails if any is an error."""
         replies = self.client.ask_all(*requests)
         assert not any(isinstance(reply, KVError) for reply in replies), replies
         return replies[-1]
@@ -91,7 +90,7 @@ class WatchedTransaction(Transaction):
 
 
 class WritingScript(Row):
-    """Each row has a script that no node has run yet."""
+    """Runs a script that no node has run before."""
 
     command = "INCR"
 
@@ -117,7 +116,7 @@ class ReadingScript(WritingScript):
 
 
 class ScriptThatWroteBefore(Row):
-    """It only reads this time, like a worker's script that finds no job."""
+    """Runs a script that has written before but only reads now, as when a queue is empty."""
 
     cost = NO_COMMIT
 
@@ -145,7 +144,7 @@ class Function(WritingScript):
 
 
 class Lock(Row):
-    """As redis-py acquires and releases one."""
+    """Acquires and releases a lock, as redis-py does."""
 
     cost = TWO_COMMITS
 
@@ -175,7 +174,7 @@ class WaitForMajority(Set):
 
 
 class WaitForAll(WaitForMajority):
-    """Its thread polls for the copies beyond a majority, at first each millisecond."""
+    """Sends WAIT for more replicas than a majority needs, for which the server polls."""
 
     replicas_count, may_poll = 2, True
 
@@ -198,7 +197,7 @@ class HttpWrite(Row):
 
 
 class BatchWrite(Row):
-    """As ``kvstore.redis`` and ``kv-proxy`` send it."""
+    """Sends a write in a ``ONCE BATCH``, as ``kvstore.redis`` and ``kv-proxy`` do."""
 
     def in_batch(self, *argv: str) -> Any:
         self.batch += 1
@@ -221,7 +220,7 @@ class BatchScript(BatchWrite):
 
 
 class BatchPop(BatchWrite):
-    """The second commit is the exact acknowledgment."""
+    """Pops an element and acknowledges it with ``ONCE ACK``, which takes the second commit."""
 
     cost = TWO_COMMITS
 
@@ -246,7 +245,7 @@ REQUESTS: Final = (
 
 
 class WakeUp(Row):
-    """The client waits until another one writes. KEY in a request stands for the row's key."""
+    """A client waits until another one writes. KEY in a request stands for ``self.key``."""
 
     waits: ClassVar[str]
     write: ClassVar = "SET KEY 1"
@@ -268,7 +267,6 @@ class WakeUp(Row):
         self.read_news()
 
     def read_news(self) -> None:
-        """Read until the key is named."""
         heard = b""
         while self.key.encode() not in heard:
             data = self.client.sock.recv(65536)
@@ -276,7 +274,7 @@ class WakeUp(Row):
             heard += data
 
     def end(self) -> None:
-        """It has popped nothing."""
+        """Do nothing, because this client has no popped element to acknowledge."""
 
 
 class Subscriber(WakeUp):
@@ -309,7 +307,6 @@ class ChangeFeed(WakeUp):
 
 class RedisReplica(WakeUp):
     def begin(self) -> None:
-        # Without a full sync.
         stream = self.cluster.run_at(
             self.node, lambda server: server._service.redis_replicas._ensure_stream()
         )
@@ -332,7 +329,7 @@ class BlockedStreamRead(WakeUp):
 
 
 class BlockedPop(BlockedStreamRead):
-    """The pop shares the commit of a push at its own node. After another node's, it takes a second."""
+    """A blocked pop shares the push's commit only if both are sent to the same node."""
 
     waits, write, cost = "BLPOP KEY 0", "RPUSH KEY job", Cost(entries=2, commits=1)
 
@@ -354,7 +351,7 @@ class BlockedGroupRead(BlockedPop):
 
 
 class PopAfterScript(BlockedPop):
-    """As a BullMQ worker wakes. No node can know beforehand that the script will push."""
+    """A script's push wakes the pop. No node can predict that push, so it takes two commits."""
 
     write, cost = "EVAL redis.call('RPUSH',KEYS[1],'job') 1 KEY", TWO_COMMITS
 

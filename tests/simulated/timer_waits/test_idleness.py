@@ -1,4 +1,4 @@
-"""An idle node pauses its periodic work, and is late for nothing."""
+"""An idle node slows down its periodic work, but still reacts in time."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.simulated.whole_system.simulated import simulated, simulator  # noqa:
 
 pytestmark = pytest.mark.proof
 
-TICK_S = 0.11  # of the timer and the crons, with the time that they take
+TICK_S = 0.11  # The period of the timer and the periodic tasks, including their own running time.
 DEFAULT_TIMERS = "--heartbeat-interval=2", "--election-timeout=5-8"
 
 
 class WatchedCluster:
-    """Three nodes, into which a test can look without sending a request."""
+    """Three nodes whose internals a test can inspect, since a request would end their idleness."""
 
     def __init__(self):
         servers, run = [], Server.run
@@ -45,7 +45,8 @@ class WatchedCluster:
             self.runs[owner] += 1
             return run(*args)
 
-        setattr(owner, name, counted)  # each simulation has a process of its own
+        # Each simulation has its own process, so no undo is needed.
+        setattr(owner, name, counted)
 
     def await_idleness(self):
         services = self.services.values()

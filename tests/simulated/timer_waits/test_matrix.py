@@ -1,8 +1,7 @@
 """No client waits for a timer, and a request takes as many commits at any node as at the primary.
 
-Each row of ``rows.py`` runs at each kind of node, in a simulation where only timers take time: see
-``idle_cluster.py``. A new row is a class in ``rows.py``. ``make proofs`` runs each row at each place and
-at each moment, and this runs all cells:
+Each scenario of ``rows.py`` runs at each kind of node, in a simulation where only timers take time
+(``idle_cluster.py``). ``make proofs`` runs a sample of the combinations. This runs all of them:
 
     python -m pytest -n 0 -m "" tests/simulated/timer_waits
 """
@@ -25,12 +24,11 @@ from tests.support.simulated_cells import failure_of, report
 
 pytestmark = pytest.mark.proof
 
-SIMULATION_CELLS_MAX: Final = (
-    90  # a cell takes over half a minute, and a simulation an hour at most
-)
-# When a row finishes: right after it has begun at an idle node, or a long time after.
+# A cell takes over 30 simulated seconds, and a simulation may last only an hour.
+SIMULATION_CELLS_MAX: Final = 90
+# When the measured request is made: right after its preparation, or after a long idle time.
 MOMENTS: Final = ("at_once", "long_after")
-# Where the client waits, and where the other one writes.
+# The node at which a client waits, and the node at which the other client writes.
 PAIRS: Final = [
     *((place, place) for place in PLACES),
     *((place, "primary") for place in PLACES[1:]),
@@ -39,10 +37,8 @@ PAIRS: Final = [
 
 
 class Cell(NamedTuple):
-    """One case of the matrix."""
-
     row: type[Row]
-    places: tuple[str, ...]  # of the row's clients
+    places: tuple[str, ...]
     moment: str
 
     def __str__(self) -> str:
@@ -80,14 +76,14 @@ def check(cluster: IdleCluster, cell: Cell) -> None:
 
 
 def run_cells(names: Sequence[str]) -> dict[str, str]:
-    """In the simulation: check these cells on one cluster, and return the failure of each."""
+    """Check the named cells on one simulated cluster, and return each one's failure text."""
     cluster, cells = IdleCluster(), {str(cell): cell for cell in CELLS}
     return {name: failure_of(partial(check, cluster, cells[name])) for name in names}
 
 
 @pytest.fixture(scope="module")
 def failures(request: pytest.FixtureRequest, simulator: Simulator) -> Mapping[str, str]:  # noqa: F811
-    """The failure of each selected cell, by its name."""
+    """Run all selected cells, and return each one's failure text by its name."""
     names, found = [*map(str, selected_values(request, "cell"))], {}
     for first in range(0, len(names), SIMULATION_CELLS_MAX):
         found |= simulator.run(run_cells, names[first : first + SIMULATION_CELLS_MAX])

@@ -1,4 +1,4 @@
-"""The ways in which an application reaches the cluster, and redis-py clients that take them."""
+"""Simulated redis-py clients, and the routes by which they reach the cluster."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Outcome(Enum):
 
 class Answer(NamedTuple):
     outcome: Outcome
-    value: object  # the reply, or the exception
+    value: object
 
     @property
     def is_done(self) -> bool:
@@ -54,7 +54,7 @@ class Answer(NamedTuple):
 
 
 class _RecordingSentinel(Sentinel):
-    """Appends each master that it is told to a list."""
+    """A Sentinel client that records each master address that it discovers."""
 
     def __init__(self, masters: list[Address], *args, **options) -> None:
         super().__init__(*args, **options)
@@ -66,7 +66,7 @@ class _RecordingSentinel(Sentinel):
 
 
 class Client:
-    """One application's connection, with its settings. After an error it connects again, at any node."""
+    """One application's connection and its settings. After an error, it reconnects to any node."""
 
     def __init__(
         self, site: Site, rng: Random, machine: Machine, route: Route, timeout_s: float | None
@@ -74,15 +74,15 @@ class Client:
         self.site, self.route, self.timeout_s, self._rng = site, route, timeout_s, rng
         self.protocol, self.has_keepalive = rng.choice((2, 3)), rng.random() < 0.3
         self.machine = machine
-        self.node: Node | None = None  # for Route.NODE
-        self._masters: list[Address] = []  # that Sentinel has named since its last successful call
+        self.node: Node | None = None  # Set only for Route.NODE.
+        self._masters: list[Address] = []
         self._redis: redis.Redis | None = None
-        self._nodes: list[Node] = []  # those that it could use when it opened that
+        self._nodes: list[Node] = []
         self._login = site.users.login
         self.has_called = False
-        self.heard_s = 0.0  # when a listener has last got what was due to it
-        self._used_s = history.now_s  # when its last call began
-        self._may_be_closing = False  # see ``record_reply``
+        self.heard_s = 0.0  # When this client last received a message, a change or a job.
+        self._used_s = history.now_s  # When the last call began.
+        self._may_be_closing = False
 
     def __str__(self) -> str:
         text = f"at {self.node}" if self.node else str(self.route)
@@ -92,23 +92,26 @@ class Client:
 
     @property
     def has_old_login(self) -> bool:
-        """Whether the operator has changed the password since it connected. A move then closes it."""
+        """Whether the password has changed since this client connected."""
         return self._login != self.site.users.login
 
     def copy_settings(self) -> Client:
-        """A client like this one that has never been used."""
+        """Return a new, unconnected client with the same settings."""
         fresh = Client(self.site, self._rng, self.machine, self.route, self.timeout_s)
         fresh.protocol = self.protocol
         return fresh
 
     def is_at(self, node: Node) -> bool:
-        """Whether this is a plain client of the node. One that has not found a master yet may be any node's."""
+        """Return whether this client connects directly to the node.
+
+        A Sentinel client that has not found a master yet counts as connected to every node.
+        """
         if self.route is Route.SENTINEL:
             return node.address in self._masters or not self._masters
         return self.node is node
 
     def at_node(self, node: Node) -> Client:
-        """A plain client on the same machine, by which to judge a connection to that node."""
+        """Return a direct client of ``node``, to look up which errors such a client may see."""
         plain = Client(self.site, Random(0), self.machine, Route.NODE, self.timeout_s)
         plain.node, plain._login = node, self._login
         return plain
@@ -120,18 +123,18 @@ class Client:
         return self.node.address
 
     def _list_own(self, nodes: list[Node]) -> list[Node]:
-        """Those to which it may connect. Only our own clients can tell a node of another cluster."""
+        """Leave out nodes replaced by another cluster, unless this client can detect that."""
         return [node for node in nodes if self.route.hides_failures or not node.has_stranger]
 
     def connect_bare(self) -> Connection:
-        """A connection without redis-py, at a node or through the proxy. Raises OSError."""
+        """Open a connection without redis-py, to a node or to the proxy. Raises OSError."""
         self._login, self._may_be_closing = self.site.users.login, False
         connection = Connection(self._pick_address(), self._login, self.timeout_s or 30)
         connection.sock.settimeout(self.timeout_s)
         return connection
 
     def open_redis(self) -> redis.Redis:
-        """A new redis-py client, which gives replies as they came and repeats nothing."""
+        """Return a new redis-py client that neither converts replies nor retries."""
         login = self._login = self.site.users.login
         addresses = [node.address for node in self._list_own(self.site.cluster.nodes)]
         options = {
@@ -178,7 +181,7 @@ class Client:
     def pipeline(
         self, commands: Sequence[Sequence], *, is_transaction: bool = False, may_block: bool = False
     ) -> list[Answer]:
-        """Send the commands at once. An error or a delay that no fault excuses is a failure."""
+        """Send the commands at once. An error or a delay fails the run unless a fault allows it."""
         began_s, self.has_called = history.now_s, True
         try:
             if len(commands) == 1 and not is_transaction:
@@ -207,7 +210,7 @@ class Client:
             self._redis = None
         return answers
 
-    # ---- What is excused. A span of time ends now, unless it has an end ----
+    # ---- Which errors and delays the faults allow ----
 
     def list_excuses(self, since_s: float, until_s: float = math.inf) -> list[Excuse]:
         excuses = self.site.trouble.list_excuses(since_s, until_s)
@@ -216,7 +219,6 @@ class Client:
         return [each for each in excuses if each.reaches(self)]
 
     def may_suffer(self, harms: Harm, since_s: float, until_s: float = math.inf) -> bool:
-        """Whether one of these harms is excused."""
         return any(each.harms & harms for each in self.list_excuses(since_s, until_s))
 
     def may_get_error(self, error: object, since_s: float) -> bool:
@@ -224,7 +226,7 @@ class Client:
         return any(each.allows_error(text) for each in self.list_excuses(since_s))
 
     def find_deadline_s(self, began_s: float) -> float:
-        """When a request must have its reply, by the faults that it has met so far."""
+        """Return the time by which a request must be answered, given the faults it has met."""
         excuses = self.list_excuses(began_s)
         held_until_s = [each.ended_s for each in excuses if Harm.HOLD in each.harms]
         by_length = sorted(excuses, key=lambda each: each.wait_s)
@@ -232,18 +234,20 @@ class Client:
         return max([began_s, *held_until_s]) + self.site.setup.request_s_max + sum(waits_s.values())
 
     def record_reply(self, used_s: float, began_s: float) -> None:
-        """Note whether a request has ended an idle time. ``used_s`` is the connection's use before it.
+        """Note whether the node may have closed this connection as idle just as the last request
+        arrived.
 
-        A node that closes an idle connection still answers a request that has just arrived. The client
-        then meets the close only at its next request.
+        ``used_s`` is the connection's last use before that request. The node still answers such a
+        request, so the client notices the close only at its next one.
         """
         self._may_be_closing = used_s < began_s and self._has_met_timeout(used_s, began_s)
 
     def may_have_been_idle(self, used_s: float, began_s: float) -> bool:
-        """Whether the setting ``timeout`` may have closed a connection before a request reached it.
+        """Return whether the setting ``timeout`` may have closed a connection before a request
+        reached it.
 
-        ``used_s`` is the connection's last use before that request, or ``began_s`` if it is new.
-        A new connection can be idle only if a bad network holds up its handshake for that long.
+        ``used_s`` is the connection's last use before that request, or ``began_s`` if it is new. A
+        new connection can be idle only if a bad network holds up its handshake for that long.
         """
         return self._may_be_closing or self._has_met_timeout(used_s, began_s)
 
@@ -256,23 +260,25 @@ class Client:
         return used_s < began_s and timeout_s < self.find_deadline_s(began_s) - used_s
 
     def count_call(self, began_s: float) -> None:
-        """Count a call as excused if it was allowed to fail, or as held if it only had no deadline."""
+        """Count a call by whether a fault allowed it to fail, to wait, or neither."""
         if self.may_suffer(Harm.ERROR, began_s):
             history.call_counts["excused"] += 1
         else:
             history.call_counts["held" if self.may_suffer(Harm.HOLD, began_s) else "strict"] += 1
 
     def check_wait(self, what: object, began_s: float) -> None:
-        """Report a request that has waited for longer than is excused."""
+        """Fail the run if a request has waited for longer than the injected faults allow."""
         if history.now_s > (deadline_s := self.find_deadline_s(began_s)):
             took_s, allowed_s = history.now_s - began_s, deadline_s - began_s
             text = f"{what} {self} has waited {took_s:.2f} s, and may wait {allowed_s:.2f} s"
             self.report("wait", text, began_s)
 
     def check_error(self, what: object, error: object, began_s: float, used_s: float) -> None:
-        """Report an error that is not excused. The client's own timeout counts as a wait.
+        """Fail the run if no injected fault explains this error. A client timeout is judged as a
+        long wait.
 
-        A connection finds out only at its next use that it was closed. ``used_s`` is its last use.
+        A client notices a close only at its next request, so faults since its last use, ``used_s``,
+        count too.
         """
         text = f"{what} {self} raised {type(error).__name__}: {error}"
         history.note(text, 1)
@@ -285,14 +291,18 @@ class Client:
             self.report("availability", text, began_s)
 
     def report(self, check: str, text: str, since_s: float) -> None:
-        """Record a failure of this client, with the faults and the limits that it has met since then."""
+        """Fail the run, and name the faults that were active since ``since_s``."""
         limits = ", ".join(dict.fromkeys(each.limit.name for each in self.list_excuses(since_s)))
         faults = self.site.trouble.name_faults(since_s)
         history.fail(check, f"{text} (during: {faults}; limits: {limits or 'none'})")
 
 
 def _outcome_of(reply: object, *, is_whole: bool) -> Outcome:
-    """What a reply or an exception says. One for a whole pipeline may come after some of its writes."""
+    """Classify a reply or an exception as done, refused or unknown.
+
+    ``is_whole`` is true for one command or a transaction. A pipeline may raise after some of its
+    writes.
+    """
     if not isinstance(reply, Exception):
         return Outcome.DONE
     if isinstance(reply, OutcomeUnknownError | ReplyLostError) or str(reply).startswith("UNKNOWN"):

@@ -1,4 +1,4 @@
-"""The product's programs on simulated machines: nodes, ``kv-proxy`` and ``kv-cluster``, from their ``main``."""
+"""Runs nodes, ``kv-proxy`` and ``kv-cluster`` on simulated machines, by calling their ``main``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.simulated.whole_system.kernel.scheduler import Machine
 from tests.simulated.whole_system.kernel.tcp import TcpSocket
 
 PORT, HTTP_PORT, PROXY_PORT = 6379, 8080, 7379
-# Machines in the first network count as one host for the product, so they need no password.
+# The product treats addresses in ``LOCAL_SUBNET`` as local, so their clients need no password.
 LOCAL_SUBNET, REMOTE_SUBNET = "127.0.1.", "192.0.2."
 LARGE_DISK_BYTES = 4 << 30
 WAIT_S = 60.0
@@ -38,7 +38,7 @@ def add_machine(name: str, subnet: str = LOCAL_SUBNET, slowdown: float = 1.0) ->
 
 
 def poll_until(condition: Callable, timeout_s: float = WAIT_S, pause_s: float = 0.1):
-    """The first true value of ``condition()``, or None after the timeout. An OSError counts as false."""
+    """Return the first true value of ``condition()``, or None on timeout. Ignore OSError."""
     deadline_s = time.monotonic() + timeout_s
     while True:
         with suppress(OSError):
@@ -50,14 +50,12 @@ def poll_until(condition: Callable, timeout_s: float = WAIT_S, pause_s: float = 
 
 
 def eventually(condition: Callable, what: str, timeout_s: float = WAIT_S):
-    """Like ``poll_until``, but the timeout ends the run as a failure."""
+    """Return the first true value of ``condition()``. The run fails after the timeout."""
     value = poll_until(condition, timeout_s)
     return value or history.abort("liveness", f"after {timeout_s:g} s it is not true that {what}")
 
 
 class Node:
-    """A machine with a disk, and the server that runs on it."""
-
     def __init__(self, cluster: Cluster, name: str, machine: Machine, flags: Sequence[str]) -> None:
         self.cluster, self.name, self.machine, self.flags = cluster, name, machine, [*flags]
         self.disk = Disk(machine, cluster.disk_bytes)
@@ -65,7 +63,7 @@ class Node:
         self.address: Address = machine.address, PORT
         self.host, self.port = self.address
         self.program: Program | None = None
-        self.release = ""  # the version that it runs, if not the present one
+        self.release = ""
         self._stranger: Program | None = None
         self._earlier_log_lines = 0
         self.write_file("secret", f"{cluster.name:s<64}")
@@ -82,14 +80,14 @@ class Node:
         return "--witness" in self.flags
 
     def write_file(self, name: str, text: str) -> Path:
-        """Replace a file on this machine. A flag names it as ``{disk}/NAME``."""
+        """Write a file on this machine. A server flag can refer to it as ``{disk}/NAME``."""
         path = self.disk.path / name
         path.write_text(text)
         path.chmod(0o600)
         return path
 
     def launch_server(self, name: str) -> Program:
-        """Run this node's command, whether or not it runs already."""
+        """Start a server process with this node's usual command, even if one is running already."""
         argv = [f"--node-id={self.name}", f"--host={self.address[0]}", "--data-dir={disk}/data"]
         argv += ["--cluster-secret-file={disk}/secret", f"--join={self.cluster.endpoints}"]
         return self._launch(name, argv + self.flags)
@@ -102,7 +100,7 @@ class Node:
 
     @property
     def has_stranger(self) -> bool:
-        """Plain clients stay away meanwhile: nothing promises them which cluster they reach."""
+        """Whether a server of another cluster is running at this node's address."""
         return self._stranger is not None and self._stranger.returncode is None
 
     def _launch(self, name: str, flags: Sequence[str], **environ: str) -> Program:
@@ -128,7 +126,6 @@ class Node:
         eventually(lambda: text in self.log(), f"{self} logs {text!r}")
 
     def log(self) -> str:
-        """What the running server has logged."""
         return "\n".join(history.log_of(self.machine.name)[self._earlier_log_lines :])
 
     def _on_exit(self) -> None:
@@ -141,7 +138,7 @@ class Node:
         self.program.kill()
 
     def lose_power(self) -> None:
-        """End all processes without a packet. The caller keeps the machine off the network."""
+        """Kill all processes without a FIN or a reset. The caller must cut the network."""
         if "--fsync=no" not in self.flags:
             self.disk.lose_unsynced_writes()
         for process in [*self.machine.processes]:
@@ -151,7 +148,7 @@ class Node:
             process.kill()
 
     def stop(self, *, may_fail: bool = False) -> None:
-        """Send SIGTERM, and wait for the exit. One that ``may_fail`` is killed if it takes long."""
+        """Send SIGTERM, and wait for the exit. With ``may_fail``, kill the server after 10 s."""
         was_running = self.is_running
         self.program.send_signal(signal.SIGTERM)
         status = self.program.wait(10 if may_fail else WAIT_S)
@@ -163,19 +160,19 @@ class Node:
             history.fail("exit", f"{self} has exited with {status} after SIGTERM")
 
     def restart(self, *, may_fail: bool = False) -> None:
-        """Stop and start it, and wait for it as a careful operator does: not for ever."""
+        """Stop and start the server, and wait up to 15 s until it is ready."""
         self.stop(may_fail=may_fail)
         self.start()
         poll_until(lambda: self.status()["ready"], 15, 0.3)
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Stop all processes of the machine. Its kernel still accepts connections and data."""
+        """Suspend all processes of the machine. Its kernel still accepts connections and data."""
         with frozen(self.machine):
             yield
 
     def cut_off(self):
-        """A context in which no packet passes between this node and the others. Clients reach it."""
+        """Return a context that cuts this node off from the other nodes, but not from clients."""
         others = [each.machine for each in self.cluster.nodes if each is not self]
         return network.cut(
             *((self.machine, m) for m in others), *((m, self.machine) for m in others)
@@ -189,12 +186,11 @@ class Node:
         return Connection(self.address, login, timeout_s)
 
     def call(self, *args: object):
-        """The reply to one command, on a new connection."""
         with self.connect() as connection:
             return connection.call(*args)
 
     def status(self, timeout_s: float = 2.0) -> dict:
-        """The reply to ``STATUS``. Raises OSError, also for an error reply."""
+        """Return the parsed reply to ``STATUS``. Raises OSError, also for an error reply."""
         with self.connect(timeout_s) as connection:
             reply = connection.call("STATUS")
         if isinstance(reply, Error):
@@ -220,8 +216,6 @@ class ToolResult(NamedTuple):
 
 
 class Cluster:
-    """Nodes, each on a machine of its own."""
-
     def __init__(
         self,
         name: str = "node",
@@ -229,10 +223,9 @@ class Cluster:
         disk_bytes: int = LARGE_DISK_BYTES,
         slowdown: float = 1.0,
     ) -> None:
-        """``name`` begins the names of its machines."""
         self.name, self.subnet, self.disk_bytes, self.slowdown = name, subnet, disk_bytes, slowdown
         self.nodes: list[Node] = []
-        self.login: Login = NO_LOGIN  # of an administrator
+        self.login: Login = NO_LOGIN  # The administrator's login.
 
     @classmethod
     def found(cls, *flags: str, count: int = 3, name: str = "node") -> Self:
@@ -246,7 +239,7 @@ class Cluster:
         return cluster
 
     def add_node(self, *flags: str) -> Node:
-        """Add a machine for a node, which does not run yet."""
+        """Add a node on a new machine, without starting it."""
         number = len(self.nodes) + 1
         machine = add_machine(f"{self.name}{number}", self.subnet, self.slowdown)
         self.nodes.append(Node(self, f"node{number}", machine, flags))
@@ -261,7 +254,7 @@ class Cluster:
         return [node for node in self.nodes if not node.is_witness]
 
     def find_primary(self) -> Node | None:
-        """The node that says that it is the primary, in the highest term."""
+        """Return the node that claims to be the primary in the highest term, or None."""
         terms = {}
         for node in self.data_nodes:
             with suppress(OSError):
@@ -279,7 +272,7 @@ class Cluster:
         return [each for each in self.others(self.primary()) if not each.is_witness]
 
     def leave_alone(self, node: Node) -> None:
-        """Kill the other nodes, at one moment."""
+        """Kill all other nodes at once."""
         for other in self.others(node):
             other.kill()
 
@@ -302,7 +295,7 @@ class Cluster:
             eventually(lambda node=node: node.status()["ready"], f"{node} is ready")
 
     def start_proxy(self, machine: Machine, *flags: str, endpoints: str = "") -> Program:
-        """Start ``kv-proxy``, which that machine's clients reach at ``PROXY_ADDRESS``."""
+        """Start ``kv-proxy`` on a machine, whose clients then reach it at ``PROXY_ADDRESS``."""
         argv = [f"--endpoints={endpoints or self.endpoints}", f"--port={PROXY_PORT}", *flags]
         return Program(machine, f"{machine.name}/proxy", lambda: proxy_command_line.main(argv))
 
@@ -314,7 +307,8 @@ class Cluster:
         argv = [*map(str, args)]
 
         def main() -> int:
-            node_client.use_login(login.Login.from_environment())  # as its import does
+            # A real process does this at import, but simulated processes share their modules.
+            node_client.use_login(login.Login.from_environment())
             return cluster_manager.main(argv)
 
         tool = Program(own_program().machine, "kv-cluster", main, environ)

@@ -14,7 +14,7 @@ EXIT_CANT_RUN = 2
 
 
 def run_simulator(arguments: str) -> subprocess.CompletedProcess[str]:
-    """Its exit status and output. Skips the test on a system where the simulator can't run."""
+    """Run the simulator with these arguments. Skip the test on a system where it can't run."""
     if sys.platform != "linux" or find_spec("greenlet") is None:
         pytest.skip("the simulator needs Linux and greenlet")
     argv = [sys.executable, "-m", "tests.simulated.whole_system", *arguments.split()]

@@ -1,4 +1,4 @@
-"""A bare RESP connection for simulated clients. It shares no code with the product, and hides nothing."""
+"""A minimal RESP client for the simulation. It shares no code with the product, and never retries."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class LoginRefusedError(ConnectionError):
 
 
 def require(reply):
-    """The reply. Raises ConnectionError if it is an error, for a client that then begins anew."""
+    """Return the reply, or raise ConnectionError if it is an error reply."""
     if isinstance(reply, Error):
         raise ConnectionError(reply)
     return reply
@@ -54,10 +54,10 @@ class _IncompleteError(Exception):
 
 
 class Connection:
-    """Its methods raise OSError, such as TimeoutError. A read that has timed out can be repeated.
+    """A RESP connection. Its methods raise OSError, and a read that has timed out can be repeated.
 
-    Error replies are returned. A simple string is a ``str``, a bulk string is ``bytes``, and a map is
-    a flat list, as in RESP2.
+    Error replies are returned, not raised. A simple string is a ``str``, a bulk string is
+    ``bytes``, and a map is a flat list, as in RESP2.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Connection:
         else:
             self.sock = socket.create_connection(address, timeout_s)
         self.sock.settimeout(timeout_s)
-        self.pushes: list[Push] = []  # those that ``call`` has passed over
+        self.pushes: list[Push] = []  # The push messages that arrived among the replies.
         self._buffer, self._at = bytearray(), 0
         try:
             if login.password and isinstance(reply := self.call("AUTH", *login), Error):
@@ -103,7 +103,6 @@ class Connection:
         return replies
 
     def read(self):
-        """The next reply or push message."""
         while True:
             self._at = 0
             try:
@@ -115,7 +114,7 @@ class Connection:
                 return reply
 
     def read_file(self) -> bytes:
-        """The RDB file of a full sync. It is a bulk string without the last line break, after empty lines."""
+        """Read the RDB file of a full sync, which is a bulk string without the final CRLF."""
         while not (head := re.match(rb"\n*\$(\d+)\r\n", self._buffer)):
             self._receive()
         start, end = head.end(), head.end() + int(head[1])

@@ -1,8 +1,9 @@
-"""The operator: asks ``kv-cluster status``, and follows the cure that it prints for each problem (G15).
+"""A simulated operator, who runs ``kv-cluster status`` and follows the advice printed for each
+problem.
 
-The operator knows nothing of the faults. A cure is followed only if its printed text still says
-what is done here. Unasked, the operator only brings back a removed node's machine, and deletes
-what is left of a flood of data once the cluster has recovered.
+The operator knows nothing of the injected faults, and acts only if the printed advice still
+contains the expected words. Without advice, the operator only rebuilds a removed node, and deletes
+the keys left over from the fault ``flood-of-data``.
 """
 
 from __future__ import annotations
@@ -21,18 +22,19 @@ from tests.simulated.whole_system.setups import Setup
 from tests.simulated.whole_system.site import Site
 
 EXIT_REMOVED = 79
-RECOVERY_S_MAX = 75.0  # a failed backup is repeated after a minute
-SERVED_WITHIN_S = 30.0  # after the operator's last step
-FREED_WITHIN_S = 25.0  # "The state file shrinks within seconds."
-# These last while a disk is smaller than docs/MACHINES.md asks for.
+# A failed backup is retried only after a minute.
+RECOVERY_S_MAX = 75.0
+SERVED_WITHIN_S = 30.0  # Counted from the operator's last action.
+FREED_WITHIN_S = 25.0  # How soon writes must work again after keys are deleted.
+# These problems last for as long as a disk is smaller than docs/MACHINES.md recommends.
 SMALL_DISK_PROBLEMS = "DISK_LOW", "LOG_ARCHIVE_SHORT", "BACKUPS_FEW"
-# While these last, the cluster serves and tolerates a failure as usual. They must end by themselves.
+# These problems must end by themselves, and do not keep the cluster from serving.
 FADING_PROBLEMS = ("DISK_SLOW", "NODE_SLOW", "CLOCK_SKEW", "BACKUP_FAILS", "BACKUP_OLD")
 FADING_PROBLEMS += ("MEMORY_LOW", "PREFERRED_PRIMARY", "SATURATED")
 
 
 def list_standing_problems(setup: Setup) -> tuple[str, ...]:
-    """The problems that describe the setup's hardware, and not a fault."""
+    """Return the problem codes that this setup's small disks cause even without a fault."""
     return SMALL_DISK_PROBLEMS if setup.disk_bytes < LARGE_DISK_BYTES else ()
 
 
@@ -41,10 +43,10 @@ class Operator:
         self._site, self._cluster = site, site.cluster
         self._problems: list[dict] = []
         self._acted_s = 0.0
-        # For each problem: words of its printed cure, and what they tell the operator to do.
+        # For each problem code: words that its printed advice must have, and the action to take.
         self._cures: dict[str, tuple[str, Callable[[dict], None]]] = {
             "NODE_DOWN": ("start it", self._start_named_nodes),
-            "LEARNER_AWAY": ("If it is permanently gone", self._start_named_nodes),  # it is not
+            "LEARNER_AWAY": ("If it is permanently gone", self._start_named_nodes),
             "NO_MAJORITY": ("Bring back the missing nodes", self._start_missing_nodes),
             "STRANDED": ("Bring back the node", self._start_missing_nodes),
             "REMOVED": ("rebuild it", self._rebuild_named_nodes),
@@ -60,7 +62,7 @@ class Operator:
         }
 
     def recover(self, name_unserved: Callable[[], str], ignored: tuple[str, ...]) -> None:
-        """Follow cures until no problem but the ignored ones is left, and all workloads are served."""
+        """Follow the printed advice until all workloads are served and the problems are gone."""
         began_s = self._acted_s = history.now_s
         while True:
             self._follow_cures(ignored)
@@ -84,7 +86,7 @@ class Operator:
             if cure is not None and words in problem["cure"]:
                 with suppress(OSError):
                     cure(problem)
-        # Nobody misses a node that the cluster has removed, but its machine is still there.
+        # No problem names a removed node, so bring its machine back without advice.
         self._start(
             [node for node in self._cluster.nodes if node.program.returncode == EXIT_REMOVED]
         )
@@ -109,7 +111,7 @@ class Operator:
     # ---- The cures ----
 
     def _start_named_nodes(self, problem: dict) -> None:
-        """If no node answers, ``status`` knows only their addresses."""
+        """Start the nodes that the problem lists: by name or, if no node answers, by address."""
         names = problem["nodes"]
         nodes = self._cluster.nodes
         self._start(
@@ -120,7 +122,7 @@ class Operator:
         self._start(self._cluster.nodes)
 
     def _start(self, nodes: list[Node]) -> None:
-        """Start those that have stopped, after a look at the end of their logs."""
+        """Start the stopped nodes. Rebuild one instead if its exit status or its log says so."""
         for node in nodes:
             if node.is_running:
                 continue
@@ -155,12 +157,12 @@ class Operator:
         self._call("CLIENT", "UNPAUSE")
 
     def _delete_keys(self, problem: dict) -> None:
-        """Delete a third of the keys that may go. That must be enough."""
+        """Delete a third of the large values that filled the cluster. Writes must then work."""
         keys = self._call("KEYS", f"{FLOOD_PREFIX}*")
         if isinstance(keys, Error) or not keys:
             return
         if problem["code"] == "DISK_FULL" and self._site.founding_release == "0.9.0":
-            # Its state files can't shrink on a full disk (CHANGELOG, 0.10.0).
+            # A state file created by version 0.9.0 can't shrink on a full disk (CHANGELOG, 0.10.0).
             self._double_disks(self._cluster.nodes)
         self._act(f"deletes {len(keys) // 3} of {len(keys)} large values")
         poll_until(lambda: not isinstance(self._call("DEL", *keys[::3]), Error), FREED_WITHIN_S, 1)
@@ -170,7 +172,7 @@ class Operator:
             history.abort("cure", text)
 
     def _enlarge_disks(self, problem: dict) -> None:
-        """Only while the cluster has more data than its disks were made for."""
+        """Double the named nodes' disks if a flood of data fills them, but writes still work."""
         is_refusing = any(each["code"] == "DISK_FULL" for each in self._problems)
         if is_refusing or not self._call("KEYS", f"{FLOOD_PREFIX}*"):
             return
@@ -204,7 +206,7 @@ class Operator:
         time.sleep(2)
 
     def _find_login(self, problem: dict) -> None:
-        """Try the logins that were written down. At each node, one must work."""
+        """Check that each node accepts one of the administrator logins used so far, and use it."""
         users = self._site.users
         for node in self._cluster.data_nodes:
             if (login := users.find_admin_login(node)) is None:

@@ -16,18 +16,19 @@ from tests.simulated.whole_system.kernel.scheduler import BOOT_S, kernel
 
 SCREEN_LINES = 22
 LINE_CHARS = 150
-# The log lines that belong into a short history, besides warnings and errors.
+# The log lines that a failure's summary shows, besides warnings and errors.
 _TELLING = re.compile(r"role=LEADER|problem (began|ended)|^moved |snapshot")
 _NEW_PRIMARY = re.compile(r"role=(\w+) term=(\d+) leader=(?!None)")
-# No simulated fault is a reason for these.
+# No simulated fault may cause these problems.
 _HALT = re.compile(r"problem began code=(HALTED|STATE_DIFFERS) ")
 
 
 class Event(NamedTuple):
     time_s: float
-    source: str  # a process
+    source: str
     text: str
-    rank: int  # 0: a step of the test; 1: what a client saw, or a telling log line; 2: any other
+    # 0: an action of the test. 1: a client's error or an important log line. 2: anything else.
+    rank: int
     is_logged: bool = False
 
     def __str__(self) -> str:
@@ -35,7 +36,7 @@ class Event(NamedTuple):
 
 
 class Failure(NamedTuple):
-    check: str  # its name, such as "linearizability"
+    check: str  # The name of the check, such as "linearizability".
     text: str
     time_s: float
 
@@ -44,31 +45,33 @@ class Failure(NamedTuple):
 
 
 def _new_log_limit() -> logging.Filter:
-    from kvstore.system.log_limit import LogLimit  # not before the simulated kernel is installed
+    # The product must not be imported before the simulated kernel is installed.
+    from kvstore.system.log_limit import LogLimit
 
     return LogLimit(lambda: kernel.now_s)
 
 
 class History(logging.Handler):
-    """The one record of a run. It is also the log handler of all simulated processes."""
+    """The record of a run. It is also the log handler of all simulated processes."""
 
     def __init__(self) -> None:
         super().__init__()
         self.events: list[Event] = []
         self.failures: list[Failure] = []
-        self._limits: dict[int, logging.Filter] = defaultdict(_new_log_limit)  # by process
-        self.omitted_lines: list[Event] = []  # by the product's rate limit
-        self.call_counts: Counter[str] = Counter()  # see ``Client.count_call``
-        self._led_terms: dict[int, str] = {}  # by process: the last term whose primary it knew
-        # Called when a node has learned of a term's primary: with its name, and whether it leads itself.
+        self._limits: dict[int, logging.Filter] = defaultdict(_new_log_limit)
+        self.omitted_lines: list[Event] = []
+        self.call_counts: Counter[str] = Counter()
+        self._led_terms: dict[int, str] = {}
+        # Called with a node's name when it learns of a new primary, and with whether it leads.
         self.on_new_primary: Callable[[str, bool], None] = lambda name, leads: None
-        self.is_printed = False  # each event, as it happens
-        self.describe_context: Callable[[], str] = str  # for the end of a failure's text
-        self.last_checks: list[Callable[[], None]] = []  # made also if the run ends early
+        self.is_printed = False
+        self.describe_context: Callable[[], str] = str  # Returns text to append to each failure.
+        self.last_checks: list[Callable[[], None]] = []
         self.end_run: Callable[[], None] = lambda: None
 
     def createLock(self) -> None:  # noqa: N802
-        self.lock = None  # logging a line must not let another thread run
+        # Taking a lock could switch to another simulated thread.
+        self.lock = None
 
     def handle(self, record: logging.LogRecord) -> None:
         text, source = self.format(record), _name_running_process()
@@ -79,7 +82,8 @@ class History(logging.Handler):
         if not self._limits[pid].filter(record):
             self.omitted_lines.append(Event(self.now_s, source, text, 2, is_logged=True))
             return
-        text = self.format(record)  # the limit may have added its count
+        # The rate limit may have added a count of omitted lines.
+        text = self.format(record)
         is_telling = record.levelno >= logging.WARNING or _TELLING.search(text)
         self.note(text, 1 if is_telling else 2, is_logged=True)
         if record.exc_info or "a thread died" in text:
@@ -89,7 +93,7 @@ class History(logging.Handler):
 
     @property
     def now_s(self) -> float:
-        """The time since the start of the run. It is the same for all processes."""
+        """The simulated time since the start of the run."""
         return kernel.now_s - BOOT_S
 
     def note(self, text: str, rank: int = 0, *, is_logged: bool = False) -> None:
@@ -112,19 +116,19 @@ class History(logging.Handler):
             self.last_checks.pop()()
 
     def abort(self, check: str, text: str) -> NoReturn:
-        """Like ``fail``, for a simulated thread that has nothing to return."""
+        """Fail the run like ``fail``, and never return."""
         self.fail(check, text)
         raise AssertionError("the run has not ended")
 
     def log_of(self, name: str) -> list[str]:
-        """The lines that all processes of this name have logged."""
+        """Return the lines that all processes of this name have logged."""
         return [event.text for event in self.events if event.source == name and event.is_logged]
 
     def summarize(self, until_s: float) -> list[str]:
-        """A screen of the events until this time: the test's own steps, and the latest of the rest."""
+        """Return a screenful of the events before ``until_s``, mainly the test's own actions."""
         seen: set[tuple[str, str]] = set()
         events = []
-        for event in reversed(self.events):  # of those that differ only in numbers, the last one
+        for event in reversed(self.events):
             kind = event.source, re.sub(r"\d+", "", event.text)
             if event.time_s <= until_s and event.rank < 2 and (not event.rank or kind not in seen):
                 seen.add(kind)

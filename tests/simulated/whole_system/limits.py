@@ -1,38 +1,41 @@
-"""The limits that the manual states. A client may suffer only what one of them allows.
+"""The product's documented limits. A client may see only the errors and delays that one of them
+allows.
 
-The times here are the manual's, and are not imported from the product: a change of the product
-must not move the bound that checks it.
+The times are copied from the manual instead of imported, so that a change of the product can't move
+the bound that checks it.
 """
 
 from __future__ import annotations
 
 from enum import Enum, Flag, auto
 
-# G7: how long the election after a failure may take while clients wait.
+# How long clients may wait for a new primary after each kind of failure.
 EXIT_FAILOVER_S = 1.0
 SILENT_FAILOVER_S = 2.0
 CUT_LINK_FOUND_S = 3.0
 SICK_NODE_FOUND_S = 5.0
-DELAYS_KEPT_S = 120.0  # the wait for a silent primary follows the delays of "the last minutes"
-HANG_KEPT_S = 10.0  # a busy primary that has outlasted a hang gets more time for so long (ADR 63)
-FAILOVER_TIMEOUT_S = 30.0  # kv-proxy and kvstore.redis search so long for a node that serves
-REQUEUE_S = 13.0  # until a job returns that was on its way to the worker of a failed node
-JOB_RETURN_S = 60.0  # until a job returns that was on its way to a dead worker's session
-BACKLOG_SHARE = 1 / 32  # of --max-memory, for the messages that a moving subscriber misses
-GONE_CLIENT_S = 600.0  # twice the default of tcp-keepalive
+DELAYS_KEPT_S = 120.0  # How long slow round trips keep lengthening the wait for a silent primary.
+HANG_KEPT_S = 10.0  # How long a busy primary gets extra time after it has survived a hang (ADR 63).
+FAILOVER_TIMEOUT_S = 30.0  # How long kv-proxy and kvstore.redis search for a node that serves.
+REQUEUE_S = 13.0  # How soon a job returns to its queue if the node fails while delivering it.
+JOB_RETURN_S = 60.0  # How soon a job returns to its queue if its worker dies before receiving it.
+# The share of --max-memory that keeps messages for subscribers that change nodes.
+BACKLOG_SHARE = 1 / 32
+GONE_CLIENT_S = 600.0  # Twice the default of tcp-keepalive.
 
 
 class Harm(Flag):
-    """What can happen to a client, besides a wait of a limited length."""
+    """What a fault can do to a client, besides delaying it for a limited time."""
 
     NONE = 0
-    ERROR = auto()  # a request fails
-    HOLD = auto()  # a request waits until the fault is over
-    CLOSED_FEED = auto()  # the connection of a watcher, a cache or a replica ends
+    ERROR = auto()  # A request fails.
+    HOLD = auto()  # A request waits until the fault is over.
+    # The connection of a watcher, a cache or a Redis replica is closed.
+    CLOSED_FEED = auto()
     CLOSED_SUBSCRIPTION = auto()
     MISSED_MESSAGE = auto()
-    STALE_CACHE = auto()  # until the fault is over
-    LOST_RESET = auto()  # its connection ends, and no packet tells the other side
+    STALE_CACHE = auto()  # A client-side cache stays stale until the fault is over.
+    LOST_RESET = auto()  # A connection ends, and no packet tells the other side.
 
     CLOSE = CLOSED_FEED | CLOSED_SUBSCRIPTION
     DISCONNECT = ERROR | HOLD | CLOSE | MISSED_MESSAGE
@@ -40,7 +43,7 @@ class Harm(Flag):
 
 
 class Limit(Enum):
-    """A limit of the product: what it says, and the section of the manual that states it."""
+    """A limit of the product: a summary, and the section of the manual that states it."""
 
     def __init__(self, summary: str, section: str) -> None:
         self.summary, self.section = summary, section

@@ -1,4 +1,4 @@
-"""Bugs that CI's own seeds must catch. Each would pass if one of the simulator's bounds were too wide."""
+"""Bugs that the seeds run in CI must catch. A miss means that a check is too lax."""
 
 from __future__ import annotations
 

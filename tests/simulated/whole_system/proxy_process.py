@@ -1,4 +1,4 @@
-"""``SimulatedProxy``: the ``ProxyProcess`` of a simulated test."""
+"""A replacement for ``ProxyProcess`` in tests that run on the simulated kernel."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How many of the product's functions the simulated runs have called."""
+"""Counts how many of the product's functions the simulated runs have called."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PACKAGES = (
 
 
 def list_package_functions(package: str) -> set[str]:
-    """Each as ``file:qualified name``. The methods of protocols have no code, and are left out."""
+    """Return a package's functions as ``file:qualified name``, except those of Protocols."""
     found = set()
     for path in (ROOT / package).rglob("*.py"):
         tree = ast.parse(path.read_bytes())

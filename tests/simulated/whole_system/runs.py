@@ -1,7 +1,7 @@
 """Runs a function as the first process of a simulation, each time in a new fork of this process.
 
-So every run begins in the same state, whatever ran before. The process that forks has the simulated
-kernel installed, and therefore uses only ``posix`` for its own needs.
+So every run begins in the same state. The parent has the simulated kernel installed, and must
+therefore use the module ``posix`` for its real system calls.
 """
 
 from __future__ import annotations
@@ -26,39 +26,37 @@ from tests.simulated.whole_system.kernel.processes import Program
 from tests.simulated.whole_system.kernel.scheduler import BOOT_S, DeadlockError, kernel
 
 SIMULATED_S_MAX = 3600.0
-REAL_S_MAX = 900  # for a loop that never gives up its core
+REAL_S_MAX = 900  # The limit in real time, which ends a thread that loops without ever yielding.
 TEST_ADDRESS = "127.0.1.250"
 
 
 class Job(NamedTuple):
     main: Callable[[], object]
     seed: int
-    name: int = 0  # its result has this too
+    name: int = 0  # Copied to the job's ``Result``.
 
 
 class Result(NamedTuple):
-    """How a run has ended."""
-
     name: int
-    value: object  # what ``main`` has returned, by way of JSON
+    value: object  # The return value of ``main``, after a round trip through JSON.
     failures: list[Failure]
-    summary: list[str]  # of the history until the last failure
+    summary: list[str]  # The events that led up to the last failure.
     trace: str
     simulated_s: float
     cpu_s: float
-    reached: list[str]  # the product's functions
+    reached: list[str]  # The product's functions that were called.
     call_counts: dict[str, int]
 
 
 def restart_with_fixed_hashes() -> None:
-    """Execute this program again if Python randomizes the hashes of strings, and so the order of sets."""
+    """Restart this program with a fixed hash seed, so that the order of sets is repeatable."""
     if sys.flags.hash_randomization:
         fixed = {"PYTHONHASHSEED": "0", "TZ": "UTC", "PYTHONDONTWRITEBYTECODE": ""}
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | fixed)
 
 
 def run_and_exit(main: Callable[[], int | None]) -> NoReturn:
-    """End this real process after ``main``. Python's own shutdown would wait by simulated locks."""
+    """Run ``main``, and exit without Python's usual shutdown, which would wait on simulated locks."""
     status = 1
     try:
         status = main() or 0
@@ -75,9 +73,9 @@ def run_and_exit(main: Callable[[], int | None]) -> NoReturn:
 
 
 def run_jobs(jobs: Iterable[Job], parallel_count: int = 1) -> Iterator[Result]:
-    """Run the jobs, so many at a time, and yield their results as they end. Raises NamespaceError."""
+    """Run the jobs, ``parallel_count`` at a time, and yield each result. Raises NamespaceError."""
     waiting = iter(jobs)
-    running: dict[int, tuple[Job, int]] = {}  # by pid: each with the file for its result
+    running: dict[int, tuple[Job, int]] = {}
     try:
         while True:
             for job in islice(waiting, parallel_count - len(running)):
@@ -120,7 +118,7 @@ def _run_in_child(job: Job, result_fd: int) -> NoReturn:
     except BaseException:  # noqa: BLE001
         posix.write(2, traceback.format_exc().encode())
     finally:
-        posix._exit(0)  # the simulated threads are never unwound
+        posix._exit(0)  # Exit without unwinding the simulated threads.
 
 
 def _simulate(job: Job) -> Result:
@@ -128,7 +126,7 @@ def _simulate(job: Job) -> Result:
     logging.root.handlers[:] = [history]
     logging.root.setLevel(logging.INFO)
     values = []
-    # The test's own work takes no time, so that it measures only the product's.
+    # The test's own work takes no simulated time, so only the product's work is measured.
     machine = network.add_machine("test", TEST_ADDRESS, slowdown=0)
     first = Program(machine, "test", lambda: values.append(job.main()))
     kernel.on_bug, history.end_run = history.fail, lambda: _end_run(first)

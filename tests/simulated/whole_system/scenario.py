@@ -1,12 +1,12 @@
-"""One run of the whole system: the seed's plan, and its three phases.
+"""Plans and plays one simulated run of the whole system.
 
-The faults strike while the workloads run, and after each the operator follows the printed cures.
-Then the workloads check what they have seen. Last, the cluster is compared with a new one.
-Most seeds are *brief*: their faults are short, and they leave out that comparison.
+First, faults are injected while the workloads run, and after each fault a simulated operator
+follows the printed advice. Then the workloads check what they have seen. Last, the cluster is
+compared with a new one. Most seeds are *brief*: they have short faults, and skip that comparison.
 
 Each seed leaves out most kinds of workload and fault, so that the others go deep ("swarm testing").
-Each workload and each fault is a numbered *part* with random numbers of its own, so a run can leave
-out parts, and the others stay as they were. That is how a failure is shrunk.
+Each workload and each fault is a numbered *part* with its own random generator. So a failure can be
+shrunk by leaving out some parts, without changing the others.
 """
 
 from __future__ import annotations
@@ -57,14 +57,15 @@ _FIRST_WORKLOADS = (
     *(KeyCommands, Questions, Reports, Crowd, Replicas, Counters, Transfers, Copies, Handoffs),
     Locks,
 )
-# Each of these is drawn with random numbers of its own, and is numbered after all other parts. So one
-# more at the end leaves the rest of every seed's plan as it is.
+# Add new workloads at the end of this tuple. Each is picked with its own random generator and
+# numbered last, so the rest of every seed's plan stays the same.
 _LAST_WORKLOADS = Threads, Workers, Visitors
 WORKLOADS = *_FIRST_WORKLOADS, *_LAST_WORKLOADS
-FULL_EVERY = 4  # the seeds that this divides are full, and the others brief
-IDLE_CHANCE = 0.1  # that a fault meets an idle cluster
-OVERLAP_CHANCE = 0.2  # that a fault strikes while the one before it lasts
-SETTLE_S = 1.5  # after the cluster has recovered, for its clients to find that out
+# Seeds divisible by this number get a full run, and the others a brief one.
+FULL_EVERY = 4
+IDLE_CHANCE = 0.1  # The chance that the cluster is made idle before a fault.
+OVERLAP_CHANCE = 0.2  # The chance that the next fault begins before this one ends.
+SETTLE_S = 1.5  # The time that clients get to notice that the cluster has recovered.
 
 
 def name_of(part: type[Workload] | Fault) -> str:
@@ -74,15 +75,16 @@ def name_of(part: type[Workload] | Fault) -> str:
 class Plan(NamedTuple):
     seed: int
     setup: Setup
-    parts: dict[int, type[Workload] | Fault]  # by number
+    # The keys are the numbers for ``--parts``.
+    parts: dict[int, type[Workload] | Fault]
 
     @classmethod
     def pick(cls, seed: int, only: Collection[str] = (), length: str = "") -> Self:
-        """Draw a seed's plan. ``length`` is "brief" or "full", unless the seed is to decide that.
+        """Pick a seed's plan. ``length`` is "brief", "full", or "" to let the seed decide.
 
         If ``only`` names workloads, the plan has just those. The same holds for faults, of which
-        some are repeated. Parts that do not fit the seed's setup are left out. Proxies with a pool
-        always get the workload ``Tenants`` too.
+        some are repeated. Those that do not fit the seed's setup are left out. A setup whose
+        proxies have a pool always gets the workload ``Tenants`` too.
         """
         is_brief = length == "brief" if length else seed % FULL_EVERY > 0
         rng = Random(f"plan {seed}")
@@ -113,7 +115,7 @@ class Plan(NamedTuple):
 
 
 def play(plan: Plan) -> None:
-    """The first process of the simulation."""
+    """Play a plan from start to end. This runs as the first process of the simulation."""
     release = ""
     if releases.trees and UPGRADE in map(name_of, plan.parts.values()):
         install.import_release(release := plan.random_of(-1).choice(releases.VERSIONS))
@@ -138,7 +140,7 @@ def play(plan: Plan) -> None:
 
     for workload in workloads:
         workload.stop()
-    site.hurry_clients()  # which ends their last pause
+    site.hurry_clients()  # Wake the clients from their last pause, so that they stop.
     for workload in workloads:
         if not workload.await_end():
             history.abort("silence", f"a request of {workload.name} has waited {SILENCE_S_MAX:g} s")
@@ -165,7 +167,7 @@ def _check(site: Site, workloads: list[Workload], monitor: StatusMonitor) -> Non
 
 
 class _Nemesis:
-    """Lets the plan's faults strike one after the other, or one during another."""
+    """Injects the plan's faults, one after another or sometimes overlapping."""
 
     def __init__(self, plan: Plan, site: Site, workloads: list[Workload]) -> None:
         self._site, self._workloads, self._operator = site, workloads, Operator(site)

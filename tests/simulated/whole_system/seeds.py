@@ -18,7 +18,7 @@ SHRINK_RUNS_MAX = 24
 
 
 class Run(NamedTuple):
-    """All that decides a run."""
+    """Everything that determines a run, and so is needed to replay it."""
 
     plan: Plan
     only: Sequence[str] = ()
@@ -42,7 +42,6 @@ class Run(NamedTuple):
 
 
 def main(options: argparse.Namespace) -> int:
-    """Returns the exit status."""
     names = [name_of(each) for each in (*WORKLOADS, *FAULTS)]
     if unknown := [name for name in options.only if name not in names]:
         print(f"{COMMAND}: --only: there is no {unknown[0]!r}. Choose from these.")
@@ -116,7 +115,7 @@ def _print_result(run: Run, result: Result, verdict: str) -> None:
 
 
 def _shrink(run: Run, result: Result, job_count: int) -> tuple[Run, Result]:
-    """Leave out ever smaller groups of parts for as long as the run fails in the same way."""
+    """Drop ever smaller groups of workloads and faults, as long as the same check fails."""
     check, runs_left = result.failures[-1].check, SHRINK_RUNS_MAX
     print(
         f"Shrinking seed {run.plan.seed}, in {runs_left} runs at most (--no-shrink skips that):",
@@ -124,12 +123,14 @@ def _shrink(run: Run, result: Result, job_count: int) -> tuple[Run, Result]:
     )
     size, at, interleaving = max(1, len(run.plan.parts) // 2), 0, run.interleaving
     while runs_left > 0 and run.plan.parts:
-        numbers = [*run.plan.parts][::-1]  # the last faults are the least likely to matter
+        # The last faults are the least likely to matter.
+        numbers = [*run.plan.parts][::-1]
         if at >= len(numbers):
             if size == 1:
-                if len(numbers) <= 2:  # a workload and a fault
+                if len(numbers) <= 2:
                     break
-                interleaving += 1  # a part may seem needed only because it shifts the timing
+                # Try another interleaving, since a part may matter only for its timing.
+                interleaving += 1
             size, at = max(1, size // 2), 0
         starts = range(at, len(numbers), size)[: min(job_count, runs_left)]
         tries = [

@@ -10,9 +10,9 @@ from tests.simulated.whole_system.cluster import HTTP_PORT, LARGE_DISK_BYTES
 
 MIB = 1 << 20
 MODEST_DISK_BYTES = 300 * MIB
-OTHER_DATA_BYTES = MIB  # more than all workloads but the sessions ever store
+OTHER_DATA_BYTES = MIB  # An upper bound on the data of all workloads except ``Sessions``.
 
-# The flags of each node. The weights say how often a seed picks them.
+# For each topology: its relative frequency, and the flags of each node.
 TOPOLOGIES = {
     "three nodes": (12, [[], [], []]),
     "two nodes and a witness": (3, [[], [], ["--witness"]]),
@@ -22,7 +22,7 @@ TOPOLOGIES = {
 }
 FOUNDINGS = ("--bootstrap-expect", "--primary", "--restore-from")
 USER_SOURCES = ("no password", "a password file", "an ACL file", "an ACL file without passwords")
-# A seed has each of these with the given chance.
+# Each entry is a probability, and the server flags that a seed gets with that probability.
 OPTIONAL_FLAGS = (
     (0.5, f"--http-port={HTTP_PORT}"),
     (0.3, "--unix-socket={disk}/socket"),
@@ -43,20 +43,21 @@ class Setup:
     founding: str
     user_source: str
     flags: tuple[str, ...]
-    backup_every_s: int  # 0: never
+    backup_every_s: int  # 0 turns scheduled backups off.
     backup_keep: int
-    memory_bytes_max: int  # 0: no limit
-    data_bytes: int  # of large values, which are there from the start
+    memory_bytes_max: int  # 0 means no limit.
+    # The total size of the values that the workload ``Sessions`` stores.
+    data_bytes: int
     disk_bytes: int
-    is_balanced: bool  # the proxies know only one address, which leads to any node
-    has_pool: bool  # the proxies run with --pool
+    is_balanced: bool  # The proxies reach the nodes through one load-balanced address.
+    has_pool: bool  # The proxies run with --pool.
     slowdown: float
     sync_s: float
     delay_s: float
     buffer_bytes: int
     stall_chance: float
-    has_durable_writes: bool  # the file system honors RWF_DSYNC
-    is_brief: bool  # short waits, and no comparison with a new cluster
+    has_durable_writes: bool  # The file system honors RWF_DSYNC.
+    is_brief: bool  # The run has short waits, and no final comparison with a new cluster.
 
     @classmethod
     def pick(cls, rng: Random, *, is_brief: bool, has_pool: bool) -> Self:
@@ -78,7 +79,7 @@ class Setup:
             policy = rng.choice(("noeviction", "noeviction", "volatile-lru", "volatile-lfu"))
             flags += [f"--max-memory={memory_bytes // MIB}MiB", f"--max-memory-policy={policy}"]
         data_bytes = rng.choice((3, 4)) * MIB if has_small_disk else rng.choice((0, MIB))
-        # A small disk has what docs/MACHINES.md asks for the data and the log, and nothing to spare.
+        # A small disk has exactly the size that docs/MACHINES.md requires for the data and the log.
         documented_bytes = 4 * (data_bytes + OTHER_DATA_BYTES) + 4 * log_bytes
         return cls(
             topology=rng.choices([*TOPOLOGIES], [weight for weight, _ in TOPOLOGIES.values()])[0],
@@ -117,26 +118,26 @@ class Setup:
 
     @property
     def listen_queue_max(self) -> int:
-        """The machines with the smallest buffers also have the limit of Linux before 5.4."""
+        """The value of net.core.somaxconn. 128 is the default of Linux before 5.4."""
         return 128 if self.buffer_bytes <= 64 << 10 else 4096
 
     @property
     def has_slow_processors(self) -> bool:
-        """Whether a few clients can overload a node, which makes that cheap to simulate."""
+        """Whether the processors are so slow that a few clients can overload a node."""
         return self.slowdown >= 10
 
     @property
     def election_timeouts_s(self) -> tuple[float, float]:
-        """The shortest election timeout, which is also the time of a lease, and the longest."""
+        """The shortest and the longest election timeout. A lease lasts for the shortest."""
         return (1.5, 2.5) if self.has("--election-timeout") else (5.0, 8.0)
 
     @property
     def request_s_max(self) -> float:
-        """The longest that these machines may take for a request, if nothing is excused."""
+        """The longest time that a request may take on these machines without a fault."""
         return (1.0 if self.has_slow_processors else 0.5) + (0.5 if self.stall_chance else 0)
 
     def shorten(self, full_s: float, brief_s: float) -> float:
-        """A wait of the test itself, which a brief run limits. An idle second costs as much as 25 writes."""
+        """Return ``full_s``, capped at ``brief_s`` in a brief run, which saves real time."""
         return min(full_s, brief_s) if self.is_brief else full_s
 
     def has(self, flag: str) -> bool:

@@ -33,7 +33,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 class Simulator:
-    """A server that runs the functions of one module, each in a new simulation."""
+    """A child process that runs the functions of one test module, each in a new simulation."""
 
     def __init__(self, module: str) -> None:
         results, its_end = os.pipe()
@@ -47,7 +47,7 @@ class Simulator:
         self._results = os.fdopen(results, "rb")
 
     def run(self, function: Callable, *args: object, seed: int | None = None, **options: object):
-        """Call a function of the module there, and return its value. Fails the test if it fails."""
+        """Return the value of a function that runs in a simulation, or fail the test."""
         from tests.support.sampling import SEED_VARIABLE, run_seed
 
         seed = run_seed() if seed is None else seed
@@ -77,9 +77,10 @@ def simulator(request: pytest.FixtureRequest) -> Iterator[Simulator]:
 
 
 def simulated_fixture(function: Callable) -> Callable:
-    """Decorate a fixture that runs in the simulation, for the simulated tests further down its module.
+    """Decorate a fixture that runs inside the simulation. Define it above the tests that use it.
 
-    As in pytest, it returns or yields its value, and its parameters are those that a test can have.
+    As in pytest, it returns or yields its value. It can take the same parameters as a simulated
+    test.
     """
     function.is_simulated_fixture = True
     return function
@@ -91,7 +92,7 @@ def _find_fixture(user: Callable, name: str) -> Callable | None:
 
 
 def _parameters_from_pytest(function: Callable) -> dict[str, inspect.Parameter]:
-    """The parameters of a test and of its simulated fixtures, but for those fixtures."""
+    """Return the parameters that pytest must supply to a test and to its simulated fixtures."""
     found = {}
     for name, parameter in inspect.signature(function).parameters.items():
         fixture = _find_fixture(function, name)

@@ -36,28 +36,28 @@ from tests.simulated.whole_system.users import USERS_BY_SOURCE
 APP_MACHINE_COUNT = 2
 PROXY_HTTP_PORT = 9090
 RUSH_S = 0.015
-IDLE_AFTER_S = 7.0  # the nodes ping each other until about 6 s after the last request
+IDLE_AFTER_S = 7.0  # The nodes keep pinging each other for about 6 s after the last request.
 
 
 class Site:
-    """What the workloads, the faults and the checks of a run share."""
+    """The cluster, the machines and the state that a run's workloads, faults and checks share."""
 
     def __init__(self, setup: Setup, rng: Random, release: str = "") -> None:
-        """``release`` is the version that founds the cluster, if not the present one."""
+        """``release`` is the released version that founds the cluster, or "" for the current one."""
         self.setup, self._rng, self._release = setup, rng, release
         self.founding_release = release
         self.users = USERS_BY_SOURCE[setup.user_source]()
         self.trouble = Trouble()
-        self.rush = threading.Event()  # while it is set, clients hardly pause between requests
-        self.active = threading.Event()  # while it is clear, clients send no new request
+        self.rush = threading.Event()  # While this is set, clients hardly pause between requests.
+        self.active = threading.Event()  # While this is clear, clients send no new requests.
         self.active.set()
-        self.elected_s: dict[str, float] = {}  # when each node has last become the primary
+        self.elected_s: dict[str, float] = {}  # When each node last became the primary.
         history.on_new_primary = self._on_new_primary
         if setup.has("--secondaries"):
             self.trouble.add(Excuse(Limit.REDIRECT, is_plain, Harm.ERROR, errors="(?i)moved"))
-        self.damaged_nodes: set[Node] = set()  # whose files or disk a fault has broken
-        self.crowded_node: Node | None = None  # that of the workload ``Crowd``
-        self.idle_timeout_s = 0  # the nodes' setting ``timeout``; 0: never
+        self.damaged_nodes: set[Node] = set()  # The nodes whose files or disk a fault has broken.
+        self.crowded_node: Node | None = None
+        self.idle_timeout_s = 0  # The nodes' setting ``timeout``. 0 turns it off.
         self.proxies: dict[Machine, Program] = {}
         self._subnet = LOCAL_SUBNET if self.users.needs_local_clients else REMOTE_SUBNET
         self.apps = [
@@ -83,7 +83,7 @@ class Site:
     def found_cluster(
         self, name: str, founding: str, node_flags: list[list[str]], backup: Path | None = None
     ) -> Cluster:
-        """Start a new cluster with the setup's flags and the users' present file."""
+        """Start a new cluster with the setup's flags and the current password or ACL file."""
         setup = self.setup
         cluster = Cluster(name, self._subnet, setup.disk_bytes, setup.slowdown)
         cluster.login = self.users.login
@@ -96,7 +96,7 @@ class Site:
         return cluster
 
     def bootstrap(self, cluster: Cluster, founding: str, backup: Path | None) -> None:
-        """Start nodes that have no data as a new cluster, and wait for them."""
+        """Start empty nodes as a new cluster, and wait until they are ready."""
         voters = [n for n in cluster.nodes if not (n.is_witness or "--learner" in n.flags)]
         for node in voters:
             node.flags = [flag for flag in node.flags if not flag.startswith(FOUNDINGS)]
@@ -120,12 +120,12 @@ class Site:
         return path
 
     def list_backups(self) -> list[Path]:
-        """The scheduled backups of all nodes."""
+        """Return the paths of all nodes' scheduled backups."""
         nodes = self.cluster.nodes
         return sorted(path for node in nodes for path in node.disk.path.glob("backups/*.backup"))
 
     def add_machine(self, name: str) -> Machine:
-        """Add a machine for a client that is none of the workloads'."""
+        """Add a machine for an extra client, which belongs to no workload."""
         return add_machine(f"{name}{len(network.machines)}", self._subnet, self.setup.slowdown)
 
     def start_proxy(self, app: Machine) -> None:
@@ -162,7 +162,7 @@ class Site:
 
     @contextmanager
     def suspend_idle_timeout(self) -> Iterator[None]:
-        """Turn the setting ``timeout`` off during a block. Clients are judged as if it were on."""
+        """Turn the nodes' setting ``timeout`` off during a block, without telling the checks."""
         if self.idle_timeout_s:
             require(self.cluster.primary().call("CONFIG", "SET", "timeout", 0))
         yield
@@ -170,14 +170,14 @@ class Site:
             self.set_idle_timeout(self.idle_timeout_s)
 
     def hurry_clients(self) -> None:
-        """Let the clients hardly pause for a moment, and return in its middle: with requests in flight."""
+        """Start a short burst of client requests, and return while they are in flight."""
         half_s = RUSH_S * self.setup.slowdown + 4 * (self.setup.sync_s + self.setup.delay_s)
         self.rush.set()
         time.sleep(half_s * self._rng.uniform(0.3, 1))
         threading.Thread(target=lambda: time.sleep(half_s) or self.rush.clear()).start()
 
     def become_idle(self) -> None:
-        """Stop all new requests until ``active`` is set, and wait until the nodes have noticed."""
+        """Stop all new requests until ``active`` is set, and wait until the nodes have gone idle."""
         history.note("the clients become idle")
         self.active.clear()
         time.sleep(IDLE_AFTER_S)
@@ -193,7 +193,7 @@ class Site:
             self.trouble.add(excuse).end(after_s=self.setup.election_timeouts_s[0])
 
     def _describe_full_disk(self) -> str:
-        """What fills the fullest disk, if that is half full: it may explain a failure."""
+        """Describe the fullest disk if it is at least half full, since that may explain a failure."""
         disk = min((node.disk for node in self.cluster.nodes), key=lambda each: each.free_bytes)
         if 2 * disk.free_bytes > disk.size_bytes:
             return ""
@@ -205,7 +205,7 @@ class Site:
         return f" [{disk.path.name} has {free_mib} MiB free; backups take up to {max(shares):.0%}]"
 
     def _pick_balanced_node(self) -> Address:
-        """Any node that runs, as a Kubernetes service does once its probes have seen a failure."""
+        """Pick a random running node, as a Kubernetes service with health probes does."""
         nodes = self.cluster.data_nodes
         alive = [node for node in nodes if node.is_running and not node.program.is_frozen]
         return self._rng.choice(alive or nodes).address

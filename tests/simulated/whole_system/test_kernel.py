@@ -1,9 +1,8 @@
-"""Runs the same observations on Linux and on the simulated kernel, so that the model can't drift.
+"""Runs the same socket, file and process scenarios on Linux and on the simulated kernel.
 
-An observation uses the plain standard library and yields what it sees. Both kernels must yield the
-values in its decorator. It never sleeps to let something happen: it waits for the condition.
-
-Those that drop packets or fill a disk run on Linux in a child with namespaces of its own.
+Each scenario, called an observation, uses the standard library and yields what it sees. On both
+kernels it must yield the values in its ``@sees`` decorator. On Linux, observations that drop
+packets or fill a disk run in a child process with its own namespaces.
 """
 
 from __future__ import annotations
@@ -55,10 +54,10 @@ IS_SIMULATED = socket.socket is Socket
 CHILD = [sys.executable, "-m", "tests.simulated.whole_system.test_kernel"]
 HOST = "127.0.0.1"
 DEADLINE_S = 30.0
-SHORT_S = 0.02  # for timeouts that must expire
+SHORT_S = 0.02  # For timeouts that are meant to expire.
 POLLRDHUP = select.POLLRDHUP
 FLAGS = {"IN": POLLIN, "OUT": POLLOUT, "RDHUP": POLLRDHUP, "HUP": POLLHUP, "ERR": POLLERR}
-# The model has one state for all those after this side's FIN.
+# The simulated kernel has a single state, FIN_WAIT, for all states after this end has sent its FIN.
 STATES = {1: "ESTABLISHED", 2: "SYN_SENT", 7: "CLOSED", 8: "CLOSE_WAIT", 10: "LISTEN"}
 STATES |= dict.fromkeys((4, 5, 9, 11), "FIN_WAIT")
 SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
@@ -72,7 +71,7 @@ NAMESPACED: list[str] = []
 
 
 def sees(*expected: object, needs_namespaces: bool = False) -> Callable:
-    """Declare an observation. What it puts on its argument is closed afterwards."""
+    """Register a generator that must yield ``expected`` on both kernels."""
 
     def declare(observation: Observation) -> Observation:
         OBSERVATIONS[observation.__name__] = observation, [*expected]
@@ -89,7 +88,7 @@ def observe(name: str) -> list:
 
 
 def observe_in_namespaces() -> dict[str, object] | str:
-    """Run those that need namespaces, all at once as they mostly wait. A string is why it can't."""
+    """Run the observations that need namespaces, or return why that is impossible."""
     try:
         disks.enter_namespaces()
     except disks.NamespaceError as error:
@@ -103,7 +102,7 @@ def observe_in_namespaces() -> dict[str, object] | str:
 
 
 def main() -> int:
-    """The child processes, real or simulated."""
+    """Run as a real or a simulated child process, in the mode that the first argument names."""
     match sys.argv[1]:
         case "namespaces":
             sys.stdout.write(json.dumps(observe_in_namespaces()))
@@ -126,7 +125,7 @@ def main() -> int:
 
 
 def remote_pair(stack: ExitStack) -> tuple[socket.socket, socket.socket]:
-    """A connection whose packets ``dropping_packets_to`` can drop."""
+    """Return both ends of a connection whose packets ``dropping_packets_to`` can drop."""
     if not IS_SIMULATED:
         return tcp_pair(stack)
     machine = network.add_machine("remote", "127.0.1.1")
@@ -143,7 +142,8 @@ def dropping_packets_to(*socks: socket.socket) -> Iterator[None]:
         with network.cut(*((m, target) for m in network.machines.values() for target in targets)):
             yield
         return
-    program = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))  # BPF: return 0
+    # This BPF program is "return 0", which drops every packet.
+    program = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
     for sock in socks:
         sock.setsockopt(
             SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program))
@@ -155,7 +155,7 @@ def dropping_packets_to(*socks: socket.socket) -> Iterator[None]:
 
 
 def blocked_on(fd: int, call: Callable, *args: object) -> Future:
-    """Make a call in a new thread, and return once that sleeps in a system call on ``fd``."""
+    """Make a call in a new thread, and return once that thread blocks in a system call on ``fd``."""
     thread, outcome = in_thread(attempt, call, *args)
     if IS_SIMULATED:
         time.sleep(1)
@@ -186,7 +186,7 @@ def in_thread(call: Callable, *args: object) -> tuple[threading.Thread, Future]:
 
 
 def attempt(call: Callable, *args: object) -> object:
-    """A call's value, or the name of its error."""
+    """Return a call's value, or the name of its error."""
     try:
         return call(*args)
     except (OSError, RuntimeError, subprocess.TimeoutExpired) as error:
@@ -207,7 +207,7 @@ def poll(file: object, events: int, timeout_s: float = 0) -> int:
 
 
 def flags(file: object, after: int | None = None) -> str:
-    """The events that both poll and epoll report, once one of the events ``after`` has come."""
+    """Return the events that poll and epoll report, after waiting for the events ``after``."""
     if after is not None:
         poll(file, after, DEADLINE_S)
     wanted = POLLIN | POLLOUT | POLLRDHUP
@@ -219,7 +219,7 @@ def flags(file: object, after: int | None = None) -> str:
 
 
 def state(sock: socket.socket, after: int | None = None) -> str:
-    """The TCP state and the ``flags``."""
+    """Return the socket's TCP state and its poll events as text."""
     if after is not None:
         poll(sock, after, DEADLINE_S)
     # TCP_INFO takes the socket's lock, so Linux has finished with the packet that ended the wait.
@@ -231,7 +231,7 @@ def take_error(sock: socket.socket) -> str | None:
 
 
 def unanswered_count(sock: socket.socket) -> int:
-    """The retransmissions and probes since the peer last answered."""
+    """Return the number of retransmissions and probes since the peer last answered."""
     return sum(sock.getsockopt(IPPROTO_TCP, socket.TCP_INFO, 4)[2:])
 
 
@@ -283,7 +283,7 @@ def keep_alive(sock: socket.socket, probes_max: int) -> None:
 
 
 def fill(sock: socket.socket) -> int:
-    """Send until the kernel takes no more and the peer's window is closed. Returns the bytes."""
+    """Send until all buffers are full, and return the number of bytes sent."""
     sent = 0
     while True:
         with suppress(BlockingIOError):
@@ -296,7 +296,7 @@ def fill(sock: socket.socket) -> int:
 
 
 def drain(sock: socket.socket, bytes_max: int = 1 << 30) -> tuple[int, object]:
-    """Read up to so many bytes. Returns their count, and the end of file or error that came first."""
+    """Read up to ``bytes_max`` bytes. Return their count, and any EOF or error."""
     sock.settimeout(DEADLINE_S)
     count = 0
     while count < bytes_max:
@@ -354,7 +354,7 @@ def kernel_connects_before_accept(stack):
 
 @sees("TimeoutError", "SYN_SENT:", "EAGAIN", "EAGAIN", "ESTABLISHED: OUT")
 def full_listen_queue_drops_the_syn_until_there_is_room(stack):
-    listener = listen(stack, backlog=0)  # which holds one
+    listener = listen(stack, backlog=0)  # A backlog of 0 still holds one connection.
     connect(stack, listener)
     poll(listener, POLLIN, DEADLINE_S)
     yield attempt(socket.create_connection, listener.getsockname(), SHORT_S)
@@ -576,7 +576,7 @@ def output_counters_outlast_a_reset(stack):
 
 @sees("CLOSED: IN OUT RDHUP HUP ERR", "ETIMEDOUT", "ESTABLISHED: IN OUT", "ECONNRESET")
 def user_timeout_ends_a_connection_whose_window_stays_closed(stack):
-    """The peer learns of it only when it reads, and so announces a new window."""
+    """The peer learns of the timeout only when it reads: its window update gets a reset."""
     ours, theirs = tcp_pair(stack)
     fill(ours)
     ours.setsockopt(IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 300)
@@ -586,11 +586,12 @@ def user_timeout_ends_a_connection_whose_window_stays_closed(stack):
 @sees(False, False, True, False)
 def tcp_info_tells_a_client_that_has_waited_before_its_close(stack):
     (prompt, first), (patient, second) = remote_pair(stack), remote_pair(stack)
-    prompt.send(b"request", socket.MSG_MORE if not IS_SIMULATED else 0)  # with its FIN
+    # MSG_MORE makes Linux send the request together with the FIN.
+    prompt.send(b"request", socket.MSG_MORE if not IS_SIMULATED else 0)
     prompt.shutdown(SHUT_WR)
     patient.send(b"request")
     poll(second, POLLIN, DEADLINE_S)
-    poll(patient, POLLIN, 2 * PROMPT_S)  # its timeout
+    poll(patient, POLLIN, 2 * PROMPT_S)  # This client waits for a reply until its timeout.
     yield has_timed_out(second)
     patient.shutdown(SHUT_WR)
     for sock in first, second:
@@ -698,13 +699,14 @@ def answered_keepalive_clears_the_count(stack):
 
 @sees("ECONNRESET", True, needs_namespaces=True)
 def keepalive_finds_a_peer_that_has_forgotten_the_connection(stack):
-    """The probe that gets the reset counts as unanswered."""
+    """The keepalive probe that gets the reset is still counted as unanswered."""
     ours, theirs = remote_pair(stack)
     with dropping_packets_to(ours):
         reset(theirs)
         keep_alive(ours, probes_max=60)
         until(lambda: unanswered_count(ours))
-        poll(ours, POLLIN, 5 * SHORT_S)  # Linux counts a probe before its answer is dropped
+        # Wait a little, because Linux counts a probe before the answer to it is dropped.
+        poll(ours, POLLIN, 5 * SHORT_S)
         lost_count = unanswered_count(ours)
     yield from (attempt(ours.recv, 1), unanswered_count(ours) > lost_count)
 
@@ -841,7 +843,7 @@ def epoll_is_level_triggered_and_forgets_a_socket_with_its_last_descriptor(stack
     yield from (attempt(epoll.register, ours), attempt(epoll.modify, theirs, POLLOUT))
     epoll.register(theirs, POLLOUT)
     yield len(epoll.poll(0))
-    yield len({epoll.poll(0, 1)[0][0] for _ in range(2)})  # they take turns
+    yield len({epoll.poll(0, 1)[0][0] for _ in range(2)})
     epoll.modify(theirs, POLLIN)
     with ours.dup():
         ours.close()

@@ -1,4 +1,4 @@
-"""What only the simulated kernel has: the cost of work, kills, freezes, seeds, and its lock checks."""
+"""Tests what only the simulated kernel has: CPU time, kills, freezes, seeds, and lock checks."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ADDRESS = "127.0.1.1", 7000
 
 
 def start(main, slowdown: float = 1.0) -> Program:
-    """Run a program on a new machine. The first one has ``ADDRESS``."""
+    """Run a program on a new machine. The first such machine has the host of ``ADDRESS``."""
     number = len(network.machines)
     return Program(network.add_machine(f"host{number}", f"127.0.1.{number}", slowdown), "p", main)
 
@@ -45,7 +45,7 @@ def work() -> None:
 
 
 def longest_pause_s() -> float:
-    """Sleep for a millisecond again and again, and return the longest that it has taken."""
+    """Sleep for a millisecond 50 times, and return the longest time that one sleep has taken."""
     longest_s = 0.0
     for _ in range(50):
         began_s = time.monotonic()
@@ -61,7 +61,7 @@ def echo() -> None:
 
 
 def collect_failures() -> list:
-    """From now on the kernel's reports go to this list, and do not fail the test."""
+    """Return a list that collects the kernel's bug reports, which then fail no test."""
     failures = []
     kernel.on_bug = lambda check, text: failures.append((check, text))
     return failures
@@ -144,7 +144,7 @@ def test_frozen_simulated_process_accepts_a_request_but_answers_only_when_resume
 
 
 def race() -> tuple[list[int], str]:
-    """The order in which some threads get a lock, and the trace of the run."""
+    """Return the order in which eight threads get a lock, and the hash of the run's trace."""
     order, lock, go = [], threading.Lock(), threading.Event()
 
     def take_turns(number: int) -> None:
@@ -175,7 +175,7 @@ def test_simulator_seed_determines_the_thread_interleaving(simulator):  # noqa: 
 
 @simulated
 def test_simulator_reports_an_inverted_lock_order_even_if_no_deadlock_occurs():
-    """Also through a third lock, and for another lock from the same line."""
+    """The check follows a cycle through a third lock, and treats locks from one source line as one."""
     failures = collect_failures()
     for outer, inner in ("a.py:1", "b.py:2"), ("b.py:2", "c.py:3"), ("a.py:1", "c.py:3"):
         with Lock(outer), Lock(inner):
@@ -234,7 +234,7 @@ def test_simulator_reports_a_method_that_runs_without_its_required_lock():
 
 
 def test_production_code_never_mentions_the_simulator():
-    """The word greenlet may stand in its comments: the client library supports gevent."""
+    """Comments may name greenlet, because the client library supports gevent."""
     telltale = re.compile(
         r"(import|from) greenlet|[\"']greenlet|simulat|whole_system", re.IGNORECASE
     )

@@ -1,4 +1,4 @@
-"""The simulator's general checks catch mutants that concern order or failure, without their own tests."""
+"""The simulator's general checks catch planted bugs in ordering and failure handling."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from tests.support.sampling import sample
 
 pytestmark = pytest.mark.proof
 
-# For each mutant of tests/project/mutants/table.py: where the search begins, and the check that must fail.
+# For each mutant of tests/project/mutants/table.py: the arguments, and the check that fails.
 SEARCHES = {
-    # Exactly once
+    # Mutants that break exactly-once execution.
     "resent-without-resume": ("--seed 17 --only orders,dropped-connections", "at most once"),
     "fence-ends-nothing": ("--seed 17 --only copies,second-start", "order"),
     "fenced-script-applied": ("--seed 17 --only copies,second-start", "at most once"),
@@ -26,7 +26,7 @@ SEARCHES = {
     "session-forgotten-serial": ("--seed 17 --only copies,second-start", "at most once"),
     "session-error-not-kept": ("--seed 17 --only copies,second-start", "at most once"),
     "floor-stays": ("--seed 17 --only copies,restore-under-clients", "at most once"),
-    # Order and isolation
+    # Mutants that break ordering or isolation.
     "reads-without-a-lease": ("--seed 19 --only registers,partition", "linearizability"),
     "watch-forgotten": ("--seed 5 --only transfers,kill", "atomicity"),
     "script-on-another-state": ("--seed 17 --only reports,second-start", "atomicity"),
@@ -35,7 +35,7 @@ SEARCHES = {
     "acl-revision-not-compared": ("--seed 17 --only reports,revocation", "order"),
     "revisions-repeat": ("--seed 17 --only reports,restore-under-clients", "order"),
     "level-of-the-primary": ("--seed 35 --only orders,upgrade", "halt"),
-    # Blocking pops and caches
+    # Mutants that break blocking pops or client-side caches.
     "wait-begun-too-early": ("--seed 19 --only handoffs,partition", "linearizability"),
     "element-seen-on-its-way": ("--seed 17 --only handoffs,second-start", "order"),
     "unread-element-lost": ("--seed 17 --only jobs,second-start", "durability"),
@@ -46,7 +46,7 @@ SEARCHES = {
     "nack-requeues-twice": ("--seed 17 --only copies,second-start", "at most once"),
     "change-told-before-the-reply": ("--seed 18 --only caches,kill", "silence"),
     "cache-kept-without-a-primary": ("--seed 19 --only caches,partition", "silence"),
-    # What a node saves
+    # Mutants that break the state that a node saves.
     "sessions-not-saved": ("--seed 17 --only counters,planned-stop", "exit"),
     "session-answers-not-saved": ("--seed 18 --only counters,planned-stop", "exit"),
     "floor-not-saved": ("--seed 17 --only copies,restore-under-clients", "recovery"),
@@ -59,7 +59,7 @@ SEARCHES = {
 
 @pytest.mark.parametrize("name", sample(SEARCHES, every=len(SEARCHES)))
 def test_cluster_simulation_catches_each_deliberately_planted_bug(name: str) -> None:
-    """Any change of the product gives a seed other interleavings, so further seeds follow the first."""
+    """Up to 30 seeds are tried, because any change of the product changes a seed's interleaving."""
     search, check = SEARCHES[name]
 
     done = run_simulator(
@@ -74,7 +74,7 @@ def test_cluster_simulation_catches_each_deliberately_planted_bug(name: str) -> 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("search", sorted({search for search, _ in SEARCHES.values()}))
 def test_simulator_raises_no_false_alarm_when_no_bug_is_planted(search: str) -> None:
-    """A false alarm would catch any mutant."""
+    """A seed that fails without a mutant would seem to catch every mutant."""
     done = run_simulator(f"{search} --length full --no-shrink")
 
     assert done.returncode == 0, done.stdout

@@ -1,7 +1,8 @@
-"""Each recipe of docs/DISASTER_RECOVERY.md, for each way to found a cluster and each source of users.
+"""Follows each recipe of docs/DISASTER_RECOVERY.md, for each way to found a cluster and to define
+users.
 
-A recipe is followed as the guide has it: each machine keeps its usual flags and its users' file. In the
-end, three nodes tolerate a failure, have the expected keys, and admit the same logins as before.
+As in the guide, each machine keeps its usual flags and its password or ACL file. In the end, three
+nodes must tolerate a failure, have the expected keys, and accept the same logins as before.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ BACKUP_FLAGS = ("--backup-every=1h", "--max-log=1MiB")
 
 
 class Story:
-    """A cluster of three nodes that has the key ``kept``, and what its operator can do."""
+    """A cluster of three nodes that holds the key ``kept``, and its operator's actions."""
 
     def __init__(self, founding: str, user_source: str) -> None:
         self.users = USERS_BY_SOURCE.get(user_source, Users)()
@@ -78,14 +79,14 @@ class Story:
         return self.await_health()
 
     def start(self, nodes: list[Node], *flags: str) -> None:
-        """Start nodes with flags that count only for this start."""
+        """Start nodes with extra flags that apply only to this start."""
         for node in nodes:
             usual, node.flags = node.flags, [*node.flags, *flags]
             node.start()
             node.flags = usual
 
     def erase(self, nodes: list[Node]) -> None:
-        """Replace machines by empty ones with the same addresses."""
+        """Kill the nodes and delete their data and backups, as if their machines were replaced."""
         for node in nodes:
             node.kill()
             for name in "data", "backups":
@@ -176,7 +177,7 @@ def all_nodes_are_lost(story: Story) -> None:
 
 
 def flush_all(story: Story) -> list[str]:
-    """Returns the arguments of ``restore`` for the moment before the mistake."""
+    """Run FLUSHALL, and return the arguments of ``kv-cluster restore`` for a moment before that."""
     eventually(
         lambda: any(
             each for node in story.nodes for each in node.disk.path.glob("backups/*.backup")
@@ -243,7 +244,7 @@ def test_last_surviving_node_with_a_redis_config_file_can_be_backed_up(
     conf = first.write_file("redis.conf", directive.format(users=users))
     flags = [str(conf), f"--node-id={first.name}", f"--host={first.address[0]}"]
     flags += ["--data-dir={disk}/data", "--cluster-secret-file={disk}/secret", *first.flags]
-    first.launch_server = lambda name: first._launch(name, flags)  # without --join
+    first.launch_server = lambda name: first._launch(name, flags)
     for node in first, *others:
         node.start()
     cluster.await_ready()

@@ -1,4 +1,4 @@
-"""The simulator's seeds pass, replay exactly, catch planted bugs, reach most of the product, and explain a failure."""
+"""The simulator's seeds pass, replay exactly, catch planted bugs, and reach most of the product."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CI_SEEDS = {
         "sessions,registers,orders,jobs,caches,"
         "hang,partition,hang-at-a-step,hang,partition,cut-link,kill"
     ),
-    17: (  # RWF_DSYNC
+    17: (  # This seed's disks honor RWF_DSYNC.
         "orders,counters,transfers,watchers,"
         "power-cut,crash-at-a-step,power-cut,failed-sync,power-cut,power-cut,lost-files"
     ),
@@ -31,42 +31,43 @@ CI_SEEDS = {
         "locks,streamreaders,reports,"
         "wrong-clock,failure-of-an-idle-primary,wrong-clock,end-of-all-nodes,wrong-clock,end-of-a-child-process"
     ),
-    19: (  # a load balancer
+    19: (  # This seed has a load balancer.
         "copies,jobs,orders,handoffs,"
         "second-start,dropped-connections,jitter,bad-network,restart-of-a-proxy,pause-of-an-application"
     ),
-    189: (  # a learner
+    189: (  # This seed has a learner.
         "subscribers,replies,replicas,locks,"
         "upgrade,planned-stop,rolling-restart,failovers,removal,address-of-another-cluster"
     ),
-    93: (  # slow processors, and scheduled backups
+    93: (  # This seed has slow processors and scheduled backups.
         "crowd,registers,questions,"
         "stall-of-all-nodes,endless-batch-job,network-blip,rude-clients,wrong-password,misconfigured-client"
     ),
-    2: (  # a witness, and small disks
+    2: (  # This seed has a witness and small disks.
         "sessions,keycommands,jobs,subscribers,"
         "flood-of-data,other-files-fill-a-disk,slow-disk,edit-of-the-users,revocation,forgotten-pause"
     ),
-    57: (  # leases
+    57: (  # This seed has lease reads.
         "registers,caches,counters,"
         "partition,cut-links,large-value-on-a-slow-link,spike-of-sizes,boot-before-the-address,newcomer-that-cannot-be-dialled"
     ),
-    208: (  # the full one, with scheduled backups
+    208: (  # This seed gets a full run, with scheduled backups.
         "sessions,orders,jobs,watchers,locks,"
         "lag-beyond-the-log,crash-in-a-snapshot,restore-under-clients,backup-under-load,kill"
     ),
-    # In these, a mechanism could do more harm than the trouble that it cures (G19).
+    # In the next seeds, a protective mechanism could overreact to a small disturbance.
     418: "orders,briefly-filled-disk",
     1440: "jobs,death-of-a-worker",
     66: "orders,deploy",
     171: "orders,machine-without-lua",
     62: "orders,network-blip,partition,hang,partition,network-blip,hang",
-    # In these, the clients answer a stall with more work (F32), or the nodes have a ``timeout``.
-    5: "threads,workers,kill,hang,partition",  # with a pool
-    202: "visitors,hang,kill,hang,hang,partition,hang",  # with a pool, and the longest round trips
-    35: "threads,workers,visitors,kill,hang",  # without a pool
+    # In the next seeds, clients reconnect during a stall, or the nodes close idle clients.
+    5: "threads,workers,kill,hang,partition",  # The proxies have a pool.
+    # The proxies have a pool, and round trips are the longest.
+    202: "visitors,hang,kill,hang,hang,partition,hang",
+    35: "threads,workers,visitors,kill,hang",  # The proxies have no pool.
 }
-# For each planted bug: the seed of CI that catches it, and the check that fails.
+# For each planted bug: the CI seed that catches it, and the check that fails.
 CATCHES = {
     "proxy-forgets-idle-connections": (66, "forgotten"),
     "batch-misses-its-wake-up": (66, "wake-up"),
@@ -106,7 +107,7 @@ def test_cluster_with_small_disks_keeps_making_backups_after_a_restore() -> None
 
 
 def test_ci_seeds_cover_every_workload_and_fault() -> None:
-    """A part that does not fit its seed's setup would drop out in silence."""
+    """A workload or fault that does not fit its seed's setup is silently left out of the plan."""
     plans = [Plan.pick(seed, only.split(",")) for seed, only in CI_SEEDS.items()]
 
     names = {name_of(part) for plan in plans for part in plan.parts.values()}
@@ -125,7 +126,7 @@ def test_simulator_seeds_used_in_ci_catch_each_planted_bug(name: str) -> None:
 
 
 def test_simulator_seed_replays_with_the_same_trace() -> None:
-    """The second time it runs in another process, at other addresses, and as a replay does."""
+    """The second run is a separate process, and uses ``--log`` as the printed replay command does."""
     first, again = (run_simulator(f"--seed 1009 {flag}") for flag in ("--no-shrink", "--log"))
 
     assert [*traces_in(first.stdout)] == ["1009"]
@@ -161,7 +162,7 @@ def test_forty_simulator_runs_cover_three_quarters_of_the_request_handling_funct
 
 @pytest.mark.exhaustive
 def test_simulator_reports_a_planted_bug_with_a_short_history_and_a_replay_command() -> None:
-    """With several jobs, the machine's load would decide which seed fails first."""
+    """The search uses one job, or the machine's load would decide which seed fails first."""
     done = run_simulator("--count 8 --jobs 1 -x --only orders,kill --mutant resent-without-resume")
 
     report = done.stdout.rpartition("\n\n")[2].splitlines()
@@ -182,7 +183,7 @@ def test_simulator_rejects_an_unknown_workload_name_and_lists_the_valid_ones() -
 
 
 def test_simulator_refuses_to_replay_a_step_that_the_seed_does_not_have() -> None:
-    """Or a mistyped replay would pass, like a bug that is fixed."""
+    """Otherwise a mistyped replay command would pass, and the bug would seem fixed."""
     done = run_simulator("--seed 1 --parts 99")
 
     assert done.returncode == 2

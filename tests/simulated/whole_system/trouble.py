@@ -1,7 +1,7 @@
-"""The record of a run's faults, and of what each of them excuses.
+"""Records a run's faults, and the errors and delays that each of them allows.
 
-Rule: an error, a close or a wait fails the run unless an ``Excuse`` covers it. An excuse rests on one
-limit of the manual, and covers certain harms to certain clients for a certain time.
+An error, a closed connection or a long wait fails the run unless an ``Excuse`` covers it. An excuse
+cites one documented limit, and allows certain harms to certain clients for a certain time.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from tests.simulated.whole_system.clients import Client
     from tests.simulated.whole_system.cluster import Node
 
-Reach = Callable[["Client"], object]  # true for the clients that a fault reaches
+# Tells whether a fault affects a client.
+Reach = Callable[["Client"], object]
 
 
 def is_any_client(client: Client) -> bool:
@@ -31,20 +32,22 @@ def is_plain(client: Client) -> bool:
 
 
 def can_move(client: Client) -> bool:
-    """Whether ``kv-proxy`` or ``kvstore.redis`` picks the client's node, and moves it to another."""
+    """Return whether ``kv-proxy`` or ``kvstore.redis`` hides node failures from this client."""
     return client.route.hides_failures
 
 
 @dataclass
 class Excuse:
-    """What some clients may suffer for a time. As a context manager, it ends with its block."""
+    """Allows certain errors or delays for some clients, until ``end`` or the end of a block."""
 
     limit: Limit
     reaches: Reach = is_any_client
     harms: Harm = Harm.NONE
-    wait_s: float = 0.0  # for a request; with ``Harm.HOLD``, from the end of the excuse on
-    errors: str = ""  # with ``Harm.ERROR``: a pattern for the errors, if not all are excused
-    incident: Incident | None = None  # of its waits for one limit, only the longest counts
+    # The extra wait allowed for a request. With ``Harm.HOLD``, it starts at the excuse's end.
+    wait_s: float = 0.0
+    errors: str = ""  # With ``Harm.ERROR``: a regex for the allowed errors. "" allows all.
+    # Waits with the same incident and limit do not add up: only the longest counts.
+    incident: Incident | None = None
     began_s: float = field(default_factory=lambda: history.now_s)
     ended_s: float = math.inf
 
@@ -68,19 +71,20 @@ class Incident:
     name: str
     began_s: float
     ended_s: float = math.inf
-    excuses: list[Excuse] = field(default_factory=list)  # none outlasts the incident
+    excuses: list[Excuse] = field(default_factory=list)
     silent_since_s: dict[Node, float] = field(default_factory=dict)
-    # Whether a primary fell silent that had just outlasted another silence.
+    # True if the primary stopped answering shortly after it had survived an earlier hang.
     has_repeated_silence: bool = False
 
 
 class Trouble:
-    """All incidents and excuses of a run."""
+    """All faults of a run, and the errors and delays that they allow."""
 
     def __init__(self) -> None:
         self.incidents: list[Incident] = []
-        self.failed: list[set[Node]] = []  # each node that is out, and the ends of each cut link
-        self.slow_link_ended_s = -math.inf  # when round trips have last taken seconds
+        # One set for each failed node, and one with both ends of each cut link.
+        self.failed: list[set[Node]] = []
+        self.slow_link_ended_s = -math.inf  # When the last fault with very slow round trips ended.
         self._excuses: list[Excuse] = []
 
     @property
@@ -111,6 +115,6 @@ class Trouble:
         return ", ".join(names) or "no fault"
 
     def list_excuses(self, began_s: float, ended_s: float = math.inf) -> list[Excuse]:
-        """The excuses that have held at some time in this span, for any client."""
+        """Return the excuses that were in effect at some time in this span, for any client."""
         ended_s = min(ended_s, history.now_s)
         return [e for e in self._excuses if max(e.began_s, began_s) <= min(e.ended_s, ended_s)]

@@ -1,4 +1,4 @@
-"""The files from which a simulated cluster has its users, the operator's edits, and the operator's notes."""
+"""The password or ACL file of a simulated cluster, and the operator's edits to it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EVERYTHING = "~* &* +@all"
 
 
 def ask_who_am_i(node: Node, login: Login) -> bytes | Error:
-    """The user that a login gets at a node, or its refusal. Raises OSError."""
+    """Log in at a node, and return the reply to ACL WHOAMI or the login error. Raises OSError."""
     try:
         with Connection(node.address, login, 2) as connection:
             return connection.call("ACL", "WHOAMI")
@@ -27,14 +27,14 @@ def ask_who_am_i(node: Node, login: Login) -> bytes | Error:
 
 
 class Users:
-    """No file, and so no password. The subclasses have a file."""
+    """The users of a cluster without a password. The subclasses add a password file or an ACL file."""
 
     needs_local_clients = True
     file_name = flag = ""
 
     def __init__(self) -> None:
-        self.login = NO_LOGIN  # of the applications, and of the operator
-        self.admin_logins = [NO_LOGIN]  # all that the operator has ever written down
+        self.login = NO_LOGIN
+        self.admin_logins = [NO_LOGIN]  # Every administrator login that the operator has ever set.
         self.other_logins = [Login("default", "a-guess")]
         self._edit_numbers = count(1)
 
@@ -42,7 +42,7 @@ class Users:
         raise NotImplementedError
 
     def edit(self, rng: Random) -> str:
-        """Change the file's text, and say how."""
+        """Make a random change to the file's text, and return a description of it."""
         raise NotImplementedError
 
     def copy_file_to(self, node: Node) -> None:
@@ -50,7 +50,7 @@ class Users:
             node.write_file(self.file_name, self.file_text())
 
     def find_admin_login(self, node: Node) -> Login | None:
-        """The newest written login that lets an administrator in. Raises OSError if the node can't tell."""
+        """Return the newest administrator login that the node accepts, or None. Raises OSError."""
         for login in reversed(self.admin_logins):
             reply = ask_who_am_i(node, login)
             if not isinstance(reply, Error):
@@ -63,12 +63,12 @@ class Users:
         return None
 
     def adopt_login(self, cluster: Cluster, login: Login) -> None:
-        """From now on, the operator and the applications log in like this."""
+        """Make the operator and the applications use this login from now on."""
         self.login = cluster.login = login
 
 
 class PasswordFile(Users):
-    """The first line stays. The second is a password that the operator replaces now and then."""
+    """A file with two passwords, of which the operator sometimes replaces the second."""
 
     needs_local_clients = False
     file_name, flag = "password", "--password-file={disk}/password"
@@ -88,14 +88,14 @@ class PasswordFile(Users):
 
 
 class AclFile(Users):
-    """An administrator, and some users that come, change and go."""
+    """An ACL file with an administrator, and users that are added, changed and removed."""
 
     needs_local_clients = False
     file_name, flag = "users.acl", "--acl-file={disk}/users.acl"
 
     def __init__(self) -> None:
         super().__init__()
-        self.rules = {"default": "off"}  # by name
+        self.rules = {"default": "off"}
         self.removed_names: list[str] = []
         self._set_administrator("admin")
         self.admin_logins = [self.login]
@@ -114,13 +114,13 @@ class AclFile(Users):
         return "".join(f"user {name} {rules}\n" for name, rules in self.rules.items())
 
     def edit(self, rng: Random) -> str:
-        """Add a user, remove one, or give any a new password."""
+        """Add a user, remove one, or give one a new password."""
         name = rng.choice([*self.rules, self.login.user, f"reporter{len(self.other_logins)}"])
         if name == self.login.user:
             before = self.login
             self._set_administrator(name)
             self.admin_logins.append(self.login)
-            self.login = before  # until the nodes accept the new one
+            self.login = before  # Keep using the old login until the nodes accept the new one.
         elif name in self.rules and name != "default" and rng.random() < 0.5:
             del self.rules[name]
             self.removed_names.append(name)
@@ -131,7 +131,7 @@ class AclFile(Users):
 
 
 class OpenAclFile(AclFile):
-    """The administrator is ``default``, and has no password at first."""
+    """An ACL file whose administrator is ``default``, and has no password at first."""
 
     needs_local_clients = True
 

@@ -1,6 +1,7 @@
-"""The check "client deadline": a node skips only those clients that have no deadline to watch.
+"""Checks that a node's timeout scan visits every client that has a deadline.
 
-Each client's need is worked out here from its connection, and not from what the node has marked.
+Whether a client needs a visit is derived here from its connection, and not from the node's own
+index.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from tests.simulated.whole_system.kernel.scheduler import kernel
 
 
 def check_each_round() -> None:
-    """From now on, look at all clients of a node whenever it checks their timeouts."""
+    """Patch ``ClientTimeouts``, so that the run fails if a scan skips a client that needs a visit."""
     check, visit = ClientTimeouts.check, ClientTimeouts._visit
-    unvisited: dict[ClientTimeouts, dict[int, str]] = {}  # what each client waits for, by its id
+    # During a scan: why each remaining client needs a visit, by client id.
+    unvisited: dict[ClientTimeouts, dict[int, str]] = {}
 
     def checked_check(timeouts):
         _check_resting_clients(timeouts)
@@ -38,7 +40,7 @@ def _list_needs(timeouts: ClientTimeouts) -> dict[int, str]:
 
 
 def _need_of(client, connection) -> str:
-    """Why this round must visit the client. Empty if it need not."""
+    """Return why the timeout scan must visit this client, or "" if it need not."""
     service, pops = client.service, client.unacked_pops
     if pops._transit_watch.has_suspended:
         return "has a socket whose timeout is suspended"
@@ -61,7 +63,7 @@ def _need_of(client, connection) -> str:
 
 
 def _check_resting_clients(timeouts: ClientTimeouts) -> None:
-    """Check what the node remembers of the clients that are not active."""
+    """Check that the node's cached facts about its inactive clients are still true."""
     index = timeouts._service.active_clients
     clients, active_ids = timeouts._service.clients, index.ids()
     for client_id in {*index._groups_by_id, *timeouts._idle._times_s} - {*clients} - active_ids:
@@ -74,7 +76,7 @@ def _check_resting_clients(timeouts: ClientTimeouts) -> None:
             _fail(client_id, "is idle, but the setting timeout would not end it")
         remembered = index._groups_by_id.get(client_id), client_id in index._listener_ids
         is_stale = remembered != (client.group, client.is_listening)
-        # A client whose user was removed is about to be closed.
+        # Skip a client whose ACL user was deleted, because it is about to be closed.
         if is_stale and client.user is not None and not _is_being_changed(connection):
             _fail(client_id, f"is {client.group}, but is remembered as {remembered}")
 

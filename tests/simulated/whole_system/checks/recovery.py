@@ -1,6 +1,7 @@
-"""Trouble leaves no trace (G18): a cluster that has recovered is compared with a new one.
+"""Checks that faults leave no lasting effect, by comparing the recovered cluster with a new one.
 
-The new cluster has the same machines, settings and files, and its data is a backup of the used one.
+The new cluster has the same settings and the same kind of machines, and is restored from a backup
+of the used one.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ from tests.simulated.whole_system.site import Site
 from tests.simulated.whole_system.users import ask_who_am_i
 
 _SCRIPT = "return redis.call('INCR', KEYS[1])"
-# Each begins and ends without its keys, so that its replies are the same everywhere.
+# These commands delete the key that they create, so they get the same replies on any cluster.
 REPLY_PROBE = (
     *("SET p 1", "INCR p", "APPEND p 0", "GET p", "EXPIRE p 1000", "PERSIST p", "TYPE p", "DEL p"),
     *("RPUSH p a b", "BLPOP p 1", "LPOP p", "EXISTS p"),
     *("PUBLISH p x", "ACL WHOAMI", "CLIENT GETNAME"),
 )
 NODE_PROBE = (*REPLY_PROBE, "ACL LIST", "FUNCTION LIST", "CONFIG GET maxmemory* slowlog* timeout")
-# A name, the number of connections, and the pipelines that each sends.
+# Each probe has a name, a number of connections, and the pipelines that each connection sends.
 COST_PROBES = (
     ("lone writes", 1, [[("SET", "probe", 1)]] * 5),
     ("lone reads", 1, [[("GET", "probe")]] * 5),
@@ -48,8 +49,9 @@ COST_PROBES = (
 )
 SLOW_FADES_S = 10.0
 COST_FACTOR_MAX, SPARE_S = 3.0, 0.02
-SPARE_COUNT = 4  # of commits, threads, sockets or files
-LINES_MAX, LINES_WINDOW_S = 100, 10.0  # of one kind, in one process
+SPARE_COUNT = 4  # How many extra commits, threads, sockets or files a used node may have.
+# The limit for similar log lines of one process.
+LINES_MAX, LINES_WINDOW_S = 100, 10.0
 
 
 class Cost(NamedTuple):
@@ -78,8 +80,8 @@ def check_equal_hashes(cluster: Cluster) -> None:
 
 
 def check_hashes_at_equal_indexes(cluster: Cluster) -> None:
-    """For a cluster under load. By the end of the run, a snapshot may have hidden a difference."""
-    hashes: dict[int, dict[Node, str]] = defaultdict(dict)  # by index
+    """Compare the nodes' state hashes now, since a later snapshot could hide a difference."""
+    hashes: dict[int, dict[Node, str]] = defaultdict(dict)
 
     def read_all_at_one_index() -> bool:
         for node in cluster.data_nodes:
@@ -94,10 +96,11 @@ def check_hashes_at_equal_indexes(cluster: Cluster) -> None:
 
 
 def check_used_connection(client: Client, program: Program) -> None:
-    """A client's connection gives the replies of a new one."""
+    """Check that a client's long-used connection gives the same replies as a new connection."""
 
     def compare() -> None:
-        # It may only now find that it was closed. With --secondaries refuse, it looks for the primary.
+        # Retry until both clients are served. The used connection may have been closed, and with
+        # ``--secondaries refuse`` a client must find the primary first.
         fresh = client.copy_settings()
         for each in client, fresh:
             eventually(
@@ -117,9 +120,9 @@ def check_used_connection(client: Client, program: Program) -> None:
 
 
 def check_log_rates() -> None:
-    """No kind of line comes faster than people can read.
+    """Check that no process repeats a log line too often.
 
-    The lines that the rate limit has omitted count too, unless a client has provoked each of them.
+    Lines that the rate limit has suppressed count too, unless a client has caused them.
     """
     unprovoked = [each for each in history.omitted_lines if " from=" not in each.text]
     times_s: dict[tuple[str, str], list[float]] = defaultdict(list)
@@ -138,11 +141,14 @@ def check_log_rates() -> None:
 
 
 def compare_with_new_cluster(site: Site) -> None:
-    """Call this when no application runs any more. It stops the used cluster."""
+    """Compare the used cluster with one restored from its backup, and stop the used cluster.
+
+    All applications must have stopped before this call.
+    """
     used = site.cluster
     used.primary().call("UNLINK", "filler", "spike", "probe")
     backup = site.back_up(used, "used.kv")
-    # On slow processors, the last requests may have overloaded a node. That takes seconds to fade.
+    # The last requests may have overloaded a slow node, whose alarm takes seconds to clear.
     poll_until(lambda: "NODE_SLOW" not in _list_problem_codes(used), SLOW_FADES_S, 1)
     answers, costs, resources = _ask(site, used), _measure_costs(used), _count_resources(used)
     _check_that_large_disks_end_all_problems(site)
@@ -170,28 +176,29 @@ def _list_problem_codes(cluster: Cluster) -> list[str]:
 
 
 def _check_that_large_disks_end_all_problems(site: Site) -> None:
-    """Follow the cure of the problems that have stood during the run, or a stuck alarm would pass."""
+    """Enlarge the disks, and check that all problems end, even those about small disks."""
     setup, list_codes = site.setup, partial(_list_problem_codes, site.cluster)
     for node in site.cluster.nodes:
         node.disk.resize(LARGE_DISK_BYTES)
-    # LOG_ARCHIVE_SHORT lasts until no restore needs the log that was deleted.
+    # LOG_ARCHIVE_SHORT lasts until all backups that need the deleted log have been rotated out.
     due_s = RECOVERY_S_MAX + setup.backup_every_s * (setup.backup_keep + 1)
     if not poll_until(lambda: not list_codes(), due_s, 2):
         history.fail("cure", f"{due_s:g} s after the disks were enlarged: {list_codes()}")
 
 
-Findings = dict[tuple[Node, str, str], object]  # by node, its role, and what was asked
+# Each key is a node, its role, and the name of a probe.
+Findings = dict[tuple[Node, str, str], object]
 
 
 def _pair(used: Findings, new: Findings) -> Iterator[tuple[str, str, object, object]]:
-    """Each finding at a used node, with that of a new node in the same role; 0 if that has none."""
+    """Yield each result of a used node with that of a new node in the same role, or with 0."""
     by_role = {key[1:]: value for key, value in new.items()}
     for (node, role, asked), value in used.items():
         yield f"the used {role} {node}", asked, value, by_role.get((role, asked), 0)
 
 
 def _roles(cluster: Cluster) -> Iterator[tuple[Node, str]]:
-    """The nodes that serve clients. A learner is not compared with a secondary, which may commit."""
+    """Yield each data node with its role: primary, secondary or learner."""
     primary = cluster.primary()
     for node in cluster.data_nodes:
         if "--learner" in node.flags:
@@ -207,7 +214,7 @@ def _show(value: object, other: object) -> str:
 
 
 def _ask(site: Site, cluster: Cluster) -> Findings:
-    """Replies, logins, problems and data."""
+    """Collect each node's probe replies, logins and problems, and the primary's data."""
     findings: Findings = {}
     for node, role in _roles(cluster):
         with node.connect() as connection:
@@ -230,7 +237,7 @@ def _ask(site: Site, cluster: Cluster) -> Findings:
 
 
 def _digest_keys(connection: Connection, database: int) -> list[tuple[bytes, int, bool]]:
-    """The name and a hash of each key that outlives the run, and whether it has a deadline."""
+    """Return (name, hash of the value, has a TTL) for each key that outlives the run."""
     keys = sorted(connection.pipeline([("SELECT", database), ("KEYS", "*")])[1])
     replies = connection.pipeline([(name, key) for key in keys for name in ("EXPIRETIME", "DUMP")])
     return [
@@ -241,9 +248,9 @@ def _digest_keys(connection: Connection, database: int) -> list[tuple[bytes, int
 
 
 def _measure_costs(cluster: Cluster) -> Findings:
-    """The best of three attempts at each probe: a save or a backup may come between."""
+    """Keep the best of three runs of each probe, since a save or a backup may disturb one."""
     primary, findings = cluster.primary(), {}
-    primary.call("EVAL", "return 1", 0)  # which starts the script worker
+    primary.call("EVAL", "return 1", 0)
     for node, role in _roles(cluster):
         for name, count, pipelines in COST_PROBES:
             attempts = [_measure(primary, node, count, pipelines) for _ in range(3)]
@@ -275,9 +282,9 @@ def _has_few_clients(cluster: Cluster) -> bool:
 
 
 def _count_resources(cluster: Cluster) -> Findings:
-    """Threads, sockets and files. Idle threads that wait for the next client have a limit of their own."""
+    """Count each node's threads, sockets and files. Idle pooled threads are left out."""
     time.sleep(2)
-    # Only keepalive finds the connections that a client has closed while it had no network.
+    # If a client closed a connection while its network was down, only TCP keepalive tells the node.
     poll_until(lambda: _has_few_clients(cluster), GONE_CLIENT_S + 10, 5)
     findings: Findings = {}
     for node, role in _roles(cluster):

@@ -1,4 +1,4 @@
-"""True status (G15): while a promise does not hold, the node that is asked names a problem."""
+"""Checks that STATUS names a problem whenever a node is down, or writes or restores fail."""
 
 from __future__ import annotations
 
@@ -16,28 +16,30 @@ from tests.simulated.whole_system.kernel.scheduler import EPOCH_S
 from tests.simulated.whole_system.site import Site
 
 PAUSE_S = 3.0
-UNNOTICED_S_MAX = 20.0  # an idle cluster takes an election timeout to miss a node
+# How long a problem may go unreported. An idle cluster takes an election timeout to miss a node.
+UNNOTICED_S_MAX = 20.0
 CLOCK_KEY = "clock"
 # A node with one of these problems can't tell which other nodes run.
 _ISOLATED = {"NO_MAJORITY", "NOT_JOINED", "NODE_EMPTY", "REMOVED"}
 _NOT_SERVING = _ISOLATED | {"NOT_SERVING", "STRANDED", "CATCHING_UP", "DISK_STUCK", "LINK_CUT"}
-# The problems that explain each way in which a write can fail.
+# For each error of a write: the problem codes that explain it.
 _EXPLANATIONS = {
     "OOM": {"MEMORY_FULL"},
     "NOSPACE": {"DISK_FULL", "DISK_STUCK"},
     "TimeoutError": _NOT_SERVING | {"PAUSED", "DISK_SLOW", "NODE_SLOW", "SATURATED"},
 }
-# These faults cost a node its archived log, or misdate backups. A restore needs a later backup.
+# These faults destroy a node's archived log or misdate backups, so a restore needs a later backup.
 _BREAK_THE_ARCHIVE = "lost-files", "removal", "wrong-clock", RESTORE
 
 
 class StatusMonitor:
-    """Asks each node for its status every few seconds, and compares that with what it sees."""
+    """Polls each node's status, and compares it with which nodes run and whether a write succeeds."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
         self.is_running = True
-        self._clock_values: list[tuple[float, float]] = []  # each write: its beginning and its end
+        # The start and end time of each successful write to ``CLOCK_KEY``.
+        self._clock_values: list[tuple[float, float]] = []
         for node in site.cluster.data_nodes:
             threading.Thread(target=self._watch, args=(node,), daemon=True).start()
 
@@ -46,7 +48,7 @@ class StatusMonitor:
         while time.sleep(PAUSE_S) or self.is_running:
             self._site.active.wait()
             broken = ""
-            with suppress(OSError):  # a node that gives no status promises nothing
+            with suppress(OSError):  # A node that does not answer STATUS is not checked.
                 broken = self._find_unnamed_problem(node)
             wrong_since_s = min(wrong_since_s, history.now_s) if broken else math.inf
             if history.now_s - wrong_since_s > UNNOTICED_S_MAX:
@@ -70,7 +72,7 @@ class StatusMonitor:
         return ""
 
     def _write_clock(self, node: Node) -> str:
-        """Append the time to a list. Returns why that has failed, if it has."""
+        """Append the current time to the list ``CLOCK_KEY``. Return any error as text."""
         began_s = history.now_s
         try:
             with node.connect(PAUSE_S) as connection:
@@ -79,13 +81,13 @@ class StatusMonitor:
             return f"{type(error).__name__} {error}"
         if isinstance(reply, Error):
             return "" if reply.code == "MOVED" else reply
-        # Unlike the applications, this monitor still writes after the backup for a restore.
+        # A restore may undo this write, because the monitor keeps writing after the backup is made.
         if RESTORE not in self._site.trouble.name_faults(began_s):
             self._clock_values.append((began_s, history.now_s))
         return ""
 
     def check_backups(self) -> None:
-        """A backup is recent. Unless a problem says why not, a past moment can be restored."""
+        """Check that a recent backup exists, and that a point-in-time restore works."""
         setup, cluster = self._site.setup, self._site.cluster
         if not setup.backup_every_s:
             return
@@ -109,7 +111,7 @@ class StatusMonitor:
             self._check_restore(moment_s)
 
     def _check_restore(self, moment_s: float) -> None:
-        """Put the key with the times back as it was, and compare it with the writes around that moment."""
+        """Restore ``CLOCK_KEY`` to ``moment_s``, and check that it has just the earlier writes."""
         cluster = self._site.cluster
         sources = [
             path
@@ -134,7 +136,7 @@ class StatusMonitor:
             for began_s, ended_s in self._clock_values
             if ended_s < moment_s - 0.5 and began_s not in restored
         ]
-        # A key that did not exist at that moment is left as it is.
+        # The restore leaves a key unchanged if the key did not exist at that moment.
         existed = any(ended_s < moment_s - 0.5 for _, ended_s in self._clock_values)
         late = [began_s for began_s in restored if existed and began_s > moment_s + 0.5]
         if lost or late:

@@ -1,6 +1,7 @@
-"""The check "wake-up": no part of a node has work that is due while its event loop sleeps.
+"""Checks for lost wake-ups: no component of a node may have work due while the event loop sleeps.
 
-Each part's need is worked out here from its queues and deadlines, and not from what it has scheduled.
+Due work is derived here from each component's queues and deadlines, and not from what it has
+scheduled.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ ROUNDING_S = 1e-6
 
 
 def check_each_sleep() -> None:
-    """From now on, check the parts whenever a node's event loop is about to sleep."""
+    """Patch ``Epoll.poll``, so that the check runs whenever a node's event loop is about to sleep."""
     poll = Epoll.poll
 
     def checked_poll(epoll, timeout=None, maxevents=-1):
@@ -39,7 +40,7 @@ def check_each_sleep() -> None:
 def _check(loop: EventLoop, timeout_s: float) -> None:
     now_s, reader = loop.clock.now_s(), loop.steps[1].run.__self__
     for part, due_s, *timers in _needs(reader, now_s):
-        # Its own timer counts: another event would wake the loop, but not run this part.
+        # A component runs only when its own timer fires, even if the loop wakes earlier.
         runs_s = max(min(each.when_s for each in timers), now_s + timeout_s)
         if runs_s > max(due_s, now_s) + ROUNDING_S and not _is_being_changed(part):
             text = f"has work in {due_s - now_s:.3f} s, but runs in {runs_s - now_s:.3f} s"
@@ -52,7 +53,7 @@ def _check(loop: EventLoop, timeout_s: float) -> None:
 
 
 def _observers(service) -> Iterator[tuple]:
-    """Yield each observer that subscribes by itself, and whether it must have."""
+    """Yield each observer of applied entries, and whether it must be subscribed now."""
     scripts = service.forwarded_scripts
     yield scripts, scripts._sent or scripts._answered or scripts._held
     yield service.blocked_clients, service.blocked_clients.count
@@ -60,7 +61,7 @@ def _observers(service) -> Iterator[tuple]:
 
 
 def _needs(reader, now_s: float) -> Iterator[tuple]:
-    """Yield each part that has work, the latest time for that, and the timers that run the part."""
+    """Yield each component that has work, the work's deadline, and the component's timers."""
     service = reader._service
     if reader._deferred or reader._new_barriers or reader._postponed:
         yield reader, now_s, reader._deferred_step.timer
@@ -89,7 +90,7 @@ def _needs(reader, now_s: float) -> Iterator[tuple]:
 
 
 def _deadlines(service) -> Iterator[tuple]:
-    """Like ``_needs``, for the parts that have a timer but no step."""
+    """Yield the same as ``_needs``, for the components that run only from a timer."""
     for lane in service.request_budget._lanes:
         if lane._holders:
             yield lane, min(each.expires_s for each in lane._holders.values()), lane._expiry
@@ -112,9 +113,8 @@ def _blocked_due_s(part, now_s: float) -> float:
         return now_s
     if not part.count:
         return math.inf
-    if (
-        part._ready_keys or part._unchecked
-    ):  # an entry that is being applied reports them at its end
+    if part._ready_keys or part._unchecked:
+        # If an entry is being applied, the applier will report these keys when it is done.
         is_applying = part._node.driver.applier._is_taken
         return math.inf if is_applying else now_s + blocked_clients.RETRY_S
     deadline_s = part._deadlines[0][0] if part._deadlines else math.inf
@@ -122,6 +122,6 @@ def _blocked_due_s(part, now_s: float) -> float:
 
 
 def _is_being_changed(part: object) -> bool:
-    """Whether another thread has lost the core within a method of this part, before it could tell the loop."""
+    """Return whether another thread is suspended inside a method of ``part``."""
     tops = (task.gr_frame for task in kernel.task.process.tasks if task.gr_frame is not None)
     return any(frame.f_locals.get("self") is part for top in tops for frame, _ in walk_stack(top))

@@ -1,6 +1,7 @@
-"""The check "forgotten": a proxy's watchdog will visit each connection that has a deadline or must move.
+"""Checks that a proxy's watchdog will visit each connection that has a deadline or must change
+nodes.
 
-A connection's need is worked out here from its own fields, and not from what it has told the watchdog.
+That need is derived here from the connection's own fields, and not from the watchdog's lists.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from tests.simulated.whole_system.history import history
 
 
 def check_each_tick() -> None:
-    """From now on, check all clients of a proxy before each tick of its watchdog."""
+    """Patch ``Proxy``, so that the check runs before each tick of its watchdog."""
     make_proxy = Proxy.__init__
 
     def make_checked_proxy(proxy: Proxy, shared) -> None:
@@ -58,7 +59,7 @@ def _has_deadline(client) -> bool:
 
 def _check_upstream(upstream, watched) -> Iterator[str]:
     session, state = upstream.session, upstream._state
-    is_pooled = getattr(upstream, "_member_of", None) is not None  # It needs no connection.
+    is_pooled = getattr(upstream, "_member_of", None) is not None
     if state is CLOSED or upstream in watched.upstreams:
         return
     if state is CONNECTING or session.in_flight or session.queued or upstream.relay.is_listening:

@@ -1,7 +1,8 @@
-"""How a fault is declared. It is a generator: it strikes, yields while it lasts, and removes its cause.
+"""Declares faults. A fault is a generator that injects it, yields while it lasts, and removes its
+cause.
 
-What a fault leaves behind, such as a dead node or a full disk, is for the operator to cure. A fault
-excuses nothing, except what it declares through its ``Strike``.
+The simulated operator repairs what a fault leaves behind, such as a dead node or a full disk.
+Clients may see only those errors and delays that the fault declares through its ``Strike``.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ BRIEF_S, USUAL_S = (0.2, 1.0, 3.0), (0.3, 2.0, 4.0, 9.0, 25.0)
 @dataclass(frozen=True)
 class Fault:
     name: str
-    strike: Callable  # a context manager that takes a ``Strike``
+    strike: Callable  # A context manager that takes a ``Strike``.
     weight: float
     durations_s: tuple[float, ...]
     needs: Callable[[Setup], object]
-    comes_alone: bool  # it loses a node's data or takes its own time, so no other fault overlaps it
+    comes_alone: bool  # True if no other fault may overlap this one.
 
 
 FAULTS: list[Fault] = []
@@ -36,7 +37,7 @@ def fault(
     needs: Callable[[Setup], object] = lambda setup: True,
     comes_alone: bool = False,
 ) -> Callable:
-    """Add a generator to ``FAULTS``. The weight says how often a seed has it."""
+    """Return a decorator that adds a fault to ``FAULTS``. ``weight`` is its relative frequency."""
 
     def declare(strike: Callable[[Strike], Iterator[None]]) -> None:
         name = strike.__name__.replace("_", "-")

@@ -1,7 +1,6 @@
-"""Events that look like trouble, and must cost nobody else anything (G19).
+"""Events that look like trouble, but must not harm any client that is not involved.
 
-None of them excuses an error, or the wait of a bystander. After each, all backups and settings must
-still be there.
+None of them allows an error, or a delay for a bystander. No backup or setting may be lost in one.
 """
 
 from __future__ import annotations
@@ -27,19 +26,19 @@ from tests.simulated.whole_system.setups import MIB, MODEST_DISK_BYTES
 from tests.simulated.whole_system.site import Site
 
 BLIP_S = 0.5
-LEFT_DISK_BYTES = 76 * MIB  # writes are refused below 64 MiB
+LEFT_DISK_BYTES = 76 * MIB  # Just above 64 MiB, below which writes are refused.
 DEPLOYED_CONNECTION_COUNT = 48
-CONNECT_TIMEOUT_S = 0.9  # Linux repeats a dropped SYN after a second
-REPLY_TIMEOUT_S = 2.0  # behind all requests of the old application and of the new one
-BACKGROUND_S_MAX = 30.0  # for work that takes an idle node about a second
+CONNECT_TIMEOUT_S = 0.9  # Shorter than the second after which Linux resends a dropped SYN.
+REPLY_TIMEOUT_S = 2.0  # A reply may wait behind all requests of the old and the new application.
+BACKGROUND_S_MAX = 30.0  # The limit for background work that takes an idle node about a second.
 EXPIRING_KEY_COUNT = 300
-# Workloads set the first two, and the others name the primary.
+# These settings may change: workloads set the first two, and the other two name the primary.
 _CHANGING_SETTINGS = b"slowlog-log-slower-than", b"tcp-keepalive", b"replicaof", b"slaveof"
 _JOB_SCRIPT = "for i = 1, ARGV[1] do redis.call('HINCRBY', KEYS[1], i, 1) end"
 
 
 def harmless_event(weight: float, **options) -> Callable:
-    """Declare a generator as ``fault`` does, and check that no backup and no setting is lost to it."""
+    """Declare an event like ``fault``, and also check that no backup or setting is lost during it."""
 
     def declare(event: Callable) -> None:
         @functools.wraps(event)
@@ -69,14 +68,14 @@ def _read_settings(site: Site) -> set[tuple[str, bytes, bytes]]:
 
 @contextmanager
 def _watch_backups(site: Site, event: str) -> Iterator[None]:
-    """Check during a block that only a newer backup displaces a backup."""
+    """Check during a block that a backup is deleted only when a newer one replaces it."""
     ended = threading.Event()
 
     def watch() -> None:
         while not ended.is_set():
             due = min(len(site.list_backups()), site.setup.backup_keep)
             ended.wait(0.2)
-            # The oldest may go a moment before its successor is complete.
+            # The oldest backup may be deleted a moment before its successor is complete.
             if not poll_until(lambda due=due: len(site.list_backups()) >= due, 3):
                 history.fail(
                     "backups", f"{len(site.list_backups())} of {due} backups are left after {event}"
@@ -100,7 +99,7 @@ def _pick_serving_node(strike: Strike) -> Node:
 
 @harmless_event(2, lasts_s=(0.5,))
 def deploy(strike: Strike):
-    """An application is killed with a request on each connection. Its successor connects at once."""
+    """Kill an application with many requests in flight. Its successor must be served."""
     site, machine = strike.site, strike.site.add_machine("deployed")
     request = "EVAL", _JOB_SCRIPT, 1, "deployed", int(48 / site.setup.slowdown)
 
@@ -140,7 +139,7 @@ def deploy(strike: Strike):
 
 @harmless_event(1, lasts_s=(0.1,))
 def wrong_password(strike: Strike):
-    """One application connects again and again, and is refused each time."""
+    """Run an application that keeps reconnecting with a wrong password."""
     site, node = strike.site, strike.rng.choice(strike.site.cluster.data_nodes)
     strike.tell(f"an application repeats a wrong password at {node}")
 
@@ -158,7 +157,7 @@ def wrong_password(strike: Strike):
 
 @harmless_event(1, lasts_s=BRIEF_S)
 def rude_clients(strike: Strike):
-    """They send garbage or half a request, read nothing, or leave with a reset before their reply."""
+    """Run clients that send garbage or half a request, read no replies, or reset their connection."""
     node, rng = strike.rng.choice(strike.site.cluster.nodes), strike.rng
     strike.tell(f"rude clients come to {node}")
     requests = (
@@ -185,7 +184,7 @@ def rude_clients(strike: Strike):
 
 @harmless_event(0.7, lasts_s=BRIEF_S)
 def misconfigured_client(strike: Strike):
-    """It repeats what it may not do: it sends commands, or names keys, that are not its user's."""
+    """Run a client that repeats a command that its ACL rules forbid, or that does not exist."""
     node = strike.rng.choice(strike.site.cluster.data_nodes)
     command = strike.rng.choice(("GET", "GET", "NOTHING", "SELECT"))
     strike.tell(f"a client repeats a refused {command} at {node}")
@@ -198,7 +197,7 @@ def misconfigured_client(strike: Strike):
 
 @harmless_event(5, lasts_s=(0.1,), needs=lambda s: s.has_slow_processors and not s.has_small_disk)
 def endless_batch_job(strike: Strike):
-    """Beside it, a full sync, a backup and the expiry of many keys must end."""
+    """Check that a full sync, a backup and key expiry all finish under a constant write load."""
     site, node = strike.site, strike.site.cluster.primary()
     strike.tell(f"a batch job sends pipelines to {node} without a pause")
 
@@ -224,7 +223,8 @@ def endless_batch_job(strike: Strike):
             writes = [("SET", number, 1, "PX", 1500) for number in range(EXPIRING_KEY_COUNT)]
             for reply in connection.pipeline([("SELECT", 2), *writes]):
                 require(reply)
-            while connection.call("DBSIZE"):  # which counts a key until it is deleted
+            # DBSIZE counts expired keys until their deletion.
+            while connection.call("DBSIZE"):
                 time.sleep(0.3)
 
     machine, deadline_s = site.add_machine("batch"), history.now_s + BACKGROUND_S_MAX
@@ -246,7 +246,7 @@ def endless_batch_job(strike: Strike):
     8, lasts_s=(0.1,), needs=lambda s: s.backup_every_s and s.disk_bytes == MODEST_DISK_BYTES
 )
 def briefly_filled_disk(strike: Strike):
-    """Another program takes most of a disk for five seconds, but leaves room for all writes."""
+    """Fill most of a disk with another file for five seconds, but leave room for all writes."""
     site = strike.site
     eventually(lambda: len(site.list_backups()) >= 2, "there are two backups")
     time.sleep(0.5)
@@ -262,7 +262,7 @@ def briefly_filled_disk(strike: Strike):
 
 @harmless_event(2, lasts_s=(1.0,), needs=has_peers)
 def network_blip(strike: Strike):
-    """The requests that need this node wait for TCP, or for an election. None of them fails."""
+    """Drop a node's packets briefly. Requests may be delayed, but none may fail."""
     node = strike.pick_victim()
     strike.site.hurry_clients()
     strike.tell(f"the link of {node} drops all packets for {BLIP_S:g} s")

@@ -1,4 +1,4 @@
-"""Faults in which a node is not what its address was known for: another version, cluster or host."""
+"""Faults that change what runs at an address: upgrades, restores, and reused or missing addresses."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ UPGRADE, RESTORE = "upgrade", "restore-under-clients"
 
 @fault(2, lasts_s=(1.0, 5.0))
 def upgrade(strike: Strike):
-    """A plan has this first, or not at all. Its cluster is then founded by a released version."""
+    """Upgrade the nodes one by one. A run with this fault starts on a released version."""
     site, nodes = strike.site, strike.pick_all()
     first_count = strike.rng.randint(1, max(1, len(nodes) - 1))
-    if nodes[0].release == "0.9.0":  # which hands over no subscribers
+    # That version does not hand over its subscribers.
+    if nodes[0].release == "0.9.0":
         strike.excuse(Limit.MOVE, can_move, Harm.CLOSE | Harm.MISSED_MESSAGE)
     for count, node in enumerate(nodes, 1):
         strike.tell(f"{node} is upgraded from {node.release or 'the same version'}")
@@ -50,7 +51,10 @@ def _write_and_get_revision(node: Node, write_count: int) -> int:
 
 @fault(1.5, lasts_s=BRIEF_S, comes_alone=True)
 def restore_under_clients(strike: Strike):
-    """The applications are cut off first, so the backup has all that they were told. They run on."""
+    """Back up, delete and restore the cluster while the applications keep running.
+
+    The applications are cut off first, so that the backup has all their acknowledged writes.
+    """
     site = strike.site
     strike.tell("the cluster is backed up, deleted and restored")
     strike.excuse(Limit.RESTORE, harms=Harm.ANY, wait_s=math.inf)
@@ -65,14 +69,14 @@ def restore_under_clients(strike: Strike):
     if (revision := _write_and_get_revision(site.cluster.primary(), 1)) <= lost_revision:
         history.fail("order", f"after a restore, the revision {revision} follows {lost_revision}")
     yield
-    for app in site.apps:  # as docs/DISASTER_RECOVERY.md says
+    for app in site.apps:  # docs/DISASTER_RECOVERY.md says to restart the proxies after a restore.
         site.stop_proxy(app)
         site.start_proxy(app)
 
 
 @fault(1, lasts_s=(3.0, 9.0), needs=has_peers, comes_alone=True)
 def address_of_another_cluster(strike: Strike):
-    """A cloud gives a dead node's address to a new cluster with the same users. It must get no write."""
+    """Give a dead node's address to another cluster, and check that no write reaches it."""
     site, node = strike.site, strike.pick_victim()
     strike.tell(f"kill -9 {node}; a node of another cluster gets its address")
     strike.excuse_exit(node)

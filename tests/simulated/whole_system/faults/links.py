@@ -39,7 +39,7 @@ def partition(strike: Strike):
     with cut:
         yield
     if setup.has("--early-failover=no"):
-        # Heartbeats that arrive just after their leader has stepped down restart the timers.
+        # Late heartbeats of a leader that has stepped down restart the election timers.
         strike.excuse(Limit.LATE_FAILOVER, reach, wait_s=sum(setup.election_timeouts_s))
 
 
@@ -55,7 +55,7 @@ def cut_link(strike: Strike):
 
 @fault(1, needs=has_peers)
 def cut_links(strike: Strike):
-    """Any shape of a partition: a split, a chain, a ring, in one direction or both."""
+    """Cut a random set of directed links, which can give a partition of any shape."""
     links = [pair for pair in permutations(strike.pick_all(), 2) if strike.rng.random() < 0.4]
     strike.tell(f"packets are lost on the links {links}")
     for one, other in links:
@@ -96,12 +96,13 @@ def lag_beyond_the_log(strike: Strike):
 
 @contextmanager
 def cut_off_until_the_log_has_moved_on(strike: Strike, node: Node) -> Iterator[None]:
-    """Afterwards the node needs a snapshot."""
+    """Cut a node off until the primary has compacted its log, so that the node needs a snapshot."""
     strike.tell(f"{node} is cut off until the log has moved on")
     strike.excuse_silence(node)
     with node.cut_off():
-        time.sleep(9)  # the primary keeps its log for a follower that it has heard lately
-        until_s = history.now_s + 10  # without a majority, each write waits
+        time.sleep(9)  # The primary keeps its log for a follower that it has heard from recently.
+        # Without a majority, each write below blocks.
+        until_s = history.now_s + 10
         for _ in range(30):
             if history.now_s > until_s:
                 break
@@ -118,7 +119,7 @@ def cut_off_until_the_log_has_moved_on(strike: Strike, node: Node) -> Iterator[N
     comes_alone=True,
 )
 def large_value_on_a_slow_link(strike: Strike):
-    """It takes as long as 60 MiB at 100 Mbit/s. A secondary may stop with a part of it."""
+    """Write a value that takes 5 s on a throttled link. Sometimes stop a secondary meanwhile."""
     node, size_bytes = strike.pick_victim(), 3 << 20
     strike.tell(f"the link of {node} takes 5 s for the next value")
     strike.excuse_slow_link(node)
@@ -137,7 +138,7 @@ def large_value_on_a_slow_link(strike: Strike):
 
 @fault(4, lasts_s=(0.1,))
 def dropped_connections(strike: Strike):
-    """Each is a small failover for its client, so this tries many of their races in a second."""
+    """Reset random busy connections, which tests many races of reconnecting in a short time."""
     site, rng = strike.site, strike.rng
     nodes = {node.machine for node in strike.pick_all()}
     kinds = rng.choice((["clients"], ["clients"], ["nodes"], ["clients", "nodes"]))
@@ -149,7 +150,8 @@ def dropped_connections(strike: Strike):
         apps = [app for app in site.apps if app in ends and not nodes.isdisjoint(ends)]
         if not (apps and "clients" in kinds and rng.random() < chance):
             return False
-        if rng.random() < 0.1:  # the gateway restarts, so that its clients come back late
+        # The gateway restarts, so clients can't reconnect at once.
+        if rng.random() < 0.1:
             network.cut_briefly(apps[0], 0.1)
         return True
 

@@ -58,10 +58,10 @@ def failovers(strike: Strike):
     comes_alone=True,
 )
 def removal(strike: Strike):
-    """The node exits. Its machine then comes back as a new member."""
+    """Remove a node from the cluster. The operator later adds its machine as a new member."""
     node = strike.pick_victim()
     strike.tell(f"the operator removes {node}")
-    strike.excuse_silence(node)  # the others stop talking to it before it exits
+    strike.excuse_silence(node)  # The others stop talking to the removed node before it exits.
     strike.site.damaged_nodes.add(node)
     if (result := strike.site.cluster.run_tool("remove", node.name, "--force")).status:
         history.fail("availability", f"kv-cluster remove fails: {result.output.strip()}")
@@ -71,7 +71,7 @@ def removal(strike: Strike):
 
 @fault(1, lasts_s=(0.1,), comes_alone=True)
 def backup_under_load(strike: Strike):
-    """Its verification also shows whether a node saves a state that changes meanwhile."""
+    """Make and verify a backup under heavy load, to show that a saved state is consistent."""
     strike.tell("a backup, while the clients hurry")
     strike.site.rush.set()
     strike.site.back_up(strike.site.cluster, "under-load.kv").unlink()
@@ -97,7 +97,7 @@ def second_start(strike: Strike):
     comes_alone=True,
 )
 def edit_of_the_users(strike: Strike):
-    """The operator copies the edited file to all machines but perhaps one, and may restart them."""
+    """Edit the password or ACL file, and copy it to the nodes, sometimes forgetting one."""
     users, rng = strike.site.users, strike.rng
     edit, nodes, restarts = users.edit(rng), strike.pick_all(), rng.random() < 0.6
     forgotten = [nodes.pop()] if len(nodes) > 1 and rng.random() < 0.3 else []
@@ -106,20 +106,21 @@ def edit_of_the_users(strike: Strike):
         + ", and restarts" * restarts
         + "".join(f", but forgets {node}" for node in forgotten)
     )
-    if users.login != users.admin_logins[-1]:  # the applications have that login too
+    # The applications' password has changed.
+    if users.login != users.admin_logins[-1]:
         strike.excuse(Limit.OLD_PASSWORD, harms=Harm.ERROR | Harm.CLOSE, errors=_LOGIN_ERRORS)
         strike.excuse_refused_crowd()
     for node in nodes:
         users.copy_file_to(node)
         if restarts:
             strike.restart(node)
-    time.sleep(3)  # nodes look at their files each second
+    time.sleep(3)  # Nodes check the users' file once a second.
     yield
 
 
 @fault(0.7, lasts_s=(3.0,))
 def forgotten_pause(strike: Strike):
-    """It must hold at every node, also after a restart."""
+    """Send a long CLIENT PAUSE, and check that it holds at every node, even after a restart."""
     nodes, mode = strike.site.cluster.data_nodes, strike.rng.choice(("WRITE", "ALL"))
     node, is_paused = strike.rng.choice(nodes), False
     strike.tell(f"CLIENT PAUSE {mode} for an hour, at {node}")
@@ -138,9 +139,9 @@ def forgotten_pause(strike: Strike):
 
 @fault(1, lasts_s=(0.1,), needs=lambda setup: not setup.has("--secondaries"))
 def revocation(strike: Strike):
-    """A user writes at every node, and loses that right. No write may follow the reply to the change."""
+    """Revoke a user's right to write. No write may succeed once ACL SETUSER has returned."""
     nodes, login = strike.site.cluster.data_nodes, Login("revoked", "revoked")
-    until_s = history.now_s + 2  # also if another fault keeps the change from being made
+    until_s = history.now_s + 2
 
     def write(node: Node) -> None:
         with suppress(OSError), Connection(node.address, login, 5) as connection:

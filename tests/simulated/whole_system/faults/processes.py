@@ -41,7 +41,7 @@ def end_of_all_nodes(strike: Strike):
 
 @fault(2)
 def power_cut(strike: Strike):
-    """No connection is closed, and the log loses what was not synced."""
+    """Cut the power of one node or all. No FIN is sent, and unsynced log writes may be lost."""
     is_everywhere = strike.rng.random() < 0.4
     nodes = strike.pick_all() if is_everywhere else [strike.pick_victim()]
     strike.tell(f"the power fails at {nodes}")
@@ -64,13 +64,14 @@ def hang(strike: Strike):
 
 @fault(1.5, lasts_s=(1.0,), needs=has_peers, comes_alone=True)
 def failure_of_an_idle_primary(strike: Strike):
-    """No request tells the others, and yet they elect a new primary in time (G7)."""
+    """Fail the primary of an idle cluster. A new one must be elected without any request."""
     site, node = strike.site, strike.site.cluster.primary()
     site.become_idle()
     how, began_s = strike.rng.choice(("is killed", "hangs", "is cut off")), history.now_s
     strike.tell(f"{node} {how}")
     with ExitStack() as stack, ExitStack() as frozen_apps:
-        if strike.rng.random() < 0.5:  # a proxy's probes would tell the nodes, as a request does
+        # Sometimes freeze the proxies too, since their probes would wake the nodes.
+        if strike.rng.random() < 0.5:
             frozen_apps.enter_context(
                 strike.excuse(Limit.OWN_MACHINE, harms=Harm.HOLD | Harm.STALE_CACHE)
             )
@@ -103,7 +104,7 @@ def stall_of_all_nodes(strike: Strike):
 
 @fault(2, lasts_s=(0.1,))
 def jitter(strike: Strike):
-    """Their threads often lose the core for a tenth of a second, which widens every race."""
+    """Stall the threads of all nodes or all proxies at random, which widens every race."""
     programs = [node.program for node in strike.pick_all()], [*strike.site.proxies.values()]
     which = strike.rng.randrange(2)
     strike.tell(f"the threads of all {('nodes', 'proxies')[which]} stall again and again")
@@ -122,7 +123,7 @@ def jitter(strike: Strike):
 
 @fault(0.7, lasts_s=BRIEF_S)
 def end_of_a_child_process(strike: Strike):
-    """The kernel kills a script worker or a backup's process for lack of memory. A script then fails."""
+    """Kill a node's script workers and backup processes, as the OOM killer might."""
     node = strike.pick_victim()
     strike.tell(f"the child processes of {node} are killed")
     strike.excuse(Limit.SCRIPT_WORKER, harms=Harm.ERROR, errors="script").end(after_s=1)
@@ -138,7 +139,7 @@ def end_of_a_child_process(strike: Strike):
     comes_alone=True,
 )
 def machine_without_lua(strike: Strike):
-    """Its node is named, and no script fails when that node then wins an election (F31)."""
+    """Restart a node without Lua. STATUS must say so, and no script may fail in a failover."""
     cluster = strike.site.cluster
     node = strike.pick_victim(cluster.data_nodes)
     strike.tell(f"{node} restarts after an upgrade of its system, which has cost it Lua")
@@ -164,7 +165,7 @@ def machine_without_lua(strike: Strike):
 
 @fault(1)
 def wrong_clock(strike: Strike):
-    """It is ahead and then behind, or the other way round."""
+    """Make a node's wall clock jump ahead and then behind, or the other way round."""
     node, offset_s = strike.pick_victim(), strike.rng.choice((-3600, -60, 60, 3600))
     for jump_s in offset_s, -2 * offset_s:
         strike.tell(f"the clock of {node} jumps by {jump_s} s")
@@ -176,10 +177,10 @@ def wrong_clock(strike: Strike):
 
 @fault(4, lasts_s=(10.0, 70.0, 70.0), comes_alone=True)
 def pause_of_an_application(strike: Strike):
-    """Its virtual machine stands still, or its network is down."""
+    """Cut an application's machine off the network, and sometimes freeze it too."""
     app, stands_still = strike.rng.choice(strike.site.apps), strike.rng.random() < 0.5
     strike.tell(f"the machine {app.name} {'stands still' if stands_still else 'has no network'}")
-    # Afterwards, TCP may take as long again to retransmit.
+    # Allow any wait, because TCP's backoff can delay a request long after the fault's end.
     strike.excuse(Limit.OWN_MACHINE, lambda client: client.machine is app, Harm.ANY, math.inf)
     with network.cut((app, None)), ExitStack() as stack:
         if stands_still:

@@ -1,4 +1,4 @@
-"""Faults that strike a node at a random step of some piece of work: see ``kernel/failpoints.py``."""
+"""Faults that hit a node at a random system call or lock in its work: see ``kernel/failpoints.py``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _fail_over(strike: Strike, node: Node) -> None:
 
 
 def _fill_the_log(strike: Strike, node: Node) -> None:
-    """Nodes save while the keys change that they save."""
+    """Write enough to make the nodes save their state, and keep changing keys during that save."""
     with suppress(OSError), (strike.primary or node).connect() as connection:
         for number in range(25):
             connection.call("SET", "filler", strike.rng.randbytes(100_000))
@@ -49,7 +49,7 @@ def _stop(strike: Strike, node: Node) -> None:
 
 
 def _await_step(strike: Strike, node: Node, work, stack: ExitStack) -> str:
-    """Have the work done, and hold the node at one of its steps until ``stack`` ends. Says where."""
+    """Start ``work``, and freeze the node at a random point until ``stack`` closes. Say where."""
     failpoint = Failpoint(node.machine, 1 / strike.rng.choice((20, 50, 120)))
     threading.Thread(target=work, args=(strike, node), daemon=True).start()
     place = stack.enter_context(failpoint.reached(STEP_S_MAX))
@@ -58,7 +58,7 @@ def _await_step(strike: Strike, node: Node, work, stack: ExitStack) -> str:
 
 def _crash(strike: Strike, node: Node, work):
     with ExitStack() as stack:
-        strike.excuse_silence(node)  # it stands still at its step
+        strike.excuse_silence(node)  # The node is frozen at its failpoint before it crashes.
         place = _await_step(strike, node, work, stack)
         if strike.rng.random() < 0.7:
             strike.tell(f"kill -9 {node}{place}")

@@ -16,9 +16,9 @@ from tests.simulated.whole_system.limits import (
     Limit,
 )
 
-FLOOD_PREFIX = "flood:"  # the keys that the operator may delete
-# If a retry is refused after an attempt whose reply was lost, the error is UNKNOWN. It then has
-# only the refusal's text, and not its code.
+FLOOD_PREFIX = "flood:"  # The operator may delete keys with this prefix.
+# Match the messages as well as the codes: if a retry is refused after a lost reply, the error has
+# the code UNKNOWN and only the refusal's message.
 _FULL_ERRORS = "NOSPACE|NoSpace|until space is freed|OOM|OutOfMemory|used memory > 'maxmemory'"
 
 
@@ -51,7 +51,7 @@ def lost_files(strike: Strike):
     strike.site.damaged_nodes.add(node)
     if how != "rm -r":
         node.kill()
-    if how == "a flipped bit":  # in the first record of the newest segment
+    if how == "a flipped bit":  # The flipped bit is in the first record of the newest log segment.
         with max(node.data_dir.glob("log-*.seg")).open("r+b") as file:
             byte = file.read(100)[-1]
             file.seek(99)
@@ -71,7 +71,7 @@ def other_files_fill_a_disk(strike: Strike):
     strike.excuse(Limit.FULL, harms=Harm.ERROR, errors=_FULL_ERRORS)
     for node in nodes:
         strike.excuse_bad_disk(node)
-        strike.site.damaged_nodes.add(node)  # it may not be able to start meanwhile
+        strike.site.damaged_nodes.add(node)  # The node may fail to start while its disk is full.
         with suppress(OSError):
             (node.disk.path / "other").write_bytes(bytes(max(0, node.disk.free_bytes - left_bytes)))
     yield
@@ -86,10 +86,10 @@ def other_files_fill_a_disk(strike: Strike):
     comes_alone=True,
 )
 def flood_of_data(strike: Strike):
-    """An application writes until it is refused. Then somebody may change all of its keys at once."""
+    """Write large values until they are refused. Then perhaps send a command for each key."""
     strike.tell("an application fills the cluster with large values")
     strike.excuse(Limit.FULL, harms=Harm.ERROR, errors=_FULL_ERRORS)
-    if strike.site.setup.has_small_disk:  # a primary whose disk is full hands over
+    if strike.site.setup.has_small_disk:  # A primary whose disk is full transfers its leadership.
         strike.excuse_transfer()
     setup, keys, refusal_count = strike.site.setup, [], 0
     expiry = ("EX", 86400) if setup.has("--max-memory-policy=vol") else ()
@@ -117,7 +117,7 @@ def flood_of_data(strike: Strike):
 
 @fault(1, lasts_s=BRIEF_S, needs=lambda setup: not setup.has_small_disk)
 def spike_of_sizes(strike: Strike):
-    """Many small keys that soon expire, and then a value that goes into the log in chunks."""
+    """Write many small keys that soon expire, and then a value that is replicated in chunks."""
     node = strike.rng.choice(strike.site.cluster.data_nodes)
     strike.tell(f"a spike of small keys at {node}, and then a large value")
     excuse = strike.excuse(Limit.LONG_WRITE, wait_s=0.1 * strike.site.setup.slowdown)

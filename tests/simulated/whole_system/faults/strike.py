@@ -1,4 +1,4 @@
-"""``Strike``: what one occurrence of a fault works with, and the excuses that several faults share."""
+"""The helpers with which a fault picks its victims and declares what clients may suffer."""
 
 from __future__ import annotations
 
@@ -32,22 +32,20 @@ from tests.simulated.whole_system.trouble import (
     is_plain,
 )
 
-TRIPS_MAX = 20  # one way, for a connection, its login and a request
+TRIPS_MAX = 20  # The most one-way trips that a new connection, its login and one request take.
 _LOST_PRIMARY_ERRORS = "(?i)connection|pipe|unknown|clusterdown|loading|masternotfound"
 
 
 @dataclass
 class Strike:
-    """One occurrence of a fault."""
-
     site: Site
     rng: Random
     incident: Incident
-    primary: Node | None  # just before it
-    overlaps: bool  # another fault has not ended
+    primary: Node | None  # The primary just before the fault.
+    overlaps: bool  # True if another fault is still active.
 
     def pick_victim(self, nodes: list[Node] | None = None) -> Node:
-        """Any of these nodes, but most often the primary."""
+        """Pick a random node, with a bias toward the primary."""
         nodes = nodes or self.site.cluster.nodes
         is_primary = self.primary in nodes and self.rng.random() < 0.5
         return self.primary if is_primary else self.rng.choice(nodes)
@@ -56,24 +54,23 @@ class Strike:
         return self.pick_victim([n for n in self.site.cluster.nodes if n is not self.primary])
 
     def pick_all(self) -> list[Node]:
-        """All nodes, in a random order."""
         nodes = self.site.cluster.nodes
         return self.rng.sample(nodes, len(nodes))
 
     def keep_clients_busy(self) -> None:
-        """Let them hurry again and again, for about two seconds."""
+        """Trigger repeated bursts of client requests for about two seconds."""
         for _ in range(12):
             self.site.hurry_clients()
             time.sleep(self.rng.uniform(0, 0.3))
 
     def tell(self, text: str) -> None:
-        """Put the fault into the history, with the primary marked."""
+        """Record a description of the fault in the history, with the primary marked."""
         if self.primary is not None:
             text = text.replace(f"{self.primary}", f"{self.primary} (the primary)")
         history.note(text)
 
     def restart(self, node: Node) -> None:
-        """Restart a node. Once it is ready again, that excuses nothing more."""
+        """Restart a node. Errors and delays are allowed only until shortly after it is ready again."""
         failed, excuses = self.site.trouble.failed, self.incident.excuses
         failed_count, excuse_count = len(failed), len(excuses)
         self.excuse_stop(node)
@@ -97,17 +94,17 @@ class Strike:
         return self.site.trouble.add(self.incident.excuses[-1])
 
     def excuse_own_clients(self, node: Node, harms: Harm = Harm.NONE) -> None:
-        """Excuse the errors and waits of a node's plain clients, and these further harms."""
-        backoff_s = math.inf if Harm.LOST_RESET in harms else 0.0  # of TCP's retransmissions
+        """Allow errors, delays and ``harms`` for the clients that connect directly to this node."""
+        backoff_s = math.inf if Harm.LOST_RESET in harms else 0.0
         self.excuse(Limit.OWN_NODE, lambda c: c.is_at(node), Harm.DISCONNECT | harms, backoff_s)
 
     def excuse_transfer(self) -> None:
-        """Excuse a planned change of the primary."""
+        """Allow the delays and the missed messages that a leadership transfer causes."""
         self._excuse_failover(is_any_client, EXIT_FAILOVER_S)
         self.excuse(Limit.MISSED_MESSAGES, is_plain, Harm.MISSED_MESSAGE)
 
     def excuse_stop(self, node: Node) -> None:
-        """Excuse a planned stop, in which subscribers that can move miss nothing."""
+        """Allow the effects of a planned stop. Only direct subscribers may miss messages."""
         self.excuse_own_clients(node)
         self._excuse_failover(self.reach_users_of(node), EXIT_FAILOVER_S)
         self.excuse(Limit.MISSED_MESSAGES, is_plain, Harm.MISSED_MESSAGE)
@@ -115,12 +112,12 @@ class Strike:
         self._count_failure(node)
 
     def excuse_exit(self, node: Node) -> None:
-        """Excuse the end of a node's process, which closes its connections."""
+        """Allow the effects of a node's exit, which closes its connections."""
         self._excuse_failure(node)
         self._excuse_failover(self.reach_users_of(node), EXIT_FAILOVER_S)
 
     def excuse_silence(self, node: Node, harms: Harm = Harm.NONE) -> None:
-        """Excuse a node that the others no longer hear. Its plain clients may suffer ``harms`` too."""
+        """Allow the effects of an unresponsive node, plus ``harms`` for its direct clients."""
         self._excuse_failure(node, harms)
         self._excuse_failover(self.reach_users_of(node), SILENT_FAILOVER_S)
         self._record_silence(node)
@@ -130,7 +127,7 @@ class Strike:
             self.excuse(Limit.LATE_FAILOVER, self.reach_users_of(node), wait_s=timeout_s)
 
     def _record_silence(self, node: Node) -> None:
-        """Note that a node falls silent, and whether it has just done so in its term as primary."""
+        """Record that a node stops answering, and whether it is a primary that does so again."""
         elected_s = self.site.elected_s.get(node.machine.name, math.inf)
         for incident in self.site.trouble.between(history.now_s - HANG_KEPT_S):
             if elected_s < incident.silent_since_s.get(node, -math.inf) < history.now_s:
@@ -142,12 +139,12 @@ class Strike:
         self._excuse_sickness(self.reach_users_of(node), SICK_NODE_FOUND_S)
 
     def excuse_delay(self, node: Node, delay_s: float) -> None:
-        """Excuse a link on which each packet takes longer. A request may need a new connection."""
+        """Allow the effects of a link that delays each packet by ``delay_s``."""
         self.excuse_silence(node)
         self._excuse_sickness(self.reach_users_of(node), SICK_NODE_FOUND_S + TRIPS_MAX * delay_s)
 
     def excuse_slow_link(self, node: Node, harms: Harm = Harm.NONE) -> None:
-        """Excuse a link that is saturated or lossy. Nothing limits the time that TCP takes on it."""
+        """Allow the effects of a saturated or lossy link, on which TCP may take any amount of time."""
         self.excuse_silence(node, harms | Harm.STALE_CACHE)
         self.excuse(Limit.SICK_NODE, self.reach_users_of(node), Harm.HOLD)
 
@@ -156,13 +153,13 @@ class Strike:
         return self.excuse(Limit.SICK_NODE, harms=Harm.HOLD | Harm.MISSED_MESSAGE)
 
     def excuse_refused_crowd(self) -> None:
-        """Excuse the node whose crowd gets errors. Its retries ask for several times the processor."""
+        """Allow overload at the node of the workload ``Crowd``, which retries each error."""
         if (crowded := self.site.crowded_node) is not None:
             reach, harms = self.reach_users_of(crowded), Harm.HOLD | Harm.ERROR
             self.excuse(Limit.SATURATED, reach, harms, errors="Timeout connecting")
 
     def excuse_cut_link(self, *ends: Node) -> None:
-        """Excuse a cut between two nodes. Unless one of them leads, it only costs messages."""
+        """Allow the effects of a cut link: only missed messages, unless one end is the primary."""
 
         def cuts_primary(client: Client) -> bool:
             return any(map(self._has_led, ends))
@@ -171,7 +168,7 @@ class Strike:
             return cuts_primary(client) and any(map(client.is_at, ends))
 
         self.excuse(Limit.MISSED_MESSAGES, harms=Harm.MISSED_MESSAGE)
-        # The secondary stays without a primary if no third node can take over, or not yet again.
+        # The cut-off secondary has no primary for as long as no third node can take over.
         self.excuse(Limit.SICK_NODE, is_at_an_end, Harm.HOLD)
         without_primary = self.excuse(Limit.OWN_NODE, is_at_an_end, Harm.ERROR | Harm.CLOSE)
         without_primary.began_s += self.site.setup.election_timeouts_s[0]
@@ -181,18 +178,18 @@ class Strike:
         self._count_failure(*ends)
 
     def excuse_lost_majority(self) -> None:
-        """Excuse a time in which no node serves. Clients that can move fail only after their search."""
+        """Allow the effects of a lost majority, in which no node serves."""
         harms = Harm.HOLD | Harm.CLOSE | Harm.MISSED_MESSAGE | Harm.STALE_CACHE
         self.excuse(Limit.NO_MAJORITY, harms=harms, wait_s=SILENT_FAILOVER_S)
         self.excuse(Limit.NO_MAJORITY, is_plain, Harm.ERROR)
-        # A request may have begun its search during an earlier fault.
+        # The failover timeout of a request may have started during an earlier fault.
         first = self.site.trouble.between(history.now_s)[0]
         after_search = self.excuse(Limit.NO_MAJORITY, can_move, Harm.ERROR)
         after_search.began_s = first.began_s + FAILOVER_TIMEOUT_S - 1
         self.site.trouble.failed += [{node} for node in self.site.cluster.nodes]
 
     def reach_users_of(self, node: Node) -> Reach:
-        """All clients if the node has been the primary. Otherwise, those that may be connected to it."""
+        """Return a test for the clients that may depend on this node. All depend on a primary."""
         return lambda c: self._has_led(node) or c.route is not Route.NODE or c.node is node
 
     def _has_led(self, node: Node) -> bool:
@@ -201,14 +198,15 @@ class Strike:
 
     def _excuse_failure(self, node: Node, harms: Harm = Harm.NONE) -> None:
         self.excuse_own_clients(node, harms)
-        if not node.is_witness:  # which has no clients
+        if not node.is_witness:
             self.excuse(Limit.MISSED_MESSAGES, harms=Harm.MISSED_MESSAGE)
             self.excuse(Limit.MOVE, can_move, Harm.CLOSE)
         self._count_failure(node)
 
     def _excuse_failover(self, reaches: Reach, wait_s: float) -> None:
         self.excuse(Limit.FAILOVER, reaches, wait_s=wait_s)
-        if self.site.setup.has("--secondaries"):  # a primary that steps down closes its connections
+        # With ``--secondaries refuse``, a primary that steps down closes its connections.
+        if self.site.setup.has("--secondaries"):
             self.excuse(Limit.REDIRECT, reaches, Harm.CLOSE)
             self.excuse(
                 Limit.REDIRECT,
@@ -222,7 +220,7 @@ class Strike:
         self.excuse(Limit.SICK_NODE, reaches, Harm.HOLD if is_never_found else Harm.NONE, found_s)
 
     def _count_failure(self, *nodes: Node) -> None:
-        """Record a node, or the link between two, as failed, and see whether a whole majority is left."""
+        """Record a failed node or link. If no majority is left, allow the effects of that too."""
         failed = self.site.trouble.failed
         failed.append({*nodes})
         voters = [each for each in self.site.cluster.nodes if "--learner" not in each.flags]

@@ -1,4 +1,4 @@
-"""The death of a machine with blocked workers. Each job that has not reached it must return (G12)."""
+"""Kills a machine with blocked workers. Each job that has not reached it must return to its queue."""
 
 from __future__ import annotations
 
@@ -21,20 +21,23 @@ from tests.simulated.whole_system.limits import JOB_RETURN_S
 
 REMOTE_PROXY = "behind a remote proxy"
 ROUTES = Route.NODE, Route.PROXY, Route.LIBRARY, REMOTE_PROXY
-# When a job is pushed. Two seconds after the death, the machine is known to be silent.
+# When a job is pushed, relative to the death of the workers' machine.
 MOMENTS = BEFORE, SOON, LATER = "just before its death", "just after it", "seconds after it"
-SILENT_S = 3  # between the last two
-KEEPALIVE_S = 25  # so that a plain worker's job, too, returns within JOB_RETURN_S
+# The pause before the ``LATER`` jobs. A node notices a silent machine after two seconds.
+SILENT_S = 3
+# Short enough that a directly connected worker's job also returns within JOB_RETURN_S.
+KEEPALIVE_S = 25
 
 
 class _Workers:
-    """A machine with a blocked worker for each route and moment. Each has a queue of its own."""
+    """A machine with one blocked worker and one queue for each route and push time."""
 
     def __init__(self, strike: Strike, remote_proxy: Address) -> None:
         self._site, self._rng, self._remote_proxy = strike.site, strike.rng, remote_proxy
         self.machine = self._site.add_machine("worker")
         self.queues = [self.name_queue(*each) for each in product(ROUTES, MOMENTS)]
-        # These two may acknowledge a job that their worker never sees: docs/QUEUES.md.
+        # These jobs may be lost: a local proxy or the library can acknowledge one just before the
+        # worker dies (docs/QUEUES.md).
         self._received = {self.name_queue(route, BEFORE) for route in (Route.PROXY, Route.LIBRARY)}
         self._site.start_proxy(self.machine)
         for route, moment in product(ROUTES, MOMENTS):
@@ -43,7 +46,7 @@ class _Workers:
             )
 
     def name_queue(self, route: str, moment: str) -> str:
-        """It has the machine's name, because an earlier one's worker may still be blocked at a node."""
+        """Return a queue name unique to this machine. Older workers may still be blocked."""
         return f"{self.machine.name} {route}, pushed {moment}"
 
     def _pop(self, route: str, queue: str) -> None:
@@ -61,7 +64,7 @@ class _Workers:
             process.kill()
 
     def list_missing(self) -> list[str]:
-        """The queues whose job is neither there, nor has reached the machine."""
+        """Return the queues whose job is gone, although no worker has received it."""
         with self._site.cluster.primary().connect() as connection:
             due = (queue for queue in self.queues if queue not in self._received)
             return [queue for queue in due if connection.call("LLEN", queue) != 1]
@@ -71,7 +74,7 @@ class _Workers:
 def death_of_a_worker(strike: Strike):
     site, rng = strike.site, strike.rng
     with (
-        site.suspend_idle_timeout(),  # for the producer
+        site.suspend_idle_timeout(),
         site.run_remote_proxy() as address,
         site.cluster.primary().connect() as producer,
     ):
@@ -86,14 +89,14 @@ def death_of_a_worker(strike: Strike):
         time.sleep(rng.uniform(0, 0.005 * site.setup.slowdown))
         strike.tell(f"the machine {workers.machine.name} dies")
         with network.cut((workers.machine, None)):
-            time.sleep(0.05)  # the workers read what has reached their machine
+            time.sleep(0.05)  # Let the workers read what has already reached their machine.
             workers.kill()
             for moment, pause_s in (SOON, rng.uniform(0, 2)), (LATER, SILENT_S):
                 time.sleep(pause_s)
                 push_jobs(moment)
             for _ in workers.queues:
                 require(producer.read())
-            site.become_idle()  # the wait is long, and an idle cluster is cheaper to simulate
+            site.become_idle()  # The wait is long, and an idle cluster is cheaper to simulate.
             if taken := [queue for queue in workers.list_missing() if queue.endswith(LATER)]:
                 history.fail("durability", f"a silent worker was sent a job: {taken[0]}")
             _, usual_s = producer.call("CONFIG", "GET", "tcp-keepalive")

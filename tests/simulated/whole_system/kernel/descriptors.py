@@ -1,7 +1,7 @@
 """File descriptors of the simulated kernel: each process's table, pipes, eventfd, poll and epoll.
 
-Files on a disk keep their real descriptors. All others have numbers from FIRST_FD on, and like Linux
-a process gives out the lowest that is free, so that a number used after its close hits another file.
+Files on a disk keep their real descriptors. All others are numbered from FIRST_FD on. As on Linux,
+the lowest free number is reused, so a use after close can hit another file.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ def fail(code: int) -> NoReturn:
 
 
 class File:
-    """What a descriptor refers to. ``read`` and ``write`` never wait: they raise BlockingIOError."""
+    """An open file. ``read`` and ``write`` never wait: they raise BlockingIOError."""
 
     def __init__(self) -> None:
-        self.fd_count = 0  # descriptors, and system calls that wait for it
+        self.fd_count = 0  # Counts the descriptors and the blocked system calls that refer to it.
         self.is_blocking = True
         self.watchers: Watchers = {}
-        self.epolls: dict[tuple[Epoll, int], None] = {}  # each with the number that it has there
+        self.epolls: dict[tuple[Epoll, int], None] = {}
 
     def events(self) -> int:
-        """What ``poll`` reports now."""
+        """Return the events that ``poll`` would report now."""
         raise NotImplementedError
 
     def read(self, size: int) -> bytes:
@@ -57,10 +57,10 @@ class File:
         fail(errno.EBADF)
 
     def close(self) -> None:
-        """The last descriptor was closed."""
+        """Release the file. This is called when its last descriptor is closed."""
 
     def notify(self) -> None:
-        """Tell all who wait that ``events`` may have changed."""
+        """Wake the threads and the epoll objects that wait for this file's events."""
         wake_all(self.watchers)
         for epoll, fd in self.epolls:
             epoll.mark_changed(fd)
@@ -76,7 +76,7 @@ class File:
         fail(errno.EAGAIN)
 
     def wait_for(self, events: int, timeout_s: float | None) -> bool:
-        """Wait for one of the events, an error or a hangup. False after the timeout."""
+        """Wait for one of the events, an error or a hangup. Return False after the timeout."""
         wanted = events | _ALWAYS_REPORTED
         return bool(wait_until(lambda: self.events() & wanted, [self.watchers], timeout_s))
 
@@ -112,7 +112,7 @@ class FileTable:
 
     @contextmanager
     def keeping_open(self, *files: File) -> Iterator[None]:
-        """A system call holds its files, so a close by another thread does not wake it."""
+        """Keep files open during a system call, even if another thread closes them."""
         self._kept_open += files
         for file in files:
             file.fd_count += 1
@@ -155,14 +155,14 @@ def write_fd(fd: int, data: bytes | memoryview) -> int:
     if not file.is_blocking:
         return file.write(data)
     written = file.call_when_ready(POLLOUT, None, file.write, data)
-    with suppress(BrokenPipeError):  # then the count tells how far it got
+    with suppress(BrokenPipeError):
         while written < len(data):
             written += file.call_when_ready(POLLOUT, None, file.write, memoryview(data)[written:])
     return written
 
 
 class RawFile(io.RawIOBase):
-    """What ``open`` gives for a simulated descriptor, without a buffer."""
+    """The unbuffered file object that ``open`` returns for a simulated descriptor."""
 
     def __init__(self, fd: int) -> None:
         self._fd, self._table = fd, own_table()
@@ -233,7 +233,7 @@ class PipeWriter(File):
         if not self._reader.fd_count:
             fail(errno.EPIPE)
         part = data[: PIPE_BYTES - len(self._reader.buffer)]
-        if len(part) < min(len(data), PIPE_BUF):  # a short write is atomic
+        if len(part) < min(len(data), PIPE_BUF):  # A write of up to PIPE_BUF bytes is atomic.
             fail(errno.EAGAIN)
         self._reader.buffer += part
         self._reader.notify()
@@ -311,7 +311,7 @@ class Epoll(File):
     def __init__(self) -> None:
         super().__init__()
         self._registered: dict[int, tuple[File, int]] = {}
-        self._candidates: dict[int, None] = {}  # those that were ready, or have changed since
+        self._candidates: dict[int, None] = {}  # The descriptors that may be ready.
         self._table = own_table()
         self._fd = self._table.add(self)
 
@@ -322,7 +322,8 @@ class Epoll(File):
         target = self._table.get(fd := fd_of(file))
         if (self, fd) in target.epolls:
             fail(errno.EEXIST)
-        if fd in self._registered:  # an earlier file of this number, which is open elsewhere
+        # The number was reused, while another descriptor keeps its earlier file open.
+        if fd in self._registered:
             self.forget(fd)
         self._registered[fd] = target, events | _ALWAYS_REPORTED
         target.epolls[self, fd] = None
@@ -354,7 +355,8 @@ class Epoll(File):
         ready = wait_until(self._find_ready, [self.watchers], _timeout_s(timeout, 1))
         if 0 < maxevents < len(ready):
             del ready[maxevents:]
-            for fd, _ in ready:  # the others come first next time
+            # Rotate, so that the other descriptors come first next time.
+            for fd, _ in ready:
                 self._candidates[fd] = self._candidates.pop(fd)
         return ready
 
@@ -369,14 +371,15 @@ class Epoll(File):
         return ready
 
     def close(self) -> None:
-        if self.fd_count:  # called as the method of ``select.epoll``
+        # The caller is ``epoll.close()``, so the descriptor is still open.
+        if self.fd_count:
             self._table.close(self._fd)
         for fd in [*self._registered]:
             self.forget(fd)
 
 
 def _timeout_s(timeout: float | None, units_per_s: int) -> float | None:
-    """A poll's timeout in seconds. Python rounds it up to a millisecond."""
+    """Convert a poll's timeout to seconds, rounded up to a millisecond as Python does."""
     if timeout is None or timeout < 0:
         return None
     return -(-timeout * 1000 // units_per_s) / 1000

@@ -1,9 +1,10 @@
-"""The disks of simulated machines: each is a small tmpfs, so it fills up for SQLite too.
+"""The disks of simulated machines. Each is a small real tmpfs, so that it can fill up for SQLite
+too.
 
-They are mounted in a mount namespace of this run, under a path that is the same in each run, and
-vanish with it. The run also gets an empty network namespace: nothing in it can reach a real socket.
-A sync and a statement of SQLite take simulated time.
-A power cut can undo what ``pwrite`` has written since, as to the log.
+The disks are mounted in a private mount namespace, under the same path in each run. The run also
+gets an empty network namespace, so it can't reach a real socket.
+
+A sync and an SQLite statement take simulated time. A power cut can undo unsynced ``pwrite`` calls.
 """
 
 from __future__ import annotations
@@ -34,20 +35,20 @@ USER_ID = 1000
 STATEMENT_S = 100e-6
 RWF_DSYNC = 2
 _EXT4 = 0xEF53
-# A file with a later time has got it from the real clock. The simulated one stays far before this.
+# Simulated time never gets this far, so a later modification time is from the real clock.
 _REAL_TIME_S_MIN = 1_750_000_000
 _NEW_NAMESPACES = 0x10000000 | 0x20000 | 0x40000000  # CLONE_NEWUSER, CLONE_NEWNS, CLONE_NEWNET
 _MS_REMOUNT, _MS_REC, _MS_PRIVATE = 32, 1 << 14, 1 << 18
 _libc = ctypes.CDLL(None, use_errno=True)
-_disks: dict[int, Disk] = {}  # by device number
+_disks: dict[int, Disk] = {}  # Keyed by device number.
 
 
 class NamespaceError(Exception):
-    """This system does not let a process have its own mounts."""
+    """This system does not allow a process to create user and mount namespaces."""
 
 
 def enter_namespaces() -> None:
-    """Give this process its own users, mounts and network. Raises NamespaceError."""
+    """Move this process into new user, mount and network namespaces. Raises NamespaceError."""
     uid, gid = posix.getuid(), posix.getgid()
     try:
         _check(_libc.unshare(_NEW_NAMESPACES))
@@ -62,7 +63,7 @@ def enter_namespaces() -> None:
             "`unshare -Urmn true` works; on Ubuntu, set kernel.apparmor_restrict_unprivileged_userns=0"
         ) from error
     if (cgroups := Path("/sys/fs/cgroup")).exists():
-        _mount(cgroups, 4096)  # nodes would heed the real machine's limits
+        _mount(cgroups, 4096)  # Hide the cgroups, or the nodes would use the real machine's limits.
     os.chdir(MOUNT_ROOT)
 
 
@@ -77,18 +78,15 @@ def _mount(path: Path, size_bytes: int, flags: int = 0) -> None:
 
 
 class Disk:
-    """One machine's file system."""
-
     def __init__(self, machine: Machine, size_bytes: int, sync_s: float = 1e-3) -> None:
         self.path = MOUNT_ROOT / machine.name
         self.size_bytes = size_bytes
-        self.sync_s = sync_s  # on average
-        self.has_durable_writes = False  # whether it honors RWF_DSYNC
-        self.is_stuck = False  # then no sync ends
-        self.failing_sync_count = 0  # so many of the next syncs fail with EIO
-        self.unsynced: dict[
-            int, list[tuple[int, bytes]]
-        ] = {}  # by inode: where, and what was there
+        self.sync_s = sync_s  # The average duration of a sync.
+        self.has_durable_writes = False  # Whether the file system honors RWF_DSYNC.
+        self.is_stuck = False  # While this is true, no sync ends.
+        self.failing_sync_count = 0  # This many of the next syncs fail with EIO.
+        # For each inode: the offset and the previous bytes of each unsynced write.
+        self.unsynced: dict[int, list[tuple[int, bytes]]] = {}
         self.path.mkdir()
         self._mount_empty()
         machine.disk = self
@@ -107,7 +105,7 @@ class Disk:
         self.size_bytes = size_bytes
 
     def lose_unsynced_writes(self) -> None:
-        """Undo the latest of each file's ``pwrite`` calls that no sync has followed, or all of them."""
+        """Undo a random number of each file's latest unsynced ``pwrite`` calls."""
         for path in sorted(self.path.rglob("*")):
             writes = self.unsynced.get(posix.stat(path).st_ino, [])
             kept_count = kernel.random.choice((0, kernel.random.randint(0, len(writes))))
@@ -119,8 +117,8 @@ class Disk:
     def replace(self) -> None:
         """Mount a new file system in place of this one, with copies of the files.
 
-        A killed process has closed nothing, and SQLite's connections can't be dropped without their
-        writing. So they keep the old files, with their locks, which nobody else sees any more.
+        A killed simulated process still has its SQLite connections open, and closing them would
+        write. They keep the old files and their locks, which no later process sees.
         """
         old = posix.open(self.path, os.O_RDONLY)
         self._mount_empty()
@@ -129,7 +127,7 @@ class Disk:
         posix.close(old)
 
     def list_open_files(self) -> list[str]:
-        """The path for each descriptor that refers to this disk."""
+        """Return the path of each open descriptor on this disk."""
         links = (f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd"))
         own = (each for each in links if os.path.exists(each))
         return [os.readlink(each) for each in own if posix.stat(each).st_dev == self.device]
@@ -162,7 +160,7 @@ def _copy_file(old: Path, new: Path, size_bytes: int) -> None:
         while True:
             try:
                 start = os.lseek(source.fileno(), end, os.SEEK_DATA)
-            except OSError:  # only a hole is left
+            except OSError:  # The rest of the file is a hole.
                 return
             end = os.lseek(source.fileno(), start, os.SEEK_HOLE)
             posix.pwrite(target.fileno(), os.pread(source.fileno(), end - start, start), start)
@@ -172,7 +170,7 @@ def _copy_file(old: Path, new: Path, size_bytes: int) -> None:
 
 
 def _with_simulated_time(real_stat, file, **options) -> os.stat_result:
-    """A file's status. If it was written since it last had a simulated time, it gets the present one."""
+    """Stat a file. First replace a real modification time with the simulated time."""
     status = real_stat(file, **options)
     if status.st_mtime > _REAL_TIME_S_MIN and status.st_dev in _disks:
         now_ns = int(wall_time() * 1e9)
@@ -211,9 +209,8 @@ def write_at(fd: int, data: bytes, offset: int) -> int:
     offer_core(SYSTEM_CALL_S + len(data) * BYTE_S)
     status = posix.fstat(fd)
     if (disk := _disks.get(status.st_dev)) is not None:
-        with open(
-            f"/proc/self/fd/{fd}", "rb", buffering=0
-        ) as file:  # ``fd`` may be only for writing
+        # Open the file again, because ``fd`` may be write-only.
+        with open(f"/proc/self/fd/{fd}", "rb", buffering=0) as file:
             before = posix.pread(file.fileno(), len(data), offset).ljust(len(data), b"\0")
         disk.unsynced.setdefault(status.st_ino, []).append((offset, before))
     return posix.pwrite(fd, data, offset)
@@ -228,13 +225,13 @@ def write_durably_at(fd: int, buffers: list[bytes], offset: int, flags: int) -> 
 
 
 def read_file_system_type(path: str) -> int:
-    """Stands in for ``statfs``. The product does not trust RWF_DSYNC on an unknown type."""
+    """Stands in for ``statfs``. The product uses RWF_DSYNC only on a known file system."""
     disk = _disks.get(posix.stat(path).st_dev)
     return _EXT4 if disk and disk.has_durable_writes else 0
 
 
 class SqliteConnection(sqlite3.Connection):
-    """Other threads run during a statement, as they do while SQLite has released Python's lock."""
+    """Makes each statement take simulated time, during which other threads can run."""
 
     def execute(self, sql: str, *args: object) -> sqlite3.Cursor:
         self._take_time(sql)

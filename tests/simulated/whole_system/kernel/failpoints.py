@@ -1,8 +1,8 @@
-"""Stops a process at a step of its work, so that a fault can strike exactly there.
+"""Freezes a process at a random step of its work, so that a fault can hit exactly there.
 
-A *step* is a place in the product from which a thread makes a system call or takes a lock. At a
-random moment, a process nearly always waits or does what it does most often. Here each step gets
-one draw, whether it is taken once, as in saving a vote, or a thousand times.
+A *step* is a place in the product that makes a system call or takes a lock. A fault at a random
+time would nearly always hit a wait or a hot path. Here each step gets one chance, whether it runs
+once, as in saving a vote, or a thousand times.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from tests.simulated.whole_system.kernel.scheduler import (
     wake_all,
 )
 
-CALLER_COUNT = 3  # that tell two steps apart
+CALLER_COUNT = 3  # A step is identified by this many of the product's stack frames.
 
 
 class Failpoint:
-    """Watches the processes of one machine, and stops one at a step that is new to it."""
+    """Watches the processes of one machine, and freezes one of them at a random step of its work."""
 
     def __init__(self, machine: Machine, chance: float) -> None:
-        """The smaller the chance of each step, the later the failpoint is reached, if at all."""
+        """``chance`` is the probability of freezing at each step that has not been seen before."""
         self._machine, self._chance = machine, chance
         self._seen: set[tuple] = set()
         self._place = ""
@@ -38,7 +38,7 @@ class Failpoint:
 
     @contextmanager
     def reached(self, timeout_s: float) -> Iterator[str]:
-        """Wait for the step, and hold its process there. Gives its place, or "" after the timeout."""
+        """Wait until a process is frozen, and yield where. Yield "" after the timeout."""
         wait_until(lambda: self._place, [self._watchers], timeout_s)
         self._machine.on_step = None
         try:

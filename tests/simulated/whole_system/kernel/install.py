@@ -1,7 +1,8 @@
-"""Puts the simulated kernel under Python's standard library, and then imports the product on it.
+"""Replaces parts of Python's standard library with the simulated kernel, and then imports the
+product.
 
-The product has no branch for the simulator. ``_replace_seams`` lists the few of its functions that
-go around the standard library, or that would act on the real process that all simulated ones share.
+The product has no code for the simulator. ``_replace_seams`` patches its few functions that bypass
+the standard library, or that would affect the real process that all simulated ones share.
 """
 
 from __future__ import annotations
@@ -66,12 +67,12 @@ from tests.simulated.whole_system.kernel.scheduler import (
     wall_time,
 )
 
-# These need packages or a terminal that no simulated program has.
+# These modules need packages or a terminal that simulated programs do not have.
 _NOT_IMPORTED = ("kvstore.django", "kvstore.testing", "kvstore.cli.manual_build", "raft.testing")
 _NOT_IMPORTED += ("kvstore.redis.celery", "kvstore.redis.rq", "kvstore.client.repl", "raft.build")
 _NOT_IMPORTED += ("kvstore.client.command_line", "kvstore.client.prompt_transaction")
 
-LUA_STEP_S = 200e-6  # for 10,000 instructions
+LUA_STEP_S = 200e-6  # The simulated time for 10,000 Lua instructions.
 _COUNT_LUA_INSTRUCTIONS = b"""
 local charge, sethook = ..., debug.sethook
 local function count() charge() end
@@ -87,9 +88,10 @@ _real_open, _real_seed = io.open, random.Random.seed
 
 
 def install(main_module: str) -> None:
-    """Make this real process a simulation for good, and import the product and the test's module."""
+    """Install the simulated kernel for good, and import the product and ``main_module``."""
     gc.disable()
-    threading._active[threads.get_ident()] = threading.main_thread()  # a fork looks for it there
+    # Python's handler for a fork looks up the current thread in this table.
+    threading._active[threads.get_ident()] = threading.main_thread()
     for target, members in _stand_ins().items():
         for name, value in members.items():
             setattr(target, name, value)
@@ -98,13 +100,14 @@ def install(main_module: str) -> None:
     _separate_clients()
     _import_product(ROOT)
     importlib.import_module(main_module)
-    _hash_by_age(sys.modules["redis.connection"].AbstractConnection)  # a pool has a set of them
+    # redis-py's pool keeps its connections in a set, whose order must be repeatable.
+    _hash_by_age(sys.modules["redis.connection"].AbstractConnection)
     gc.collect()
     _real_freeze()
 
 
 def import_release(version: str) -> None:
-    """Import the server of a released version too. ``Program`` can then run it."""
+    """Import a released version of the product too, so that a ``Program`` can run it."""
     releases.ReleaseFinder(version).install()
     _replace_seams(version)
     _import_product(releases.trees[version], version)
@@ -115,7 +118,7 @@ def reseed(seed: int) -> None:
     kernel.random.seed(f"kernel {seed}")
     _entropy.seed(f"entropy {seed}")
     random.seed(f"programs {seed}")
-    kernel.calls.clear()  # those of the imports
+    kernel.calls.clear()  # Do not charge the run for the calls made during imports.
 
 
 def _do_nothing(*args: object, **options: object) -> None:
@@ -132,13 +135,13 @@ class _Datetime(datetime.datetime):
 
 
 def _read_clock(clock: int) -> float:
-    if clock < 0:  # the processor time of a process: see clock_getcpuclockid(3)
+    if clock < 0:  # A negative id names the CPU clock of a process: see clock_getcpuclockid(3).
         return find_program(~(clock >> 3)).cpu_s
     return wall_time() if clock == time.CLOCK_REALTIME else monotonic()
 
 
 def _by_descriptor(real: Callable, simulated: Callable) -> Callable:
-    """A system call that is real for a file on a disk, and simulated for all other descriptors."""
+    """Return a system call that is real for files on a disk, and simulated for the rest."""
 
     def call(fd, *args, **options):
         is_simulated = isinstance(fd, int) and fd >= FIRST_FD
@@ -152,7 +155,7 @@ def _set_blocking(fd: int, is_blocking: bool) -> None:
 
 
 def _new_lua_runtime(**options: object):
-    """A Lua whose instructions take time, as the calls of Python's functions do."""
+    """Return a Lua runtime whose instructions take simulated time."""
     if not own_program().machine.has_lua:
         raise ImportError("No module named 'lupa'")
     runtime = _LuaRuntime(**options)
@@ -163,7 +166,7 @@ def _new_lua_runtime(**options: object):
 def _stand_ins() -> dict[object, dict[str, object]]:
     open_file = _by_descriptor(_real_open, lambda fd, *args, **options: RawFile(fd))
     environ = _ProcessDict()
-    environ.update(os.environ)  # for the real process
+    environ.update(os.environ)  # Code outside any simulated process keeps the real environment.
     return {
         builtins: {
             COUNT_CALL: kernel.calls.append,
@@ -227,7 +230,7 @@ def _stand_ins() -> dict[object, dict[str, object]]:
             "eventfd": descriptors.open_eventfd,
             "pwrite": disks.write_at,
             "pwritev": disks.write_durably_at,
-            "RWF_DSYNC": disks.RWF_DSYNC,  # which some builds of Python lack
+            "RWF_DSYNC": disks.RWF_DSYNC,  # Some builds of Python lack this constant.
             "fsync": disks.sync,
             "fdatasync": disks.sync,
             "sync": _do_nothing,
@@ -265,7 +268,7 @@ def _stand_ins() -> dict[object, dict[str, object]]:
 
 
 class _ProcessDict(UserDict):
-    """A dictionary with other items in each process."""
+    """A dictionary that has separate contents in each simulated process."""
 
     def __init__(self) -> None:
         self._by_pid: dict[int, dict] = defaultdict(dict)
@@ -276,18 +279,18 @@ class _ProcessDict(UserDict):
 
 
 def _replace_seams(version: str = "") -> None:
-    """Replace members of the product's modules, each before other modules import it by name."""
+    """Patch members of the product's modules, each before another module can import it by name."""
 
     def read_no_file(path: str) -> bytes:
         raise FileNotFoundError(path)
 
     seams = {
-        # Calls through ctypes. The product has fallbacks for systems that lack them.
+        # Turn off calls through ctypes. The product has fallbacks for systems that lack them.
         "raft.util.libc": {
             **dict.fromkeys(("_libc_send", "_libc_recv", "_libc_write")),
             "file_system_type": disks.read_file_system_type,
         },
-        # These would read or change the real process.
+        # These functions would read or change the real process.
         "kvstore.persistence.state_schema": {"keep_temporary_files_in": _do_nothing},
         "kvstore.system.background_process": {"_lower_priority": _do_nothing},
         "kvstore.state.memory_budget": {"physical_memory_bytes": lambda: 16 << 30},
@@ -297,7 +300,7 @@ def _replace_seams(version: str = "") -> None:
         "kvstore.daemon.log_output": {"configure_logging": _do_nothing},
     }
     moved = importlib.import_module("kvstore.aliases").MOVED_MODULES
-    # A release that lacks a module's present file has that module under its former name.
+    # An older release may have a module under its former name.
     former = {
         new: old
         for old, new in moved.items()
@@ -314,7 +317,7 @@ def _replace_members(module: str, members: dict[str, object]) -> None:
 
 
 def _separate_clients() -> None:
-    """Give each client process its own knowledge of the nodes."""
+    """Give each simulated process its own copy of the client modules' global state."""
     for module, *names in (
         ("kvstore.failover.nodes", "_nodes", "_clusters", "_abandoned"),
         ("kvstore.redis.discovery", "_clusters"),
@@ -330,7 +333,7 @@ def _separate_clients() -> None:
 
 
 def _import_product(tree: Path, version: str = "") -> None:
-    """Import all of it now: the calls of a late import would cost time in one run, not in another."""
+    """Import the whole product now, because a lazy import would distort a run's timing."""
     paths = [path for name in PRODUCT for path in sorted((tree / name).rglob("*.py"))]
     modules = [".".join(path.relative_to(tree).with_suffix("").parts) for path in paths]
     for module in [*modules, "kv_store_server", "cluster_manager"]:
@@ -340,7 +343,8 @@ def _import_product(tree: Path, version: str = "") -> None:
 
 # ---- Hashes ------------------------------------------------------------------------------------
 
-_slotted: dict[int, tuple[int, object]] = {}  # keeps them alive, so that no address is reused
+# Serial numbers of objects without a ``__dict__``. The objects are kept alive, so no id is reused.
+_slotted: dict[int, tuple[int, object]] = {}
 
 
 def _serial_number(self: object) -> int:
@@ -353,7 +357,7 @@ def _serial_number(self: object) -> int:
 
 
 def _hash_by_age(cls: type) -> type:
-    """Hash a class's objects by a serial number: sets iterate by hash, and addresses differ in a replay."""
+    """Hash a class's objects by serial number, so that sets iterate alike in each replay."""
     hashes = [vars(base)["__hash__"] for base in cls.__mro__[:-1] if "__hash__" in vars(base)]
     cls.__hash__ = next((each for each in hashes if each is not _serial_number), _serial_number)
     return cls

@@ -1,9 +1,9 @@
-"""Imports the product with a counter at the top of each function, as a coverage tool does.
+"""Imports the product with a call counter at the top of each function, as a coverage tool does.
 
-The counter is what work costs on the simulated processor, and tells which functions a run has
-reached. A function whose name ends in ``_locked`` also checks that its caller holds the lock, and
-each class gets a hash that does not depend on addresses. No file of the product changes: the code
-is cached beside Python's own, under another name.
+The counts determine the simulated CPU time, and show which functions a run has reached. A function
+whose name ends in ``_locked`` also checks that its caller holds the lock, and each class gets a
+hash that does not depend on addresses. No source file changes: the bytecode is cached under a
+separate name.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ PRODUCT = ("kvstore", "raft", "kv_store_server", "cluster_manager")
 COUNT_CALL, CHECK_LOCK, FIX_HASH = "__count_call__", "__check_lock__", "__fix_hash__"
 
 _PRODUCT_PATHS = tuple(str(ROOT / name) for name in PRODUCT)
-_FILE_LOCK_USERS = ("kvstore/manager/manager.py",)  # there, ``_locked`` means a file's lock
+# In these files, ``_locked`` refers to a file lock.
+_FILE_LOCK_USERS = ("kvstore/manager/manager.py",)
 _CACHE_SUFFIX = f".counted-{crc32(Path(__file__).read_bytes()):x}.pyc"
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
-# Deliberate bugs: a file's source by its path from the root, in place of what the disk has.
+# Source text with a planted bug, by relative path. It is imported in place of the file on disk.
 replaced_sources: dict[str, str] = {}
 
 
@@ -36,12 +37,12 @@ def is_product_file(path: str) -> bool:
 
 
 def short_path(text: str) -> str:
-    """The text without the project's root in its paths, so that it is the same in each clone."""
+    """Remove the project's root from a text's paths, so that it is the same in each clone."""
     return text.replace(f"{ROOT}/", "")
 
 
 def list_functions(node: ast.AST, prefix: str = "") -> Iterator[tuple[str, Function]]:
-    """Each function under ``node``, with its qualified name."""
+    """Yield each function under ``node``, with its qualified name."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, Function):
             yield prefix + child.name, child

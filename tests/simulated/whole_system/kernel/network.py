@@ -19,25 +19,26 @@ class Network:
     """Decides whether a packet arrives, and when."""
 
     def __init__(self) -> None:
-        self.machines: dict[str, Machine] = {}  # by address
-        # Addresses that lead to another one for each connection, as a Kubernetes service does.
+        self.machines: dict[str, Machine] = {}
+        # Load balancers: each address has a function that picks the target of a new connection.
         self.balancers: dict[Address, Callable[[], Address]] = {}
-        self.delay_s = 200e-6  # one way, on average
-        self.buffer_bytes = 256 << 10  # of each socket, in each direction
-        self.listen_queue_max = 4096  # net.core.somaxconn
-        self.extra_delay_s: Counter[Machine] = Counter()  # of all packets from and to a machine
+        self.delay_s = 200e-6  # The average one-way delay.
+        self.buffer_bytes = 256 << 10  # The size of each socket's send and receive buffer.
+        self.listen_queue_max = 4096
+        self.extra_delay_s: Counter[Machine] = Counter()
         self.loss_chance: Counter[Machine] = Counter()
-        # Asked for each packet with data. True: a gateway on its way drops the connection.
+        # Called for each packet with data. If it returns True, a gateway resets the connection.
         self.drops_connection: Callable[[Machine, Machine], bool] | None = None
-        # Called when a full listen queue drops a SYN: with the process that connects, the listener's
+        # Called when a full listen queue drops a SYN, with the connecting process, the listener's
         # machine, and the time until the next SYN.
         self.on_dropped_syn: Callable[[Process, Machine, float], None] = lambda *_: None
-        self.unassigned: set[Machine] = set()  # those that do not have their address yet
-        # The data that has met a closed socket at its first try, because that socket's FIN was lost.
-        # Its sender gets only a reset, and can't tell whether it was read.
+        self.unassigned: set[Machine] = set()  # The machines that do not have their address yet.
+        # Data that was sent to a closed socket because that socket's FIN was lost. The sender gets
+        # only a reset, and can't tell whether the data was read.
         self.bounced: list[bytes] = []
         self._bytes_per_s: dict[Machine, float] = {}
-        self._cuts: Counter[tuple[Machine, Machine | None]] = Counter()  # None: all others
+        # None stands for all other machines.
+        self._cuts: Counter[tuple[Machine, Machine | None]] = Counter()
 
     def add_machine(self, name: str, address: str, slowdown: float = 1.0) -> Machine:
         self.machines[address] = machine = Machine(name, address, slowdown)
@@ -47,7 +48,7 @@ class Network:
     def cut(self, *links: tuple[Machine, Machine | None]) -> Iterator[None]:
         """Drop the packets from the first machine of each pair to the second.
 
-        With None as the second, drop all packets between the first and any other.
+        If the second is None, drop all packets from and to the first machine.
         """
         self._cuts.update(links)
         try:
@@ -56,13 +57,13 @@ class Network:
             self._cuts -= Counter(links)
 
     def cut_briefly(self, machine: Machine, duration_s: float) -> None:
-        """Cut a machine off from all others. The caller does not wait for the end."""
+        """Cut a machine off from all others for ``duration_s``, and return at once."""
         self._cuts[machine, None] += 1
         kernel.call_later(duration_s, self._cuts.__isub__, Counter([(machine, None)]))
 
     @contextmanager
     def throttle(self, machine: Machine, bytes_per_s: float) -> Iterator[None]:
-        """Limit the speed of each connection of a machine, but for what the test itself sends."""
+        """Limit the speed of each connection of a machine, except for what the test sends."""
         self._bytes_per_s[machine] = bytes_per_s
         try:
             yield
@@ -78,7 +79,7 @@ class Network:
         self.unassigned.remove(machine)
 
     def delivers(self, source: Machine, target: Machine) -> bool:
-        """Whether a packet that is sent now arrives."""
+        """Decide whether a packet that is sent now arrives."""
         if source is target:
             return True
         if (cuts := self._cuts) and any(
@@ -89,7 +90,7 @@ class Network:
         return not chance or kernel.random.random() >= chance
 
     def transfer_s(self, source: Machine, target: Machine, size_bytes: int) -> float:
-        """How much longer this many bytes take, because a machine is throttled."""
+        """Return the extra time that this many bytes take if either machine is throttled."""
         if not (rates := self._bytes_per_s) or source is target or not source.slowdown:
             return 0.0
         return size_bytes / min(rates.get(source, math.inf), rates.get(target, math.inf))

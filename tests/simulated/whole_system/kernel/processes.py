@@ -41,9 +41,9 @@ from tests.simulated.whole_system.kernel.threads import (
     report_exception,
 )
 
-PYTHON_START_S = 0.05  # far less than a real one takes, which would only add idle time
+PYTHON_START_S = 0.05  # Far less than a real start takes, which would only add idle time.
 
-_programs: dict[int, Program] = {}  # by pid
+_programs: dict[int, Program] = {}
 
 
 class Program(Process):
@@ -58,7 +58,7 @@ class Program(Process):
         parent: Program | None = None,
     ) -> None:
         super().__init__(machine, name, parent)
-        self.release = ""  # the version whose modules its children run, if not the present one
+        self.release = ""  # The released version that child processes run; "" for the current one.
         self.fds = FileTable()
         self.inherited_real_fds: list[int] = []
         self.output = io.StringIO()
@@ -85,7 +85,8 @@ class Program(Process):
             report_exception("the main thread")
             status = 1
         if isinstance(status, str):
-            with suppress(OSError):  # as CPython does, if the parent has gone
+            # Like CPython, ignore a closed pipe.
+            with suppress(OSError):
                 sys.stderr.write(f"{status}\n")
             status = 1
         for thread in list_threads():
@@ -94,7 +95,7 @@ class Program(Process):
         self.exit(status or 0)
 
     def _release_resources(self) -> None:
-        """Close what the process had open. Its children die with it, as under systemd."""
+        """Close the process's descriptors, free its locks, and kill its children, as systemd would."""
         for child in [each for each in self.machine.processes if each.parent is self]:
             child.exit(-signal.SIGKILL)
         self.fds.close_all()
@@ -114,11 +115,11 @@ class Program(Process):
             wake_all(self.signal_watchers)
         elif number in self.signal_handlers:
             Thread(target=self.signal_handlers[number], name="signal", daemon=True).start_in(self)
-        elif number != signal.SIGURG:  # which is ignored by default
+        elif number != signal.SIGURG:  # SIGURG is ignored by default.
             self.exit(-number)
 
     def inherit(self, fd: int) -> int:
-        """Give this process a descriptor of the one that runs. Returns its number here."""
+        """Copy a descriptor of the calling process into this one, and return its new number."""
         if fd >= FIRST_FD:
             return self.fds.add(own_table().get(fd))
         self.inherited_real_fds.append(posix.dup(fd))
@@ -205,7 +206,7 @@ class Popen:
 
         name = f"{parent.name}/{args[2].rpartition('.')[2]}"
         self._child = child = Program(parent.machine, name, main, options.get("env"), parent)
-        # Linux keeps the numbers of inherited descriptors. Here they change, so the arguments do too.
+        # An inherited descriptor gets a new number here, so rewrite the arguments that name one.
         numbers = {str(fd): str(child.inherit(fd)) for fd in pass_fds}
         child.argv = [args[2], *(numbers.get(each, each) for each in args[3:])]
         self.args, self.pid = args, child.pid
@@ -214,7 +215,7 @@ class Popen:
         self.stderr = self._redirect("stderr", options.get("stderr"))
 
     def _redirect(self, name: str, target: int | None) -> RawFile | None:
-        """Connect a stream of the child. Returns the parent's end, if it is a pipe."""
+        """Redirect a standard stream of the child. For a pipe, return the parent's end."""
         child = self._child
         if target == subprocess.STDOUT:
             child.streams[name] = child.streams["stdout"]

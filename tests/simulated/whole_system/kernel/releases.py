@@ -1,7 +1,7 @@
-"""Imports released versions of the product beside the present one, for clusters that are upgraded.
+"""Imports released versions of the product beside the current one, to simulate upgrades.
 
 Their packages get a suffix, as in ``kvstore_0_10_0``. Their source is unchanged: each of their
-modules has an ``__import__`` of its own, which adds the suffix.
+modules has its own ``__import__``, which adds the suffix.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from tests.simulated.whole_system.kernel.instrumentation import PRODUCT, Instrum
 
 VERSIONS = [LAST_OF_A_LOWER_LEVEL, LAST_RELEASE]
 
-trees: dict[str, Path] = {}  # by version; empty without the repository's history
+trees: dict[str, Path] = {}  # The source tree of each version. Empty without the Git history.
 
 
 def unpack_releases() -> None:
-    """Fill ``trees``. Call this while processes are still real."""
+    """Fill ``trees``. This runs real processes, so call it before the kernel is installed."""
     with suppress(pytest.skip.Exception):
         trees.update({version: cached_tree(version) for version in VERSIONS})
 
 
 def name_in_release(module: str, version: str) -> str:
-    """The name by which a module is imported from that release. "" is the present version."""
+    """Return the import name of a module in a release. The version "" is the current one."""
     package, dot, rest = module.partition(".")
     if not version or package not in PRODUCT:
         return module

@@ -23,20 +23,20 @@ from random import Random
 
 from greenlet import greenlet
 
-# What work costs on a machine whose ``slowdown`` is 1. A lone SET then takes a node about as much
-# processor time as on a real core of 3 GHz.
+# The CPU time of each kind of work on a machine whose ``slowdown`` is 1. With these values, one SET
+# costs a node about as much as on a real 3 GHz core.
 CALL_S = 0.6e-6
 SYSTEM_CALL_S = 4e-6
 SWITCH_S = 8e-6
 BYTE_S = 1e-9
 TIME_SLICE_S = 300e-6
 
-BOOT_S = 1000.0  # the monotonic clock at the start
-EPOCH_S = 1_704_067_200  # Unix time at the start: 2024-01-01
+BOOT_S = 1000.0  # The monotonic clock at the start of a run.
+EPOCH_S = 1_704_067_200  # The Unix time at the start of a run: 2024-01-01.
 _EVENTS_BETWEEN_COLLECTIONS = 200_000
 _pack_switch = struct.Struct("dq").pack
 
-Watchers = dict["Task", None]  # the threads that wait for something; a dict keeps their order
+Watchers = dict["Task", None]  # An ordered set of waiting threads.
 
 
 class DeadlockError(Exception):
@@ -48,12 +48,12 @@ class Machine:
 
     def __init__(self, name: str, address: str, slowdown: float = 1.0) -> None:
         self.name, self.address = name, address
-        self.slowdown = slowdown  # how many times longer work takes; 0: it takes no time
+        self.slowdown = slowdown  # The factor for all CPU time. With 0, work takes no time.
         self.wall_offset_s = 0.0
-        self.has_lua = True  # for the processes that start from now on
+        self.has_lua = True
         self.processes: list[Process] = []
-        self.disk = None  # a ``Disk``, if it has one of its own
-        self.on_step: Callable[[], None] | None = None  # see ``failpoints.py``
+        self.disk = None
+        self.on_step: Callable[[], None] | None = None
 
 
 class Task(greenlet):
@@ -63,10 +63,11 @@ class Task(greenlet):
         super().__init__(run, kernel.hub)
         self.process, self.thread, self.number = process, thread, next(kernel.numbers)
         self.is_waiting = True
-        self.wait_count = 0  # tells a timeout of this wait from that of an earlier one
+        self.wait_count = 0  # Numbers the waits, so that the timeout of an earlier wait is ignored.
         self.cpu_s = 0.0
         self.held_locks: list = []
-        self.event_loop = None  # asyncio keeps the running loop for each real thread
+        # asyncio has only one running loop per real thread.
+        self.event_loop = None
 
     def wake(self) -> None:
         """End this thread's wait, if it waits."""
@@ -93,8 +94,8 @@ class Process:
         self.exit_watchers: Watchers = {}
         self.at_exit: list[Callable[[], None]] = []
         self.cpu_s = 0.0
-        self.stall_chance = 0.0  # on top of the kernel's
-        # This process's own values of ``kernel.process_variables``, while another process runs.
+        self.stall_chance = 0.0
+        # This process's values of ``kernel.process_variables``, saved while another process runs.
         self.variables = [default for _, _, default in kernel.process_variables]
         self._freeze_count = 0
         self._busy_until_s = 0.0
@@ -106,7 +107,7 @@ class Process:
         return self._freeze_count > 0
 
     def freeze(self) -> None:
-        """Stop all threads, as SIGSTOP does. The clocks go on."""
+        """Stop all threads, as SIGSTOP does. Time goes on."""
         self._freeze_count += 1
 
     def thaw(self) -> None:
@@ -114,7 +115,7 @@ class Process:
         self.schedule()
 
     def exit(self, returncode: int) -> None:
-        """End the process at once. It does not return to a thread of this process."""
+        """End the process at once. If the caller is one of its threads, this call never returns."""
         if self.returncode is None:
             self.returncode = returncode
             self.machine.processes.remove(self)
@@ -126,7 +127,7 @@ class Process:
             kernel.hub.switch()
 
     def wait(self, timeout_s: float | None = None) -> int | None:
-        """Wait for the exit status. None after the timeout."""
+        """Wait for the exit, and return the status. Return None after the timeout."""
         wait_until(lambda: self.returncode is not None, [self.exit_watchers], timeout_s)
         return self.returncode
 
@@ -150,25 +151,26 @@ class Process:
 
 
 class Kernel:
-    """The queue of events, the running thread, and the trace of all that has happened."""
+    """The event queue, the running thread, and a hash of everything that has happened."""
 
     def __init__(self) -> None:
-        self.hub = greenlet.getcurrent()  # runs the events
+        self.hub = greenlet.getcurrent()
         self.random = Random(0)
         self.numbers = count(1)
         self.now_s = BOOT_S
         self.task: Task | None = None
-        self.killed: list[Task] = []  # kept, or greenlet would unwind them
+        # Keeps killed threads alive, or greenlet would run their ``finally`` blocks.
+        self.killed: list[Task] = []
         self.trace = hashlib.blake2b(digest_size=8)
-        # The chances that a thread loses its core at a lock or a system call: briefly, or for long.
+        # The chances that a lock or a system call preempts a thread, or stalls it for long.
         self.preemption_chance = 0.03
         self.stall_chance = 0.0
-        # Globals of which each process has its own value: namespace, name, first value.
+        # The globals with a separate value in each process, as (namespace, name, initial value).
         self.process_variables: list[tuple[dict, str, object]] = []
-        self.calls: list[str] = []  # of the product's functions, since ``work_s`` last counted them
+        self.calls: list[str] = []
         self.reached: set[str] = set()
-        self.work_s = 0.0  # of the running thread, since it got the core
-        # Gets each bug that the kernel sees: the name of the check, and what happened.
+        self.work_s = 0.0  # The CPU time that the running thread has used since it was scheduled.
+        # Called for each bug that the kernel detects, with the name of the check and a description.
         self.on_bug: Callable[[str, str], None] = lambda check, text: None
         self._events: list[tuple[float, int, Callable[..., None], tuple]] = []
         self._variables_owner: Process | None = None
@@ -190,10 +192,11 @@ class Kernel:
                 call(*args)
                 if process.returncode is not None:
                     return
-            gc.collect()  # only here, so that finalizers run at the same step of each replay
+            # Collect garbage only here, so that finalizers run at the same point in each replay.
+            gc.collect()
 
     def run_task(self, task: Task) -> float:
-        """Let a thread run until it gives up the core. Returns how long that has taken."""
+        """Run a thread until it blocks or is preempted. Return the simulated time that it has used."""
         self.trace.update(_pack_switch(self.now_s, task.number))
         if task.process is not self._variables_owner:
             self._switch_variables(task.process)
@@ -220,7 +223,7 @@ class Kernel:
         self._variables_owner = process
 
     def keep_for_each_process(self, module: object, name: str) -> None:
-        """Give each later process its own value of a module's global."""
+        """Give each process that starts from now on its own value of a module's global."""
         self.process_variables.append((vars(module), name, getattr(module, name)))
 
 
@@ -233,17 +236,18 @@ for _module, _name in (sys, "argv"), (sys, "stdin"), (sys, "stdout"), (sys, "std
 
 
 def monotonic() -> float:
-    """The time for the running thread, which includes the work that it has done."""
+    """Return the time as the running thread sees it, including the CPU time of its current slice."""
     task = kernel.task
     if task is None:
         return kernel.now_s
-    kernel.work_s += CALL_S / 8  # so that a loop that only reads the clock ends
+    # Without this cost, a busy wait on the clock would never end.
+    kernel.work_s += CALL_S / 8
     work_s = kernel.work_s + len(kernel.calls) * CALL_S
     return kernel.now_s + work_s * task.process.machine.slowdown
 
 
 def wall_time() -> float:
-    """Unix time, as the running thread's machine has it."""
+    """Return the Unix time on the running thread's machine."""
     offset_s = kernel.task.process.machine.wall_offset_s if kernel.task else 0.0
     return monotonic() - BOOT_S + EPOCH_S + offset_s
 
@@ -263,7 +267,7 @@ def take_step() -> None:
 
 
 def offer_core(work_s: float = SYSTEM_CALL_S) -> None:
-    """Charge the running thread for work, and perhaps let another one run first."""
+    """Charge the running thread ``work_s`` of CPU time, and perhaps preempt it."""
     task = kernel.task
     if task is None:
         return
@@ -280,7 +284,7 @@ def offer_core(work_s: float = SYSTEM_CALL_S) -> None:
 
 
 def wait(deadline_s: float | None) -> None:
-    """Give up the core until ``Task.wake``, or until the deadline."""
+    """Block the running thread until ``Task.wake`` or the deadline."""
     task = kernel.task
     task.is_waiting = True
     if deadline_s is not None:
@@ -289,9 +293,10 @@ def wait(deadline_s: float | None) -> None:
 
 
 def wait_until(condition: Callable, watched: Iterable[Watchers], timeout_s: float | None = None):
-    """Wait until ``condition()`` is true, which is checked after ``wake_all`` of any of ``watched``.
+    """Wait until ``condition()`` is true or the timeout passes, and return the condition's last
+    value.
 
-    Returns its last value.
+    The condition is checked again whenever ``wake_all`` is called on one of ``watched``.
     """
     if (value := condition()) or (timeout_s is not None and timeout_s <= 0):
         return value

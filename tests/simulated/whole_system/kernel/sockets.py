@@ -23,7 +23,7 @@ from tests.simulated.whole_system.kernel.tcp import ANY_HOST, State, TcpSocket
 from tests.simulated.whole_system.kernel.unix_sockets import UnixSocket
 
 SIOCOUTQNSD = 0x894B
-CONNECTION_S = 30e-6  # what it costs to open or accept one
+CONNECTION_S = 30e-6  # The CPU time to open or accept a connection.
 
 _DONT_WAIT, _PEEK = int(socket.MSG_DONTWAIT), int(socket.MSG_PEEK)
 _RECEIVE_TIMEOUT = socket.SOL_SOCKET, socket.SO_RCVTIMEO
@@ -32,7 +32,7 @@ _makefile = socket.socket.makefile
 
 
 class _RouteProbe(File):
-    """A UDP socket. Programs here use one only to ask for a route, and never send."""
+    """A UDP socket. Simulated programs use one only to look up a route, and never send on it."""
 
     def __init__(self, machine: Machine) -> None:
         super().__init__()
@@ -178,7 +178,7 @@ class Socket:
         self._is_closed = True
         if self._fd >= 0 and self._io_refs <= 0:
             kernel.work_s += SYSTEM_CALL_S
-            with suppress(OSError):  # its process has exited
+            with suppress(OSError):  # The descriptor is already closed if its process has exited.
                 self._table.close(Socket.detach(self))
 
     makefile = _makefile
@@ -191,8 +191,9 @@ class Socket:
     # ---- Sending and receiving ----
 
     def _call(self, file: File, events: int, flags: int, call, *args):
-        """Make a call that may have to wait, under Python's timeout or the kernel's."""
-        if self._timeout_s:  # Python polls first, so it waits in spite of MSG_DONTWAIT
+        """Make a call that may block, under Python's timeout or the socket option's."""
+        # Python polls first, so it waits even with MSG_DONTWAIT.
+        if self._timeout_s:
             if file.events() & events or self._poll(file, events):
                 with suppress(BlockingIOError):
                     return file.call_when_ready(events, self._timeout_s, call, *args)
@@ -206,7 +207,7 @@ class Socket:
     def _poll(self, file: File, events: int) -> bool:
         with self._table.keeping_open(file):
             is_ready = file.wait_for(events, self._timeout_s)
-        return is_ready if self._fd >= 0 else fail(errno.EBADF)  # another thread has closed it
+        return is_ready if self._fd >= 0 else fail(errno.EBADF)
 
     def recv(self, size: int, flags: int = 0) -> bytes:
         if not size:
@@ -228,7 +229,8 @@ class Socket:
         offer_core()
         file, flags = self._file, int(flags)
         sent = self._call(file, POLLOUT, flags, file.write, data)
-        if file.is_blocking and not flags & _DONT_WAIT:  # the kernel itself waits for the rest
+        # A blocking send returns only when the kernel has taken all the data.
+        if file.is_blocking and not flags & _DONT_WAIT:
             with suppress(OSError):
                 while sent < len(data):
                     sent += self._call(file, POLLOUT, 0, file.write, memoryview(data)[sent:])
@@ -253,7 +255,7 @@ def open_socket_pair(*kind: int) -> tuple[Socket, Socket]:
 
 
 def ask_socket(sock: object, request: int, argument: bytes) -> bytes:
-    """Stands in for ``fcntl.ioctl``, which programs here use only to ask about a socket's output."""
+    """Stands in for ``fcntl.ioctl``. It only reports a socket's unacknowledged or unsent bytes."""
     file = own_table().get(fd_of(sock))
     assert request in (termios.TIOCOUTQ, SIOCOUTQNSD), f"ioctl {request:#x} is not simulated"
     count = file.unacked_bytes() if request == termios.TIOCOUTQ else file.unsent_bytes()
@@ -264,7 +266,7 @@ def ask_socket(sock: object, request: int, argument: bytes) -> bytes:
 
 
 def resolve(host: str | bytes | None) -> str:
-    """The IPv4 address of a machine's name. Raises ``socket.gaierror``."""
+    """Return the IPv4 address for a host name. Raises ``socket.gaierror``."""
     host = host.decode() if isinstance(host, bytes) else host
     if not host or host == "localhost":
         return LOOPBACK if host else ANY_HOST

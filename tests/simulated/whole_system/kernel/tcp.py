@@ -1,7 +1,8 @@
-"""TCP as a program sees it on Linux: buffers, the listen queue, resets, retransmissions, keepalives.
+"""TCP as a program sees it on Linux: buffers, the listen queue, resets, retransmissions,
+keepalives.
 
-There are no segments. A sender hands over all that the receiver has room for, and learns at once
-that it has arrived, unless the way back is cut. ``test_kernel.py`` holds this model against Linux.
+There are no segments. A sender transmits all that the receiver has room for, and is acknowledged at
+once unless the return path is cut. ``test_kernel.py`` compares this model with Linux.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from tests.simulated.whole_system.kernel.scheduler import Machine, Process, kern
 
 ANY_HOST = "0.0.0.0"
 RETRANSMISSION_S_MIN, RETRANSMISSION_S_MAX = 0.2, 120.0
-RETRANSMISSIONS_MAX = 15  # net.ipv4.tcp_retries2
-SYN_RETRANSMISSIONS_MAX = 6  # net.ipv4.tcp_syn_retries
-WINDOW_STEP_BYTES = 64 << 10  # a closed window opens when the receiver has room for this much
-GATEWAY_DELAYS_S = 0.002, 0.02, 0.2  # of what a gateway has buffered when it drops a connection
+RETRANSMISSIONS_MAX = 15
+SYN_RETRANSMISSIONS_MAX = 6
+WINDOW_STEP_BYTES = 64 << 10  # A closed window reopens when the receiver has this much room.
+# How late the other end may get the data and the reset when a gateway drops a connection.
+GATEWAY_DELAYS_S = 0.002, 0.02, 0.2
 
 _KEEPALIVE = socket.SOL_SOCKET, socket.SO_KEEPALIVE
 _LINGER = socket.SOL_SOCKET, socket.SO_LINGER
@@ -37,7 +39,7 @@ _listeners: dict[tuple[Machine, int], TcpSocket] = {}
 
 
 class State(IntEnum):
-    """The states of linux/tcp.h that programs tell apart."""
+    """The TCP states that programs distinguish, with their numbers from Linux."""
 
     ESTABLISHED = 1
     SYN_SENT = 2
@@ -59,19 +61,21 @@ class TcpSocket(File):
         self.peer_address: Address | None = None
         self.error = 0
         self.inbox = bytearray()
-        self.outbox = bytearray()  # not yet acknowledged
-        self.retransmission_count = self.probe_count = 0  # since the peer last answered
+        self.outbox = bytearray()  # The output that is not yet acknowledged.
+        self.retransmission_count = self.probe_count = 0  # Both count since the peer last answered.
         self._peer: TcpSocket | None = None
-        self._caller: Process | None = None  # of ``connect``
+        self._caller: Process | None = None
         self._listen_queue: deque[TcpSocket] = deque()
         self._listen_queue_max = 0
-        self._delivered_bytes = 0  # of the outbox: the peer has them, but its answer was lost
-        self._waited_bytes = 0  # of the outbox: they have had their time on a throttled link
+        # These bytes of the outbox have arrived, but their ACK was lost.
+        self._delivered_bytes = 0
+        self._waited_bytes = 0  # The bytes of the outbox that a throttled link has already delayed.
         self._is_read_shut = self._is_write_shut = self._has_got_fin = self._is_fin_acked = False
-        self._is_orphan = False  # the program has closed it
+        self._is_orphan = False  # True once the program has closed the socket.
         self._is_sending = self._is_window_closed = False
         self._heard_s = self._got_data_s = self._sent_s = self._stuck_since_s = 0.0
-        self._timer_number = self._keepalive_number = 0  # an event with an older number is void
+        # Incrementing one of these numbers cancels the pending timer of that kind.
+        self._timer_number = self._keepalive_number = 0
 
     # ---- Called by the program ----
 
@@ -110,7 +114,7 @@ class TcpSocket(File):
         return self._listen_queue.popleft() if self._listen_queue else fail(errno.EAGAIN)
 
     def connect(self, address: Address) -> None:
-        """Send the SYN. Raises BlockingIOError, as a socket that does not block."""
+        """Send the SYN, and raise BlockingIOError, as a nonblocking socket does."""
         if self.state is not State.CLOSED:
             fail(errno.EALREADY if self.state is State.SYN_SENT else errno.EISCONN)
         host, port = network.balancers[address]() if address in network.balancers else address
@@ -184,7 +188,7 @@ class TcpSocket(File):
         return error
 
     def info(self) -> bytes:
-        """TCP_INFO, as far as the product reads it."""
+        """Return the fields of TCP_INFO that the product reads."""
         counts = min(self.retransmission_count, 255), self.probe_count % 256
         ages_ms = (
             int(1000 * (kernel.now_s - at_s))
@@ -193,16 +197,16 @@ class TcpSocket(File):
         return struct.pack("=BxBB40xI4xII", self.state, *counts, *ages_ms)
 
     def unacked_bytes(self) -> int:
-        """SIOCOUTQ. A FIN counts as a byte."""
+        """Return the value of SIOCOUTQ. A FIN counts as one byte."""
         has_fin = self.state is State.FIN_WAIT and not self._is_fin_acked
         return len(self.outbox) + has_fin
 
     def unsent_bytes(self) -> int:
-        """SIOCOUTQNSD."""
+        """Return the value of SIOCOUTQNSD."""
         return len(self.outbox) - self._delivered_bytes if self._is_window_closed else 0
 
     def abort(self, error: int) -> None:
-        """End the connection at this side, without a packet."""
+        """Close this end of the connection without sending a packet."""
         if self.state is State.LISTEN:
             del _listeners[self.machine, self.address[1]]
             for waiting in self._listen_queue:
@@ -257,7 +261,7 @@ class TcpSocket(File):
         kernel.call_later(delay_s, self._transmit, self._timer_number)
 
     def _transmit(self, timer_number: int) -> None:
-        """A packet with the outbox, or a probe of a closed window, reaches the peer or is lost."""
+        """Try to deliver the outbox or a window probe, and retransmit later if data is left."""
         if timer_number != self._timer_number or self.state is State.CLOSED:
             return
         peer, is_progress, drops = self._peer, False, network.drops_connection
@@ -297,11 +301,12 @@ class TcpSocket(File):
             return
         at = sender._delivered_bytes
         data = sender.outbox[at : at + self._window_bytes()]
-        if data and self._is_read_shut and self._is_write_shut:  # nobody will read it
+        if data and self._is_read_shut and self._is_write_shut:
             if self.retransmission_count and not sender.retransmission_count:
                 network.bounced.append(bytes(data))
             if not (self.retransmission_count or sender._is_read_shut):
-                sender._receive_from(self)  # its FIN has left before the reset
+                # This socket's FIN arrives before the reset.
+                sender._receive_from(self)
             self.abort(errno.ECONNRESET)
             return
         kernel.trace.update(data)
@@ -342,7 +347,7 @@ class TcpSocket(File):
             self.notify()
 
     def _retransmit_later(self) -> None:
-        """Back off, and give up as Linux does. TCP_USER_TIMEOUT also counts a closed window."""
+        """Schedule a retransmission with backoff, or give up as Linux does."""
         self._stuck_since_s = self._stuck_since_s or kernel.now_s
         stuck_s = kernel.now_s - self._stuck_since_s
         delay_s = min(stuck_s + RETRANSMISSION_S_MIN, RETRANSMISSION_S_MAX)
@@ -358,7 +363,7 @@ class TcpSocket(File):
     # ---- Resets and keepalives ----
 
     def _reset_peer(self) -> None:
-        """Send a reset, after what is on its way. Nobody repeats one that is lost."""
+        """Send a reset, which arrives after the data in flight. A lost reset is not sent again."""
         peer = self._peer
         if peer and self.state is not State.CLOSED and network.delivers(self.machine, peer.machine):
             delay_s = network.pick_delay_s(self.machine, peer.machine)
@@ -366,7 +371,7 @@ class TcpSocket(File):
             kernel.call_later(delay_s, self._deliver_reset, is_after_data)
 
     def _drop_at_gateway(self) -> None:
-        """Reset this end now, and the peer later. Before that, the peer may still get the data."""
+        """Reset this end now and the peer later. The peer may still get the pending data first."""
         data = self.outbox[self._delivered_bytes :] if kernel.random.random() < 0.5 else b""
         delay_s = kernel.random.choice(GATEWAY_DELAYS_S) * kernel.random.random()
         self.abort(errno.ECONNRESET)
@@ -380,7 +385,7 @@ class TcpSocket(File):
 
     def _deliver_reset(self, is_after_data: bool) -> None:
         if is_after_data:
-            self._is_write_shut = False  # so that no FIN comes with the data
+            self._is_write_shut = False  # Deliver the remaining data without a FIN.
             self._peer._receive_from(self)
             self._is_write_shut = True
         self._peer._on_reset()
@@ -416,7 +421,7 @@ class TcpSocket(File):
         kernel.call_later(delay_s, self._keep_alive, keepalive_number)
 
     def _probe(self) -> None:
-        self.probe_count += 1  # a reset does not clear it
+        self.probe_count += 1  # As on Linux, a probe that is answered by a reset stays counted.
         if not _is_connected(self.machine, self._peer.machine):
             return
         if self._peer.state is State.CLOSED:

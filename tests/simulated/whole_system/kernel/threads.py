@@ -2,9 +2,9 @@
 
 ``Event``, ``Semaphore`` and ``Queue`` are Python's own, on top of these classes.
 
-Rule: if some thread has waited for lock B while it held A, none may ever wait for A while it holds
-B, directly or through other locks. As in Linux' lockdep, all locks that one line creates count as
-one, so a deadlock is reported without having to happen.
+If some thread has waited for lock B while it held A, no thread may ever wait for A while it holds
+B, directly or through other locks. As in Linux's lockdep, all locks created by one source line
+count as one. So a possible deadlock is reported even if it does not happen.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Thread:
         if self.ident is not None:
             raise RuntimeError("threads can only be started once")
         self.start_in(kernel.task.process)
-        # Python's own waits until the new thread runs, which may then get far ahead of its starter.
+        # Like the real ``start``, wait a moment, so the new thread may get ahead of the caller.
         offer_core(THREAD_START_S)
         wait_until(bool, (), kernel.random.uniform(1e-6, 2e-4))
 
@@ -143,22 +143,23 @@ def _own_attributes(local: Local) -> dict[str, object]:
 
 # ---- Locks -------------------------------------------------------------------------------------
 
-# For each line that creates locks: those that were waited for while one of them was held, and where.
+# The lock order seen so far: held lock -> lock taken under it -> where. A lock is named by the
+# source line that creates it.
 _taken_after: dict[str, dict[str, str]] = {}
-# It takes the loading lock under the store lock only while ``is_loading``, and then no other thread
-# takes the store lock under the loading lock.
+# This function may invert the order: it takes the loading lock under the store lock only while
+# ``is_loading``, when no other thread takes them the other way round.
 _MAY_INVERT = {"StoreMachine.replace_store"}
 
 
 def _product_line(depth: int) -> str:
-    """The file and line of a caller; "" if that is not in the product."""
+    """Return the file and line of a caller, or "" if that caller is not in the product."""
     frame = sys._getframe(depth + 1)
     path = frame.f_code.co_filename
     return f"{short_path(path)}:{frame.f_lineno}" if is_product_file(path) else ""
 
 
 def _find_order(first: str, last: str, seen: set[str]) -> list[str] | None:
-    """The steps by which the lock ``last`` is known to come after ``first``."""
+    """Return a known chain of nested locks from ``first`` to ``last``, or None."""
     for later, place in _taken_after.get(first, {}).items():
         if later not in seen:
             seen.add(later)
@@ -182,7 +183,7 @@ def _check_order(held: str, wanted: str) -> None:
 
 
 class Lock:
-    """Stands in for ``threading.Lock``. Like it, it is not fair."""
+    """Stands in for ``threading.Lock``. Like the real lock, it is not fair."""
 
     __slots__ = ("__weakref__", "_depth", "_line", "_owner", "_waiters")
     _is_reentrant = False
@@ -248,7 +249,7 @@ class RLock(Lock):
 
 
 def release_locks_of(process: Process) -> None:
-    """Free the locks of a dead process: those of a module are shared by all simulated processes."""
+    """Free a dead process's locks, because all simulated processes share module-level locks."""
     for task in process.tasks:
         for lock in task.held_locks:
             lock._owner, lock._depth = None, 0

@@ -14,9 +14,9 @@ from tests.simulated.whole_system.kernel.descriptors import File, fail
 from tests.simulated.whole_system.kernel.network import network
 from tests.simulated.whole_system.kernel.scheduler import Machine, kernel, wait_until
 
-BUFFER_BYTES = 208 << 10  # net.core.wmem_default
+BUFFER_BYTES = 208 << 10  # The default of net.core.wmem_default on Linux.
 
-_listeners: dict[tuple[int, int], UnixSocket] = {}  # by the device and inode of the socket's file
+_listeners: dict[tuple[int, int], UnixSocket] = {}
 
 
 class UnixSocket(File):
@@ -63,7 +63,7 @@ class UnixSocket(File):
 
     def accept(self) -> UnixSocket:
         if self._listen_queue:
-            self.notify()  # those who wait to connect
+            self.notify()  # Wake the clients that wait for room in the listen queue.
             return self._listen_queue.popleft()
         fail(errno.EINVAL if self._listen_queue is None or self._is_read_shut else errno.EAGAIN)
 
@@ -87,7 +87,7 @@ class UnixSocket(File):
         return self._is_read_shut or len(self._listen_queue) <= self._listen_queue_max
 
     def call_when_ready(self, events: int, timeout_s: float | None, call: Callable, *args: object):
-        """A writer gets a reset only if that comes while it waits. Later it gets EPIPE."""
+        """Give a writer ECONNRESET only if the reset comes while it waits, and otherwise EPIPE."""
         had_error = self.error
         try:
             return super().call_when_ready(events, timeout_s, call, *args)
@@ -146,7 +146,7 @@ class UnixSocket(File):
         return error
 
     def unacked_bytes(self) -> int:
-        """SIOCOUTQ: what the peer has not read."""
+        """Return the value of SIOCOUTQ: the bytes that the peer has not read."""
         return len(self._peer.inbox) if self._peer else 0
 
 

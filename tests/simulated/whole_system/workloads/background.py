@@ -1,4 +1,4 @@
-"""Applications that shape the load: large sessions, slow reports, and a crowd of impatient clients."""
+"""Workloads that shape the load: large values, slow scripts, and a crowd of impatient clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SESSION_BYTES = 20_000
 
 
 class Sessions(Workload):
-    """The setup's data. Overwriting it fills the log, so that nodes save, and some need snapshots."""
+    """Keeps overwriting large values, which fills the log and so causes snapshots."""
 
     chance = 1.0
 
@@ -58,10 +58,11 @@ class Sessions(Workload):
 
 
 class Reports(Workload):
-    """Now and then, a script reads a counter, computes for long, and increments it. So does a fast client."""
+    """A slow script and a fast client increment one counter. No value may be returned twice."""
 
     chance = 0.2
-    _DELAY_S_MAX = 1.5  # it may yield to other scripts, be overtaken, and then run a third time
+    # The slow script may be interrupted, and so run up to three times.
+    _DELAY_S_MAX = 1.5
     _SCRIPT = """local count, sum = redis.call('GET', KEYS[1]) or 0, 0
     for i = 1, ARGV[1] do sum = sum + i end
     redis.call('SET', KEYS[1], count + 1) return count + 1"""
@@ -90,10 +91,11 @@ class Reports(Workload):
 
 
 class Crowd(Workload):
-    """Many clients with a short timeout, which connect again at once. Their retries must not prolong an outage (G17).
+    """Many clients with a short timeout that reconnect at once. Their retries must not prolong an
+    outage.
 
-    Their requests keep a node a seventh busy. That takes over a thousand clients at a core of normal
-    speed, so only slow processors have a crowd that is cheap to simulate.
+    Their requests use a seventh of a node's processor. At normal speed that takes over a thousand
+    clients, so this workload runs only on slow processors.
     """
 
     chance = 0.35
@@ -111,7 +113,7 @@ class Crowd(Workload):
         network.on_dropped_syn = self._excuse_dropped_syn
 
     def _excuse_dropped_syn(self, caller: Process, target: Machine, retry_s: float) -> None:
-        """The node sheds the crowd's retries by dropping SYNs. A bystander then waits for its next one."""
+        """Allow another client to wait for a resent SYN if the crowd fills the listen queue."""
 
         def is_caller(client: Client) -> bool:
             return client.machine is caller.machine and is_plain(client) and client.is_at(node)

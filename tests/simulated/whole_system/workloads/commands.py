@@ -1,7 +1,7 @@
-"""Random commands from the command table, and an operator's questions, on every request path (G8, G14).
+"""Workloads that send random data commands and admin commands over every request path.
 
-Nothing here knows a right reply: ``tests/compatibility/redis_replies`` does. But each request must be answered,
-no thread may die of one, and the nodes' hashes must stay equal.
+They do not check the replies' contents, which ``tests/compatibility/redis_replies`` does. But each
+request must be answered, no thread may crash, and the nodes' state hashes must stay equal.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from tests.simulated.whole_system.trouble import Excuse
 from tests.simulated.whole_system.workloads.base import BARE_ROUTES, Workload
 from tests.support.usages import requests
 
-DATABASE = 1  # the other workloads have their keys in database 0
+DATABASE = 1  # A separate database, so that random commands can't touch other workloads' keys.
 _OTHER_DATABASES = {b"FLUSHALL", b"SWAPDB", b"MOVE", b"COPY", b"SESSION", b"ONCE"}
-_LARGE_RESULTS = {b"SETRANGE", b"SETBIT", b"BITFIELD"}  # they would fill a small disk
+_LARGE_RESULTS = {b"SETRANGE", b"SETBIT", b"BITFIELD"}  # These commands could fill a small disk.
 _UNAVAILABLE = "CLUSTERDOWN", "LOADING", "NOSPACE", "TRYAGAIN", "BUSY"
 _CALL = "return redis.pcall(unpack(ARGV))"
 HTTP_PATHS = "/", "/livez", "/readyz", "/readyz?primary", "/metrics", "/status", "/top", "/history"
@@ -41,7 +41,7 @@ HTTP_PATHS += "/keys?database=1", "/memory", "/troubleshooting", "/backup", "/no
 
 
 def ask_http(address: Address, login: Login, path: str, body: object = None) -> bytes:
-    """The response to a GET, or to a POST of JSON. Of an endless one, its first second."""
+    """Return the response to a GET or to a POST of JSON. Read a stream for only a second."""
     data = b"" if body is None else json.dumps(body).encode()
     secret = base64.b64encode(f"{login.user}:{login.password}".encode()).decode()
     head = [
@@ -63,7 +63,7 @@ def ask_http(address: Address, login: Login, path: str, body: object = None) -> 
 
 
 class _Asking(Workload):
-    """Clients that send one thing after another, and connect again after an error."""
+    """The base for clients that call ``ask`` in a loop, and reconnect after an error."""
 
     def start_asking(self, routes: Sequence[Route] = BARE_ROUTES) -> None:
         self.spawn(self._run, routes, FAILOVER_TIMEOUT_S + 10)
@@ -86,7 +86,7 @@ class _Asking(Workload):
                         client.record_reply(since_s, began_s)
                         since_s = began_s
             except OSError as error:
-                # ``ask`` may have left the connection idle for longer, during a call by HTTP.
+                # The connection may also have been idle during an HTTP request in ``ask``.
                 was_idle = client.may_have_been_idle(since_s, history.now_s)
                 if isinstance(error, TimeoutError) or not was_idle:
                     client.check_error(self.last, error, began_s, since_s)
@@ -94,7 +94,7 @@ class _Asking(Workload):
                 time.sleep(0.5)
 
     def send(self, client: Client, connection: Connection, commands: Sequence) -> None:
-        """Any reply may be an error, but without a fault none says that the node can't serve."""
+        """Send commands. An error that means "unavailable" fails the run if there is no fault."""
         began_s = history.now_s
         for reply in connection.pipeline(commands):
             if isinstance(reply, Error) and reply.code in _UNAVAILABLE:
@@ -102,7 +102,7 @@ class _Asking(Workload):
         client.count_call(began_s)
 
     def ask_node_by_http(self, client: Client, path: str, body: object = None) -> None:
-        """The node may be down, whatever this client's route hides."""
+        """Send an HTTP request to a random node, which must answer unless a fault affects it."""
         node, began_s = self.rng.choice(self.site.cluster.nodes), history.now_s
         if self.site.setup.has("--http-port"):
             try:
@@ -117,7 +117,7 @@ class _Asking(Workload):
 
 
 class KeyCommands(_Asking):
-    """All commands on keys, with random arguments."""
+    """Sends random commands on keys, with random arguments."""
 
     chance = 0.5
 
@@ -150,17 +150,18 @@ class KeyCommands(_Asking):
             case "HTTP":
                 body = [arg.decode(errors="replace") for arg in commands[0]]
                 self.ask_node_by_http(client, f"/command?database={DATABASE}", body)
-            case "plain":  # which takes the fast path
+            case "plain":  # A pipeline of plain SETs or GETs takes the server's fast path.
                 verb = self.rng.choice((["SET", "value"], ["GET"]))
                 commands = [(verb[0], f"plain:{n}", *verb[1:]) for n in range(40)]
         began_s = history.now_s
         self.send(client, connection, commands)
-        # The scripts of a pipeline may run one after the other, each as a request of its own.
+        # The scripts of a pipeline may run one after another, so each adds to the allowed wait.
         further_count = sum(args[0] == "EVAL" for args in commands[1:])
         client.check_wait(commands[0][0], began_s + further_count * self.site.setup.request_s_max)
 
 
-# Beside the commands that HELP teaches. Only SCRIPT KILL affects other workloads.
+# ``Questions`` sends these besides the forms from the command table. Only SCRIPT KILL affects other
+# workloads.
 _QUESTIONS = """
 INFO everything; CLIENT LIST; CLIENT INFO; CLIENT GETNAME; CLIENT TRACKINGINFO; CLIENT NO-TOUCH OFF
 CLIENT KILL ID 1; CLIENT UNBLOCK 1; CLIENT SETINFO LIB-NAME x; CLIENT PAUSE 20 WRITE
@@ -179,7 +180,7 @@ _NOT_ASKED = {
 
 
 class Questions(_Asking):
-    """What dashboards, tools and an operator's shell ask while all else goes on."""
+    """Sends the commands of dashboards, tools and operators while the other workloads run."""
 
     chance = 0.4
 

@@ -1,7 +1,7 @@
-"""Clients that speak ``ONCE`` and ``SESSION`` themselves, and send copies of their earlier requests.
+"""Clients that use ``ONCE`` and ``SESSION`` directly, and resend copies of their earlier requests.
 
-A copy stands for a request that a hung node or a gateway has held for any time. It must do nothing
-(G4). Faults make such a request only in a narrow race, and these clients make one at each turn.
+A copy simulates a request that a hung node or a gateway has delayed, and it must have no effect.
+Real faults produce such a request only in a narrow race, but these clients send one all the time.
 """
 
 from __future__ import annotations
@@ -20,19 +20,21 @@ from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.setups import Setup
 from tests.simulated.whole_system.workloads.base import Workload
 
-COPY_COUNT = 16  # for each turn of another kind: few of them share an entry with a new batch
-TURN_COUNT = 8  # in one session
+# How often ``_copy`` runs per round. It takes many tries until a copy shares a log entry with a new
+# batch.
+COPY_COUNT = 16
+TURN_COUNT = 8  # The number of writes in one ``SESSION``.
 _INCREMENT = "return redis.call('INCR', KEYS[1])"
 
 
 class _BatchSession:
-    """The numbers of one session: see ``kvstore/client_state/batch_session.py``."""
+    """The client's side of a ``ONCE`` session: see ``kvstore/client_state/batch_session.py``."""
 
     def __init__(self, session_id: int) -> None:
         self.id, self.batch, self.hello_ns = session_id, 0, 0
 
     def pack(self, *commands: Sequence) -> bytes:
-        """The next batch."""
+        """Encode the commands as the session's next batch."""
         self.batch = max(self.batch + 1, self.hello_ns)
         header = "ONCE", "BATCH", self.id, self.batch, len(commands)
         return b"".join(map(encode, (header, *commands)))
@@ -53,9 +55,10 @@ class Copies(Workload):
         self._numbers = count(1)
         self._batches = [_BatchSession(self.rng.getrandbits(60)) for _ in range(3)]
         self._sent_batches: list[tuple[_BatchSession, bytes]] = []
-        self._values: dict[str, int] = {}  # the last that each key has got for certain
-        self._sent_writes: list[tuple[tuple, object]] = []  # of SESSION DO, with the first reply
-        # For each connection: the client that is judged for it, and when it was opened.
+        self._values: dict[str, int] = {}  # The last acknowledged value of each key.
+        self._sent_writes: list[tuple[tuple, object]] = []
+        # For each connection: the ``Client`` that decides which errors are allowed, and when it was
+        # opened.
         self._openers: dict[Connection, tuple[Client, float]] = {}
         for take_turns in self._send_batches, self._send_in_a_session:
             self.spawn(partial(self._run, take_turns), [Route.NODE])
@@ -63,7 +66,7 @@ class Copies(Workload):
     def _run(self, take_turns, client: Client) -> None:
         while self.is_running:
             nodes = self.site.cluster.data_nodes
-            # At one node, a request and a copy can share an entry of the log.
+            # Sometimes use only one node, where a request and its copy can share a log entry.
             nodes = self.rng.choice((nodes, [self.rng.choice(nodes)]))
             with suppress(OSError), ExitStack() as stack:
                 take_turns(partial(self._connect, client, nodes, stack))
@@ -91,7 +94,8 @@ class Copies(Workload):
             return self._begin_session_mode(connect())
 
         first, second = connect_for_batches(), connect_for_batches()
-        if not self._sent_batches:  # once before any fault, when no error is excused
+        # Resume one batch before the first fault, while any error still fails the run.
+        if not self._sent_batches:
             self._resume(first, second)
         turns = *[self._copy] * COPY_COUNT, self._resume, self._race, self._fence, self._pop
         for turn in self.rng.sample(turns, len(turns)):
@@ -100,7 +104,7 @@ class Copies(Workload):
             if turn != self._copy and not self.think():
                 return
 
-    # Each of these turns returns whether it may have ended a connection.
+    # Each of the next scenarios returns whether it may have closed a connection.
 
     def _copy(self, first: Connection, second: Connection) -> bool:
         """Send a new batch, and at the same moment a copy of it or of an earlier one."""
@@ -122,13 +126,13 @@ class Copies(Workload):
             history.fail("at most once", f"a copy has set {self._values[key]} back to {value}")
 
     def _pack_twice(self, session: _BatchSession, commands: Sequence) -> tuple[bytes, bytes]:
-        """A new batch, and its second attempt."""
+        """Encode a new batch, and the ``ONCE RESUME`` that retries it."""
         batch = session.pack(*commands)
         header = "ONCE", "RESUME", session.id, session.batch, 1, 0, len(commands)
         return batch, b"".join(map(encode, (header, *commands)))
 
     def _resume(self, first: Connection, second: Connection) -> bool:
-        """A batch that is resumed as if its replies were lost gets the same replies."""
+        """Resume a finished batch, and check that it gets the same replies again."""
         key = f"{self.name}:count"
         writes = ("INCR", key), ("EVAL", _INCREMENT, 1, key)
         commands = self.rng.choices((("GET", key), ("DBSIZE",), *writes), k=3)
@@ -150,12 +154,12 @@ class Copies(Workload):
 
     @staticmethod
     def _read_resumed(connection: Connection):
-        """The next reply. Raises ConnectionError for an error that a fault could explain."""
+        """Return the next reply. Raises ConnectionError for any error reply whose code is not ERR."""
         reply = connection.read()
         return reply if isinstance(reply, Error) and reply.code == "ERR" else require(reply)
 
     def _race(self, first: Connection, second: Connection) -> bool:
-        """Both attempts at a batch are on their way at once."""
+        """Send a batch and its retry at the same time, and check that it is executed once."""
         session, key = self.rng.choice(self._batches), f"{self.name}:race:{next(self._numbers)}"
         command = self.rng.choice((("INCR", key), ("EVAL", _INCREMENT, 1, key)))
         batch, second_attempt = self._pack_twice(session, [command])
@@ -169,7 +173,7 @@ class Copies(Workload):
         return True
 
     def _fence(self, first: Connection, second: Connection) -> bool:
-        """A batch that its client has given up arrives only after its fence."""
+        """Fence a batch before sending it, and check that it has no effect."""
         key, (session, other, _) = f"{self.name}:fenced:{next(self._numbers)}", self._batches
         batch = session.pack(self.rng.choice((("INCR", key), ("EVAL", _INCREMENT, 1, key))))
         require(second.call("ONCE", "FENCE", session.id, session.batch))
@@ -180,7 +184,7 @@ class Copies(Workload):
         return True
 
     def _pop(self, first: Connection, second: Connection) -> bool:
-        """Pop an element, and acknowledge it early or late. It is the client's, or in its list once."""
+        """Pop an element, and ACK or NACK it. Either the client or the list must then have it."""
         key, (session, other, _) = f"{self.name}:list:{next(self._numbers)}", self._batches
         session.call(first, "RPUSH", key, "element")
         session.call(first, "BLPOP", key, 0)
@@ -220,7 +224,7 @@ class Copies(Workload):
 
     @staticmethod
     def _check_copy(connection: Connection, request: tuple, reply: object) -> None:
-        """It gets the first reply, unless the session has forgotten that or the node can't serve."""
+        """Resend a request, and check that it is not executed a second time."""
         again = connection.call(*request)
         if again != reply and (not isinstance(again, Error) or "not an integer" in again):
             history.fail("at most once", f"{request} got {reply!r}, and its copy {again!r}")

@@ -1,4 +1,4 @@
-"""Sums that must add up: counters of ``KVStoreClient``'s sessions (G4), and transfers under ``WATCH`` (G2)."""
+"""Workloads whose sums must add up: counters of ``KVStoreClient``, and transfers under ``WATCH``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ACCOUNT_COUNT, BALANCE = 3, 100
 
 
 class Counters(Workload):
-    """``KVStoreClient`` repeats an increment until it has the reply, and each counts once."""
+    """``KVStoreClient`` retries an increment until it gets a reply. Each increment must count once."""
 
     chance = 0.25
 
@@ -30,7 +30,8 @@ class Counters(Workload):
         while self.is_running:
             login = self.site.users.login
             with client.open_own_client() as kv:
-                self._increment(client, kv)  # which tells it the id of its cluster
+                # The client learns its cluster's id from this request.
+                self._increment(client, kv)
                 while self.think() and login == self.site.users.login:
                     self._increment(client, kv)
 
@@ -55,7 +56,7 @@ class Counters(Workload):
 
 
 class Transfers(Workload):
-    """Each reads two accounts under ``WATCH``, and writes both. The total never changes."""
+    """Each client moves money between two accounts under ``WATCH``. The total must never change."""
 
     chance = 0.25
 
@@ -69,7 +70,8 @@ class Transfers(Workload):
         while self.think():
             if (answer := client.call("MGET", *self._accounts)).is_done:
                 self._check_total(answer.value, str(client))
-                with suppress(redis.RedisError):  # ``call`` has checked the availability
+                # ``client.call`` above checks availability.
+                with suppress(redis.RedisError):
                     self._transfer(client)
 
     def _transfer(self, client: Client) -> None:

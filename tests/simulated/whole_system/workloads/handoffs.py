@@ -1,4 +1,4 @@
-"""One element at a time goes from a push to a blocking pop, in the order that Redis would give (G2)."""
+"""Checks that a push and a blocking pop of one element are ordered as in Redis."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ class Handoffs(Workload):
 
     @staticmethod
     def _pop_after_a_push(node: Node, client: Client, key: str) -> None:
-        """However short its timeout is, the pop gets an element that another node has acknowledged."""
+        """Check that BLPOP gets an acknowledged element, however short its timeout is."""
         with node.connect(1) as worker:
             if client.call("RPUSH", key, 1).is_done and worker.call("BLPOP", key, 0.001) is None:
                 history.fail("linearizability", f"BLPOP at {node} has missed an element")
 
     def _look_after_a_push(self, node: Node, client: Client, key: str) -> None:
-        """A worker that waits has the element before the next command at its node can see it."""
+        """Check that a blocked worker gets a pushed element before LLEN can see it."""
         began_s = history.now_s
         with node.connect(1) as worker, node.connect(1) as producer:
             worker.send("BLPOP", key, 0)
@@ -51,7 +51,8 @@ class Handoffs(Workload):
             require(producer.call(*self.rng.choice((("RPUSH", key, 1), ("EVAL", _PUSH, 1, key)))))
             length = require(producer.call("LLEN", key))
             require(worker.read())
-        setup = self.site.setup  # on a slow machine, the worker may not have waited yet
+        # On a slow machine, the worker may block only after the push.
+        setup = self.site.setup
         is_slow = setup.stall_chance or setup.has_slow_processors
         if length and not (is_slow or client.at_node(node).list_excuses(began_s)):
             history.fail("order", f"LLEN at {node} sees an element for which a worker has waited")

@@ -1,4 +1,4 @@
-"""A queue of jobs with blocked workers. Each accepted job is handed out (G12), and no worker goes deaf (G16)."""
+"""A job queue with blocked workers. No accepted job may be lost, and no worker forgotten."""
 
 from __future__ import annotations
 
@@ -30,11 +30,12 @@ from tests.simulated.whole_system.workloads.base import (
 )
 
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
-UNCONFIRMED = "handed out a popped element that no node has confirmed"  # by one that gives up
+# The warning of a proxy or a library that gives up waiting for a pop's confirmation.
+UNCONFIRMED = "handed out a popped element that no node has confirmed"
 
 
 class Jobs(Workload):
-    """Each worker waits at a queue of its own and, unless it moves its jobs, at a shared one."""
+    """Each worker blocks on its own queue and, unless it uses BLMOVE, also on a shared queue."""
 
     WORKER_COUNTS, ROUTES = (2, 4), WORKER_ROUTES
     PRODUCER_ROUTES = ALL_ROUTES
@@ -42,16 +43,18 @@ class Jobs(Workload):
     def start(self) -> None:
         self._command = self.rng.choice(("BLPOP", "BRPOP", "BLMOVE", "BLMPOP", "BZPOPMIN"))
         self._sent: dict[bytes, tuple[float, Outcome]] = {}
-        self._stored_s: dict[bytes, float] = {}  # when each job's producer has got its reply
+        self._stored_s: dict[bytes, float] = {}  # When each job's producer got its reply.
         self._takers: dict[bytes, list[Client]] = defaultdict(list)
-        self._workers: dict[str, Client] = {}  # by their own queues
-        self._restored_pops: list[tuple[str, float]] = []  # a worker's queue, and a restore's time
+        self._workers: dict[str, Client] = {}
+        # For each pop that a restore interrupted: the worker's queue, and the time of the restore.
+        self._restored_pops: list[tuple[str, float]] = []
         for number in range(self.rng.randint(*self.WORKER_COUNTS)):
             queue = f"{self.name}:{number}"
             self._workers[queue] = self.spawn(partial(self._work, queue), self.ROUTES, listens=True)
         for _ in range(2):
             self.spawn(self._produce, self.PRODUCER_ROUTES)
-        self._slow_queue = f"{self.name}:slow"  # its jobs wait for workers that come and go
+        # Only ``_come_and_go`` pops from this queue.
+        self._slow_queue = f"{self.name}:slow"
         count = self.rng.randint(1, 3) if self._command != "BLMOVE" else 0
         self._leavers = [self.spawn(self._come_and_go, BARE_ROUTES) for _ in range(count)]
 
@@ -91,7 +94,7 @@ class Jobs(Workload):
                 self._on_job(client, answer.value, began_s)
 
     def _come_and_go(self, client: Client) -> None:
-        """A worker that soon leaves. It takes what has reached its machine, and the rest must go back."""
+        """Run a worker that keeps disconnecting. A job that it has not read must be requeued."""
         args = (
             (0, 1, self._slow_queue, "LEFT") if self._command == "BLMPOP" else (self._slow_queue, 0)
         )
@@ -114,13 +117,14 @@ class Jobs(Workload):
         if self._takers[job] and not self._may_go_twice(job, client):
             text = f"the job {job.decode()} went to a worker {self._takers[job][0]}, and then to another"
             client.report("at most once", text, due_s - 1)
-        self._takers[job].append(copy(client))  # with the node that it has now
+        # The copy keeps the client's current node.
+        self._takers[job].append(copy(client))
         client.heard_s = history.now_s
         if outcome is Outcome.DONE:
             self._check_wait(client, job, max(self._stored_s[job], asked_s))
 
     def _check_wait(self, client: Client, job: bytes, due_s: float) -> None:
-        """Check how long a worker has waited beside a job, which may first have gone to a failed one."""
+        """Check how long a worker has waited although its job was in the queue."""
         trouble, sent_s, takers = self.site.trouble, self._sent[job][0], self._list_takers(job)
         excuses = [each for taker in takers for each in taker.list_excuses(sent_s)]
         if any(each.limit is Limit.OWN_MACHINE for each in excuses):
@@ -131,16 +135,18 @@ class Jobs(Workload):
             client.report("wait", text, due_s)
 
     def _list_takers(self, job: bytes) -> list[Client]:
-        """The workers that wait at a job's queue."""
+        """Return the workers that pop from this job's queue."""
         queue = job.decode().partition("/")[0]
         if queue == self._slow_queue:
             return self._leavers
         return [worker for own, worker in self._workers.items() if queue in (own, self.name)]
 
     def _may_go_twice(self, job: bytes, second: Client) -> bool:
-        """Only if a plain worker has got it just before a failure, or a client gave up in one (docs/QUEUES.md).
+        """Return whether docs/QUEUES.md allows this job to be delivered twice.
 
-        A plain worker is the first to get it, unless the network or its own machine has delayed the reply.
+        It does if a directly connected worker got the job around a failure, or if a proxy or a
+        library gave up confirming the pop. That worker is the second to get the job only if its
+        reply was delayed.
         """
         first, since_s = self._takers[job][0], self._sent[job][0] - 1
         if (can_move(first) or can_move(second)) and any(
@@ -175,20 +181,20 @@ class Jobs(Workload):
         self._check_each_job()
 
     def _may_have_met_a_reset(self, job: bytes, sent_s: float) -> bool:
-        """Whether a job may have gone to a plain worker whose connection was gone: see docs/QUEUES.md."""
+        """Return whether the job may have been sent on a worker's dead direct connection."""
         takers = self._list_takers(job)
         if not any(map(is_plain, takers)):
             return False
         if takers is self._leavers:
-            # A blip can hide a worker's close from its node, whose next packet then gets a reset.
+            # An outage can hide a worker's close from its node, which then sends it a job.
             has_bounced = any(b"\n%b\r" % job in data for data in network.bounced)
             return has_bounced or self._may_have_lost_replies(sent_s - SILENCE_S_MAX)
         return self._has_met_drops(sent_s)
 
     def _excuse_by_restore(self, job: bytes, sent_s: float) -> bool:
-        """Whether a pop that a restore has left UNKNOWN may have taken the job: see docs/QUEUES.md.
+        """Return whether a pop that a restore interrupted may have taken the job (docs/QUEUES.md).
 
-        Each such pop excuses one job.
+        Each such pop can explain only one lost job.
         """
         queue = job.decode().partition("/")[0]
         for own, restored_s in self._restored_pops:
@@ -198,7 +204,7 @@ class Jobs(Workload):
         return False
 
     def _list_lost(self) -> list[bytes]:
-        """The accepted jobs that no worker has got, and no queue has."""
+        """Return the accepted jobs that no worker has received and no queue holds."""
         read = "ZRANGE" if self._command == "BZPOPMIN" else "LRANGE"
         queues = self.name, self._slow_queue, f"{self.name}:taken", *self._workers
         kept = {job for queue in queues for job in self.call(read, queue, 0, -1)}
@@ -226,7 +232,7 @@ class Jobs(Workload):
 class Workers(Jobs):
     """Dozens of blocked workers behind the proxies, which all need a new connection in a failover.
 
-    The producers must not wait behind them. In the end each gets a job, so none has starved.
+    The producers must not wait behind them. In the end, each worker must still get a job.
     """
 
     chance = 0.15
@@ -235,7 +241,7 @@ class Workers(Jobs):
 
     @classmethod
     def fits(cls, setup: Setup) -> bool:
-        return not setup.has_slow_processors  # so many would saturate them
+        return not setup.has_slow_processors  # So many workers would saturate slow processors.
 
     def start(self) -> None:
         self.pause_s = 0.5

@@ -1,7 +1,7 @@
-"""A lock with a time to live and a fencing token, as in docs/LOCKS.md.
+"""A lock with a TTL and a fencing token, as in docs/LOCKS.md.
 
-It has one holder at a time, and each has a higher token than the last. It is free once its time is
-over, and stays so (G5), whatever the wall clocks do.
+It must have one holder at a time, each with a higher token than the last. Once its TTL has passed,
+it must be free, whatever the wall clocks do.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from tests.simulated.whole_system.workloads.base import Workload
 
 TTL_S = 3.0
 LONG_TTL_S = 86400
-# Nodes agree on Unix time within this, and that time bridges a stop of all of them.
+# The error that a stop of all nodes may add to a TTL, since time resumes from wall clocks.
 CLOCK_ERROR_S = 0.25
-ROUNDING_S = 0.02  # cluster time has milliseconds, and reaches a node after a message's delay
+# Allows for rounding, and for the delay until cluster time reaches a node.
+ROUNDING_S = 0.02
 
 
 @dataclass
@@ -33,7 +34,7 @@ class Tenure:
 
     began_s: float
     ended_s: float
-    fence: int = 0  # 0: it was not told
+    fence: int = 0  # The fencing token, or 0 if the client has not read it.
 
 
 class Locks(Workload):
@@ -43,11 +44,11 @@ class Locks(Workload):
 
     @classmethod
     def fits(cls, setup: Setup) -> bool:
-        return not setup.has("--max-memory-policy=volatile")  # which may evict a lock
+        return not setup.has("--max-memory-policy=volatile")
 
     def start(self) -> None:
         self.pause_s = 0.7
-        self._tenures: dict[bytes, Tenure] = {}  # by the holder's value
+        self._tenures: dict[bytes, Tenure] = {}
         self._values = (b"holder-%d" % number for number in count())
         asked_s = history.now_s
         self.call("SET", f"{self.name}:long", 1, "EX", LONG_TTL_S)
@@ -86,7 +87,8 @@ class Locks(Workload):
             login = self.site.users.login
             with client.open_own_client() as kv:
                 while login == self.site.users.login and self.is_running:
-                    with suppress(KVError):  # ``Counters`` checks the availability of this client
+                    # The workload ``Counters`` checks this client's availability.
+                    with suppress(KVError):
                         self._hold_and_renew(kv)
                     self.think()
 
@@ -103,7 +105,7 @@ class Locks(Workload):
                 time.sleep(0.1)
 
     def _watch_long_ttl(self, client: Client) -> None:
-        """A time to live passes as real time does, at every node."""
+        """Check that a long TTL counts down at the speed of real time."""
         while self.think():
             asked_s, answer = history.now_s, client.call("PTTL", f"{self.name}:long")
             if answer.is_done:
@@ -114,9 +116,10 @@ class Locks(Workload):
                     client.report("expiry", text, asked_s)
 
     def _find_clock_error_s(self, since_s: float) -> float:
-        """How wrong a time to live may be.
+        """Return the allowed error of a TTL.
 
-        Wall clocks bridge a stop of all nodes (docs/MACHINES.md). Each lost majority may have been one.
+        After a stop of all nodes, time resumes from the wall clocks (docs/MACHINES.md). Each loss
+        of the majority may have been such a stop.
         """
         trouble = self.site.trouble
         stops = [
@@ -145,7 +148,7 @@ class Locks(Workload):
                 )
 
     def check(self) -> None:
-        """Whoever has held the lock last, it becomes free. ``check_history`` judges the new token."""
+        """Check that the lock can still be acquired in the end, whoever has held it last."""
         if self._find_clock_error_s(0) < math.inf:
             with (
                 self._own_client.open_own_client() as kv,

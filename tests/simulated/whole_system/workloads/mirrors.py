@@ -1,4 +1,4 @@
-"""Clients that keep a copy of a counter: watchers, stream readers, replicas and client-side caches (G16)."""
+"""Clients that keep a copy of a counter: watchers, stream readers, replicas and client-side caches."""
 
 from __future__ import annotations
 
@@ -19,21 +19,22 @@ from tests.simulated.whole_system.setups import Setup
 from tests.simulated.whole_system.workloads.base import BARE_ROUTES, SILENCE_S_MAX, Workload
 from tests.simulated.whole_system.workloads.subscribers import check_close
 
-STALE_S_MAX = 5.0  # without a fault
-STALE_IN_A_FAILURE_S_MAX = 16.0 + 1.0  # docs/COMMANDS.md; and a cache looks once a second
+STALE_S_MAX = 5.0  # How long a cached value may be stale without a fault.
+# The bound from docs/COMMANDS.md, plus the second between two checks of a cache.
+STALE_IN_A_FAILURE_S_MAX = 16.0 + 1.0
 
-STALL_S = 60.0  # a node closes a connection that takes none of a reply for so long
+STALL_S = 60.0  # A node closes a connection that reads none of its output for this long.
 
 
 class Mirrors(Workload):
     """One client increments a counter. In the end, all listeners must have its last value."""
 
     listener = ""
-    can_be_idle = False  # whether the setting ``timeout`` applies to a listener
+    can_be_idle = False  # Whether the setting ``timeout`` may close a listener.
 
     def start(self) -> None:
         self.values: dict[Client, int] = {}
-        self.written_s: dict[int, float] = {}  # when the counter was known to have each value
+        self.written_s: dict[int, float] = {}  # When the write of each value was acknowledged.
         self.call(*self.increment())
         self.spawn(self._write)
         self.start_listeners()
@@ -53,7 +54,7 @@ class Mirrors(Workload):
                 self.written_s[answer.value] = history.now_s
 
     def take_next_value(self, client: Client, value: int) -> None:
-        """For a listener that must get each value. With 0 it begins anew."""
+        """Record a listener's next value, and check that it has skipped none."""
         if self.values[client] not in (0, value - 1):
             history.fail(
                 "order", f"{self.listener} {client} got {value} after {self.values[client]}"
@@ -61,13 +62,14 @@ class Mirrors(Workload):
         self.values[client], client.heard_s = value, history.now_s
 
     def keep_listening(self, listen, client: Client, mode: str = "") -> None:
-        """Connect again and again. ``listen`` yields whenever its connection has shown that it works."""
+        """Run ``listen``, which yields after each message, and reconnect after each error."""
         while True:
             since_s, backlog_ends_s, opened_s = None, 0.0, history.now_s
             try:
                 with client.connect_bare() as connection:
                     for _ in listen(client, connection):
-                        # After so long a silence, what was sent before a close may still arrive.
+                        # After such a long silence, the node may have closed the connection, and
+                        # this may be old buffered data.
                         if not backlog_ends_s and history.now_s > (since_s or math.inf) + STALL_S:
                             backlog_ends_s = history.now_s + 1
                         if history.now_s > backlog_ends_s:
@@ -94,7 +96,7 @@ class Mirrors(Workload):
 
 
 class Watchers(Mirrors):
-    """``FOLLOW`` gives each change once and in order, also after a reconnect with ``SINCE``."""
+    """``FOLLOW`` must deliver each change once and in order, even after a reconnect with ``SINCE``."""
 
     chance, listener = 0.3, "a watcher"
 
@@ -114,7 +116,8 @@ class Watchers(Mirrors):
             yield
         if message.code != "GONE":
             raise ConnectionError(message)
-        self._revisions[client] = self.values[client] = 0  # it is told, and reads all again
+        # GONE tells the watcher that changes were dropped, so it starts over.
+        self._revisions[client] = self.values[client] = 0
 
     def _watch(self, client: Client) -> None:
         while True:
@@ -134,7 +137,7 @@ class Watchers(Mirrors):
 
 
 class StreamReaders(Mirrors):
-    """A blocked ``XREAD`` gets each entry in order."""
+    """A blocked ``XREAD`` must get each entry in order."""
 
     chance, listener = 0.2, "a reader of a stream"
 
@@ -159,13 +162,13 @@ class StreamReaders(Mirrors):
 
 
 class Replicas(Mirrors):
-    """A Redis replica gets each write once and in order, and continues at any node by its offset."""
+    """A Redis replica must get each write once and in order, and resumes by its offset at any node."""
 
     chance, listener = 0.2, "a Redis replica"
 
     @classmethod
     def fits(cls, setup: Setup) -> bool:
-        return not setup.has_small_disk  # a full sync needs 64 MiB to spare
+        return not setup.has_small_disk  # A full sync needs 64 MiB of free disk space.
 
     def increment(self) -> tuple:
         script = "local value = redis.call('INCR', KEYS[1]) redis.call('SET', KEYS[2], value) return value"
@@ -176,7 +179,7 @@ class Replicas(Mirrors):
         self.add_listener(partial(self.keep_listening, self._replicate), [Route.NODE])
 
     def check(self) -> None:
-        """A full sync does not tell this replica the value, so the counter goes on until it knows one."""
+        """Increment until the replica has seen a value, since it does not parse the RDB file."""
         poll_until(lambda: self.call(*self.increment()) and all(self.values.values()), 30, 1)
         super().check()
 
@@ -199,7 +202,7 @@ class Replicas(Mirrors):
 
 
 class Caches(Mirrors):
-    """A cached value is invalidated soon after it changes, or its connection is closed."""
+    """A cached value must be invalidated soon after it changes, or its connection must be closed."""
 
     chance, listener = 0.35, "a client-side cache"
     can_be_idle = True
@@ -216,7 +219,8 @@ class Caches(Mirrors):
     def _cache(self, mode: list[str], client: Client, connection: Connection):
         require(connection.call("HELLO", 3))
         reader = connection
-        if mode == ["REDIRECT"]:  # the other connection may be at another node
+        # Read on a second connection, which may be at another node than the first.
+        if mode == ["REDIRECT"]:
             reader = Client(self.site, self.rng, client.machine, client.route, 30.0).connect_bare()
             require(reader.call("HELLO", 3))
             mode = ["REDIRECT", require(connection.call("CLIENT", "ID"))]
@@ -232,7 +236,7 @@ class Caches(Mirrors):
     def _await_invalidation(
         self, client: Client, connection: Connection, reader: Connection, value: int
     ) -> None:
-        """Use the cached value until a push message comes, and look now and then whether it is stale."""
+        """Wait for a push message, and fail if the cached value stays stale for too long."""
         cached_s = history.now_s
         connection.sock.settimeout(1)
         while True:
@@ -243,7 +247,8 @@ class Caches(Mirrors):
             if history.now_s - changed_s > self._find_stale_s_max(client, changed_s - 1):
                 text = f"a client-side cache {client} still has {value}"
                 client.report("silence", text, changed_s - 1)
-            # This may wait at a hung node, so another read has to come before the next verdict.
+            # PING may block at a hung node, so it comes last: the loop then reads again before it
+            # checks staleness.
             if reader is not connection:
                 require(reader.call("PING"))
                 if reader.pushes:
@@ -252,7 +257,7 @@ class Caches(Mirrors):
 
     @staticmethod
     def _find_stale_s_max(client: Client, since_s: float) -> float:
-        """How long a cached value may outlive its change, in the faults since then."""
+        """Return how long a cached value may be stale, given the faults since ``since_s``."""
         if client.may_suffer(Harm.STALE_CACHE, since_s):
             return math.inf
         is_failure = client.may_suffer(Harm.MISSED_MESSAGE | Harm.HOLD, since_s)

@@ -1,6 +1,6 @@
-"""Clients that append unique orders to a list, on every request path. Each must be there at most once (G4).
+"""Clients that append unique orders to a list, over every request path. No attempt may count twice.
 
-A client whose timeout has passed gives up, sends the order again, or first looks whether it is there.
+After a timeout, a client gives up, resends the order, or checks whether the order is in the list.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PATHS = (
     "in a function",
     "in a pipeline of scripts",
 )
-# A timeout, and what the client does after it. The second is that of redis-rb and of Rails.
+# A client's timeout, and its reaction to it. redis-rb and Rails resend after one second.
 HABITS = (None, "gives up"), (1.0, "resends"), (0.8, "checks"), (3.0, "gives up")
 
 
@@ -44,9 +44,10 @@ class Order:
     path: str
     sent_s: float
     ended_s: float = math.inf
-    outcomes: list[Outcome] = field(default_factory=list)  # of each attempt
-    position: int = 0  # by the reply, counted from 1
-    was_absent: bool = False  # when its client looked, after an unknown outcome
+    outcomes: list[Outcome] = field(default_factory=list)  # One outcome for each attempt.
+    position: int = 0  # The position in the list according to the reply, counted from 1.
+    # True if the client has looked for the order and not found it.
+    was_absent: bool = False
 
     def __str__(self) -> str:
         outcomes = " and ".join(outcome.name.lower() for outcome in self.outcomes)
@@ -81,7 +82,7 @@ class Orders(Workload):
                 self._look_for(orders[0])
 
     def _send(self, orders: list[Order]) -> bool:
-        """False if some outcome is unknown."""
+        """Send the orders. Return False if the outcome of any is unknown."""
         client, path = orders[0].client, orders[0].path
         prefix = {
             "in a script": ("EVAL", _SCRIPT, 1),
@@ -90,7 +91,7 @@ class Orders(Workload):
         }.get(path, ("RPUSH",))
         commands = [(*prefix, self.name, order.name) for order in orders]
         has_reads = path in ("in a pipeline", "in a pipeline of scripts")
-        if has_reads:  # a read must see the writes before it, and none after it
+        if has_reads:  # Add reads, each of which must see the writes before it and none after it.
             commands.insert(1, ("LLEN", self.name))
             commands.insert(0, ("LLEN", self.name))
         history.note(f"sends {b' '.join(each.name for each in orders).decode()} {path} {client}", 2)
@@ -110,7 +111,7 @@ class Orders(Workload):
             history.fail("order", f"LLEN, {order} LLEN and the next order got {values}")
 
     def _look_for(self, order: Order) -> None:
-        """Do what docs/REDIS_PY.md advises. If it is absent, the application tells its user so."""
+        """Look for an order whose outcome is unknown, as docs/REDIS_PY.md advises."""
         while not (answer := order.client.call("LPOS", self.name, order.name)).is_done:
             time.sleep(0.2)
         order.was_absent = answer.value is None
@@ -132,14 +133,15 @@ class Orders(Workload):
                 )
 
     def _may_be_late(self, order: Order) -> bool:
-        """Whether an order may have outlasted its timeout of a second, and so count twice (docs/PROXY.md).
+        """Return whether the faults may make a resent order take effect twice (docs/PROXY.md).
 
-        The failover after an exit takes less than that. So does any, where the machines answer promptly (G7),
-        unless the primary has just outlasted another hang (ADR 63).
+        That can happen if a request outlasts its timeout of one second. A failover after an exit is
+        faster than that. On fast machines any failover is, unless the primary has just survived
+        another hang (ADR 63).
         """
         setup, excuses = self.site.setup, order.client.list_excuses(order.sent_s, order.ended_s)
         if setup.has_slow_processors or any(e.harms & (Harm.HOLD | Harm.ERROR) for e in excuses):
-            return True  # ``Client`` has checked the wait
+            return True  # ``Client`` has already checked that the wait was allowed.
         delays = [each for each in excuses if each.wait_s]
         was_late = any(each.incident and each.incident.has_repeated_silence for each in delays)
         is_prompt = setup.slowdown == 1 and not setup.stall_chance and not was_late
@@ -150,7 +152,10 @@ class Orders(Workload):
         )
 
     def _find_wrong(self, order: Order, positions: list[int], last: int) -> tuple[str, str] | None:
-        """The check that an order fails, and how. ``last`` is the highest position of its client's earlier ones."""
+        """Return the name of the check that an order fails and the reason, or None.
+
+        ``last`` is the highest position among the earlier orders of the same client.
+        """
         client, count = order.client, len(positions)
         if order.position and order.position not in positions:
             return "durability", f"was told position {order.position}, but is at {positions}"

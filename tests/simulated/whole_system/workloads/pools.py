@@ -1,7 +1,7 @@
 """Applications whose threads share their library's pool of connections to the proxy.
 
-A thread that finds no free connection opens one, with a whole handshake. So a stall brings the proxy
-many new clients at its worst moment (F32).
+A thread that finds no free connection opens one, with a full handshake. So the proxy gets many new
+clients just when the cluster stalls.
 """
 
 from __future__ import annotations
@@ -31,34 +31,34 @@ class _Write:
     database: int
     sent_s: float
     outcome: Outcome = Outcome.UNKNOWN
-    position: int = 0  # by the reply, counted from 1
+    position: int = 0  # The position in the list according to the reply, counted from 1.
 
 
 @dataclass
 class _Pooled:
     """A connection in a library's pool."""
 
-    client: Client  # by which it is judged
+    client: Client  # Decides which errors and delays this connection may see.
     login: Login
-    connection: Connection | None = None  # until its first call
-    used_s: float = 0.0  # when its last call began
+    connection: Connection | None = None
+    used_s: float = 0.0  # When the last call began.
 
 
 class Threads(Workload):
-    """Each write takes effect once, and each request runs under its own login and in its database.
+    """Each write must take effect once, and each request must run under its own login and database.
 
-    Each application has a database of its own. Its pool closes surplus connections, so every stall
-    opens new ones.
+    Each application has its own database. Its pool closes surplus connections, so every stall opens
+    new ones.
     """
 
     chance = 0.3
     DATABASES, THREAD_COUNT = range(3, 5), 10
 
     def start(self) -> None:
-        self._writes: dict[bytes, _Write] = {}  # by element
-        self._own_logins: dict[int, Login] = {}  # by database
+        self._writes: dict[bytes, _Write] = {}
+        self._own_logins: dict[int, Login] = {}
         for database in self.DATABASES:
-            # Every other application has a user of its own, unless an ACL file would delete that.
+            # Every second application gets its own user, unless an ACL file would delete it.
             if database % 2 and "ACL file" not in self.site.setup.user_source:
                 login = self._own_logins[database] = Login(f"{self.name}-{database}", "secret")
                 require(self.call("ACL", "SETUSER", login.user, "on", ">secret", *_RIGHTS))
@@ -92,16 +92,16 @@ class Threads(Workload):
                 pooled.connection.close()
 
     def await_request(self, database: int, rng: Random) -> bool:
-        """Pause until a thread's next request. False at the end."""
+        """Pause until a thread's next request. Return False once the workload has stopped."""
         return self.pause(rng.uniform(0, 2 if self.site.trouble.is_ongoing else 10))
 
     def free_count_max(self, database: int) -> int:
-        """How many unused connections an application's pool keeps open."""
+        """Return how many unused connections an application's pool keeps open."""
         return 2
 
     @staticmethod
     def _pick_handshake(pooled: _Pooled, database: int, rng: Random) -> list[tuple]:
-        """Libraries log in first. They differ in the order of the rest."""
+        """Return a library's handshake: the login, then SELECT and SETINFO in either order."""
         login = [("AUTH", *pooled.login)] if pooled.login.password else []
         if pooled.client.protocol == 3:
             login = [("HELLO", 3, *(word for command in login for word in command))]
@@ -109,7 +109,7 @@ class Threads(Workload):
         return [*login, *rng.choice(([*_LIBRARY, select], [select, *_LIBRARY]))]
 
     def _use(self, pooled: _Pooled, database: int, rng: Random) -> bool:
-        """Send a request, after a handshake if the connection is new. False after an error."""
+        """Send a request, after a handshake if the connection is new. Return False after an error."""
         client, began_s = pooled.client, history.now_s
         element = b"%d" % rng.getrandbits(60)
         request = rng.choice(
@@ -125,7 +125,7 @@ class Threads(Workload):
                 pooled.used_s = began_s
                 pooled.connection = Connection(PROXY_ADDRESS, timeout_s=None)
                 handshake = self._pick_handshake(pooled, database, rng)
-                # The library awaits each step, or the whole handshake, or none of it.
+                # Send the handshake command by command, as one pipeline, or with the request.
                 for step in rng.choice(([[each] for each in handshake], [handshake], [])):
                     for reply in pooled.connection.pipeline(step):
                         require(reply)
@@ -157,7 +157,7 @@ class Threads(Workload):
             write = self._writes[request[2]]
             write.outcome, write.position = Outcome.DONE, reply
             return
-        # A secondary that gives stale replies may lack the key.
+        # With stale reads, a secondary may not have the key yet.
         stale = [None] * self.site.setup.has("--replica-reads=stale")
         allowed = {"GET": [b"%d" % database, *stale], "ACL": [pooled.login.user.encode()]}
         if reply not in allowed.get(request[0], ()):
@@ -182,11 +182,11 @@ class Threads(Workload):
 
 
 class Visitors(Threads):
-    """The nodes have the setting ``timeout``, which must never close a new or a busy client.
+    """Checks that the nodes' setting ``timeout`` never closes a new or a busy client.
 
-    Most of the applications connect for each request, as PHP does. They come back just when a node
-    finds that the proxy's pooled connection has been idle for too long. The others keep their
-    connection, and use it a little more often than ``timeout`` demands.
+    Most of the applications connect for each request, as PHP does. They connect just when a node
+    closes the proxy's pooled connection as idle. The others keep their connection, and use it a
+    little more often than ``timeout`` requires.
     """
 
     chance = 0.2
@@ -195,11 +195,12 @@ class Visitors(Threads):
 
     @classmethod
     def fits(cls, setup: Setup) -> bool:
-        return not setup.has_slow_processors  # a crowd would connect for each request too
+        # Slow processors may have the workload ``Crowd``, which would then reconnect constantly.
+        return not setup.has_slow_processors
 
     def start(self) -> None:
-        # Each waiting visitor has a bare lock. An ``Event`` would stay locked if a node were killed
-        # while it sets that.
+        # Each waiting client blocks on a plain lock. An ``Event`` would stay locked if a node were
+        # killed while setting it.
         self._waiting: list[threading.Lock] = []
         record_idle_close = ClientSocket.record_idle_close
 
@@ -218,7 +219,8 @@ class Visitors(Threads):
             return self.pause(timeout_s * rng.uniform(0.2, 0.95))
         if not self.pause(timeout_s - 0.1):
             return False
-        # The race lasts for one round trip, so a visit at a random time would hardly ever meet it.
+        # Wait until a node closes an idle connection. The race lasts one round trip, so a random
+        # time would miss it.
         lock = threading.Lock()
         lock.acquire()
         self._waiting.append(lock)

@@ -1,4 +1,4 @@
-"""Registers that several clients read and write. Their history must be linearizable (G2)."""
+"""Registers that several clients read and write. Their history must be linearizable."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ class Registers(Workload):
     chance = 0.6
 
     def start(self) -> None:
-        self._operations: dict[int, Operation] = {}  # by serial number; unknown while in flight
+        # Keyed by serial number. An operation in flight is recorded with an unknown outcome.
+        self._operations: dict[int, Operation] = {}
         self._serials = count()
         self._key_number = self._key_operation_count = self._key_unknown_count = 0
         for _ in range(self.rng.randint(3, 5)):
@@ -34,7 +35,7 @@ class Registers(Workload):
             self.spawn(partial(self._read_at, node), [Route.NODE])
 
     def _read_at(self, node: Node, client: Client) -> None:
-        """Look for stale reads. A client that also writes would be stuck at a node that is cut off."""
+        """Look for stale reads at one node. A write would block if that node were cut off."""
         while self.pause(self.rng.uniform(0, 1)):
             if not self.site.trouble.is_ongoing:
                 continue
@@ -46,7 +47,7 @@ class Registers(Workload):
                     self._finish(serial, reply)
 
     def _pick_key(self) -> str:
-        """The present key. A new one follows before its history gets too hard to check."""
+        """Return the current key. Switch to a new key before the history gets too hard to check."""
         if (
             self._key_operation_count >= OPERATIONS_PER_KEY
             or self._key_unknown_count >= UNKNOWNS_PER_KEY
@@ -84,7 +85,7 @@ class Registers(Workload):
                 self._key_unknown_count += 1
 
     def _finish(self, serial: int, reply: object) -> str | bool | None:
-        """Record an operation's reply, and return it as the checker has it."""
+        """Record an operation's reply, and return it in the linearizability checker's form."""
         operation = self._operations[serial]
         if operation.kind is Kind.READ:
             result = reply and reply.decode()

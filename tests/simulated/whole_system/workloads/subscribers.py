@@ -1,6 +1,7 @@
-"""Publishers and subscribers. Each subscriber gets each message once and in order, or has a reason not to (G16).
+"""Publishers and subscribers. Each subscriber must get each message once and in order.
 
-The reasons are those of docs/COMMANDS.md ("Pub/sub") and docs/PROXY.md ("What the proxy can't hide").
+The only exceptions are those in docs/COMMANDS.md ("Pub/sub") and docs/PROXY.md ("What the proxy
+can't hide").
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from tests.simulated.whole_system.workloads.base import (
 )
 
 LARGE_BYTES = 4000
-SLOW_PAUSE_S, SLOW_FOR_S = 10.0, 80.0  # a slow subscriber takes so long for a large message
+# After a burst, a slow subscriber pauses for SLOW_PAUSE_S per large message, for up to SLOW_FOR_S.
+SLOW_PAUSE_S, SLOW_FOR_S = 10.0, 80.0
 DELIVERY_S_MAX = 5.0
 _COMMANDS = ("SUBSCRIBE", "PUBLISH"), ("PSUBSCRIBE", "PUBLISH"), ("SSUBSCRIBE", "SPUBLISH")
 
@@ -37,9 +39,10 @@ def may_miss_messages(client: Client, began_s: float, ended_s: float) -> bool:
 
 
 def check_close(client: Client, what: str, error: Exception, since_s: float, harm: Harm) -> None:
-    """Report the end of a listening connection, unless that harm is excused."""
+    """Fail the run for a listener's closed connection, unless an injected fault explains the close."""
     history.note(f"{what} {client} got {error!r}", 1)
-    if "REDIRECT" in what:  # an invalidation from another node may be lost
+    # A cache with REDIRECT may also be closed if an invalidation may have been lost.
+    if "REDIRECT" in what:
         harm |= Harm.MISSED_MESSAGE
     if not (client.may_suffer(harm, since_s) or client.may_get_error(error, since_s)):
         text = f"{what} {client} was closed for no reason that the manual names: {error}"
@@ -47,14 +50,15 @@ def check_close(client: Client, what: str, error: Exception, since_s: float, har
 
 
 class Subscribers(Workload):
-    """One publisher, sometimes with a burst, and subscribers of which some read slowly."""
+    """One publisher that sometimes sends a burst, and subscribers, some of which are slow."""
 
     chance = 0.55
 
     def start(self) -> None:
         self._subscribe, self._publish = self.rng.choice(_COMMANDS)
-        self._published: list[tuple[float, float] | None] = []  # when; None if that has failed
-        self._newest: dict[Client, int] = {}  # the last message that each subscriber has read
+        # The start and end time of each message's PUBLISH, or None if it has not succeeded.
+        self._published: list[tuple[float, float] | None] = []
+        self._newest: dict[Client, int] = {}
         self._slow_until_s = 0.0
         self._publisher = self.spawn(self._publish_all, (Route.NODE, *HIDING_ROUTES))
         for _ in range(self.rng.randint(2, 4)):
@@ -72,7 +76,7 @@ class Subscribers(Workload):
             self._send(client, 1, 0)
 
     def _send_burst(self, client: Client) -> None:
-        """Publish more than all buffers on the way hold, and far less than a subscriber's limit."""
+        """Publish more than all socket buffers hold, but far less than a subscriber's output limit."""
         history.note("a burst of messages", 1)
         setup, trouble = self.site.setup, self.site.trouble
         self._slow_until_s = history.now_s + setup.shorten(SLOW_FOR_S, 8)
@@ -102,10 +106,11 @@ class Subscribers(Workload):
         read = self._read_by_library if client.route is Route.LIBRARY else self._read_bare
         while True:
             subscribed_s, last, since_s = None, -1, history.now_s
-            before_confirmation = -1  # the last message by then
+            # The number of the last message before the latest confirmation of the subscription.
+            before_confirmation = -1
             try:
                 for text in read(client):
-                    if text is None:  # a confirmation
+                    if text is None:  # None stands for a confirmation of the subscription.
                         subscribed_s = history.now_s if subscribed_s is None else subscribed_s
                         before_confirmation = last
                         continue
@@ -138,8 +143,9 @@ class Subscribers(Workload):
                 yield message["data"] if message["type"].endswith("message") else None
 
     def _check_repeat(self, client: Client, number: int) -> None:
-        """Judge a message that one subscription got twice. To a new one, a slow link may bring it again."""
-        if not self._publisher.route.hides_failures:  # it sends nothing twice
+        """Check a message that one subscription has received twice."""
+        # Only kv-proxy and kvstore.redis may resend a PUBLISH.
+        if not self._publisher.route.hides_failures:
             history.fail("at most once", f"a subscriber {client} got message {number} twice")
 
     def _check_sequence(self, client: Client, subscribed_s: float, last: int, number: int) -> None:
@@ -171,10 +177,11 @@ class Subscribers(Workload):
 
 
 class Replies(Workload):
-    """Clients that subscribe for one answer and unsubscribe again, as Celery does for a result."""
+    """Clients that subscribe for one message and unsubscribe again, as Celery does for a result."""
 
     chance = 0.3
-    BUSY_ROUNDS = 12  # after a fault has struck: a node moves its clients one by one
+    # Extra rounds around a fault, to race with a node's handover of its clients.
+    BUSY_ROUNDS = 12
 
     def start(self) -> None:
         self._channels = count()

@@ -1,4 +1,4 @@
-"""Clients with different users and databases share a proxy, and leave at any moment."""
+"""Clients with different users and databases share a proxy, and disconnect at random moments."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ _RIGHTS = "~tenants*", "+select", "+echo", "+get", "+set", "+multi", "+exec", "+
 
 
 class Tenants(Workload):
-    """No reply reaches another client, and no request runs under another's login or in its database.
+    """No reply may reach the wrong client, and no request may run under another login or database.
 
-    An error ends a visit, and is not judged: the other workloads check who is served.
+    An error only ends the connection, because the other workloads check availability.
     """
 
     def start(self) -> None:
@@ -40,7 +40,7 @@ class Tenants(Workload):
         login, database = rng.choice(self._logins), rng.choice(DATABASES)
         for setting in ("AUTH", *login), ("SELECT", database):
             if isinstance(reply := connection.call(*setting), Error):
-                # An import of the ACL file has deleted the user. Further tries would be throttled.
+                # WRONGPASS means that an ACL import has deleted the user, so stop trying.
                 self._logins = [] if reply.code == "WRONGPASS" else self._logins
                 return
         for _ in range(rng.randint(1, 4)):
