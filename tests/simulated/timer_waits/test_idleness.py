@@ -12,6 +12,7 @@ from kv_store_server import Server
 from kvstore.connections.cron import ServerCron
 from kvstore.connections.listener import TCPServer
 from kvstore.statistics.stats import RateMeter
+from raft.apply.hash_check import HashCheck
 from raft.core.consensus import RaftCore
 from raft.driver.cron import Cron
 from raft.transport.event_loop import EventLoop
@@ -55,7 +56,7 @@ class WatchedCluster:
 
 
 @simulated
-def test_idle_cluster_slows_down_its_periodic_work():
+def test_idle_cluster_slows_its_periodic_work_but_keeps_comparing_state_hashes():
     watched = WatchedCluster()
     primary = watched.services[watched.primary].node
     rates_max = {
@@ -68,6 +69,7 @@ def test_idle_cluster_slows_down_its_periodic_work():
     watched.await_idleness()
     for owner, name in rates_max:
         watched.count_runs(owner, name)
+    watched.count_runs(HashCheck, "start_check")
     term = primary.term
 
     for _ in range(20):
@@ -76,6 +78,7 @@ def test_idle_cluster_slows_down_its_periodic_work():
 
     assert primary.is_leader
     assert primary.term == term
+    assert watched.runs[HashCheck] >= 9  # One check is due per heartbeat interval of 2 s.
     for (owner, name), rate_max in rates_max.items():
         assert watched.runs[owner] / 3 / 20 <= rate_max, name
 
@@ -96,7 +99,7 @@ def test_keys_of_an_idle_cluster_expire_within_a_tick():
 
 
 @simulated
-def test_any_activity_promptly_restarts_the_periodic_tasks_of_an_idle_node():
+def test_any_activity_restarts_the_periodic_tasks_of_an_idle_node_within_a_tick():
     watched = WatchedCluster()
     node, ticks = watched.secondaries[0], []
     service = watched.services[node]
@@ -114,7 +117,9 @@ def test_any_activity_promptly_restarts_the_periodic_tasks_of_an_idle_node():
         ticks.clear()
 
         act()
-        time.sleep(3 * TICK_S)
+        time.sleep(TICK_S + 0.02)  # The primary may delay an entry to this follower by 10 ms.
+        assert ticks, name
+        time.sleep(2 * TICK_S)
 
         assert len(ticks) >= 2, name
         assert service.node.driver.applier._next_cron_s < service.clock.now_s() + TICK_S, name
