@@ -1,4 +1,4 @@
-"""A full node refuses the producers of a queue, and lets a worker put back the job that it took."""
+"""A full node refuses a queue's producers, but lets a worker put back the job that it took."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def r(server, node):
 
 @pytest.fixture
 def set_full(r, node, clock, resource):
-    """Makes the node full, or not, and lets it notice. The data must be just above LIMIT_BYTES."""
+    """Return a function that makes the node's memory or disk full, or frees it again.
+
+    For memory, the test must first fill the node to just above LIMIT_BYTES.
+    """
 
     def set_full(is_full=True):
         if resource == "memory":
@@ -128,7 +131,6 @@ def test_node_out_of_space_limits_how_many_keys_a_queue_consumer_may_set(r, node
 
 
 def test_job_cannot_be_deleted_if_there_is_no_space_to_requeue_it(r, node, set_full):
-    """Other transactions that only delete pass."""
     fill(r, node, "LPUSH", "queue")
     r.pipeline().zadd("unacked_index", {"1": 1, "2": 2}).hset(
         "unacked", mapping={"1": 1, "2": 2}
@@ -152,7 +154,7 @@ def test_job_cannot_be_deleted_if_there_is_no_space_to_requeue_it(r, node, set_f
 def test_node_out_of_space_refuses_a_script_whose_first_write_adds_data(
     r, node, set_full, shebang, call
 ):
-    """As Dramatiq's do, which notes a heartbeat first. A move, as BullMQ's first write, is no pop."""
+    """Dramatiq's scripts first write a heartbeat, and BullMQ's first move a job between lists."""
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
     r.rpush("queue", "job")
@@ -164,7 +166,7 @@ def test_node_out_of_space_refuses_a_script_whose_first_write_adds_data(
         r.eval(f"{shebang}redis.{call}('INCR', 'beats') redis.call('LPOP', 'queue')", 0)
     with refused():
         r.eval(f"{shebang}redis.call('RPOPLPUSH', 'queue', 'active') redis.{call}('INCR', 'n')", 0)
-    with refused():  # as BullMQ finishes a job, and takes the next
+    with refused():  # BullMQ finishes a job and takes the next one with such a sequence.
         calls = "'LPOP', 'queue'", "'LMOVE', 'queue', 'active', 'LEFT', 'LEFT'", "'INCR', 'n'"
         r.eval(shebang + " ".join(f"redis.{call}({each})" for each in calls), 0)
     assert node.store.state_hash == before
@@ -210,7 +212,6 @@ def test_node_out_of_space_refuses_a_huge_write_even_right_after_a_pop(r, node, 
 def test_push_is_refused_if_evicting_all_volatile_keys_would_not_free_enough(
     r, node, policy, count
 ):
-    """However many keys can be evicted at the moment of each push."""
     fill(r, node, "LPUSH", "queue")
     r.config_set("maxmemory", LIMIT_BYTES + 300 * count, "maxmemory-policy", policy)
     write_lines(node.store, *(f"SET page:{number} x EX 600" for number in range(count)))
@@ -222,7 +223,7 @@ def test_push_is_refused_if_evicting_all_volatile_keys_would_not_free_enough(
 
 @pytest.mark.parametrize("count", [1, pytest.param(1500, marks=pytest.mark.slow)])
 def test_push_is_accepted_above_maxmemory_if_eviction_can_make_room(r, node, count):
-    """Its limit is lowered, and the keys that expire first are not like the others."""
+    """The keys that expire first are tiny, so they understate how much eviction can free."""
     write_lines(node.store, *(f"SET counter:{number} x EX 60" for number in range(count)))
     for number in range(200):
         r.set(number, JOB, ex=600)
@@ -257,7 +258,7 @@ WORKER = "return redis.call('SET', 'active', redis.call('RPOP', 'queue') .. ARGV
 
 @pytest.mark.slow
 def test_producer_scripts_cannot_use_up_the_space_reserved_for_queue_consumers(r, node, set_full):
-    """A script that begins with a deletion passes admission, as in Redis."""
+    """As in Redis, a full node admits a script whose first write is a deletion."""
     pytest.importorskip("lupa")
     fill(r, node, "LPUSH", "queue")
     set_full()
@@ -292,7 +293,7 @@ def test_script_that_starts_with_del_still_cannot_write_during_a_split_brain(r, 
 
 
 def test_out_of_memory_check_notices_memory_freed_by_another_thread(r, node, server):
-    """The check runs on the cron's thread too, where an exception ends the process."""
+    """The cron thread runs this check too, and an exception there would end the process."""
     fill(r, node, "LPUSH", "queue")
     r.lpush("queue", JOB)
     r.set("lock", 1, ex=100)

@@ -1,4 +1,4 @@
-"""Defragmentation: that it changes nothing, when it runs, and what it returns to the system."""
+"""Defragmentation leaves the data unchanged, runs when needed, and returns memory to the OS."""
 
 import random
 import subprocess
@@ -88,7 +88,7 @@ def test_purging_memory_defragments_every_kind_of_stored_object(server, node):
 
 
 class Process(Defragmenter):
-    """A defragmenter whose runs and pools only change a figure. Sizes are shares of the limit."""
+    """A defragmenter in a fake process, whose ``size`` is a fraction of the memory limit."""
 
     def __init__(self, monkeypatch):
         self.size, self.runs_count, self.pools_count, self.held_count = 1.0, 0, 0, 0

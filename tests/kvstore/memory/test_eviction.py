@@ -23,7 +23,7 @@ KEYS = 1000
 
 
 def filled(*options: str) -> KeyValueStore:
-    """A store with the keys 0 to 999, the oldest first."""
+    """Return a store with the keys 0 to 999, written in that order."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"4", b"0.4.0")
     write_lines(store, *(f"SET {number} v {' '.join(options)}" for number in range(KEYS)))
@@ -36,7 +36,7 @@ def evictor_of(store: KeyValueStore, policy: MemoryPolicy) -> Evictor:
 
 
 def evicted(store: KeyValueStore, evictor: Evictor, count: int) -> set[int]:
-    """The keys that are evicted to free memory for this many."""
+    """Evict enough to free the memory of ``count`` keys, and return the evicted keys."""
     wanted_bytes = count * store.keys.memory_usage(b"999")
     for chosen in list(evictor.choose(store.databases, wanted_bytes)):
         assert write(store, *inline_envelope(chosen)) == 1
@@ -45,7 +45,6 @@ def evicted(store: KeyValueStore, evictor: Evictor, count: int) -> set[int]:
 
 
 def test_lru_eviction_spares_old_keys_that_were_read_recently() -> None:
-    """The last use counts, be it a read or a write."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
     store.context.local.key_access.revision_times.record(store.keys.version(b"499"), NOW - 1000)
@@ -59,7 +58,6 @@ def test_lru_eviction_spares_old_keys_that_were_read_recently() -> None:
 
 
 def test_lru_eviction_still_spares_recently_read_keys_after_flushall() -> None:
-    """The evictor knows the old keys, but not yet the new ones."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
     evicted(store, evictor, 1)
@@ -86,7 +84,6 @@ def test_evicting_the_whole_keyspace_chooses_each_key_exactly_once(
 
 
 def test_lfu_eviction_spares_frequently_read_keys() -> None:
-    """Several reads keep a key longer than one that came later."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lfu")
     store.context.local.key_access.record(0, [b"%d" % number for number in range(200)] * 3)
@@ -100,7 +97,6 @@ def test_lfu_eviction_spares_frequently_read_keys() -> None:
 def test_eviction_spares_keys_that_the_policy_favors_while_new_keys_keep_arriving(
     policy: MemoryPolicy,
 ) -> None:
-    """The others are newer than every key that was there when eviction began."""
     store = filled("PX", "1000")
     evictor = evictor_of(store, policy)
     write_lines(store, *(f"PEXPIRE {number} 9000" for number in range(500)))
@@ -146,7 +142,6 @@ def test_volatile_ttl_evicts_the_keys_that_expire_first() -> None:
 
 @pytest.mark.parametrize("policy", ["volatile-lru", "volatile-lfu", "volatile-random"])
 def test_volatile_policies_never_evict_keys_without_a_ttl(policy: MemoryPolicy) -> None:
-    """If they are not enough, less is freed."""
     store = filled()
     write_lines(store, "PEXPIRE 7 100000", "PEXPIRE 8 100000")
 
@@ -176,7 +171,6 @@ def test_eviction_takes_expired_keys_before_live_ones(policy: MemoryPolicy) -> N
 
 
 def test_eviction_skips_a_key_that_was_rewritten_after_being_chosen() -> None:
-    """The client that wrote the key after it was chosen got an acknowledgement."""
     store = filled()
     ((_, argv),) = evictor_of(store, "allkeys-lru").choose(store.databases, 1)
     write(store, b"SET", argv[1], b"new")
@@ -192,7 +186,6 @@ def test_eviction_skips_a_key_that_was_rewritten_after_being_chosen() -> None:
 def test_eviction_keeps_data_near_maxmemory_under_continuous_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """No write is refused, on the fast path or any other, and frequently read keys stay."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
@@ -213,7 +206,7 @@ def test_eviction_keeps_data_near_maxmemory_under_continuous_writes(
 def test_primary_evicts_enough_for_the_writes_that_other_nodes_forward(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """They evict nothing by themselves, and must not fill its memory."""
+    """Secondaries evict nothing themselves, so their writes could fill the primary's memory."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
@@ -229,7 +222,6 @@ def test_primary_evicts_enough_for_the_writes_that_other_nodes_forward(
 def test_writes_are_refused_at_maxmemory_when_no_key_is_evictable(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """A key can be evicted as soon as it has an expiry."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 1000, "maxmemory-policy", "volatile-lru")
@@ -246,7 +238,6 @@ def test_writes_are_refused_at_maxmemory_when_no_key_is_evictable(
 def test_expired_keys_are_deleted_to_make_room_even_when_eviction_is_off(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """Without an eviction policy too. All of them are deleted in one go, by entries that are short."""
     agree_on(node.store, PROGRAM.level)
     names = [b"%d" % number for number in range(1700)]
     for name in names:
@@ -267,7 +258,6 @@ def test_expired_keys_are_deleted_to_make_room_even_when_eviction_is_off(
 def test_write_above_maxmemory_is_refused_if_expired_keys_would_free_too_little(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """Where clients use expiries, there always is such a key. It frees only its own size."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"old", b"v", b"PX", b"1", stamp_ms=0)
     write(node.store, b"HSET", b"long", b"f", b"v" * 10_000, b"g", b"v")
@@ -282,7 +272,6 @@ def test_write_above_maxmemory_is_refused_if_expired_keys_would_free_too_little(
 def test_lowering_maxmemory_evicts_down_to_the_limit_without_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """However little is written meanwhile."""
     agree_on(node.store, PROGRAM.level)
     for number in range(60):
         write(node.store, b"SET", b"%d" % number, b"v" * 100_000)
@@ -298,7 +287,7 @@ def test_lowering_maxmemory_evicts_down_to_the_limit_without_writes(
 def test_no_key_is_evicted_while_a_migration_has_stopped_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """The log refuses that, so a primary that retried until memory is free would fill the disk."""
+    """EVICT is refused during a migration's pause, so endless retries would fill the disk."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"k", b"v" * 100_000)
     with client_of(server) as client:
@@ -316,7 +305,7 @@ def test_no_key_is_evicted_while_a_migration_has_stopped_writes(
 def test_expired_keys_are_not_deleted_while_writes_are_paused(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """As in Redis, so that a replica can catch up."""
+    """Redis pauses expiry too, so that a replica can catch up."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"old", b"v", b"PX", b"1", stamp_ms=0)
     server.service.pause_clients(60_000, only_writes=True)

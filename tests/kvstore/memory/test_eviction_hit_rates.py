@@ -29,7 +29,7 @@ TICK_MS = 100
 
 
 class RedisModel:
-    """Five samples, a pool of 16, an LRU clock in seconds, and logarithmic counters that never decay."""
+    """Redis' eviction: 5 samples, a pool of 16, an LRU clock in seconds, and no LFU decay."""
 
     def __init__(self, policy: MemoryPolicy, keys_max: int) -> None:
         self._kind, self._keys_max, self._random = policy.partition("-")[2], keys_max, Random(2)
@@ -38,7 +38,7 @@ class RedisModel:
         self._pool: list[tuple[int, int]] = []
 
     def read(self, numbers: list[int], now_ms: int) -> list[int]:
-        """The keys that are missing."""
+        """Record an access to each of these keys, and return the cache misses."""
         ranks = self._ranks
         for number in filter(ranks.__contains__, numbers):
             if self._kind == "lru":
@@ -63,7 +63,7 @@ class RedisModel:
         ]
 
     def _some_keys(self, count: int) -> list[int]:
-        """As ``dictGetSomeKeys``: the keys from a random bucket on, but not across a long gap."""
+        """Sample keys from a random bucket onwards, as Redis' ``dictGetSomeKeys`` does."""
         size, found = len(self._buckets), []
         at, empty_count = self._random.randrange(size), 0
         while len(found) < count:
@@ -85,7 +85,7 @@ class RedisModel:
 
 
 class Cache:
-    """A store with what a primary does for eviction."""
+    """A real store that tracks key accesses and evicts keys as a primary does."""
 
     def __init__(self, policy: MemoryPolicy, keys_max: int) -> None:
         self._store, self._keys_max, self._flushed_ms = KeyValueStore(), keys_max, 0
@@ -96,7 +96,7 @@ class Cache:
         self._evictor = Evictor(policy, Random(3), self.accesses)
 
     def read(self, numbers: list[int], now_ms: int) -> list[int]:
-        """The keys that are missing."""
+        """Record an access to each of these keys, and return the cache misses."""
         store = self._store
         if now_ms >= self._flushed_ms + TICK_MS:
             self._flushed_ms = now_ms
@@ -136,7 +136,7 @@ def hit_percent(cache: Cache | RedisModel, load: str) -> float:
 def test_eviction_hit_rate_is_within_two_percentage_points_of_redis(
     policy: MemoryPolicy, load: str
 ) -> None:
-    """With as little memory for the accesses as a cache of the smallest keys has."""
+    """Access tracking gets only as much memory as it would in a cache of very small keys."""
     cache = Cache(policy, KEYS_HELD)
     cache.accesses.bytes_max = 45 * KEYS_HELD
 

@@ -1,4 +1,4 @@
-"""When the heap is trimmed."""
+"""The heap is trimmed while the process keeps growing above its memory limit."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore.memory.resident_memory import HeapTrimmer
     [
         (0, [4000], []),
         (3200, [3000, 3200], []),
-        (3200, [3300, 3400, 3401], [3300, 3401]),  # a trim that frees nothing is not repeated
+        (3200, [3300, 3400, 3401], [3300, 3401]),
         (3200, [4000, 3300, 3401], [4000, 3401]),
     ],
 )

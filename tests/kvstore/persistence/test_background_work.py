@@ -1,4 +1,4 @@
-"""The share of background work, and the pauses that keep to it."""
+"""Background work pauses so that it uses no more than its share of the time."""
 
 from unittest import mock
 

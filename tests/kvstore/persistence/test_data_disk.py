@@ -1,4 +1,4 @@
-"""A node's disk: what it deletes to make room, and what it remembers of that."""
+"""A node that is short of disk space deletes archived log segments, and records that it did."""
 
 import os
 import shutil
@@ -14,7 +14,7 @@ FILE_BYTES = 1000
 
 
 class SmallDisk(DataDisk):
-    """It has five archived segments, and knows what deletions free."""
+    """A fake disk with five archived log segments. Deleting one adds to the free space."""
 
     def __init__(self, directory, monkeypatch):
         super().__init__(directory, lambda measured: measured)
@@ -22,7 +22,7 @@ class SmallDisk(DataDisk):
         self.names = [f"log-{n:08x}-{n:016x}-{n + 1:016x}.kept" for n in range(1, 6)]
         for name in self.names:
             (directory / name).write_bytes(bytes(FILE_BYTES))
-        self.free_bytes = 1 << 40  # with all files
+        self.free_bytes = 1 << 40  # the free space before any segment is deleted
         monkeypatch.setattr(shutil, "disk_usage", self._report)
 
     def _report(self, _):
@@ -93,7 +93,7 @@ def test_disk_space_of_a_backup_being_written_is_not_counted_twice(disk):
     disk.free_bytes = disk.measure().wanted_bytes
 
     with disk.grant(4 * FILE_BYTES, Purpose.BACKUP):
-        disk.free_bytes -= 4 * FILE_BYTES  # it is written
+        disk.free_bytes -= 4 * FILE_BYTES  # the backup has now been written
         disk.reclaim()
     assert disk.deleted_count == 4
 

@@ -1,4 +1,4 @@
-"""The budget of a disk, as tables. All sizes are in MiB."""
+"""Tables of disk measurements and the decisions that follow from them. Sizes are in MiB."""
 
 import re
 import tomllib
@@ -16,7 +16,7 @@ LOG_BYTES = 64 * MIB
 
 
 def disk(free, total=8000, log=64, log_max=64, state=100, unsaved=0, granted=0, archive=0):
-    """With these defaults, 80 must be free for writes, and 512 are wanted."""
+    """Describe a disk. With the defaults, writes need 80 MiB free, and the node aims for 512."""
     return Disk(
         *(each * MIB for each in (total, free, log, log_max, state, unsaved, granted, archive))
     )
@@ -105,7 +105,7 @@ def test_unsaved_writes_are_limited_to_half_of_the_free_disk_space(free):
 @pytest.mark.parametrize("data", [1, 50, 3000])
 @pytest.mark.parametrize("keep", [2, 8, 24])
 def test_disk_of_the_required_size_holds_all_backups_and_the_log_archive(data, keep):
-    """Even just before a compaction, when the state file is half as large again as the data."""
+    """The worst case is just before a compaction, when the state file is 1.5 times the data."""
     total = required_disk_bytes(data * MIB, LOG_BYTES, keep, 500 * MIB) // MIB
     state = data * 3 // 2
     measured = disk(total - state - 64 - keep * data - 500, total, state=state, archive=500)

@@ -29,10 +29,10 @@ from tests.support.states import copy_directory, header_of, open_db, state, writ
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not psutil.LINUX, reason="needs /proc/self/io")]
 
 KEYS = 3000
-CACHE_BYTES = 32 << 10  # much less than the file, as with millions of keys
-EMPTY_FILE_BYTES = 100_000  # what it takes to write a state file without keys
+CACHE_BYTES = 32 << 10  # much smaller than the state file, as it would be with millions of keys
+EMPTY_FILE_BYTES = 100_000  # an upper bound on the bytes written for a state file without keys
 
-# Loading a state computes its hash from the rows.
+# This program loads state files. Loading recomputes each state's hash from its rows.
 PRINT_STATES = """
 import json, pathlib, sys
 from kvstore.persistence.state_db import StateDb
@@ -85,7 +85,7 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
-    """It has a few keys in database 3. A test may give the cluster level as a parameter."""
+    """Yield a node with a few keys in database 3. The optional parameter is the cluster level."""
     (tmp_path / "node").mkdir()
     node = Node(tmp_path / "node")
     write_lines(node.store, f"LEVEL {getattr(request, 'param', PROGRAM.level)} test")
@@ -166,7 +166,6 @@ def test_frequent_flushes_of_a_small_database_do_not_rewrite_a_large_one(node: N
 def test_kill_during_the_save_after_a_flush_leaves_the_old_or_the_new_state(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Other databases keep their appended changes, and the flushed one its new keys."""
     node.fill(0)
     node.save_and_compact()
     write_lines(node.store, "IN 3 SET overwritten new", "IN 3 DEL a", "SET flushed 1")
@@ -201,7 +200,6 @@ def test_kill_during_the_save_after_a_flush_leaves_the_old_or_the_new_state(
 def test_release_0_13_opens_what_a_kill_during_the_save_after_a_flush_leaves(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, steps: set[str]
 ) -> None:
-    """The flushed database has keys, and a list whose blocks outweigh all the remaining data."""
     tree, store = cached_tree("0.13.0"), node.store
     node.fill(0, 500)
     node.fill(1, 300)
@@ -218,7 +216,7 @@ def test_release_0_13_opens_what_a_kill_during_the_save_after_a_flush_leaves(
 
     def kill(step: str) -> None:
         counts[step] += 1
-        # A compaction has hundreds of steps, so take the first, second, fourth, and so on.
+        # A compaction has hundreds of steps, so only test a kill at steps 1, 2, 4, 8 and so on.
         if counts[step].bit_count() == 1:
             killed.append((step, copy_directory(node.directory, tmp_path / str(len(killed)))))
 

@@ -1,4 +1,4 @@
-"""A state file on a disk without space for a copy: it shrinks in steps, and any step may be the last."""
+"""On a disk with no room for a copy, the state file shrinks in place, in crash-safe steps."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ DELETIONS: dict[str, Callable[[KeyValueStore], object]] = {
 
 @pytest.fixture(autouse=True)
 def no_room_for_the_remaining_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the save after a flush would copy these tests' few other keys into a new file."""
+    """Stop the save after a FLUSHDB from copying the few remaining keys into a new file."""
     monkeypatch.setattr(state_db.StateDb, "_copy_remaining", lambda *_: False)
 
 
@@ -66,7 +66,7 @@ def saved_store(directory: Path) -> KeyValueStore:
 
 
 def apply(machine: StoreMachine, *commands: tuple[bytes, ...]) -> int:
-    """Pass one batch, with an entry for each command. Returns how many were applied."""
+    """Offer one log entry for each command, and return how many entries were applied."""
     entries = [
         Entry(index, 1, EntryKind.COMMAND, encode_payload(NOW, argv))
         for index, argv in enumerate(commands, machine.store.applied_index + 1)
@@ -90,7 +90,6 @@ def report_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
 def test_state_file_shrinks_in_crash_safe_steps_on_a_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """No step needs more than the free space. Keys that came after the deletion stay."""
     directory = tmp_path / "node"
     store = saved_store(directory)
     before_bytes, wal_sizes, killed = size_of(directory), list[int](), list[Path]()
@@ -119,7 +118,6 @@ def test_state_file_shrinks_in_crash_safe_steps_on_a_nearly_full_disk(
 def test_flushed_keys_do_not_return_after_an_interrupted_in_place_compaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int
 ) -> None:
-    """Nor does its range tombstone hide new rows, whether the disk has space by then or not."""
     directory = tmp_path / "node"
     store = saved_store(directory)
     write(store, b"FLUSHDB")
@@ -149,7 +147,7 @@ def test_flushed_keys_do_not_return_after_an_interrupted_in_place_compaction(
 def test_old_format_state_file_shrinks_after_flushdb_on_a_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such a file can't give up pages."""
+    """Old files lack sqlite's auto_vacuum, so they cannot release pages in place."""
     directory = tmp_path / "node"
     store = saved_store(directory)
     with closing(sqlite3.connect(directory / "state.db", isolation_level=None)) as connection:
@@ -168,7 +166,7 @@ def test_old_format_state_file_shrinks_after_flushdb_on_a_nearly_full_disk(
 def test_unsaved_data_counts_against_the_free_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a fast client could add more than the disk can save."""
+    """A fast client must not be able to add more data than the disk can hold."""
     report_free(monkeypatch, FREE_BYTES)
     with open_db(tmp_path) as db:
         machine = StoreMachine(db)
@@ -213,7 +211,7 @@ def test_node_stops_applying_writes_before_they_outgrow_the_free_disk_space(
 def test_state_save_is_rolled_back_if_it_would_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, added: int, overwritten: int
 ) -> None:
-    """Committed, it would hold all the free space for ever, and the log could take no deletion."""
+    """A save that filled the disk would leave the Raft log no room, even for a DEL."""
     wal, value_bytes = tmp_path / "state.db-wal", FREE_BYTES // 8
     with open_db(tmp_path) as db:
         machine = StoreMachine(db)
@@ -242,7 +240,6 @@ def test_state_save_is_rolled_back_if_it_would_fill_the_disk(
 def test_deleting_keys_triggers_a_retry_of_a_failed_save(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletion: str
 ) -> None:
-    """With those writes it might never fit, and the deleted keys would keep their space."""
     report_free(monkeypatch, FREE_BYTES)
     with open_db(tmp_path) as db:
         machine = StoreMachine(db)

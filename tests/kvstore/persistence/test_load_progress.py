@@ -1,4 +1,4 @@
-"""A load reports how many keys it has read."""
+"""Loading the state file reports how many keys have been read so far."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.states import flush, write
 def test_loading_the_state_file_reports_how_many_keys_were_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Blocks and system keys do not count."""
+    """Only user keys count, not system keys or the blocks in which a long value is stored."""
     monkeypatch.setattr(state_loading, "_PROGRESS_ROWS", 10)
     store, path = KeyValueStore(), tmp_path / "state.db"
     agree_on(store, PROGRAM.level)

@@ -49,7 +49,7 @@ def store() -> KeyValueStore:
 def _written(
     store: KeyValueStore, db: StateDb, tmp_path: Path, dialect: Dialect = Dialect.REDIS_7_0
 ) -> list[Record]:
-    """The contents of the file."""
+    """Save the store, convert it to an RDB file, and return that file's records."""
     flush(store, db)
     state, path = tmp_path / "state", tmp_path / "dump.rdb"
     state.write_bytes(snapshot(db))
@@ -71,7 +71,8 @@ def test_rdb_file_has_each_key_with_its_database_and_expiry(
     write_lines(
         store, "HSET half f 1 g 2", "HPEXPIRE h 10 FIELDS 1 f", "HPEXPIRE half 10 FIELDS 1 f"
     )
-    write(store, b"SET", b"later", b"1", stamp_ms=NOW + 10)  # by then some have expired
+    # This write advances the store's time by 10 ms, so the 10 ms TTLs above have expired.
+    write(store, b"SET", b"later", b"1", stamp_ms=NOW + 10)
 
     found = _written(store, db, tmp_path)
 
@@ -206,7 +207,7 @@ def test_rdb_writer_process_exits_with_a_message_if_it_cannot_write(
 
 @pytest.mark.slow
 def test_rdb_writer_process_exits_when_its_node_is_killed(tmp_path: Path) -> None:
-    """Here it would wait for ever for somebody who reads the file."""
+    """The output file is a FIFO without a reader, so the writer can never finish on its own."""
     os.mkfifo(tmp_path / "dump.rdb.partial")
     (tmp_path / "state").touch()
     node = f"""if True:

@@ -186,13 +186,14 @@ def test_compaction_waits_for_another_nodes_compaction_unless_overdue(
 def test_compaction_and_snapshots_yield_to_writes_unless_disk_or_memory_is_low(
     machine: StoreMachine, monkeypatch: pytest.MonkeyPatch, work: str, situation: str
 ) -> None:
-    """Full syncs, backups by hand and BGSAVE all begin with a snapshot."""
+    """Full syncs, manual backups and BGSAVE all begin with a snapshot."""
     store, copy = machine.store, compaction.write_compacted_copy
     monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 0)
     monkeypatch.setattr(state_db, "_COMPACT_FACTOR", 0)
     monkeypatch.setattr(machine._file, "_is_short_of_space", lambda: False)
     readings = itertools.count()
-    machine.background.clock = Clock(readings.__next__, thread_cpu_s=readings.__next__)  # steps end
+    # This clock jumps a second at each reading, so every step of background work ends at once.
+    machine.background.clock = Clock(readings.__next__, thread_cpu_s=readings.__next__)
 
     def save() -> None:
         machine.begin_save(Snapshot(store.applied_index, 1, Membership(), 0))()
@@ -203,7 +204,7 @@ def test_compaction_and_snapshots_yield_to_writes_unless_disk_or_memory_is_low(
 
     def copy_beside_writes(*args: object) -> None:
         write()
-        time.sleep.reset_mock()  # the save has paused too
+        time.sleep.reset_mock()  # ignore the pauses of the preceding save
         time.sleep.side_effect = write
         if situation == "disk fills up":
             machine.disk.last = machine.disk.last._replace(free_bytes=DISK_WARNING_BYTES)
@@ -211,7 +212,7 @@ def test_compaction_and_snapshots_yield_to_writes_unless_disk_or_memory_is_low(
             machine.saves.memory_bytes_max = 0
         copy(*args)
 
-    save()  # which upgrades the file's format
+    save()  # the first save upgrades the file's format
     set_all(store, 1000, bytes(100))
     if work == "snapshot":
         save()

@@ -33,7 +33,7 @@ def found(disk_mib: int, *flags: str, count: int = 1) -> Cluster:
 
 
 def fill(node: Node, size_mib: float, first: int = 0) -> int:
-    """Write values, none of which may be refused. Returns their number."""
+    """Write this much data, assert that no write is refused, and return the number of keys."""
     count = int(size_mib * MIB) // len(VALUE)
     with node.connect() as client:
         assert {client.call("SET", first + number, VALUE) for number in range(count)} == {"OK"}
@@ -143,7 +143,7 @@ def test_former_primary_eventually_deletes_its_backups_after_a_failover() -> Non
 
 
 def fill_up(node: Node) -> int:
-    """Write values until the disk is full for good. Returns their number."""
+    """Write values until the disk stays full, and return the number of keys written."""
     count = 0
     with node.connect() as client:
         for _ in range(3):

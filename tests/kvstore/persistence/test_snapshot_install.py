@@ -1,4 +1,4 @@
-"""Installing a snapshot: one state in memory at a time, and none is dropped for a damaged one."""
+"""A snapshot install keeps one state in memory at a time, and rejects damaged snapshots."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def saved(directory: Path, fill: Callable[[KeyValueStore], None]) -> KeyValueSto
 
 @pytest.fixture
 def traced() -> Iterator[None]:
-    """Trace allocations, without the garbage collector: a node's old data is frozen."""
+    """Disable the garbage collector, which in a real node never visits the data loaded at start."""
     gc.disable()
     yield
     tracemalloc.stop()
@@ -73,13 +73,13 @@ def traced() -> Iterator[None]:
 def test_snapshot_install_never_holds_two_copies_of_the_data_in_memory(
     tmp_path: Path, fill: Callable[[KeyValueStore], None]
 ) -> None:
-    """Even if something, such as the script worker's cache, still refers to the old store."""
+    """The test keeps a reference to the old store, as the script worker's cache may do."""
     state_hash = saved(tmp_path / "node", fill).state_hash
     with open_db(tmp_path / "node") as db:
         data = snapshot(db)
         tracemalloc.start()
         machine = StoreMachine(db)
-        machine.local.lazy_free.step()  # as in a node that runs
+        machine.local.lazy_free.step()  # a running node would have done this already
         old, (serving_bytes, _) = machine.store, tracemalloc.get_traced_memory()
         tracemalloc.reset_peak()
 
@@ -95,7 +95,7 @@ def test_snapshot_install_never_holds_two_copies_of_the_data_in_memory(
 
 
 def sealed_after(directory: Path, statement: str) -> bytes:
-    """Return a snapshot that was damaged before it got its checksum, so that only its rows tell."""
+    """Return a snapshot that ``statement`` has damaged, but whose file checksum is valid."""
     copy = directory / "copy"
     copy.write_bytes((directory / "state.db").read_bytes())
     with closing(sqlite3.connect(copy, isolation_level=None)) as connection:
@@ -122,7 +122,7 @@ def install(machine: StoreMachine, data: bytes) -> None:
 
 @pytest.fixture
 def passes(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Collect one item for each pass over the rows of a file."""
+    """Return a list that grows by one item each time a state file's keys are scanned."""
     seen, key_rows = [], state_loading.key_rows
     monkeypatch.setattr(state_loading, "key_rows", lambda db: seen.append(db) or key_rows(db))
     return seen
@@ -248,7 +248,7 @@ def test_rejecting_a_damaged_snapshot_does_not_double_the_memory_use(
     with open_db(tmp_path / "node") as db:
         tracemalloc.start()
         machine = StoreMachine(db)
-        machine.local.lazy_free.step()  # A node that runs has done this.
+        machine.local.lazy_free.step()  # a running node would have done this already
         serving_bytes, _ = tracemalloc.get_traced_memory()
         tracemalloc.reset_peak()
 
@@ -262,7 +262,6 @@ def test_rejecting_a_damaged_snapshot_does_not_double_the_memory_use(
 def test_snapshot_install_that_runs_out_of_memory_keeps_the_old_state_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node exits then. A backup that was being sent is still that of the old state."""
     old = saved(tmp_path / "node", one_key)
     saved(tmp_path / "leader", lambda store: write_lines(store, "SET a 1", "SET b 2"))
     with open_db(tmp_path / "leader") as db:

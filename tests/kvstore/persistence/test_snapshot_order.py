@@ -1,8 +1,4 @@
-"""The order of steps where the store's file is restored, saved, or received from a leader.
-
-Each of these was found missing by a mutant that no other test noticed (see
-``tests/project/mutants/table.py``).
-"""
+"""The order of steps when the state file is restored, saved, or received from a leader."""
 
 from __future__ import annotations
 
@@ -38,7 +34,6 @@ from tests.support.states import TERM, flush, open_db, snapshot, state, write, w
 def test_raft_term_does_not_go_back_when_an_interrupted_restore_is_repeated(
     tmp_path: Path,
 ) -> None:
-    """No term may be reused, and the bootstrap entry has the term that was reached."""
     store, backup = KeyValueStore(), tmp_path / "backup"
     write_lines(store, "SET k v")
     with open_db(tmp_path) as db:
@@ -75,13 +70,14 @@ def test_restore_drops_the_cluster_membership_stored_in_the_backup(
 
 
 class FakeHost:
-    """The node as its snapshotter sees it: a state machine, and the calls that it got."""
+    """A fake node for the snapshotter. It has a state machine, and records the calls that it gets."""
 
     def __init__(self, disk: ReplicationLog, machine: StoreMachine) -> None:
         self.machine = machine
         self.is_state_corrupt = self.is_disk_almost_full = False
         self.did: list[str] = []
-        self.answers: list[tuple[int, int, SnapshotOutcome]] = []  # transfer, received bytes, how
+        # Each answer is (transfer id, received bytes, outcome).
+        self.answers: list[tuple[int, int, SnapshotOutcome]] = []
         self._disk = disk
 
     @property
@@ -93,7 +89,7 @@ class FakeHost:
         return index, self.machine.begin_save(Snapshot(index, 1, Membership(), 0))
 
     def position_for(self, member_id: MemberId, index: int) -> None:
-        """No follower is a witness."""
+        """Return None, because no follower in these tests is a witness."""
 
     def live_match_indexes(self) -> list[int]:
         return []
@@ -103,10 +99,10 @@ class FakeHost:
         self._disk.drop_before(index)
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
-        """No transfer begins here."""
+        """Do nothing: this node never sends a snapshot."""
 
     def post(self, message: Message) -> None:
-        """Nobody listens."""
+        """Drop the message."""
 
     def reply_to_snapshot_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
@@ -120,7 +116,7 @@ class FakeHost:
 
 @pytest.fixture
 def log(tmp_path: Path) -> Iterator[ReplicationLog]:
-    """Thirty entries in many segments, of which most may go once they are in the state."""
+    """Yield a log of thirty entries in many small segments, so that it can be compacted."""
     with open_log(tmp_path, segment_bytes_max=300) as log:
         log.append(VOTE, [])
         for index in range(1, 31):
@@ -163,7 +159,7 @@ def test_log_is_not_compacted_while_the_state_cannot_be_saved(
 def test_failed_save_is_not_retried_immediately_by_default(
     tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch, wants_retry: bool
 ) -> None:
-    """``wants_save`` stays true while saves fail, and must not make them come twice a second."""
+    """``wants_save`` stays true while saves fail. It must not cause a retry twice a second."""
     monkeypatch.setattr(StoreMachine, "wants_save", True)
     monkeypatch.setattr(StoreMachine, "wants_save_retry", wants_retry)
     with open_db(tmp_path) as db:
@@ -178,7 +174,7 @@ def test_failed_save_is_not_retried_immediately_by_default(
 
 
 def chunks(db: StateDb, store: KeyValueStore, *cuts: int, transfer: int = 1) -> list[SnapshotChunk]:
-    """The chunks that a leader with this state would send, cut at these offsets."""
+    """Return the snapshot chunks that a leader would send for this store, cut at these offsets."""
     begun = store.begin_flush()
     header = StateHeader.of(begun, 1, Membership().encode(), 0)
     db.save(header, begun.slices(nullcontext()))
@@ -196,7 +192,6 @@ MORE, REFUSED, INSTALLED = SnapshotOutcome.MORE, SnapshotOutcome.REFUSED, Snapsh
 def test_installing_a_snapshot_clears_the_warning_about_a_failed_save(
     tmp_path: Path, log: ReplicationLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The installed state is saved. With the alarm, an overdue save would wait for its interval."""
     sent = KeyValueStore()
     write_lines(sent, "SET a 1", "SET b 2")
     with open_db(tmp_path) as db:
@@ -216,9 +211,10 @@ def test_installing_a_snapshot_clears_the_warning_about_a_failed_save(
 def test_follower_ignores_chunks_of_another_snapshot_while_installing_one(
     tmp_path: Path, log: ReplicationLog
 ) -> None:
-    """The answer "installed" names the state that was installed: leaders change in these seconds.
+    """The leader may change during an install.
 
-    Told that the follower has *its* state, a new leader would count on entries that are not there.
+    If the new leader were told that its own snapshot was installed, it would count on entries that
+    the follower does not have.
     """
     sent = KeyValueStore()
     write(sent, b"SET", b"key", b"value")
@@ -239,7 +235,7 @@ def test_follower_ignores_chunks_of_another_snapshot_while_installing_one(
 def test_new_snapshot_transfer_supersedes_the_unfinished_one(
     tmp_path: Path, log: ReplicationLog
 ) -> None:
-    """Two leaders' states are two databases: their chunks do not fit together."""
+    """Chunks of two different snapshots must never be combined into one file."""
     store = KeyValueStore()
     with open_db(tmp_path) as db:
         write(store, b"SET", b"key", b"value 1")
@@ -260,7 +256,6 @@ def test_new_snapshot_transfer_supersedes_the_unfinished_one(
 def test_follower_ignores_duplicate_and_out_of_order_snapshot_chunks(
     tmp_path: Path, log: ReplicationLog
 ) -> None:
-    """The stream is put together in its order, whatever comes twice or too soon."""
     sent = KeyValueStore()
     write(sent, b"SET", b"key", b"value")
     with open_db(tmp_path) as db:

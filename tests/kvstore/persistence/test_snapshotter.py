@@ -1,4 +1,4 @@
-"""The store's file under the snapshotter: backups, and snapshots that the disk refuses."""
+"""Backups and incoming snapshots, mostly on a disk that is full or fails."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def broken(*_: object) -> NoReturn:
 
 
 class FullFile(io.RawIOBase):
-    """Takes nothing: what is buffered for it is tried again when it is closed."""
+    """A file on a full disk: every write fails."""
 
     def writable(self) -> bool:
         return True
@@ -39,7 +39,7 @@ class FullFile(io.RawIOBase):
 
 
 class KeptStore(SnapshotterHarness):
-    """A snapshotter with a store and its file."""
+    """A snapshotter with a store and its state file."""
 
     def __init__(self, directory: Path) -> None:
         self.state = StateDb(directory)
@@ -48,7 +48,7 @@ class KeptStore(SnapshotterHarness):
 
 
 class KeptNode(PromptNode):
-    """A node that saves its state with this snapshotter."""
+    """A node that saves its state through the given snapshotter."""
 
     def __init__(self, kept: SnapshotterHarness) -> None:
         super().__init__()
@@ -72,7 +72,7 @@ def kept(tmp_path: Path) -> Iterator[KeptStore]:
 
 
 def test_closed_snapshot_reader_refuses_to_read(kept: KeptStore, tmp_path: Path) -> None:
-    """The descriptor's number may be another file's by then: its bytes are not to be sent."""
+    """The descriptor may have been reused for another file, whose bytes must not be sent."""
     reader = kept.state.open_snapshot()
     reader.close()
     with (tmp_path / "another").open("wb"), pytest.raises(OSError, match="Bad file descriptor"):
@@ -84,22 +84,19 @@ def test_closed_snapshot_reader_refuses_to_read(kept: KeptStore, tmp_path: Path)
 def test_backup_is_refused_while_too_many_backups_are_running(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each holds a copy of the state on the disk, however slowly its client reads.
-
-    The reason is sent: a connection that just closes would leave the manager to guess.
-    """
+    """Each running backup holds a copy of the state on disk, however slowly its client reads."""
     slots = threading.Semaphore(1)
     with monkeypatch.context() as patch:
         patch.setattr(kept.state, "open_snapshot", no_space)
         (refused,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
-    # What is refused takes no slot.
+    # The refused backup must not have used up the only slot.
     first = stream_backup(KeptNode(kept), kept.store_machine, slots)
     assert json.loads(next(first))["status"] == "OK"
     (busy,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
 
     assert (refused["code"], busy["code"]) == ("NO_SPACE", "BUSY")
     assert "no room" in refused["message"]
-    first.close()  # its client has gone
+    first.close()  # as if its client had disconnected
     again = stream_backup(KeptNode(kept), kept.store_machine, slots)
     assert json.loads(next(again))["status"] == "OK"
     again.close()
@@ -108,7 +105,7 @@ def test_backup_is_refused_while_too_many_backups_are_running(
 def test_backup_aborted_by_a_disk_read_error_logs_the_cause(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its client sees only that the end is missing."""
+    """The client sees only a truncated stream, so the node's log must give the reason."""
     stream = stream_backup(KeptNode(kept), kept.store_machine, threading.Semaphore(1))
     assert json.loads(next(stream))["status"] == "OK"
 
@@ -122,10 +119,7 @@ def test_backup_aborted_by_a_disk_read_error_logs_the_cause(
 def test_follower_with_a_full_disk_refuses_a_snapshot_chunk(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, can_make_a_file: bool
 ) -> None:
-    """A refusal, so that it comes again later, instead of the end of this process.
-
-    Closing a file writes what is left of it: that it can't is no news, and ends nothing.
-    """
+    """The follower must not crash, not even when closing the file fails to flush its buffer."""
     with monkeypatch.context() as patch:
         if can_make_a_file:
             full = kept.state.receive_snapshot()

@@ -1,4 +1,4 @@
-"""The state on disk: what it keeps and gives back, whatever step a process dies at; snapshots."""
+"""The state file: saves, loads, snapshots, and crashes at every step."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ NOTHING = state(KeyValueStore())
 
 @pytest.fixture(params=[1, 3])
 def store(request: pytest.FixtureRequest) -> KeyValueStore:
-    """A few keys of each kind, some that went, and a session; at each level that has its format."""
+    """Return a store with a few keys and a session, at cluster level 1 or 4."""
     store = KeyValueStore()
     if request.param > 1:
         write_lines(store, "LEVEL 4 0.4.0")
@@ -70,7 +70,7 @@ def store(request: pytest.FixtureRequest) -> KeyValueStore:
 
 @pytest.fixture
 def failpoints(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Callable[[str], object]]]:
-    """The function that is called at each failpoint, with its name."""
+    """Yield a list of hooks. Each hook is called at every failpoint, with the failpoint's name."""
     hooks: list[Callable[[str], object]] = []
 
     def run(name: str) -> None:
@@ -84,7 +84,7 @@ def failpoints(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Callable[[str],
 
 @pytest.fixture(autouse=True, scope="module")
 def small_groups() -> Iterator[None]:
-    """Let a few rows make many steps of a save, a few changes be folded, and a few bytes be long."""
+    """Lower the limits, so that little data causes multi-step saves, compactions and split values."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(row_writer, "_SORT_ROWS", 1)
         patch.setattr(state_db, "_COMPACT_BYTES_MIN", 40_000)
@@ -101,7 +101,6 @@ Failpoints = list[Callable[[str], object]]
 def test_reopened_state_file_holds_the_last_saved_state(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
-    """Rows, index, term, membership and the time survive a restart, and only changes are saved."""
     with open_db(tmp_path) as db:
         flush(store, db)
         write_lines(store, "SET a 5", "PERSIST b", "SESSION DO 6 3 2 SET d 8", "SESSION OPEN")
@@ -117,7 +116,6 @@ def test_reopened_state_file_holds_the_last_saved_state(
 
 
 def test_empty_binary_and_long_keys_and_values_survive_save_and_load(tmp_path: Path) -> None:
-    """Empty, binary, long; the highest index and the latest deadline that an int64 holds."""
     store = KeyValueStore.load(2**63 - 10, 2**62, {})
     for key in (b"", b"\0", b"\xff\0\xfe", b"k" * 5000, "\u00e9".encode()):
         write(store, b"SET", key, key * 7)
@@ -134,7 +132,6 @@ def test_empty_binary_and_long_keys_and_values_survive_save_and_load(tmp_path: P
 def test_large_save_loses_no_keys_between_its_sql_statements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Groups by count and by size, for rows and for deletions, have no seams."""
     monkeypatch.setattr(row_writer, "_SORT_ROWS", 10_000)
     store, rng = KeyValueStore(), random.Random(1)
     for number in range(25_000):
@@ -154,7 +151,6 @@ def test_large_save_loses_no_keys_between_its_sql_statements(
 def test_saved_state_is_complete_without_the_sqlite_wal(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
-    """The saved state needs no file but state.db: the -wal is empty while nothing is saved."""
     with open_db(tmp_path) as db:
         flush(store, db)
         sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir()}
@@ -169,7 +165,7 @@ def test_saved_state_is_complete_without_the_sqlite_wal(
 
 _IN_SESSIONS = st.one_of(
     st.just([b"SESSION", b"OPEN"]),
-    # Some of the first entries open one.
+    # These commands use the session ids 1 to 5, which early SESSION OPEN entries may create.
     st.tuples(st.integers(1, 5), st.integers(1, 9), COMMANDS).map(
         lambda made: [b"SESSION", b"DO", b"%d" % made[0], b"%d" % made[1], b"1", *made[2]]
     ),
@@ -186,7 +182,7 @@ _HISTORIES = st.lists(
 
 
 def _possible(argv: list[bytes], level: int) -> list[bytes]:
-    """The command, or one that a primary would propose at this cluster level."""
+    """Return the command, or a substitute if this cluster level does not support it."""
     if level >= USERS_LEVEL:
         return argv
     if argv[0] == b"IN":
@@ -206,7 +202,7 @@ def test_saved_state_excludes_writes_made_while_the_save_was_running(
     history: list[tuple[list[bytes], int] | str],
     rng: random.Random,
 ) -> None:
-    """Commands between slices, flushes that fail halfway, restarts: what is loaded is exact."""
+    """The random history has writes during saves, saves that fail halfway, and restarts."""
     directory = tmp_path_factory.mktemp("history")
     store, saved = KeyValueStore(), NOTHING
     write_lines(store, f"LEVEL {rng.randint(1, PROGRAM.level)} test")
@@ -258,7 +254,7 @@ def changed_keys(db: StateDb) -> set[bytes]:
 def test_rewriting_large_values_needs_no_compaction_of_the_state_file(
     tmp_path: Path, failpoints: Failpoints, level: int
 ) -> None:
-    """They are saved in place, with their pointers, and reuse the pages of those that went."""
+    """Large values are saved in place, and reuse the pages of deleted values."""
     store, rng = KeyValueStore(), random.Random(1)
     write_lines(store, f"LEVEL {level} test")
     steps: list[str] = []
@@ -278,7 +274,7 @@ def test_rewriting_large_values_needs_no_compaction_of_the_state_file(
 def test_save_appends_small_values_to_the_file_instead_of_updating_in_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In place, each would take a page. And a long ``change`` is not searched for one value."""
+    """Updating small values in place would write a whole page for each of them."""
     monkeypatch.setattr(row_writer, "_SORT_ROWS", 10_000)
     monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 1 << 30)
     store = KeyValueStore()
@@ -301,7 +297,7 @@ def test_save_appends_small_values_to_the_file_instead_of_updating_in_place(
 def test_state_file_keeps_the_newest_value_of_a_key_that_changes_size(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No older change overrides a row in place, and shadowed rows do not pile up."""
+    """Small values are appended and large ones are saved in place, so a key may have both rows."""
     monkeypatch.setattr(row_writer, "_SORT_ROWS", 10_000)
     store, rng = KeyValueStore(), random.Random(seed)
     write_lines(store, "LEVEL 4 0.4.0")
@@ -323,7 +319,6 @@ def test_state_file_keeps_the_newest_value_of_a_key_that_changes_size(
 def test_saving_does_not_double_memory_use_while_keys_are_overwritten(
     tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
-    """Otherwise all that has changed since the last save would be in memory twice."""
     monkeypatch.setattr(row_writer, "_SORT_ROWS", 10_000)
     monkeypatch.setattr(row_writer, "_SORT_BYTES", 1)
     store, groups = KeyValueStore(), iter(range(20))
@@ -350,7 +345,7 @@ def test_saving_does_not_double_memory_use_while_keys_are_overwritten(
         finally:
             tracemalloc.stop()
 
-    assert peak_bytes < 16 << 20  # of which the data takes 12 MiB
+    assert peak_bytes < 16 << 20  # the data itself takes 12 MiB
     assert load(tmp_path).state_hash == expected
 
 
@@ -373,7 +368,6 @@ def test_large_value_is_still_saved_if_deleted_after_the_save_began(
 def test_state_file_reclaims_the_space_of_deleted_large_values(
     tmp_path: Path,
 ) -> None:
-    """A save with nothing but deletions appends them, so the rows stay until a compaction."""
     store = KeyValueStore()
     write_lines(store, "LEVEL 4 0.4.0")
     with open_db(tmp_path) as db:
@@ -392,7 +386,10 @@ def test_state_file_reclaims_the_space_of_deleted_large_values(
 def killed_at_each_failpoint(
     failpoints: Failpoints, directory: Path, copies: Path
 ) -> list[tuple[str, Path]]:
-    """From now on: each failpoint that is passed, and what it leaves if the process dies there."""
+    """Copy the directory at each later failpoint, to capture what a kill there would leave.
+
+    Returns a list that fills with pairs of the failpoint's name and the copy.
+    """
     seen: list[tuple[str, Path]] = []
 
     def copy(name: str) -> None:
@@ -405,7 +402,6 @@ def killed_at_each_failpoint(
 def test_crash_while_creating_the_state_file_leaves_a_complete_file_or_none(
     tmp_path: Path, failpoints: Failpoints
 ) -> None:
-    """A file under the name state.db is complete from the start."""
     directory = tmp_path / "node"
     directory.mkdir()
     seen = killed_at_each_failpoint(failpoints, directory, tmp_path)
@@ -429,7 +425,6 @@ def test_crash_at_any_step_of_a_save_leaves_the_old_or_the_new_state(
     loses_wal: bool,
     value: str,
 ) -> None:
-    """Nothing between; the new one for sure once ``save`` has returned, though the -wal be lost."""
     monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 1 << 30)
     directory = tmp_path / "node"
     directory.mkdir()
@@ -457,7 +452,6 @@ def test_crash_at_any_step_of_a_save_leaves_the_old_or_the_new_state(
 def test_crash_at_any_step_of_state_file_compaction_keeps_the_saved_state(
     tmp_path: Path, failpoints: Failpoints
 ) -> None:
-    """The file does not grow for ever. Whatever step a process dies at, the saved state is there."""
     directory, store = tmp_path / "node", KeyValueStore()
     directory.mkdir()
     write_lines(store, "LEVEL 4 0.4.0", "SET a 1", "SET b 2", "SET c 3")
@@ -487,7 +481,7 @@ def test_crash_at_any_step_of_state_file_compaction_keeps_the_saved_state(
 def test_state_file_compaction_syncs_the_copy_before_renaming_it(
     tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One sync of the whole file would hold up the log."""
+    """The copy is written back in steps, because one large sync would delay the Raft log's syncs."""
     store = KeyValueStore()
     steps: list[str] = []
     write_lines(store, "LEVEL 4 0.4.0")
@@ -513,7 +507,6 @@ def test_state_file_compaction_syncs_the_copy_before_renaming_it(
 def test_overwrites_do_not_bloat_the_data_file_on_a_nearly_full_disk(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a small disk would fill up with values that nobody reads any more."""
     with open_db(tmp_path) as db:
         flush(store, db)
         write_lines(store, "SET a 5", "DEL b")
@@ -530,7 +523,7 @@ def test_overwrites_do_not_bloat_the_data_file_on_a_nearly_full_disk(
 def test_sqlite_wal_is_checkpointed_at_startup_after_a_crash(
     tmp_path: Path, store: KeyValueStore, failpoints: Failpoints
 ) -> None:
-    """A state that ``load`` has returned is in state.db, so the log behind it may go (rule 2)."""
+    """Raft may delete log entries once ``load`` returns, so state.db itself must be complete."""
     directory = tmp_path / "node"
     directory.mkdir()
     with open_db(directory) as db:
@@ -547,7 +540,6 @@ def test_sqlite_wal_is_checkpointed_at_startup_after_a_crash(
 def test_crash_at_any_step_of_a_snapshot_install_leaves_the_old_or_the_new_state(
     tmp_path: Path, store: KeyValueStore, failpoints: Failpoints
 ) -> None:
-    """A snapshot counts from its rename on, whole; what else is left of it is removed."""
     (tmp_path / "leader").mkdir()
     with open_db(tmp_path / "leader") as db:
         flush(store, db)
@@ -585,7 +577,7 @@ def test_crash_at_any_step_of_a_snapshot_install_leaves_the_old_or_the_new_state
 def test_state_file_is_replaced_durably_by_fsync_and_rename(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or a power loss could leave the name of a file that is not there."""
+    """Without these syncs, a power loss could leave state.db missing or incomplete."""
     calls: list[tuple[str, str]] = []
     fsync, replace = os.fsync, os.replace
 
@@ -616,13 +608,14 @@ def test_state_file_is_replaced_durably_by_fsync_and_rename(
         assert calls == [("fsync", "new.db"), ("new.db", "state.db"), ("fsync", "node")]
     calls.clear()
     with closing(StateDb(directory)):
-        assert calls == [("fsync", "node")]  # a crash may have come just before the last one
+        # Opening syncs the directory, in case a crash came between the rename and its sync.
+        assert calls == [("fsync", "node")]
 
 
 def test_incoming_snapshot_goes_to_the_disk_as_it_arrives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise its one sync would have to write all of it, and would hold up the log's syncs."""
+    """A single large sync at the end would delay the Raft log's syncs."""
     written_back = []
     monkeypatch.setattr(large_files, "write_back", lambda fd, end: written_back.append(end))
     with closing(StateDb(tmp_path)) as db:
@@ -636,7 +629,7 @@ def test_incoming_snapshot_goes_to_the_disk_as_it_arrives(
 def test_saves_stay_durable_after_a_snapshot_is_taken(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The copy is not synced, for it does not outlive the process; the state is, also if that fails."""
+    """Taking a snapshot turns sqlite's syncing off. It must be on again afterwards, even on error."""
     with closing(StateDb(tmp_path)) as db:
         flush(store, db)
         db.open_snapshot().close()
@@ -654,7 +647,6 @@ def _no_more_files(*_: object) -> NoReturn:
 def test_snapshot_install_completes_without_free_file_descriptors(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
-    """The new state is in its place. The node must not take it for somebody else's."""
     with open_db(tmp_path) as db:
         flush(store, db)
         with closing(db.open_snapshot()) as reader:
@@ -689,7 +681,6 @@ def test_snapshot_install_completes_without_free_file_descriptors(
 def test_retrying_a_save_after_a_disk_error_loses_no_data(
     tmp_path: Path, store: KeyValueStore, pragma: str, undo: str, number: int
 ) -> None:
-    """A full disk costs nothing but time: the old state stays, and the next flush has it all."""
     with open_db(tmp_path) as db:
         flush(store, db)
         old = state(store)
@@ -710,8 +701,6 @@ def test_retrying_a_save_after_a_disk_error_loses_no_data(
 def test_snapshot_that_fails_on_a_full_disk_leaks_no_file_or_descriptor(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither a file nor an open descriptor, whether the copy or its seal ran out of space."""
-
     def no_space(*_: object) -> int:
         raise OSError(errno.ENOSPC, "no room")
 
@@ -725,7 +714,7 @@ def test_snapshot_that_fails_on_a_full_disk_leaks_no_file_or_descriptor(
 
 
 def test_failed_save_frees_its_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a full disk the log needs it: without a log, a node can't even vote."""
+    """The Raft log needs that space: a node that cannot write its log cannot even vote."""
     store = KeyValueStore()
     write(store, b"SET", b"long", b"x" * 1_000_000)
 
@@ -735,7 +724,7 @@ def test_failed_save_frees_its_disk_space(tmp_path: Path, monkeypatch: pytest.Mo
             raise OSError(errno.ENOSPC, "no room")
 
     with open_db(tmp_path) as db:
-        db.cache_bytes = 1024  # so that it writes before the end
+        db.cache_bytes = 1024  # so that sqlite spills pages to its WAL before the commit
         with monkeypatch.context() as patch, pytest.raises(OSError, match="no room"):
             patch.setattr(snapshots, "failpoint", no_space)
             flush(store, db)
@@ -744,8 +733,6 @@ def test_failed_save_frees_its_disk_space(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_save_that_fails_halfway_leaves_the_old_state(tmp_path: Path, store: KeyValueStore) -> None:
-    """Half a flush is none."""
-
     def broken_off() -> Iterator[RowSlice]:
         for key in (b"half", b"more", b"most"):
             yield RowSlice(Table.KEY, [(key, 9, 0, b"")], [b"a"])
@@ -762,7 +749,7 @@ def test_save_that_fails_halfway_leaves_the_old_state(tmp_path: Path, store: Key
 def test_opening_a_state_file_in_use_by_another_process_gives_a_clear_error(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
-    """The log's lock forbids it already; a person with sqlite3 at hand may have got in all the same."""
+    """A second node is stopped by the log's lock, but an operator may open the file with sqlite3."""
     with open_db(tmp_path) as db:
         flush(store, db)
         program = "import sys, pathlib; from kvstore.persistence import state_db; state_db.StateDb(pathlib.Path(sys.argv[1]))"
@@ -792,7 +779,6 @@ print(process.memory_info().rss - before)
 @pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="others have no malloc_trim")
 def test_memory_is_returned_to_the_operating_system_after_a_save(tmp_path: Path) -> None:
-    """It took 29 MB here. With a million keys a node kept 150 MB that it did not use."""
     run = subprocess.run(
         [sys.executable, "-c", SAVING_PROGRAM, str(tmp_path)],
         cwd=ROOT,
@@ -840,7 +826,6 @@ def test_saving_large_values_needs_little_extra_memory(tmp_path: Path) -> None:
 def test_snapshot_does_not_change_while_a_follower_is_reading_it(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
-    """A follower gets one state, however long it takes; nobody waits for it, nothing piles up."""
     with open_db(tmp_path) as db:
         flush(store, db)
         begun, header = state(store), header_of(store)
@@ -852,7 +837,7 @@ def test_snapshot_does_not_change_while_a_follower_is_reading_it(
         data = first + b"".join(
             reader.read(offset, 777) for offset in range(len(first), reader.size_bytes, 777)
         )
-        # After an interruption the rest is asked for again, from anywhere.
+        # A resumed transfer may read from any offset.
         assert reader.read(3000, 100) == data[3000:3100]
         assert reader.read(len(data), 100) == b""
         assert (reader.size_bytes, reader.header) == (len(data), header)
@@ -869,7 +854,7 @@ def test_snapshot_does_not_change_while_a_follower_is_reading_it(
 
 
 def test_snapshot_is_a_database_that_any_sqlite_reads(tmp_path: Path, store: KeyValueStore) -> None:
-    """Whoever is left with nothing but a backup can still get at the data."""
+    """An operator who has nothing but a backup file can still get at the data."""
     with open_db(tmp_path) as db:
         flush(store, db)
         (tmp_path / "backup").write_bytes(snapshot(db))
@@ -881,7 +866,6 @@ def test_snapshot_is_a_database_that_any_sqlite_reads(tmp_path: Path, store: Key
 
 
 def test_verifying_a_backup_does_not_change_the_file(tmp_path: Path, store: KeyValueStore) -> None:
-    """Checked without a node, and without changing the file."""
     with open_db(tmp_path) as db:
         flush(store, db)
         data = snapshot(db)
@@ -896,7 +880,6 @@ def test_verifying_a_backup_does_not_change_the_file(tmp_path: Path, store: KeyV
 def test_restarted_snapshot_transfer_discards_the_partial_data(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
-    """A transfer that broke off is no part of the next one."""
     with open_db(tmp_path) as db:
         flush(store, db)
         db.receive_snapshot().write(b"half of something")
@@ -915,7 +898,7 @@ def test_restarted_snapshot_transfer_discards_the_partial_data(
 def test_replaced_dataset_is_freed_without_the_garbage_collector(
     tmp_path: Path,
 ) -> None:
-    """The garbage collector never looks at what was there when the server started."""
+    """The garbage collector never visits objects that existed when the server started."""
     with open_db(tmp_path) as db:
         machine = StoreMachine(db)
         reader, old = machine.store, ref(machine.store.keys)
@@ -931,7 +914,6 @@ def test_replaced_dataset_is_freed_without_the_garbage_collector(
 
 @pytest.mark.slow
 def test_snapshots_taken_during_concurrent_saves_pass_verification(tmp_path: Path) -> None:
-    """Copies and saves alternate: each copy is of one index, and passes verification."""
     store, stop = KeyValueStore(), threading.Event()
     with open_db(tmp_path) as db:
 
@@ -956,7 +938,7 @@ def test_snapshots_taken_during_concurrent_saves_pass_verification(tmp_path: Pat
 
 
 def test_reported_free_disk_space_does_not_dip_during_a_save(tmp_path, monkeypatch) -> None:
-    """They still count as unsaved. Counted twice, they would make Raft refuse writes meanwhile."""
+    """Rows being written still count as unsaved. Counting them twice could make writes fail."""
     store, measured = KeyValueStore(), {}
     for number in range(100):
         write(store, b"SET", b"%d" % number, bytes(10_000))

@@ -1,4 +1,4 @@
-"""Damaged states and snapshots: refused with a helpful error, and never taken for another state."""
+"""Damaged state files and snapshots are refused with a helpful error, never loaded wrongly."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ PAGE_BYTES = 4096
 PARTS = 7
 
 
-# From level 4 on a state has a list of changes.
+# Run a test at cluster levels 1 and 4, whose file formats differ.
 at_each_level = pytest.mark.parametrize("store", [1, 3], indirect=True)
 in_parts = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 
 
 @pytest.fixture
 def store(request: pytest.FixtureRequest) -> KeyValueStore:
-    """Enough for every kind of page: leaves, an index, a long value's overflow, free ones."""
+    """Return a store whose file has every kind of sqlite page: leaf, index, overflow and free."""
     store = KeyValueStore()
     level = getattr(request, "param", 1)
     if level > 1:
@@ -47,13 +47,14 @@ def store(request: pytest.FixtureRequest) -> KeyValueStore:
     for number in range(40):
         write(store, b"SET", b"key%d" % number, b"%d" % number * 9)
     write(store, b"SET", b"long", b"0123456789" * 450, b"PX", b"5000")
-    if level == 1:  # later ones note where in the log they began, which is not hashed
+    # At later levels, a session stores a log position that the state hash does not cover.
+    if level == 1:
         write_lines(store, "SESSION OPEN", "SESSION DO 42 1 1 APPEND key39 9", "SESSION OPEN")
     return store
 
 
 def save(directory: Path, store: KeyValueStore) -> bytes:
-    """Save twice, so that there are free pages; the bytes of state.db."""
+    """Save twice, so that the file has free pages, and return the bytes of state.db."""
     with open_db(directory) as db:
         flush(store, db)
         write(store, b"SET", b"long", b"0123456789" * 30)
@@ -64,13 +65,13 @@ def save(directory: Path, store: KeyValueStore) -> bytes:
 
 
 def worth_a_flip(data: bytes, part: int) -> Iterable[int]:
-    """Offsets to corrupt, one in ``PARTS``: nonzero bytes, those just after them, and some zeros."""
+    """Return the offsets that this part of the test corrupts. Most runs of zeros are skipped."""
     offsets = [at for at in range(len(data)) if data[at] or any(data[at - 4 : at]) or at % 61 == 0]
     return offsets[part::PARTS]
 
 
 def found_in(directory: Path) -> State | None:
-    """The state that a restart finds; None if it refuses to start, and says what to do."""
+    """Return the state that a restart loads, or None if it is refused with a helpful error."""
     try:
         return state(load(directory))
     except UnknownStateVersionError as error:
@@ -90,7 +91,7 @@ def found_in(directory: Path) -> State | None:
 def test_state_file_with_a_flipped_byte_is_refused_or_loads_unchanged(
     tmp_path: Path, store: KeyValueStore, part: int
 ) -> None:
-    """Not one wrong byte passes; where nothing is stored, a flip does no harm, then or later."""
+    """A flip in unused space may go unnoticed, but must not corrupt later saves either."""
     data, intact = save(tmp_path, store), state(store)
     refused = 0
 
@@ -110,7 +111,7 @@ def test_state_file_with_a_flipped_byte_is_refused_or_loads_unchanged(
 
 
 def go_on(directory: Path) -> State:
-    """Change every key, and add some for the free pages."""
+    """Change every key, add a value that reuses the free pages, save, and return the state."""
     with open_db(directory) as db:
         _header, store = db.load()
         for key in [*store.keys]:
@@ -132,10 +133,10 @@ def test_state_file_with_a_damaged_encoded_value_is_refused(
 
 
 def test_truncated_state_file_is_refused(tmp_path: Path, store: KeyValueStore) -> None:
-    """Unless it was free space that was cut off; an empty file is no new state either."""
+    """The only truncation that may be accepted is one within the last page, which is free."""
     data, intact = save(tmp_path, store), state(store)
     last_page = len(data) - PAGE_BYTES
-    assert not any(data[last_page : last_page + 4])  # free: no other free page follows it
+    assert not any(data[last_page : last_page + 4])  # the last page is a free page
 
     for length in [*range(0, len(data), 512), *range(last_page - 20, last_page + 20)]:
         (tmp_path / "state.db").write_bytes(data[:length])
@@ -144,7 +145,6 @@ def test_truncated_state_file_is_refused(tmp_path: Path, store: KeyValueStore) -
 
 
 def test_load_refuses_a_file_that_is_not_a_state_file(tmp_path: Path) -> None:
-    """Not a database; another program's database."""
     path = tmp_path / "state.db"
     path.write_bytes(b"something else" * 1000)
     assert found_in(tmp_path) is None
@@ -158,7 +158,7 @@ def test_load_refuses_a_file_that_is_not_a_state_file(tmp_path: Path) -> None:
 def test_load_refuses_a_leftover_sqlite_wal_without_its_state_file(
     tmp_path: Path,
 ) -> None:
-    """sqlite would take what is left for a part of the new file."""
+    """sqlite would treat the leftover WAL as part of the newly created file."""
     (tmp_path / "state.db-wal").write_bytes(b"left over")
 
     with pytest.raises(StateDbError, match=r"it is missing, though there is state\.db-wal"):
@@ -174,7 +174,7 @@ def test_load_refuses_a_leftover_sqlite_wal_without_its_state_file(
 def killed(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[Path, State, State]:
-    """A directory whose last save is in the -wal only; the state without it, and with it."""
+    """Return a directory whose last save is only in the WAL, and the states before and after it."""
     (tmp_path / "node").mkdir()
     copy = tmp_path / "killed"
 
@@ -198,7 +198,7 @@ def killed(
 def test_corrupt_sqlite_wal_never_yields_a_partly_saved_state(
     tmp_path: Path, killed: tuple[Path, State, State], part: int
 ) -> None:
-    """A save that has not returned may be lost, but only as a whole; the log still has it."""
+    """An unfinished save may be lost, but only as a whole. The Raft log still has its entries."""
     directory, old, new = killed
     data = (directory / "state.db-wal").read_bytes()
     assert found_in(copy_directory(directory, tmp_path / "copy")) == new
@@ -219,7 +219,7 @@ def test_corrupt_sqlite_wal_never_yields_a_partly_saved_state(
 def test_truncated_or_missing_sqlite_wal_loads_the_old_or_the_new_state(
     tmp_path: Path, killed: tuple[Path, State, State]
 ) -> None:
-    """As after a power loss that came before the sync."""
+    """A power loss before the sync can leave the WAL like this."""
     directory, old, new = killed
     data = (directory / "state.db-wal").read_bytes()
 
@@ -235,11 +235,11 @@ def test_truncated_or_missing_sqlite_wal_loads_the_old_or_the_new_state(
 def test_partly_updated_state_file_is_refused_if_its_sqlite_wal_is_missing(
     tmp_path: Path, killed: tuple[Path, State, State]
 ) -> None:
-    """Some pages of the old state and some of the new: whichever they are, it is noticed."""
+    """The test copies each subset of the WAL's pages into state.db, as a checkpoint would."""
     directory, _old, new = killed
     wal = (directory / "state.db-wal").read_bytes()
     frames = [wal[at : at + 24 + PAGE_BYTES] for at in range(32, len(wal), 24 + PAGE_BYTES)]
-    assert len(frames) == 3  # header, rows, index
+    assert len(frames) == 3  # one page each for the header, the rows and the index
 
     for moved in range(1, 8):
         copy = copy_directory(directory, tmp_path / "copy")
@@ -267,7 +267,6 @@ def backup(tmp_path: Path, store: KeyValueStore) -> Path:
 
 @pytest.mark.proof
 def test_backup_with_a_flipped_bit_or_a_truncated_end_fails_verification(backup: Path) -> None:
-    """End to end: from the sender's file to the receiver's."""
     data = backup.read_bytes()
 
     for at in range(len(data)):
@@ -290,7 +289,6 @@ def check_refused(path: Path, data: bytes | bytearray) -> None:
 def test_damaged_snapshot_transfer_leaves_the_local_state_unchanged(
     tmp_path: Path, backup: Path
 ) -> None:
-    """Nothing incomplete is installed, and the next attempt starts over."""
     data, intact = backup.read_bytes(), state(load(tmp_path / "node"))
     with open_db(tmp_path / "node") as db:
         for damaged in (data[:-1], data[1:], data[:5000] + data[4999:], b""):
@@ -308,7 +306,7 @@ def test_damaged_snapshot_transfer_leaves_the_local_state_unchanged(
 
 
 def tampered(path: Path, change: str) -> None:
-    """The backup after a statement of SQL, sealed as if it came from a node."""
+    """Run this SQL on the backup, and then give the file a valid checksum again."""
     path.write_bytes(path.read_bytes()[: -snapshots._TRAILER.size])
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(change)
@@ -357,7 +355,7 @@ def tampered(path: Path, change: str) -> None:
 def test_backup_with_a_valid_checksum_but_damaged_contents_fails_verification(
     backup: Path, change: str, reason: str
 ) -> None:
-    """A sender's own disk may be the damaged one: the seal alone proves nothing."""
+    """The sender's disk may have damaged the data before the checksum was computed."""
     tampered(backup, change)
 
     with pytest.raises(StateDbError, match=reason):
@@ -369,7 +367,6 @@ def test_backup_with_a_valid_checksum_but_damaged_contents_fails_verification(
 def test_backup_with_an_invalid_database_number_fails_verification(
     backup: Path, database: str
 ) -> None:
-    """As one wrong bit can say."""
     tampered(backup, f"UPDATE key SET database = {database} WHERE rowid = 30")
 
     with pytest.raises(StateDbError, match="a row is damaged"):
@@ -377,7 +374,6 @@ def test_backup_with_an_invalid_database_number_fails_verification(
 
 
 def test_backup_with_an_unknown_format_version_fails_verification(backup: Path) -> None:
-    """A clear error instead of a wrong guess."""
     data = bytearray(backup.read_bytes())
     data[-snapshots._TRAILER.size + 7] = 99
     backup.write_bytes(data)

@@ -1,4 +1,4 @@
-"""The store's count of what the next save will write."""
+"""The store's estimate of how many bytes the next save will write."""
 
 import random
 from contextlib import nullcontext
@@ -17,8 +17,8 @@ from kvstore.version import PROGRAM
 from tests.compatibility.redis_replies.histories import random_writes
 from tests.support.states import NOW, apply_one, flush, load, open_db, small_blocks, write
 
-NUMBERS_BYTES = 24  # of a row on the disk: its database, version, expiry and lengths
-# What the count may have too much for each row: its overhead in memory.
+NUMBERS_BYTES = 24  # per saved row: its database, version, expiry and lengths
+# The estimate may be too high by this much per row, because it includes memory overhead.
 EXCESS_BYTES = 300
 RARE_WRITES = b"SWAPDB 0 1", b"BITOP NOT b a", b"FLUSHDB", b"FLUSHALL"
 
@@ -30,11 +30,11 @@ def new_store():
 
 
 def save(store, *, is_saved=True, meanwhile=lambda: None):
-    """Flush the store. Returns the size of the rows, and their number."""
+    """Simulate a save, and return the total size and the number of the rows that it writes."""
     sizes, slices = [], store.begin_flush().slices(nullcontext())
     meanwhile()
     for _, rows, deleted, _, _ in slices:
-        # A key is in the index too.
+        # A key counts twice, because the index has a copy of it.
         sizes += [len(row[-1]) + (2 * len(row[0]) if len(row) > 2 else 0) for row in rows]
         sizes += [len(key) if isinstance(key, bytes) else 0 for key in deleted]
     store.end_flush(saved=is_saved)
@@ -43,7 +43,8 @@ def save(store, *, is_saved=True, meanwhile=lambda: None):
 
 def assert_is_exact(store, what):
     counted_bytes = store.unsaved_bytes
-    # The count includes the deletion markers of blocks, which a save omits if they outweigh the data.
+    # The estimate includes markers for deleted blocks. A save omits those markers if they are
+    # larger than the remaining data.
     omits_markers = store.keys.blocks.dirty.names_bytes > store.memory_bytes
     size_bytes, count = save(store)
     assert size_bytes <= counted_bytes, what
@@ -52,7 +53,7 @@ def assert_is_exact(store, what):
 
 
 def pad(store, rng):
-    """Give the strings values that are much longer than the count's excess."""
+    """Make the strings much longer than EXCESS_BYTES, so that a miscounted value is noticed."""
     for key in (b"a", b"b", b"c"):
         write(store, b"SET", key, bytes(rng.randrange(2000, 4000)))
 
@@ -75,7 +76,7 @@ def test_predicted_size_of_the_next_save_is_exact_for_every_write_command():
                 assert_is_exact(store, command)
     writes = {name for name, spec in registry.COMMANDS.items() if "write" in spec.flags}
 
-    assert writes - changing == {"ONCE", "SESSION"}  # which wrap the others: see below
+    assert writes - changing == {"ONCE", "SESSION"}  # these two only wrap other commands
 
 
 @pytest.mark.slow
@@ -143,7 +144,6 @@ def test_count_of_unsaved_bytes_includes_the_replies_kept_for_client_retries():
 def test_disk_space_reserved_for_a_save_covers_what_sqlite_writes(
     tmp_path, monkeypatch, value_bytes, change
 ):
-    """The state was loaded, so all its rows were clean."""
     keys = [b"key:%d" % number for number in range(min(2000, 3_000_000 // value_bytes))]
     store, wal_sizes = new_store(), []
     write(store, b"MSET", *(arg for key in keys for arg in (key, bytes(value_bytes))))

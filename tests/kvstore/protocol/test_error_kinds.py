@@ -1,4 +1,4 @@
-"""The kinds of the errors that a node really sends."""
+"""The classification of the errors that a node sends."""
 
 import pytest
 

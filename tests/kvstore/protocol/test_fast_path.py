@@ -65,7 +65,7 @@ def parsed(data: bytes) -> Sequence[ParsedRequest]:
 def test_optimized_parser_splits_requests_the_same_way_as_the_normal_parser(
     requests: list[tuple[bytes, ...]], cut: int, more: bytes
 ) -> None:
-    """Or they are left to the parser, whatever their arguments hold."""
+    """The optimized parser may also return nothing, which leaves the input to the normal parser."""
     data = b"".join(map(encode_request, requests))
     holds_line_end = any(b"\r\n" in arg for args in requests for arg in args)
     assert (len(scan_complete_requests(data)) == len(requests)) != holds_line_end
@@ -75,7 +75,6 @@ def test_optimized_parser_splits_requests_the_same_way_as_the_normal_parser(
 
 
 def test_value_that_looks_like_resp_cannot_inject_a_command() -> None:
-    """Else whoever may choose a value could write to any key."""
     inner = encode_request([b"SET", b"admin", b"me"])
     data = encode_request([b"SET", b"k", b"v\r\n" + inner.removesuffix(b"\r\n")])
 
@@ -90,7 +89,7 @@ def sets_of(pairs: Sequence[tuple[bytes, bytes]]) -> FastPathSets:
 
 
 def test_pipelined_set_commands_are_merged_into_log_entries_of_limited_size() -> None:
-    """The commands of a few clients fit into one entry, and no client's commands are split."""
+    """Several clients' commands may share an entry, but one client's commands are never split."""
     runs = [sets_of([(b"%d" % n, b"x" * 1000)] * n) for n in (1, 10, 30, 30, 60, 1)]
 
     payloads = [encode_set_commands(NOW, group) for group in merge_fast_path_sets(runs)]
@@ -103,7 +102,6 @@ def test_pipelined_set_commands_are_merged_into_log_entries_of_limited_size() ->
 
 
 def test_truncated_or_extended_log_entry_payload_is_refused() -> None:
-    """What is cut short or goes on must not pass for other commands."""
     payload = encode_set_commands(NOW, sets_of([(b"a", b"1"), (b"b", b"2")]))
 
     for data in (*(payload[:end] for end in range(len(payload))), payload + b"x", payload * 2):
@@ -114,7 +112,7 @@ def test_truncated_or_extended_log_entry_payload_is_refused() -> None:
 # ---- Batched and one by one ----------------------------------------------------------------------
 
 KEYS = [b"%d" % number for number in range(30)]
-# What else happens to these keys. A database that is swapped brings its own.
+# Other commands that the tests run on the same keys, between the batched SETs and GETs.
 OTHERS = (
     *("SET {key} 1 PX 5", "SET {key} 1 EX 100", "PEXPIRE {key} 3", "EXPIREAT {key} 4102444800"),
     *(
@@ -129,7 +127,7 @@ OTHERS = (
 
 
 class Node:
-    """A store, and all that follows its changes."""
+    """A store together with everything that observes its changes, such as watches and saves."""
 
     def __init__(self, *, has_events: bool, is_copied: bool) -> None:
         self.store = new_store()
@@ -147,20 +145,20 @@ class Node:
         return [reply for reply, _ in results or self.store.apply_steps(index, data)]
 
     def simulate_activity(self, keys: Sequence[bytes], *, saves: bool, is_saved: bool) -> None:
-        """What clients, scripts and the flusher do meanwhile."""
+        """Watch these keys, track them as the script worker does, and optionally begin a save."""
         self.store.keys.watches = {key: {self.watch} for key in keys}
         self.watch.is_touched = False
         if self.copied is not None:
             self.copied.sizes, self.copied.changed = dict.fromkeys(keys, 1), {}
         if saves:
             self.saved += self.flush
-            with suppress(AssertionError):  # there was none
+            with suppress(AssertionError):  # no save was in progress
                 self.store.end_flush(saved=is_saved)
             self.flush = self.store.begin_flush().slices(nullcontext(), 3)
         self.saved += islice(self.flush, 2)
 
     def seen(self) -> object:
-        """Everything that must not depend on the code path."""
+        """Return all the state that must be the same with and without the fast path."""
         store = self.store
         return (
             state(store),
@@ -191,7 +189,6 @@ def counts(store: KeyValueStore) -> Counter[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_batched_gets_return_the_same_replies_as_single_gets(seed: int) -> None:
-    """Whatever the keys hold, and if some have expired: then only their own requests are left."""
     rng, store = random.Random(seed), new_store()
     with small_blocks():
         for now_ms in range(NOW, NOW + 150):
@@ -253,7 +250,6 @@ def test_set_commands_give_the_same_state_with_or_without_the_decoding_cache() -
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_set_commands_have_the_same_effect_batched_or_one_by_one(seed: int) -> None:
-    """The replies, the state, its hash, what a flush saves, and the notifications of the changes."""
     rng = random.Random(seed)
     nodes = [Node(has_events=seed % 4 == 0, is_copied=seed % 4 == 1) for _ in range(2)]
     now_ms = NOW

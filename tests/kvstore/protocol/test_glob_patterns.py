@@ -1,4 +1,4 @@
-"""Glob patterns against a slow and simple matcher, and what they may cost."""
+"""Glob matching agrees with a simple reference matcher, and its cost is bounded."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvstore.protocol.glob_patterns import (
 
 @functools.lru_cache(maxsize=100_000)
 def reference_glob(pattern: bytes, text: bytes) -> bool:
-    """Redis' stringmatchlen, read off its C, as plain as can be."""
+    """Match as Redis' ``stringmatchlen`` does. This is a direct port, with no optimization."""
     if not pattern:
         return not text
     char, rest = pattern[:1], pattern[1:]
@@ -60,7 +60,7 @@ GLOB_BYTES = st.lists(st.sampled_from(list(b"ab*?[]^-\\!.\n"))).map(bytes)
 @pytest.mark.slow
 @given(GLOB_BYTES.map(lambda p: p[:8]), GLOB_BYTES.map(lambda t: t[:6]))
 def test_glob_matching_agrees_with_the_redis_algorithm(pattern: bytes, text: bytes) -> None:
-    """The compiled pattern decides as Redis does. Source: redis util.c, stringmatchlen."""
+    """Source: redis util.c, stringmatchlen."""
     assert glob_match(pattern, text) is reference_glob(pattern, text)
 
 
@@ -75,7 +75,7 @@ def test_glob_with_many_stars_does_not_backtrack_exponentially() -> None:
 def test_glob_with_a_long_near_match_does_not_take_quadratic_time(
     tail: bytes,
 ) -> None:
-    """Pattern times text would be 10^11 steps here, and no other thread runs meanwhile."""
+    """A quadratic matcher would need over 10^10 steps here, while no other thread can run."""
     assert not glob_match(b"*" + b"a" * 4000 + tail, b"a" * 2**23)
     assert glob_match(b"*" + b"a" * 4000 + tail, b"a" * 2**23 + b"b")
 
@@ -85,9 +85,9 @@ def test_glob_with_a_long_near_match_does_not_take_quadratic_time(
 def test_glob_matching_of_long_texts_agrees_with_the_redis_algorithm(
     pattern: bytes, text: bytes, more: int
 ) -> None:
-    """Long texts take their own code path. The padding of this one matches only ``?`` and ``*``."""
+    """Long texts take a separate code path. Only ``?`` and ``*`` can match the ``~`` padding."""
     if b"[" in pattern or pattern.endswith(b"\\"):
-        return  # what follows would be a part of that
+        return  # an open class or escape would swallow the suffix added below
     pattern = pattern + b"*c?[ab]*" + pattern
     end = text + b"cab" + text
     expected = reference_glob(pattern, text + b"~" * len(pattern) + end)
@@ -98,6 +98,5 @@ def test_glob_matching_of_long_texts_agrees_with_the_redis_algorithm(
     "pattern", [b"a" * (PATTERN_BYTES_MAX + 1), b"*" + b"?" * (SEGMENT_CHARS_MAX + 1) + b"*"]
 )
 def test_overlong_glob_pattern_is_refused(pattern: bytes) -> None:
-    """The cost of a pattern is bounded."""
     with pytest.raises(TooLargeError):
         glob_match(pattern, b"a")

@@ -1,4 +1,4 @@
-"""Values: which are JSON, which are text, and that both come back as they were stored."""
+"""Values are classified as JSON or text, and both kinds come back as they were stored."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TRICKY_TEXTS = st.sampled_from(
      '"\udcff"', "\udcc3\udca9", "\ufeff1", "[" * 5000, "[" * 300 + "]" * 300, "9" * 5000, "\x00",
      '{"a": 1, "a": 2}', "true\n", " null"]
 )  # fmt: skip
-# As people, other programs and other languages spell them: 1.10, 1E3, -0, 0e12345, 31 digits.
+# JSON numbers in any valid spelling, such as 1.10, 1E3, -0, 0e12345 or 31 digits.
 NUMBER_TEXTS = st.from_regex(
     r"-?(0|[1-9][0-9]{0,30})(\.[0-9]{1,30})?([eE][+-]?[0-9]{1,5})?", fullmatch=True
 )
@@ -46,7 +46,6 @@ def test_json_value_round_trips_with_its_type(value: object) -> None:
 
 @given(st.binary(max_size=30))
 def test_value_that_is_not_json_can_be_read_and_stored_again_unchanged(data: bytes) -> None:
-    """A value that is not JSON can be read and stored again, byte for byte."""
     found = json_or_text(data)
 
     assert json_or_text(text_or_json_bytes(found)) == found
@@ -82,7 +81,7 @@ def test_decoded_float_keeps_its_trailing_zero_when_printed() -> None:
     assert (str(price), f"{price}", f"{price:.1f}", repr([price])) == (
         *("19.90", "19.90", "19.9", "[19.90]"),
     )
-    assert json.dumps(price) == "19.9"  # the encoder asks ``float`` itself
+    assert json.dumps(price) == "19.9"  # the json module ignores the subclass's spelling
     assert (mean := statistics.mean([price, price])) == price
     assert type(mean) is float
 
@@ -92,7 +91,6 @@ def test_decoded_float_keeps_its_trailing_zero_when_printed() -> None:
     [b"19.90", b"-0.00", b"3.14159265358979323846264338327950288", b"123456789012345678901234567890.5"],
 )  # fmt: skip
 def test_decimal_that_is_read_and_stored_again_keeps_all_digits(stored: bytes) -> None:
-    """Also within a document, and as a copy."""
     value = json_or_text(stored)
 
     assert text_or_json_bytes(value) == text_or_json_bytes(copy.deepcopy(value)) == stored
@@ -100,7 +98,7 @@ def test_decimal_that_is_read_and_stored_again_keeps_all_digits(stored: bytes) -
 
 
 def test_decimal_inside_a_json_document_is_read_as_a_plain_float() -> None:
-    """Encoders such as orjson refuse any other type, and programs have handed documents to them."""
+    """Encoders such as orjson refuse subclasses of float, and applications pass documents to them."""
     found = json_or_text(b"[19.90]")
 
     assert isinstance(found, list)
@@ -109,13 +107,13 @@ def test_decimal_inside_a_json_document_is_read_as_a_plain_float() -> None:
 
 @pytest.mark.parametrize("text", ["nan", "inf", "1_0.5", " 1.5", "1e999", "\u0661.5", ".5"])
 def test_float_wrapper_rejects_numbers_that_are_not_valid_json(text: str) -> None:
-    """``float`` takes all of these."""
+    """Python's ``float`` accepts all of these texts."""
     with pytest.raises(ValueError):
         FloatWithSourceText(text)
 
 
 def nested(depth: int, value: object) -> object:
-    """``value`` within ``depth`` lists."""
+    """Wrap ``value`` in ``depth`` nested lists."""
     for _ in range(depth):
         value = [value]
     return value
@@ -164,7 +162,7 @@ def nested(depth: int, value: object) -> object:
 def test_value_that_cannot_be_safely_parsed_as_json_is_returned_as_text(
     data: bytes, found: object
 ) -> None:
-    """Python's json accepts NaN, and fails on great depth and many digits. Here all of these are text."""
+    """Python's json module accepts NaN, and fails on deep nesting and very long integers."""
     assert json_or_text(data) == found
     assert type(json_or_text(data)) is type(found)
 
@@ -173,7 +171,7 @@ def test_value_that_cannot_be_safely_parsed_as_json_is_returned_as_text(
 def test_too_deeply_nested_json_never_reaches_the_recursive_decoder(
     text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On Python 3.13 it would outgrow the stack of a server's thread, and the process would die."""
+    """On Python 3.13 the decoder would overflow the thread's stack and crash the process."""
     reader = Mock()
     monkeypatch.setattr("kvstore.protocol.json_values._JSON_WITHOUT_LOSS", reader)
 
@@ -183,7 +181,7 @@ def test_too_deeply_nested_json_never_reaches_the_recursive_decoder(
 
 @pytest.mark.parametrize("tail", [(b'"', b'\\"'), (b"[ " * 200, b" "), (b'"\\', b"")])
 def test_json_with_many_brackets_is_read_in_linear_time(tail: tuple[bytes, bytes]) -> None:
-    """A string that never ends, full of escaped quotes, is searched only once."""
+    """The worst case is an unterminated string that is full of escaped quotes."""
     begin, more = tail
 
     def read(count: int) -> None:
@@ -196,7 +194,7 @@ def test_json_with_many_brackets_is_read_in_linear_time(tail: tuple[bytes, bytes
 def test_too_deeply_nested_value_never_reaches_the_recursive_json_encoder(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It outgrows the stack of a thread as the reader does."""
+    """The recursive encoder could overflow the thread's stack."""
     writer = Mock()
     monkeypatch.setattr("kvstore.protocol.json_values._COMPACT_JSON", writer)
     endless: list[object] = []
@@ -208,7 +206,6 @@ def test_too_deeply_nested_value_never_reaches_the_recursive_json_encoder(
 
 
 def test_value_that_json_cannot_represent_is_refused() -> None:
-    """The client raises an error before it sends anything."""
     for value in (math.nan, [math.inf], nested(300, []), nested(5300, []), 10**5000):
         with pytest.raises(ValueError):
             text_or_json_bytes(value)

@@ -1,4 +1,4 @@
-"""Keyspace events: the letters that choose them, and what Redis 7.0.15 was observed to send."""
+"""Keyspace events: their configuration flags, and a comparison with Redis 7.0.15."""
 
 from __future__ import annotations
 
@@ -25,12 +25,11 @@ from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
 def test_keyspace_event_flags_are_shown_in_the_same_order_as_in_redis(
     text: str, shown: str
 ) -> None:
-    """CONFIG GET answers with them."""
     assert format_event_classes(parse_event_classes(text)) == shown
 
 
 def test_unknown_keyspace_event_flag_is_refused() -> None:
-    """Redis takes ``m`` too; a client that asks for it has to know that nothing will come."""
+    """Redis accepts ``m`` (key misses). This server never sends such events, so it refuses ``m``."""
     with pytest.raises(ValueError, match="Invalid event class character"):
         parse_event_classes("KEQ")
     with pytest.raises(ValueError, match="m is not supported"):
@@ -38,7 +37,6 @@ def test_unknown_keyspace_event_flag_is_refused() -> None:
 
 
 def test_keyspace_event_is_published_only_on_the_configured_channels() -> None:
-    """One is about the key, the other about the event."""
     events = [
         KeyspaceEvent("set", 3, b"a"),
         KeyspaceEvent("del", 3, b"a"),
@@ -54,7 +52,7 @@ def test_keyspace_event_is_published_only_on_the_configured_channels() -> None:
     ]
 
 
-# What Redis 7.0.15 sends for these, one after the other, when the classes are KAn.
+# Commands in order, each with the events that Redis 7.0.15 sends for it under the flags KAn.
 REDIS: list[tuple[str, str]] = [
     ("SET a 1", "new set"),
     ("SET a 1 EX 100", "set expire"),
@@ -141,7 +139,6 @@ REDIS: list[tuple[str, str]] = [
 def test_commands_send_the_same_keyspace_events_as_in_redis(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """Each event is there before the command is answered."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server, 3)
     client.send_lines("CONFIG SET notify-keyspace-events KAn", "PSUBSCRIBE __key*", "ECHO .")

@@ -1,4 +1,4 @@
-"""``LineClient`` on a socket that delivers given pieces."""
+"""``LineClient`` on a fake socket that delivers its data in chosen pieces."""
 
 from unittest.mock import Mock
 

@@ -1,4 +1,4 @@
-"""Replies in RESP: what a server writes, and what a client makes of the bytes, however they are cut."""
+"""The RESP reply encoder and parser, with the bytes split into chunks in any way."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_replies_are_encoded_as_in_redis_in_resp2_and_resp3(
 
 
 def shape(reply: Reply) -> object:
-    """A reply with its types, to compare: ``OK == "OK"``, and errors are equal only to themselves."""
+    """Make a reply comparable by type and value. Plain ``==`` would treat ``OK`` as ``"OK"``."""
     match reply:
         case KVError():
             return type(reply), str(reply)
@@ -85,7 +85,7 @@ def shape(reply: Reply) -> object:
 
 
 def in_resp2(reply: Reply) -> Reply:
-    """A reply as RESP2 can express it."""
+    """Convert a reply to what RESP2 can express: no maps and no verbatim strings."""
     match reply:
         case Verbatim():
             return reply.encode()
@@ -118,7 +118,7 @@ REPLIES = st.recursive(
 
 
 def replies_of(chunks: Iterable[bytes]) -> list[object]:
-    """The replies that a client reads in ``chunks``; an error of the protocol as text, at the end."""
+    """Parse the replies in ``chunks``. The text of a protocol error, if any, is the last item."""
     parser = ReplyParser()
     replies: list[object] = []
     try:
@@ -137,7 +137,6 @@ def replies_of(chunks: Iterable[bytes]) -> list[object]:
 def test_reply_round_trips_through_the_resp_encoder_and_parser(
     replies: list[Reply], size: int
 ) -> None:
-    """A client reads what a server wrote, in both versions, however it is cut."""
     resp2 = b"".join(encode_reply(reply, 2) for reply in replies)
     resp3 = b"".join(encode_reply(reply, 3) for reply in replies)
 
@@ -154,7 +153,7 @@ def test_reply_round_trips_through_the_resp_encoder_and_parser(
 def test_batch_encoding_of_short_replies_equals_encoding_each_alone(
     replies: list[Reply], protocol: int
 ) -> None:
-    """Or they are left to the slow path."""
+    """The batch encoder may also return nothing, which leaves the replies to the normal encoder."""
     encoded = encode_short_replies([(reply, 0) for reply in replies], protocol)
 
     assert encoded in (b"", b"".join(encode_reply(reply, protocol) for reply in replies))
@@ -187,12 +186,10 @@ def test_fast_path_encodes_small_array_replies_but_not_large_ones() -> None:
 def test_reply_parser_maps_each_error_code_to_its_exception_class(
     line: str, kind: type[KVError], text: str
 ) -> None:
-    """The client can tell a definite error from an unknown outcome (promise G4)."""
     assert replies_of([b"-" + line.encode() + b"\r\n"]) == [(kind, text)]
 
 
 def test_reply_parser_extracts_the_address_from_a_moved_error() -> None:
-    """The address may have colons (IPv6). The node's name is not sent."""
     parser = ReplyParser()
     parser.feed(b"-MOVED 866 ::1:6381\r\n-MISMATCH 12 other version\r\n")
 
@@ -205,7 +202,6 @@ def test_reply_parser_extracts_the_address_from_a_moved_error() -> None:
 
 
 def test_reply_parser_drops_resp3_pushes_and_attributes() -> None:
-    """Pushes and attributes are dropped wherever they are. Other types become the nearest of ours."""
     data = (
         b">2\r\n+message\r\n$1\r\nx\r\n"
         b"|1\r\n+ttl\r\n:3\r\n*2\r\n|1\r\n+a\r\n*1\r\n:1\r\n:1\r\n#t\r\n"
@@ -231,7 +227,6 @@ def test_reply_parser_drops_resp3_pushes_and_attributes() -> None:
      b":" + b"9" * 5000 + b"\r\n", b"-MOVED 1 h:" + b"9" * 5000 + b"\r\n"],
 )  # fmt: skip
 def test_reply_parser_returns_earlier_replies_before_raising_on_invalid_resp(data: bytes) -> None:
-    """First the good replies come out. Then every call raises, because the connection is of no more use."""
     parser = ReplyParser()
     parser.feed(b"+OK\r\n" + data)
 
@@ -254,7 +249,6 @@ def test_reply_parser_returns_earlier_replies_before_raising_on_invalid_resp(dat
 def test_reply_parser_turns_any_input_into_replies_or_a_protocol_error(
     data: bytes, size: int
 ) -> None:
-    """The client survives garbage, and the result does not depend on the cuts, nor on how much there is."""
     replies = replies_of([data])
 
     assert replies_of(split_into_chunks(data, size)) == replies
@@ -265,8 +259,6 @@ def test_reply_parser_turns_any_input_into_replies_or_a_protocol_error(
 
 @pytest.mark.slow
 def test_reply_parser_reads_a_large_array_in_linear_time() -> None:
-    """The reply to KEYS may arrive in many chunks. None is parsed twice."""
-
     def receive(count: int) -> None:
         keys: list[Reply] = [b"key:%d" % i for i in range(count)]
         (reply,) = replies_of(split_into_chunks(encode_reply(keys), 256))
@@ -276,7 +268,6 @@ def test_reply_parser_reads_a_large_array_in_linear_time() -> None:
 
 
 def test_replayed_reply_is_counted_at_the_same_size_as_the_original() -> None:
-    """A repeated answer has the size of the first one."""
     values: Reply = [b"12345", 7, None, [b"678"]]
 
     assert reply_size_bytes(values) == reply_size_bytes(DeduplicatedReply(values, 9)) == 8

@@ -1,4 +1,4 @@
-"""Replies as JSON: made from the bytes that other clients get."""
+"""The conversion of RESP replies to JSON."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from kvstore.protocol.resp_to_json import RespToJsonConverter
         (b"", ""),
         (b"words\r\n$5\r\n", "words\r\n$5\r\n"),
         ("aé€𝄞".encode(), "aé€𝄞"),
-        (b"\xff\xf0\x9d\x84", "\udcff\udcf0\udc9d\udc84"),  # bytes that are no text, cut off
-        (b"\xed\xb3\xbf", "\udced\udcb3\udcbf"),  # a lone surrogate that somebody has stored
-        (b'{"a": 1.10}', '{"a": 1.10}'),  # no number may change
+        (b"\xff\xf0\x9d\x84", "\udcff\udcf0\udc9d\udc84"),  # invalid and truncated UTF-8
+        (b"\xed\xb3\xbf", "\udced\udcb3\udcbf"),  # a lone surrogate
+        (b'{"a": 1.10}', '{"a": 1.10}'),  # stored JSON stays a string, so 1.10 is kept
         (-(2**63), -(2**63)),
         (Double(2.5), "2.5"),
         (Double("inf"), "inf"),
@@ -51,7 +51,7 @@ def test_error_reply_converts_to_a_json_object_with_code_and_message() -> None:
 
 
 def fed(data: bytes, size: int) -> bytes:
-    """The JSON, if the reply comes in chunks of this size."""
+    """Feed the reply to the converter in chunks of this size, and return the JSON."""
     reply = RespToJsonConverter()
     pieces = [data[at : at + size] for at in range(0, len(data), size)]
     return b"".join(map(reply.feed, pieces))

@@ -1,4 +1,4 @@
-"""Times that must be shorter than another. ``kvstore/protocol/timeouts.py`` asserts its own."""
+"""Timeouts in different modules must keep their order. ``timeouts.py`` checks those within it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import pytest
 from kvstore.settings.config import Settings
 from kvstore.system import keepalive
 
-# Each chain of names below ``kvstore``, and what would happen in another order.
+# Each value is a required order of constants in ``kvstore``. Its key says what would go wrong if
+# that order were broken.
 ORDERS = {
     "a stopping node would exit before it knows whether a job has arrived": (
         "protocol.timeouts.FINAL_ACK_WAIT_S < connections.listener.SHUTDOWN_DRAIN_S"

@@ -1,4 +1,4 @@
-"""Wide replies: the bulk encoder and the bulk size agree with ones that take each element alone."""
+"""For replies with many elements, the optimized encoder and size agree with simple references."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def reference_scalar(reply: Any, protocol: int) -> bytes:
 
 
 def reference_size(reply: Any) -> int:
-    """The size as every release counts it. Sessions depend on it, so it must never change."""
+    """Compute a reply's size as all releases do. Sessions depend on it, so it must never change."""
     if isinstance(reply, bytes):
         return len(reply)
     if isinstance(reply, EncodedReply):
@@ -101,7 +101,7 @@ def integer(rng: random.Random) -> int:
     return rng.choice((0, 1, -(2**63), rng.randrange(10**9)))
 
 
-# Each is unusual among others of one type. Some have a length, or are of a subclass.
+# Outliers to put into a reply whose other elements all have one type.
 ODD_ONES: tuple[Reply, ...] = (
     *(None, NULL_ARRAY, OK, True, 5, Double(0.5), b"x", [], [b"a"], (b"a", b"b"), {b"k": b"v"}),
     *(b"x" * ARG_BYTES_MAX, b"x" * (ARG_BYTES_MAX + 1), ChunkedBytes((b"a", b"bc"))),

@@ -1,4 +1,4 @@
-"""``Application``: a Redis client without retries, which sees each frame and the connection's end."""
+"""``Application``: a Redis client without retries, which sees every reply and the disconnect."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def packed(*lines: str) -> bytes:
 
 
 class Application:
-    """Replies are bytes, integers, None and lists. An error is its text, as a str."""
+    """A minimal Redis client. It returns bytes, integers, None or lists, and an error as a str."""
 
     def __init__(self, port: int | str, host: str = "127.0.0.1") -> None:
         """``port`` may be the path of a socket file."""
@@ -41,7 +41,7 @@ class Application:
         self.sock.sendall(packed(*lines))
 
     def read(self):
-        """The next frame's value, or CLOSED."""
+        """Return the next reply, or CLOSED if the connection has ended."""
         while not self._frames:
             try:
                 data = self.sock.recv(1 << 20)
@@ -65,5 +65,5 @@ class Application:
         return [*iter(self.read, CLOSED)]
 
     def await_blocked(self, count: int = 1) -> None:
-        """Wait until so many clients of the cluster are blocked."""
+        """Wait until exactly ``count`` clients of the cluster are blocked."""
         eventually(lambda: self.ask("CLIENT LIST").count(b" flags=b ") == count, "they block")

@@ -27,7 +27,7 @@ def cluster():
 
 @pytest.fixture
 def make_link(stack):
-    """Makes a way to a node that can fail. The test fails if a fault was never reached."""
+    """Yield a factory of faulty links to nodes. The test fails if a fault was never triggered."""
     links = []
     yield (
         lambda node: links.append(stack.enter_context(closing(FaultyLink(node.port)))) or links[-1]
@@ -37,13 +37,13 @@ def make_link(stack):
 
 @pytest.fixture
 def connect(stack):
-    """Opens an application's connection to a proxy or a node."""
+    """Return a function that opens a client connection to a proxy or a node."""
     return lambda server: stack.enter_context(Application(server.port))
 
 
 @pytest.fixture
 def direct(cluster, connect):
-    """An operator's connection to the first node, on an empty store."""
+    """Empty the store, and return a direct connection to the first node."""
     operator = connect(cluster.nodes[0])
     assert operator.ask("FLUSHALL") == b"OK"
     return operator
@@ -51,7 +51,7 @@ def direct(cluster, connect):
 
 @pytest.fixture
 def start_proxy(stack, pool_flags):
-    """Starts a proxy for these nodes."""
+    """Return a function that starts a proxy for the given nodes."""
     return lambda nodes, *flags, **options: stack.enter_context(
         ProxyProcess(map(address_of, nodes), *pool_flags, *flags, **options)
     )

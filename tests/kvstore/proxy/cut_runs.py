@@ -1,6 +1,6 @@
-"""One run of an application through the real proxy to a ``DrivenNode``, with cuts on either side.
+"""Runs an application through the real proxy to a ``DrivenNode``, and cuts a link at some byte.
 
-| a node's link | the proxy sees | the node sees | its address then |
+| cut of a node's link | the proxy sees | the node sees | the node's address then |
 |---|---|---|---|
 | reset | a reset | a reset | works |
 | crash | a reset | nothing | refuses connections |
@@ -8,11 +8,10 @@
 | hang | nothing | nothing | is silent on all links |
 | outage | a reset | nothing | refuses connections, as do all others |
 
-After a crash or a hang, the next node lacks the scripts that came with EVAL.
+After a crash or a hang, the next node lacks the scripts that came with EVAL. If the node sees
+nothing, the bytes that were cut off reach it late: by default, after the last reply.
 
-If the node sees nothing, the bytes that were cut off reach it late: by default, after the last reply.
-
-| the client's link | the proxy sees | later replies |
+| cut of the client's link | the proxy sees | later replies |
 |---|---|---|
 | fin | a FIN | are lost |
 | half-close | a FIN | arrive |
@@ -22,7 +21,7 @@ If the node sees nothing, the bytes that were cut off reach it late: by default,
 An impatient application times out, closes, sends its last pipeline again on a new connection, and
 then LATER_WRITE.
 
-Every run checks that no callback has raised, and that the proxy keeps nothing of a client that has left.
+Every run checks that no callback has raised, and that the proxy has released all its clients.
 """
 
 from __future__ import annotations
@@ -57,22 +56,23 @@ from tests.kvstore.proxy.virtual_network import (
 )
 
 FEED_AFTER_S: Final = 0.1
-# A kernel takes a minute or more, and each tick of the watchdog costs time here.
+# A real kernel takes a minute or more to time out. Simulating that long would slow the tests.
 KERNEL_TIMEOUT_S: Final = 0.3
 _REPLY_TIMEOUT_S: Final = 10.0
 _SETTLE_S: Final = 20 * LATENCY_S
 
 
 def resp(text: str) -> bytes:
-    """Replies, from a text in which a blank stands for CR LF."""
+    """Encode replies from a text in which each space stands for CR LF."""
     return b"".join(line.encode() + b"\r\n" for line in text.split())
 
 
-_PONGS: Final = (resp("+PONG"), resp("*2 $4 pong $0") + b"\r\n")  # the second is a subscriber's
+# A subscribed client gets the second form of the reply to PING.
+_PONGS: Final = (resp("+PONG"), resp("*2 $4 pong $0") + b"\r\n")
 
 
 class Call(NamedTuple):
-    """A request, if any, its reply for ``resp``, and what it appends to the key ``log``."""
+    """A request (or none), its expected reply, and the text that it appends to the key ``log``."""
 
     line: str
     reply: str
@@ -87,23 +87,24 @@ LATER_WRITE: Final = Call("APPEND log z", ":1", "z")
 
 
 class Impatience(NamedTuple):
-    """How a library gives up on a pipeline."""
+    """How a client library behaves when a pipeline times out."""
 
     timeout_s: float
     close: str  # "fin" or "reset"
     resends: bool = True
-    half_closes: bool = False  # after LATER_WRITE, as ``nc`` does
+    half_closes: bool = False  # whether it half-closes after LATER_WRITE, as ``nc`` does
 
 
 class Scenario(NamedTuple):
-    """What an application does. It sends each pipeline when it has the replies to the previous one."""
+    """The pipelines that an application sends, each after the replies to the previous one."""
 
     name: str
     pipelines: Sequence[Sequence[Call]]
-    elements: str = ""  # in the list ``q`` at the start
-    feed: str = ""  # another client's command, FEED_AFTER_S after the last pipeline is due
-    is_connected: bool = True  # the proxy has its connection to a node before the cuts are armed
-    send_buffer_bytes: int = SEND_BUFFER_BYTES  # of the proxy's socket for the application
+    elements: str = ""  # the initial elements of the list ``q``
+    feed: str = ""  # another client sends this command FEED_AFTER_S after the last pipeline
+    is_connected: bool = True  # whether the proxy connects to a node before the cuts are armed
+    # The size of the proxy's send buffer towards the application.
+    send_buffer_bytes: int = SEND_BUFFER_BYTES
 
     @property
     def calls(self) -> list[Call]:
@@ -115,7 +116,7 @@ class Scenario(NamedTuple):
 
 
 class State(NamedTuple):
-    """The node's data."""
+    """The node's data: the string ``log`` and the elements of the list ``q``."""
 
     log: str
     elements: str
@@ -123,19 +124,20 @@ class State(NamedTuple):
 
 @dataclass
 class Outcome:
-    """What the application and the node were left with."""
+    """The result of one run, as the application and the node see it."""
 
     received: bytes = b""
-    wait_s: float = 0.0  # until the last reply or the close, without FEED_AFTER_S
-    held_s: float = 0.0  # from a cut of its link until the proxy has let go of it
-    is_open: bool = False  # it has answered a further request
-    is_closed: bool = False  # by the proxy
-    arrived_bytes: int = 0  # of the requests, at the proxy
+    wait_s: float = 0.0  # the time until the last reply or the close, minus FEED_AFTER_S
+    held_s: float = 0.0  # how long the proxy kept the client after its link was cut
+    is_open: bool = False  # whether the proxy answered a PING after the scenario
+    is_closed: bool = False  # whether the proxy closed the connection
+    arrived_bytes: int = 0  # how many bytes of the requests reached the proxy
     state: State = field(default_factory=lambda: State("", ""))
     missed_cuts: int = 0
     has_timed_out: bool = False
-    abandoning_clients: int = 0  # as the proxy counts them
-    # The positions of each send since the last cut, on the side that is cut; and of those to a node.
+    abandoning_clients: int = 0
+    # ``sends`` has the cut positions of each send since the last cut, on the side that is being
+    # cut. ``requests`` has only the sends from the proxy to a node.
     sends: list[range] = field(default_factory=list)
     requests: list[range] = field(default_factory=list)
 
@@ -164,7 +166,7 @@ class _Application(asyncio.Protocol):
         self._changed.set()
 
     async def exchange(self, calls: Sequence[Call], timeout_s: float = _REPLY_TIMEOUT_S) -> bool:
-        """Send a pipeline. Returns whether as many bytes as its replies have arrived in time."""
+        """Send a pipeline, and return whether the expected number of reply bytes arrived in time."""
         wanted_bytes = len(self.received) + sum(len(resp(call.reply)) for call in calls)
         if not self.has_ended:
             self.transport.write(b"".join(call.request for call in calls))
@@ -182,7 +184,7 @@ class _Network:
     def __init__(self, node: DrivenNode, cuts: Sequence[Cut], late_after: float) -> None:
         self._node, self._late_after = node, late_after
         self.cutter = Cutter(cuts, self._on_cut)
-        self.links: dict[Transport, KnownNode] = {}  # by the proxy's end
+        self.links: dict[Transport, KnownNode] = {}  # keyed by the proxy's end of the link
         self._failures: dict[KnownNode, str] = {}
 
     async def connect(self, node: KnownNode, make: Callable[[], asyncio.Protocol]) -> Transport:
@@ -222,7 +224,7 @@ class _Network:
 
 
 class _Run:
-    """The parts of one run. It needs a running ``VirtualLoop``."""
+    """The proxy and the application of one run. It needs a running ``VirtualLoop``."""
 
     def __init__(
         self,
@@ -270,7 +272,7 @@ class _Run:
             self._loop.call_later(self._kernel_timeout_s, end.receive, error)
 
     async def converse(self, cutter: Cutter) -> Outcome:
-        """Play the scenario while ``cutter`` is armed, and then let the application leave."""
+        """Play the scenario with ``cutter`` armed, and then disconnect the application."""
         scenario, application, outcome = self._scenario, self._application, Outcome()
         if scenario.is_connected:
             assert await application.exchange([Call("PING", "+PONG")])
@@ -300,7 +302,7 @@ class _Run:
         return outcome
 
     async def converse_impatiently(self, impatience: Impatience) -> Outcome:
-        """Play the scenario while the network's cuts are armed, as a library with a timeout does."""
+        """Play the scenario with the node links' cuts armed, as a client that times out."""
         scenario, application, outcome = self._scenario, self._application, Outcome()
         if scenario.is_connected:
             assert await application.exchange([Call("PING", "+PONG")])
@@ -335,7 +337,7 @@ class _Run:
         return outcome
 
     async def _await_idle(self) -> None:
-        """Close what the pool and the detectors would close later, and let the tasks end."""
+        """Close the idle connections of the pool and the failure detectors, and await their tasks."""
         shared = self._shared
         if shared.pool is not None:
             await asyncio.sleep(_SETTLE_S)
@@ -343,15 +345,16 @@ class _Run:
             assert not shared.pool.active, shared.pool.active
         for node in shared.cluster.nodes:
             node.detector.release(shared.prober)
-        if shared.tasks:  # the detector answers a question even if its client has left
+        if shared.tasks:  # a probe runs to its end even if its client has left
             await asyncio.wait(shared.tasks, timeout=_REPLY_TIMEOUT_S)
 
     async def finish(self) -> None:
-        """Check that the proxy has let go of everything. Then the node gets the last of each link."""
+        """Check that the proxy has released everything, and then deliver held bytes to the node."""
         shared, links = self._shared, self._network.links
         assert not self._watchdog.done(), self._watchdog.exception()
         await self._await_idle()
-        if shared.pool is not None:  # One of the tasks may have been a slow dial for the pool.
+        # A slow connection attempt may have added an idle connection to the pool meanwhile.
+        if shared.pool is not None:
             await self._await_idle()
         await asyncio.sleep(_SETTLE_S)
         kept = [*self._clients, *shared.ready_sessions, *shared.tasks, *shared.cleanups]
@@ -376,9 +379,9 @@ def run(
     kernel_timeout_s: float = KERNEL_TIMEOUT_S,
     impatience: Impatience | None = None,
 ) -> Outcome:
-    """Play a scenario within ``virtual_system``, with cuts on one side.
+    """Play a scenario with cuts on the node's side or the client's. It needs ``virtual_system``.
 
-    The bytes that a node's cut has held back arrive after ``late_after`` further sends.
+    Bytes that a cut has kept from the node reach it after ``late_after`` further sends.
     """
 
     async def play() -> Outcome:
@@ -396,11 +399,11 @@ def run(
         try:
             outcome = loop.run_until_complete(play())
         finally:
-            while tasks := asyncio.all_tasks(loop):  # the watchdog
+            while tasks := asyncio.all_tasks(loop):  # such as the proxy's watchdog
                 for task in tasks:
                     task.cancel()
                 loop.run_until_complete(asyncio.wait(tasks))
-            for connection in [*node.connections]:  # after a failure
+            for connection in [*node.connections]:  # only a failed run leaves any
                 connection.connection_lost(None)
         assert not loop.errors, loop.errors
     log, _, elements = node.ask("GET log", "LRANGE q 0 -1").decode().partition("*")

@@ -4,8 +4,8 @@ The parser, batch sessions, the executor, the store, scripts and the requeueing 
 node's own, on a ``PromptNode``. ``NodeConnection`` stands in for ``kvstore/connections/connection.py``.
 Each call returns only when the node's threads have done their part, so a run is deterministic.
 
-Two things are modelled. A BLPOP of an empty list waits here, and not in the node's wait queues. And
-all addresses lead to this one node, as if replication took no time.
+Two things differ from a real cluster: a blocked BLPOP waits in ``NodeConnection``, not in the
+node's queues, and all addresses lead to this one node, as if replication took no time.
 """
 
 from __future__ import annotations
@@ -38,26 +38,26 @@ _FIRST_ID: Final = 2**61
 class DrivenNode:
     """The node, and a direct connection to it."""
 
-    has_pooled_proxy = False  # whether the runs give their proxy a pool
+    has_pooled_proxy = False  # whether runs against this node enable the proxy's pool
 
     def __init__(self, service: Service, clock: SteppedClock, sock: socket.socket) -> None:
         self.service, self.clock, self._sock = service, clock, sock
-        self.connections: list[NodeConnection] = []  # the open ones
+        self.connections: list[NodeConnection] = []
         self._direct = Executor(self.new_client())
 
     def new_client(self) -> Client:
-        """A client whose socket is open and never used."""
+        """Return a server-side client object, whose socket is open but never used."""
         client = Client(self.service, self._sock, "127.0.0.1:1")
         client.wire_protocol = "resp"
         self.service.access.log_in_as_default(client)
         return client
 
     def ask(self, *lines: str) -> bytes:
-        """The replies to these commands on the direct connection."""
+        """Run these commands on the direct connection, and return the encoded replies."""
         return join_encoded(self._direct.execute([line.encode().split() for line in lines]))
 
     def feed(self, line: str) -> None:
-        """Push or publish, and serve the connections that wait for it."""
+        """Run a push or a PUBLISH, and serve the connections that are waiting for it."""
         self.ask(line)
         step_loop(self.service.node.loop)
         for connection in [*self.connections]:
@@ -66,7 +66,7 @@ class DrivenNode:
 
 @contextmanager
 def driven_node(directory: Path, *, has_password: bool = False) -> Iterator[DrivenNode]:
-    """A node. Meanwhile the ids of sessions have a fixed length, so that positions repeat."""
+    """Yield a node. Session ids get a fixed length, so that byte positions are reproducible."""
     node, clock, ids = PromptNode(), SteppedClock(), itertools.count(_FIRST_ID)
     near, far = socket.socketpair()
     with (
@@ -99,9 +99,9 @@ class NodeConnection(asyncio.Protocol):
         client = self._client = node.new_client()
         self._parser = client.parser = RequestParser(node.service.settings.request_bytes_max)
         self._executor = Executor(client)
-        self._items: list[ParsedRequest] = []  # received, and not begun
-        self._replies: Iterator[Encoded] | None = None  # of the items that were begun
-        self._awaited_key = ""  # of the BLPOP among those
+        self._items: list[ParsedRequest] = []  # requests that were received but not yet started
+        self._replies: Iterator[Encoded] | None = None  # the replies of the started requests
+        self._awaited_key = ""  # the key of the last started request, if that is a BLPOP
         self._is_blocked = False
         self._pushes = _Pushes()
         client.activity.is_executing = lambda: self._is_blocked
@@ -133,7 +133,8 @@ class NodeConnection(asyncio.Protocol):
                 engine.finish(self._client)
             else:
                 output.append(join_encoded([reply]))
-                # The executor flushes with an empty reply before it blocks, and after a delivery.
+                # The executor yields an empty reply before it blocks, but also after a pop has
+                # delivered an element. Only the first case means that the client is blocked.
                 is_pop = bool(self._awaited_key) and self._client.delivery is None
                 self._is_blocked = is_pop and reply == b""
         self._transport.write(b"".join(output + self._pushes.messages))

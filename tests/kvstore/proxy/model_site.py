@@ -1,7 +1,7 @@
-"""Many proxies and connections against model nodes, on virtual time.
+"""Many real proxies and their connections against model nodes, on virtual time.
 
-The proxies are real, from ``Upstream`` down. A node is one processor with three queues, which it
-serves in turn: new connections, the commands that its loop answers, and requests. Each has a cost.
+A model node is one CPU that serves three queues in turn: new connections, commands that its event
+loop answers itself, and other requests. Each job costs a fixed amount of CPU time.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from tests.kvstore.proxy.virtual_network import (
     virtual_system,
 )
 
-HANDSHAKE_S: Final = 0.001  # as with TLS
+HANDSHAKE_S: Final = 0.001  # a node's CPU time for one TLS handshake
 COMMAND_S: Final = 0.00005
 REQUEST_S: Final = 0.0002
 ELECTION_S: Final = {"kill": 0.1, "freeze": 1.2, "cut off": 1.2}
-CUT_NOTICED_S: Final = 0.7  # by a node that has lost its majority
+CUT_NOTICED_S: Final = 0.7  # how long a node takes to notice that it has lost its majority
 _INCR: Final = (b"INCR", pack(b"INCR", b"n"))
 
 
@@ -56,7 +56,7 @@ class ModelNode:
         self.fault, self.fault_s = "", math.inf
         self.connections: dict[bytes, _Connection] = {}
         self.is_listening = True
-        self.handshakes = 0  # that it has spent time on
+        self.handshakes = 0  # how many handshakes the node has completed
         self.new, self.commands, self.requests = deque(), deque(), deque()
         self._is_working = False
 
@@ -69,7 +69,7 @@ class ModelNode:
         return b"SERVING" if self.site.has_primary else b"ELECTING"
 
     def add(self, queue: deque, job: Callable[[], float]) -> None:
-        """Queue a job, which returns its cost."""
+        """Queue a job. The job returns the seconds of CPU time that it costs."""
         queue.append(job)
         self.wake()
 
@@ -84,7 +84,7 @@ class ModelNode:
         self._is_working = self.fault not in ("kill", "freeze") and any(queues)
         if self._is_working:
             cost_s = sum(queue.popleft()() for queue in queues if queue)
-            while self.commands:  # an iteration reads all sockets
+            while self.commands:  # one iteration of a real event loop serves all of these
                 cost_s += self.commands.popleft()()
             asyncio.get_running_loop().call_later(cost_s, self._work)
 
@@ -175,7 +175,7 @@ class _Connection(asyncio.Protocol):
 
 
 class Application:
-    """One connection, which has one request at a time. After a timeout it resends on a new one."""
+    """A client with one request in flight at most. After a timeout it reconnects and resends."""
 
     def __init__(self, site: Site, shared: Shared) -> None:
         self._site, self._shared, self.sent_s = site, shared, None
@@ -219,7 +219,7 @@ class Application:
 
 
 class Site:
-    """Three nodes, and the processes that use them. It is their ``Connector``, too."""
+    """Three model nodes and their proxies. The site is also the proxies' ``Connector``."""
 
     def __init__(self, processes: int, connections: int, *, has_older_nodes: bool = False) -> None:
         self.nodes = {name: ModelNode(self, name) for name in "abc"}
@@ -245,10 +245,10 @@ class Site:
         return await self.nodes[node.host].accept(make)
 
     def reload_files(self) -> None:
-        """There are none."""
+        """Do nothing: the model has no files to reload."""
 
     async def start(self) -> None:
-        """Start the proxies, and then connect all applications, slowly enough for any logic."""
+        """Start the proxies, and connect all applications slowly enough to overload nothing."""
         for shared in self.proxies:
             runs = Monitor(shared).run(), Watchdog(shared).run()
             self._tasks += map(asyncio.create_task, runs)
@@ -263,7 +263,7 @@ class Site:
             node.handshakes = 0
 
     def fail(self, name: str, fault: str) -> None:
-        """Let a node fail, as if it were the primary."""
+        """Make a node fail. Any fault but "stop" also causes an election."""
         node = self.nodes[name]
         node.fault, node.fault_s = fault, now_s()
         if fault == "kill":
@@ -287,14 +287,14 @@ class Site:
             application.send()
 
     async def load(self, rate: float, duration_s: float) -> None:
-        """Send so many requests a second, each on a random connection unless that is busy."""
+        """Send ``rate`` requests a second on random connections. Busy connections are skipped."""
         for _ in range(round(duration_s * 100)):
             for application in self._random.choices(self.applications, k=round(rate / 100)):
                 application.send()
             await asyncio.sleep(0.01)
 
     async def drain(self, timeout_s: float = 10) -> None:
-        """Wait until the backlog has ended."""
+        """Wait until every request has been answered."""
         until_s = now_s() + timeout_s
         while waiting := sum(each.sent_s is not None for each in self.applications):
             assert now_s() < until_s, f"{waiting} requests still wait; moves: {self.moves}"
@@ -303,7 +303,7 @@ class Site:
 
     @property
     def moves(self) -> set[int]:
-        """The numbers of moves that the proxies have made."""
+        """Return the distinct counts of the proxies' moves to another node."""
         return {shared.counters.moves for shared in self.proxies}
 
     @property

@@ -12,7 +12,7 @@ from tests.simulated.whole_system.kernel.processes import own_program
 from tests.simulated.whole_system.proxy_process import SimulatedProxy
 
 ANN, BOB = "AUTH ann secret", "AUTH bob other"
-# A few for requests, one for each login that has no connection of its own, and the proxy's probes.
+# An upper bound on a pool's connections: a few for requests, one for each login, and the probes.
 FEW = 10
 
 
@@ -42,7 +42,7 @@ class Site:
         return app
 
     def take_idle_connections(self) -> None:
-        """Let other clients take all connections that are on offer, and keep them for good."""
+        """Occupy all idle connections of the pool with clients that never release them."""
         while self.proxy.metric("idle_connections"):
             self.connect("WATCH never")
 
@@ -60,11 +60,11 @@ class Site:
         time.sleep(0.5)
 
     def count_connections(self) -> int:
-        """The connections that the nodes have, apart from the operator's."""
+        """Count the client connections of all nodes, except the admin's."""
         return self.admin.ask("CLIENT LIST").count(b"\n") - 1
 
     def count_accepted(self, node=None) -> int:
-        """The connections that a node has ever accepted, by default the first primary."""
+        """Count the connections that a node has ever accepted, by default the first primary."""
         info = (node or self.primary).call("INFO", "stats")
         return int(info.partition(b"total_connections_received:")[2].split()[0])
 

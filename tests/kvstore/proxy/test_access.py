@@ -1,4 +1,4 @@
-"""Logins, TLS and trust through ``kv-proxy`` (G10), and the limits of a node."""
+"""Logins, TLS and a node's limits, as clients see them through ``kv-proxy``."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def tls_flags(files):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, files):
-    """Two nodes and a witness, which demand a certificate and a password."""
+    """Yield two nodes and a witness, which require a client certificate and a password."""
     password_file = tmp_path_factory.mktemp("login") / "password"
     password_file.touch(0o600)
     password_file.write_text(PASSWORD)
@@ -55,7 +55,7 @@ def link(cluster, make_link):
 
 @pytest.fixture
 def proxy(cluster, link, files, start_proxy):
-    """The witness comes first."""
+    """Start a proxy whose list of nodes begins with the witness."""
     return start_proxy([cluster.nodes[2], link], *tls_flags(files))
 
 
@@ -100,7 +100,8 @@ def test_proxy_suggests_the_tls_ca_flag_if_the_cluster_requires_tls(cluster, sta
 def test_certificate_in_environment_variables_makes_the_proxy_use_tls(
     cluster, files, start_proxy, connect, monkeypatch
 ):
-    monkeypatch.setenv("SSL_CERT_FILE", str(files.authority))  # as if the system trusted it
+    # Make the system's default trust store contain the test's CA.
+    monkeypatch.setenv("SSL_CERT_FILE", str(files.authority))
     monkeypatch.setenv("KV_TLS_CERT", str(files.certificate))
     monkeypatch.setenv("KV_TLS_KEY", str(files.key))
 
@@ -123,7 +124,8 @@ def test_proxy_recovers_from_a_wrong_ca_once_the_ca_file_is_replaced(
 
 # ---- Nodes without a password ----
 
-# In a network of its own, the proxy's host has a second address, from which a client is remote.
+# This program runs in a network namespace with a second address, so that the proxy sees a client as
+# remote.
 OTHER_HOST = """
 import socket
 from kvstore.testing import Cluster

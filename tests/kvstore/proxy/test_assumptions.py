@@ -1,6 +1,6 @@
-"""What a library may conclude from one Redis holds behind ``kv-proxy``, on real nodes.
+"""What client libraries assume of a single Redis also holds behind ``kv-proxy``, on real nodes.
 
-``test_cuts.py`` has the impatient client at every byte. docs/PROXY.md says what a failover does to a
+``test_cuts.py`` covers clients that time out. docs/PROXY.md says what a failover does to a
 connection's state.
 """
 
@@ -41,7 +41,8 @@ def app(proxy, connect):
 
 # ---- While the socket stays open ----
 
-# What establishes it, what shows it, and a part of the last reply.
+# For each kind of connection state: the commands that set it, the commands that show it, and a text
+# that the last reply must contain.
 STATES = {
     "user": (["AUTH ann x"], ["ACL WHOAMI"], "ann"),
     "protocol": (["HELLO 3"], ["CLIENT INFO"], " resp=3"),
@@ -106,7 +107,7 @@ def test_proxy_disconnects_a_client_whose_script_was_lost_in_a_failover(
     app, link, direct, is_in_flight
 ):
     app.ask_all(f"EVAL {CODE} 0", *[f"EVAL return({n}.5) 0" for n in range(CONNECTION_SCRIPTS_MAX)])
-    direct.ask("SCRIPT FLUSH")  # as if the next node were another
+    direct.ask("SCRIPT FLUSH")  # simulate a failover to a node that lacks the scripts
     transaction = "MULTI", "INCR n", f"EVALSHA {SHA} 0", "EXEC"
     if is_in_flight:
         link.hold_request(b"EXEC")
@@ -123,7 +124,7 @@ def test_proxy_disconnects_a_client_whose_script_was_lost_in_a_failover(
 @pytest.mark.parametrize("flush", ["SCRIPT FLUSH", "SCRIPT FLUSH refused"])
 def test_proxy_does_not_reload_a_script_that_the_client_has_flushed(app, link, direct, flush):
     app.ask_all(f"EVAL {CODE} 0", flush, "EVAL return(8) 0")
-    direct.ask("SCRIPT FLUSH")  # as if the next node were another
+    direct.ask("SCRIPT FLUSH")  # simulate a failover to a node that lacks the scripts
     link.lose_reply(b"ECHO")
     app.ask("ECHO move")
 
@@ -270,7 +271,7 @@ def test_proxy_finishes_a_partly_received_write_before_shutting_down(app, proxy,
     assert app.read_to_end() == [2]
 
 
-@pytest.mark.exhaustive  # it waits for DRAIN_S
+@pytest.mark.exhaustive  # slow, because it waits for the proxy's DRAIN_S
 def test_proxy_reports_an_unknown_outcome_for_writes_pending_at_shutdown(app, proxy, direct):
     direct.ask("CLIENT PAUSE 600000 WRITE")
     app.send("INCR n")

@@ -45,7 +45,7 @@ _TRANSACTION: Final = (
 
 READ: Final = Scenario("read", [[Call("LRANGE q 0 -1", "*2 $1 x $1 y")]], "x y")
 WRITE: Final = Scenario("write", [[_APPEND]])
-# Its first read would see the later write if it ran again. Its replies fill the socket.
+# If the first GET ran again, it would see the later APPEND. The replies overflow the send buffer.
 PIPELINE: Final = Scenario(
     "pipeline",
     [[_APPEND, Call("GET log", "$1 a"), Call("APPEND log b", ":2", "b"), Call("GET log", "$2 ab")]],
@@ -57,7 +57,7 @@ WATCHED: Final = Scenario(
 )
 _CODE: Final = "return(redis.call('APPEND','log',ARGV[1]))"
 SCRIPT: Final = Scenario("script", [[Call(f"EVAL {_CODE} 0 a", ":1", "a")]])
-# As ioredis sends it: the text once for each socket, and then the SHA-1, also in a transaction.
+# Like ioredis, this sends a script's text once per connection, and later only its SHA-1.
 KNOWN_SCRIPT: Final = Scenario(
     "known-script",
     [
@@ -92,7 +92,7 @@ SUBSCRIBER: Final = Scenario(
     "subscriber", [[Call("SUBSCRIBE c", _CONFIRMATION)], [Call("", _MESSAGE)]], feed="PUBLISH c hi"
 )
 
-Nodes = dict[bool, DrivenNode]  # by whether it demands a login
+Nodes = dict[bool, DrivenNode]  # keyed by whether the node requires a password
 
 
 def _name(value: object) -> str | None:
@@ -107,7 +107,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory, pool_flags: list[str]) -> It
         virtual_system(),
     ):
         open_node.has_pooled_proxy = locked_node.has_pooled_proxy = bool(pool_flags)
-        logging.disable(logging.WARNING)  # thousands of moves
+        logging.disable(logging.WARNING)  # the proxy would log thousands of failovers
         yield {False: open_node, True: locked_node}
         logging.disable(logging.NOTSET)
 
@@ -122,7 +122,7 @@ def _naming(*circumstances: object) -> Iterator[None]:
 
 
 def _cuts(uncut: Outcome, kind: str, step: int) -> list[Cut]:
-    """A cut at both ends of each send, and at one in ``step`` of all positions."""
+    """Return cuts at both ends of each send, and at every ``step``-th byte position."""
     offset = random.Random(kind).randrange(step)
     ends = [position for send in uncut.sends for position in (send[0], send[-1])]
     return [Cut(position, kind) for position in sorted({*ends, *uncut.positions[offset::step]})]
@@ -151,7 +151,7 @@ def _uncut(node: DrivenNode, scenario: Scenario) -> Outcome:
 def test_client_notices_nothing_when_the_link_from_proxy_to_node_breaks(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
-    """It gets the same bytes in time, stays connected, and each write or pop takes effect once."""
+    """The client gets the same replies in time, and each write or pop takes effect once."""
     node = nodes[scenario is LOGIN]
     for cut in _cuts(_uncut(node, scenario), kind, step):
         with _naming(cut):
@@ -165,7 +165,7 @@ def test_client_notices_nothing_when_the_link_from_proxy_to_node_breaks(
 def test_request_is_not_duplicated_if_the_old_node_receives_it_after_a_failover(
     nodes: Nodes, scenario: Scenario
 ) -> None:
-    """Before the fence it is executed and its reply replayed. After the fence it is refused."""
+    """The delayed request is executed if it arrives before the proxy's fence, and refused after."""
     node = nodes[scenario is LOGIN]
     for request in _uncut(node, scenario).requests:
         cut = Cut(request[len(request) // 2], "crash")
@@ -181,9 +181,9 @@ def test_request_is_not_duplicated_if_the_old_node_receives_it_after_a_failover(
 def test_proxy_hides_a_second_link_cut_during_failover_from_the_client(
     nodes: Nodes, scenario: Scenario, step: int
 ) -> None:
-    """The second cut may strike a probe, a handshake, the restored state or ONCE RESUME.
+    """The second cut may hit any step of the failover, such as a probe or a handshake.
 
-    The seed is fixed: the pairs are too many to know that each one passes.
+    There are too many pairs of cuts to try them all, so the test takes a sample with a fixed seed.
     """
     node, rng = nodes[scenario is LOGIN], random.Random(scenario.name)
     positions = _uncut(node, scenario).positions
@@ -205,7 +205,7 @@ def test_proxy_hides_a_second_link_cut_during_failover_from_the_client(
 def test_subscriber_gets_no_partial_message_when_the_link_to_the_node_breaks(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
-    """Only a SUBSCRIBE that was not confirmed yet is sent again."""
+    """The proxy resends an unconfirmed SUBSCRIBE. After the confirmation it disconnects the client."""
     node = nodes[False]
     uncut = _uncut(node, scenario)
     _, confirmation, message = uncut.sends
@@ -225,7 +225,7 @@ def test_subscriber_gets_no_partial_message_when_the_link_to_the_node_breaks(
 # ---- Impatient libraries ----
 
 WRITERS: Final = (WRITE, PIPELINE, TRANSACTION, SCRIPT, HANDSHAKE, LOGIN)
-# Before the proxy suspects anything, while it asks, and after it has moved.
+# The client times out before the proxy suspects the node, while it probes, or after the failover.
 TIMEOUTS_S: Final = (0.03, 0.25, 0.7)
 IMPATIENCES: Final = [
     Impatience(timeout_s, close, resends)
@@ -251,7 +251,7 @@ def _check_order(scenario: Scenario, outcome: Outcome, impatience: Impatience) -
 def test_timed_out_write_never_takes_effect_after_a_later_write(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
-    """The bytes that were cut off reach the node after the later write was answered."""
+    """The bytes that the cut held back reach the node after the later write was answered."""
     node, rng = nodes[scenario is LOGIN], random.Random(kind)
     for cut in _cuts(_uncut(node, scenario), kind, step * 4 - 3):
         for impatience in rng.sample(IMPATIENCES, 1 if step > 1 else 4):
@@ -292,9 +292,9 @@ def test_timed_out_write_never_overwrites_a_later_write_despite_link_failures(
             _check_order(WRITE, run(node, WRITE, node_cuts=cuts, impatience=impatience), impatience)
 
 
-# A library repeats all of a pipeline after LOADING or a close, whichever request got it.
+# A library retries a whole pipeline if any of its requests gets LOADING or a disconnect.
 READ_FIRST: Final = Scenario("read-first", [[Call("GET log", "$-1"), _APPEND]])
-IN_STEPS: Final = Scenario(  # the proxy sends these one by one
+IN_STEPS: Final = Scenario(  # the proxy forwards these commands one at a time
     "in-steps", [[_APPEND, Call("CLIENT SETNAME a", "+OK"), Call("APPEND log b", ":2", "b")]]
 )
 
@@ -329,11 +329,13 @@ def _check_client_cut(scenario: Scenario, outcome: Outcome, cut: Cut) -> None:
     assert scenario.replies.startswith(outcome.received)
     assert outcome.state.log in logs[answered : arrived + 1]
     if _POP in calls:
-        # An element that crosses a FIN is requeued, although a half-closed client still gets it.
+        # If the reply and the client's FIN cross, the element is requeued, although the half-closed
+        # client still receives it.
         has_crossed = kind == "half-close" and outcome.state.elements == "x y"
         expected = {"y" if answered and not has_crossed else "x y"}
         if kind == "reset" and cut.position > len(_POP.request):
-            # One that crosses a reset is gone, as in Redis: it looks like one that was read.
+            # If the reply and a reset cross, the element is lost, as in Redis: the server cannot
+            # tell whether the client has read it.
             expected.add("y")
         assert outcome.state.elements in expected
     elif kind == "half-close":
@@ -346,7 +348,7 @@ def _check_client_cut(scenario: Scenario, outcome: Outcome, cut: Cut) -> None:
 def test_only_complete_requests_take_effect_when_a_client_connection_breaks(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
-    """Each at most once. An element is back in its list unless it has reached the client's host."""
+    """A popped element must be back in its list unless the reply reached the client's host."""
     node = nodes[scenario is LOGIN]
     for cut in _cuts(run(node, scenario, client_cuts=[]), kind, step):
         with _naming(cut):
@@ -354,7 +356,7 @@ def test_only_complete_requests_take_effect_when_a_client_connection_breaks(
 
 
 def test_proxy_drops_a_client_that_stalls_in_the_middle_of_a_request(nodes: Nodes) -> None:
-    """A process that hangs on the same host causes no timeout of TCP."""
+    """TCP never times out on a hung process whose host is still up, so the proxy has to."""
     cuts = [Cut(len(_APPEND.request) - 1, "silence")]
 
     outcome = run(nodes[False], WRITE, client_cuts=cuts, kernel_timeout_s=STALL_S + 5)

@@ -1,6 +1,7 @@
-"""A client that sends its writes and closes at once has not timed out, however slow the proxy is.
+"""The proxy executes the writes of a client that sends them and closes at once.
 
-These run on the simulator, whose times are exact.
+The proxy must not mistake that close for a timeout, however slow the proxy is. These tests run on
+the simulator, whose times are exact.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Site(NamedTuple):
         return client
 
     def close_barrier(self) -> None:
-        """Let a client leave with a write that the node does not answer for 0.4 s."""
+        """Make the proxy hold back all clients for 0.4 s, behind a disconnected client's write."""
         assert self.node.call("CLIENT", "PAUSE", 400, "WRITE") == "OK"
         self.send(("SET", "first", 1)).close()
         time.sleep(0.02)
@@ -76,7 +77,7 @@ def test_proxy_that_reads_an_eof_late_executes_the_write_before_it(site, family)
 
 @simulated
 def test_long_pipeline_is_executed_although_its_eof_has_waited_behind_it(site) -> None:
-    """The proxy pauses reading while the pipeline waits at the barrier."""
+    """The proxy stops reading while it holds the pipeline back, so it sees the EOF late."""
     site.close_barrier()
 
     client = site.send(*[("APPEND", "log", "x" * 1000)] * 400)
@@ -87,7 +88,6 @@ def test_long_pipeline_is_executed_although_its_eof_has_waited_behind_it(site) -
 
 @simulated
 def test_half_closed_client_keeps_its_place_at_the_barrier(site) -> None:
-    """With the pool, it has no connection while it waits, and has not heard from a node for long."""
     clients = [Connection(PROXY_ADDRESS) for _ in range(5)]
     assert [each.call("GET", "n") for each in clients] == [None] * 5
     time.sleep(LINGER_S)
@@ -102,7 +102,7 @@ def test_half_closed_client_keeps_its_place_at_the_barrier(site) -> None:
 
 @simulated
 def test_half_closed_clients_keep_their_places_in_the_queue_for_handshakes(site) -> None:
-    """The node is far away, so the last handshakes begin after seconds."""
+    """The node has a long round trip, so the last handshakes begin only after seconds."""
     network.extra_delay_s[site.node.machine] = 0.1
 
     clients = [site.send(INCR) for _ in range(200)]
@@ -146,7 +146,7 @@ def test_write_of_a_client_that_times_out_while_the_proxy_is_paused_is_dropped(s
 @EITHER_SOCKET
 @simulated
 def test_write_behind_a_handshake_is_executed_after_a_full_close(site, family) -> None:
-    """The proxy sends these commands one by one, and a reply to a closed socket fails."""
+    """The proxy forwards these commands one at a time, and cannot deliver any of their replies."""
     assert site.node.call("ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all") == "OK"
     handshake = ("AUTH", "ann", "secret"), ("CLIENT", "SETNAME", "job"), ("SELECT", 0)
 

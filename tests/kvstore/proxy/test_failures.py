@@ -1,7 +1,4 @@
-"""``kv-proxy`` while nodes and links fail: on the simulator, and once with real processes.
-
-``test_cuts.py`` cuts at every byte, without I/O.
-"""
+"""``kv-proxy`` while nodes and links fail: on the simulator, and once with real processes."""
 
 from __future__ import annotations
 
@@ -39,7 +36,7 @@ def cluster():
 
 @simulated_fixture
 def make_link():
-    """Makes a way to a node that can fail. The test fails if a fault was never reached."""
+    """Yield a factory of faulty links to nodes. The test fails if a fault was never triggered."""
     links = []
     yield lambda node: links.append(FaultyLink(node.port, node.host)) or links[-1]
     assert not [fault for link in links for fault in link.faults]
@@ -207,7 +204,7 @@ def test_proxy_sends_no_credentials_or_requests_to_a_different_cluster(
     assert app.ask_all("ACL SETUSER ann on >secret ~* +@all", "AUTH ann secret") == [b"OK"] * 2
     link.node_host = other.nodes[0].host
     own.nodes[0].kill()
-    link.break_connections()  # or the request could still enter one that led to the dead node
+    link.break_connections()  # so that no old connection to the dead node takes the request
 
     assert app.ask("GET stray").startswith("LOADING")
 
@@ -257,7 +254,7 @@ def test_proxy_clients_survive_the_kill_of_a_real_node(cluster, direct, start_pr
 
 
 def check_failover(proxy, own, fail, direct, connect):
-    """Idle, blocked and writing clients notice nothing when ``fail`` strikes the proxy's node."""
+    """Check that idle, blocked and writing clients notice nothing when the proxy's node fails."""
     idle, consumer, *writers = (connect(proxy) for _ in range(4))
     idle.ask("SELECT 1")
     consumer.send("BLPOP queue 0")

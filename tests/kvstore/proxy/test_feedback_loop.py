@@ -1,6 +1,6 @@
-"""A busy node is not a dead one, and recovery adds no load that prolongs the outage (G17).
+"""The proxy does not take a busy node for dead, and its recovery does not prolong an outage.
 
-Times are virtual, so they are results of the logic and not of this machine.
+The tests run on virtual time, so their timings do not depend on the machine.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from tests.kvstore.proxy.model_site import ELECTION_S, HANDSHAKE_S, Site, simula
 
 CONNECTIONS = 2000
 PROCESSES = (1, 50, 1000)
-VERDICT_S = 2 * SILENCE_TIMEOUT_S + 0.2  # with two ticks of the watchdog
+# The longest that the proxy takes to give up on a silent node, including two watchdog ticks.
+VERDICT_S = 2 * SILENCE_TIMEOUT_S + 0.2
 
 
 def sampled(*values, is_sample):
@@ -42,9 +43,7 @@ def test_proxy_reconnects_only_once_per_connection_when_a_node_fails(processes, 
         await site.drain()
 
         assert site.moves == {1}
-        assert (
-            site.handshakes <= CONNECTIONS + 5 * processes
-        )  # each monitor searches for a node too
+        assert site.handshakes <= CONNECTIONS + 5 * processes
         noticed_s = 0 if fault == "kill" else VERDICT_S
         assert max(site.waits_s) < noticed_s + 1.8 * (CONNECTIONS + processes) * HANDSHAKE_S
 
@@ -61,7 +60,7 @@ def test_proxy_reconnects_only_once_per_connection_when_a_node_fails(processes, 
     ],
 )
 def test_clients_that_time_out_and_reconnect_do_not_prolong_the_outage(timeout_s, fault):
-    """The few patient ones do not starve, and not every writer fences every abandoned write."""
+    """Fifty clients never time out. They must not starve while the others keep reconnecting."""
 
     async def story():
         site = Site(1, CONNECTIONS // 2)
@@ -128,7 +127,7 @@ def test_proxy_retries_requests_in_arrival_order_after_a_failover():
             await asyncio.sleep(0.004)
         await site.drain()
 
-        # They began over 0.8 s. Those that connect together may end in any order.
+        # The requests were sent over 0.8 s. Those that reconnect together may finish in any order.
         assert all(later < earlier + 0.1 for earlier, later in pairwise(site.waits_s))
 
     simulate(story)

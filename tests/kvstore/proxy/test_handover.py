@@ -32,7 +32,7 @@ pytestmark = pytest.mark.cluster
 EVENTS = "--notify-keyspace-events=K$"
 EVENT_CHANNEL = "__keyspace@0__:counter"
 SCRIPT = b"redis.call('SET', 'last', ARGV[1]); return redis.call('PUBLISH', 'c.script', ARGV[1])"
-PAUSE_S = 0.002  # between a publisher's messages: it only limits the load
+PAUSE_S = 0.002  # a publisher's pause between messages, only to limit the load
 
 
 def stop(cluster, node) -> None:
@@ -50,7 +50,7 @@ def stop(cluster, node) -> None:
 
 
 def node_of_subscribers(cluster, channel="end"):
-    """The node that has subscribers. PUBLISH counts only its own."""
+    """Return the node that has the subscribers. PUBLISH counts only a node's local subscribers."""
 
     def count_at(node) -> int:
         with Application(node.port) as app:
@@ -64,7 +64,8 @@ class Traffic:
 
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self.sent: dict[bytes, list[bytes]] = defaultdict(list)
-        self.unsure: set[tuple[bytes, bytes]] = set()  # their node closed in place of a reply
+        # Messages whose node closed the connection instead of replying.
+        self.unsure: set[tuple[bytes, bytes]] = set()
         self.is_over = threading.Event()
         self._pool, self._futures = pool, []
 
@@ -122,7 +123,7 @@ class Traffic:
             app.sock.close()
 
     def await_more(self, *, but=None) -> None:
-        """Wait until each publisher has sent some more, except that at this node."""
+        """Wait until each publisher has sent five more messages, except the one at node ``but``."""
         skipped = but and b"c." + but.name.encode()
         goals = {name: len(sent) + 5 for name, sent in self.sent.items() if name != skipped}
 
@@ -140,13 +141,14 @@ class Traffic:
 
 
 class Subscriber:
-    """Collects messages in a thread, and sends ``chatter`` again whenever it has all the replies."""
+    """Collects messages in a thread, while it sends the commands in ``chatter`` over and over."""
 
     def __init__(self, app, setup, channels, chatter=()) -> None:
-        """``channels`` has a channel once for each subscription that matches it."""
+        """``channels`` lists a channel once for each subscription that matches it."""
         self.app, self.channels, self._chatter = app, Counter(channels), chatter
         assert not [reply for reply in app.ask_all(*setup) if isinstance(reply, str)]
-        self.got: dict[tuple, list[bytes]] = defaultdict(list)  # by pattern, if any, and channel
+        # The received payloads, keyed by the pattern (if any) and the channel.
+        self.got: dict[tuple, list[bytes]] = defaultdict(list)
         self.replies: list = []
         self.is_closed = False
 
@@ -181,7 +183,8 @@ class Subscriber:
             assert not self.is_closed
             assert Counter(name.decode() for name, _ in streams()) == self.channels
             for name, got in streams():
-                # These publishers move too, and order holds only among the messages of one node.
+                # Messages are ordered only within one node, so sort those of publishers that have
+                # moved to another node.
                 has_moved = not name.startswith(b"c.node")
                 order = partial(sorted, key=lambda each: (len(each), each)) if has_moved else list
                 assert order(got) == traffic.sent[name], name
@@ -195,7 +198,7 @@ def pool():
 
 @pytest.fixture
 def traffic(pool, stack):
-    """Closes ``stack`` before ``pool`` waits for its threads, which read from those sockets."""
+    """Yield the publishers. Teardown closes the sockets, so that the pool's threads can end."""
     publishers = Traffic(pool)
     yield publishers
     publishers.is_over.set()
@@ -203,7 +206,7 @@ def traffic(pool, stack):
 
 
 def subscribers_of_all_kinds(connect, channels):
-    """The last four also send requests all the time."""
+    """Return one subscriber of each kind. The last four also keep sending requests."""
     each = [f"SUBSCRIBE {name}" for name in ("end", *channels)]
     limited = ["AUTH ann secret", "SUBSCRIBE c.same", "SUBSCRIBE end"]
     changes = ["PING", "SUBSCRIBE x", "PSUBSCRIBE y*", "UNSUBSCRIBE x", "PUNSUBSCRIBE y*"]
@@ -292,7 +295,7 @@ def test_hundreds_of_proxied_subscribers_survive_a_graceful_node_stop_over_tls(
 def test_slow_subscriber_sees_no_lost_or_duplicate_messages_when_its_node_stops(
     stack, start_proxy, connect
 ):
-    """It lags by more than the sockets hold, so the stopping node still has some of its messages."""
+    """The subscriber lags by more than the sockets buffer, so the node still holds some messages."""
     cluster = stack.enter_context(Cluster(3))
     subscriber, publisher = connect(start_proxy(cluster.nodes)), connect(cluster.nodes[0])
     subscriber.ask("SUBSCRIBE news")
@@ -324,7 +327,7 @@ def test_subscriber_never_silently_misses_a_message_while_moving_to_another_node
         link.hold_request(b"ticket/", publish, b"-GONE no\r\n")
     elif fault == "revoked":
         link.hold_request(b"ticket/", partial(operator.ask, "ACL SETUSER ann resetchannels"))
-    else:  # and so without their backlogs
+    else:  # the other nodes restart, and so lose their message backlogs
         link.hold_request(b"ticket/", lambda: has_restarted.wait(ANSWER_S))
     has_restarted = threading.Event()
 

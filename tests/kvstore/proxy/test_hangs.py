@@ -1,6 +1,6 @@
-"""A hang is found within a third of a second, and only what can be resumed moves that early.
+"""A hung node is detected within a third of a second. Only resumable connections move so early.
 
-These run on the simulator, whose times are exact.
+These tests run on the simulator, whose times are exact.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def seconds_of(call: Callable[[], object]) -> float:
 
 
 def node_of(cluster: Cluster, client: redis.Redis) -> Node:
-    """The node that this client uses. Simulated nodes share their ``run_id``."""
+    """Return the node that this client uses, by address: simulated nodes share their ``run_id``."""
     address = client.client_info()["laddr"]
     return next(each for each in cluster.nodes if "{}:{}".format(*each.address) == address)
 
@@ -88,14 +88,14 @@ def moves() -> list[str]:
 @pytest.mark.parametrize("driver", ["proxy", "library"])
 @simulated
 def test_hung_primary_delays_a_write_by_less_than_a_second(driver) -> None:
-    """The application is at the primary, so both failure detectors have to be quick."""
+    """The client is connected to the primary, so both it and the followers must detect the hang."""
     cluster = Cluster.found()
     client = connect(cluster, driver)
 
     for count in range(1, 4):
         node = lead_at_node_of(cluster, client)
         client.get("n")
-        time.sleep(2)  # the nodes measure their delays
+        time.sleep(2)  # let the failure detectors measure the normal delays
 
         thawed = hang(node, HANG_S)
         assert seconds_of(lambda: client.incr("n")) < 0.7
@@ -123,7 +123,8 @@ def test_failover_takes_under_a_second_even_after_an_earlier_stall(driver, fault
     time.sleep(2)
 
     with getattr(write_at_the_primary(), fault)():
-        # A client resends after 1 s. The longest stall gives 0.92 to 0.96 s, by the phase of the pings.
+        # The bound is below 1 s, after which a client resends. After the longest stall, a failover
+        # takes 0.92 to 0.96 s, depending on when the pings are due.
         assert seconds_of(lambda: client.incr("n")) < (0.97 if stall_s == 0.7 else 0.95)
 
 
@@ -132,7 +133,7 @@ def test_short_stall_causes_no_failover_with_async_replication() -> None:
     cluster = Cluster.found("--replication=async")
     primary = cluster.primary()
     primary.call("SET", "k", 1)
-    time.sleep(2)  # the nodes measure their delays
+    time.sleep(2)  # let the failure detectors measure the normal delays
 
     hang(primary, 0.8).join()
     time.sleep(1)
@@ -155,7 +156,8 @@ def test_short_node_stall_neither_drops_a_subscriber_nor_repeats_a_message(pool_
 
     assert publisher.read() == 1
     assert len(moves()) == 1
-    assert publisher.call("PUBLISH", "news", "second") in (0, 1)  # it has moved by now
+    # The publisher may be at another node by now, which has no local subscriber to count.
+    assert publisher.call("PUBLISH", "news", "second") in (0, 1)
     assert [subscriber.read()[2] for _ in range(2)] == [b"first", b"second"]
 
 
@@ -166,7 +168,8 @@ def test_proxy_tolerates_a_short_stall_if_its_timeout_has_been_raised(pool_flags
     start_proxy(cluster, *pool_flags, *["--silence-timeout=0.5"] * (cause == "option"))
     client = Connection(PROXY_ADDRESS)
     client.call("PING")
-    for _ in range(20 * (cause == "noise")):  # these hold up probes, but no request
+    # Short stalls that delay only the proxy's probes make it raise its timeout.
+    for _ in range(20 * (cause == "noise")):
         hang(cluster.nodes[0], 0.27).join()
         time.sleep(0.02)
 
@@ -283,7 +286,7 @@ def test_delayed_write_of_a_disconnected_client_cannot_overwrite_a_newer_value(
         each.call("PING")
 
     for leaver, request in zip(leavers, [("GET", "k"), ("SET", "k", "later")], strict=True):
-        with network.throttle(machine, 1e6):  # the leaver's long write is slow
+        with network.throttle(machine, 1e6):  # so that the long write is still in flight later
             leaver.send("SET", "k", "x" * 50_000)
             leaver.close()
             time.sleep(0.01)

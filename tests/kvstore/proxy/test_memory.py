@@ -1,4 +1,4 @@
-"""The proxy's memory stays bounded, whatever its clients do (G8)."""
+"""The proxy's memory stays bounded, whatever its clients do."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def cluster():
 
 @pytest.fixture
 def proxy(cluster, start_proxy, connect, direct):
-    """A new process, which has served one request."""
+    """Start a new proxy process, and warm it up with one request."""
     started = start_proxy(cluster.nodes)
     assert connect(started).ask("PING") == b"PONG"
     return started

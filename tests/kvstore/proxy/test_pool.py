@@ -69,7 +69,8 @@ def test_proxy_pool_opens_no_new_node_connection_for_short_lived_clients(site, h
     for _ in range(30):
         visit()
 
-    assert site.count_accepted() - before <= 3  # by this test itself, and the proxy's monitor
+    # The test itself and the proxy's monitor open a few connections.
+    assert site.count_accepted() - before <= 3
 
 
 @simulated
@@ -202,13 +203,14 @@ def test_each_pooled_client_keeps_its_own_connection_settings(site):
     for app, login, database, protocol in apps * 2:
         user, place, hello = app.ask_all("ACL WHOAMI", "GET place", "HELLO")
         assert (user, place) == (login.split()[1].encode(), b"%d" % database)
-        assert isinstance(hello, list) == (protocol == 2)  # A map is not decoded.
+        # the test client does not decode RESP3 maps
+        assert isinstance(hello, list) == (protocol == 2)
 
 
 @pytest.mark.parametrize("is_pipelined", [False, True])
 @simulated
 def test_failed_auth_leaves_a_pooled_client_with_its_former_user(site, is_pipelined):
-    """The login is tried on a connection that others have opened with that very password."""
+    """The pool still has connections that logged in with Ann's old password."""
     ann, bob = site.connect(ANN, "PING"), site.connect(BOB, "PING")
     site.admin.ask("ACL SETUSER ann <secret >new")
     time.sleep(0.5)
@@ -450,7 +452,8 @@ def test_wait_command_covers_a_write_sent_on_another_pooled_connection(site, is_
     with site.cluster.secondaries()[1].frozen():
         assert app.ask("SET k v") == b"OK"
         site.take_idle_connections()
-        # The only connection on offer is now the lender's, which has seen no write since the freeze.
+        # The lender's connection will be the only idle one, and it has carried no write since the
+        # freeze.
         assert site.primary.call("CLIENT", "UNBLOCK", blocked.split()[0].removeprefix(b"id=")) == 1
         lender.read()
 
@@ -484,7 +487,7 @@ def test_first_request_of_a_pooled_client_may_be_large(site):
 
 
 class Visitor:
-    """Connects again and again with a random profile, checks each reply, and leaves at any moment."""
+    """A client that keeps reconnecting with random settings, and checks every reply."""
 
     def __init__(self, site: Site, number: int, seed: int, until_s: float) -> None:
         self._site, self._rng, self._key = site, Random(f"{seed} {number}"), f"visitor{number}"

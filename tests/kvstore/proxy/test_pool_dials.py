@@ -1,4 +1,4 @@
-"""When ``kv-proxy`` opens a connection to a node, and for whom first. These run on the simulator."""
+"""When ``kv-proxy`` opens connections to nodes, and which client goes first. These are simulated."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.simulated.whole_system.simulated import simulated, simulated_fixture,
 pytestmark = pytest.mark.proof
 
 VISITS = 12
-# Of a count of accepted connections, this many may be the test's own, or the proxy's monitor's.
+# A node may accept this many extra connections, from the test itself or the proxy's monitor.
 NOISE = 3
 
 
@@ -183,7 +183,7 @@ def test_writes_in_flight_at_a_failed_node_are_retried_once_on_a_few_connections
 
     for app in apps:
         app.send("INCR n")
-    time.sleep(0.008)  # The primary has executed some of them.
+    time.sleep(0.008)  # long enough for the primary to execute some of the writes
     with failed(site.primary, fault):
         assert {app.read() for app in apps} == {*range(1, 31)}
         assert site.proxy.metric("pooled_connections") <= 2 * FEW
@@ -398,7 +398,7 @@ def test_worker_gets_a_connection_while_short_requests_are_always_waiting(site):
 
 
 def start_short_of_connections(stack: ExitStack, trouble: str):
-    """Return a site, three clients that have one connection between them, and another user."""
+    """Return a site, three clients of Ann that share one pooled connection, and a client of Bob."""
     site = Site(stack, "--max-clients=40")
     *anns, bob = (site.connect(login, "PING") for login in (ANN, ANN, ANN, BOB))
     time.sleep(IDLE_S + 2)
@@ -441,7 +441,7 @@ def test_client_that_has_left_without_a_connection_holds_up_others_only_briefly(
 @pytest.mark.parametrize("has_anchor", [False, True])
 @simulated
 def test_idle_timeout_never_closes_a_client_that_has_just_connected(site, has_anchor):
-    """Each visitor comes a little later in the second in which the node closes its connection."""
+    """The clients connect at twelve different moments around the node's idle timeout."""
     site.admin.ask("CONFIG SET timeout 1")
     site.move_nodes_away(0.2)
 
@@ -515,7 +515,8 @@ def test_script_reaches_a_distant_node_before_its_clients_first_call_there(site)
     (app := site.connect()).sock.sendall(EVAL)
     assert app.read() == 1
     site.take_idle_connections()
-    site.move_nodes_away(0.1)  # The anchor, which brings the script too, then comes too late.
+    # The pool's background connection loads the script too. The delay makes that load too late.
+    site.move_nodes_away(0.1)
 
     site.primary.kill()
 

@@ -16,7 +16,7 @@ def request(line: str) -> tuple[bytes, bytes]:
 
 
 def test_clients_can_share_a_connection_for_all_data_commands_except_queue_pops():
-    """Add a new command to ``STATELESS``. Otherwise its clients would keep their connections."""
+    """If this fails for a new command, add the command to ``STATELESS`` in the pool's rules."""
     for name, spec in registry.COMMANDS.items():
         if spec.is_for_store and name not in ("ONCE", "SESSION"):
             reason = find_keep_reason(request(name), may_be_in_transaction=True)

@@ -1,4 +1,4 @@
-"""What an application sees of ``kv-proxy`` while no node fails: one standalone Redis."""
+"""While no node fails, ``kv-proxy`` looks like one standalone Redis to an application."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture(scope="module")
 def link(cluster):
-    """The way to a secondary."""
+    """Yield a link to a secondary, into which a test can inject faults."""
     with closing(FaultyLink(cluster.nodes[1].port)) as opened:
         yield opened
 
@@ -255,7 +255,7 @@ def test_proxy_client_that_disconnects_during_blpop_consumes_no_element(app, dir
 
 
 def test_element_delivered_by_blpop_is_not_put_back_after_a_tcp_reset(proxy, direct, connect):
-    """As Jedis closes."""
+    """Jedis closes its connections with a TCP reset."""
     direct.ask("RPUSH queue a b c")
     for element in (b"a", b"b", b"c"):
         app = connect(proxy)

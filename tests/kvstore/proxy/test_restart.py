@@ -1,4 +1,4 @@
-"""The proxy's own restart, with sockets that the test holds as systemd would, and its signals."""
+"""Restarts and signals of the proxy. The tests hold its listening sockets, as systemd would."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from tests.support.program import ROOT
 
 pytestmark = pytest.mark.cluster
 
-# What systemd does between fork and exec. With SIGNAL_AT_IMPORT, the proxy gets SIGHUP early on.
+# This program does what systemd does between fork and exec. With SIGNAL_AT_IMPORT set, the proxy
+# gets a SIGHUP while it is still starting.
 LAUNCHER = """
 import fcntl, os, runpy, signal, sys
 fds = [int(each) for each in sys.argv.pop(1).split()]
@@ -50,7 +51,7 @@ def node():
 
 
 class Manager:
-    """Holds sockets, and starts proxies with them. Its files are in the current directory."""
+    """Stands in for systemd: it holds listening sockets, and passes them to new proxies."""
 
     def __init__(self, stack, node, pool_flags) -> None:
         self._stack, self._node, self._flags = stack, node, (*PATIENT, *pool_flags)
@@ -83,7 +84,7 @@ class Manager:
         return process
 
     def stop(self, process: subprocess.Popen) -> str:
-        """Returns its log."""
+        """Stop the proxy, check that it exits cleanly, and return its log."""
         process.terminate()
         assert self.states.recv(100) == b"STOPPING=1"
         _, log = process.communicate(timeout=ANSWER_S)
@@ -205,7 +206,7 @@ def test_proxy_exits_with_advice_if_an_inherited_socket_is_not_listening(manager
 def test_connection_that_arrives_during_proxy_shutdown_is_served_or_left_queued(
     node, monkeypatch, iterations
 ):
-    """The stop comes so many iterations of the loop after the connection, and before its requests."""
+    """The proxy is stopped ``iterations`` loop iterations after the client connects."""
     monkeypatch.setattr(server, "NEW_CLIENT_S", ANSWER_S)
     monkeypatch.setattr(server, "DRAIN_S", ANSWER_S)
 

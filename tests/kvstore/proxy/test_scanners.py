@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 LONG_BYTES: Final = 256 * 1024
 CHUNK_BYTES: Final = 256
-# Copies of a long input. If each chunk caused a copy of the earlier ones, they would be 500.
+# A scanner may copy a long input this many times. Quadratic copying would make 500 copies.
 COPIES_MAX: Final = 16
 
 
@@ -31,7 +31,7 @@ def _chunks(data: bytes) -> list[bytes]:
 
 
 def _feed_all(feed: Callable[[bytes], list[T]], chunks: Iterable[bytes]) -> tuple[list[T], int]:
-    """What the calls return, and the sum of their peak allocations: unlike time, it never varies."""
+    """Feed all chunks. Return the results and the bytes allocated, a deterministic measure of cost."""
     found: list[T] = []
     allocated_bytes = 0
     tracemalloc.start()
@@ -109,7 +109,7 @@ def test_proxy_parses_a_fragmented_request_without_excessive_copying(
 def test_request_scanner_refuses_an_unterminated_line_at_the_size_limit(
     head: bytes, what: str
 ) -> None:
-    """As at a node, each chunk of a line causes a copy of the earlier ones. The limit bounds that."""
+    """Each chunk of a line copies the earlier chunks, so only the size limit bounds the cost."""
     scanner = RequestScanner()
     for chunk in _chunks(head + b"1" * (LINE_BYTES_MAX - 1)):
         scanner.feed(chunk)

@@ -1,4 +1,4 @@
-"""What the proxy logs when its connections move."""
+"""What the proxy logs when it moves its connections to another node."""
 
 from __future__ import annotations
 

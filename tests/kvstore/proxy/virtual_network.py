@@ -1,9 +1,10 @@
-"""An event loop with virtual time, and TCP connections in memory that can be cut at any byte.
+"""An event loop with virtual time, and in-memory TCP connections that can be cut at any byte.
 
-Rule 1: a ``Transport`` behaves as asyncio's does. Data arrives in a later iteration, with one read
-in each. ``connection_lost`` comes by ``call_soon``, and a full socket calls ``pause_writing``.
-Rule 2: a send of n bytes has n + 1 positions for a cut. A ``Cutter`` numbers those of all its links,
-in both directions, in the order of the sends.
+A ``Transport`` behaves like asyncio's: data arrives in a later loop iteration, ``connection_lost``
+comes by ``call_soon``, and a full socket calls ``pause_writing``.
+
+A send of n bytes can be cut at n + 1 positions. A ``Cutter`` numbers the positions of all its
+links, in both directions, in the order of the sends.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _START_S: Final = 1024.0  # not 0, which stands for "never" in some fields
 
 
 class _SkippingSelector(selectors.SelectSelector):
-    """Moves the time instead of waiting."""
+    """A selector that advances the virtual time instead of waiting."""
 
     now_s = _START_S
     on_skip: Callable[[float], None]
@@ -40,10 +41,10 @@ class _SkippingSelector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Jumps to its next timer whenever it is idle. ``errors`` has what its callbacks have raised."""
+    """An event loop that jumps to its next timer when idle, and collects exceptions in ``errors``."""
 
     def __init__(self, on_skip: Callable[[float], None]) -> None:
-        """``on_skip`` gets the seconds of each jump."""
+        """``on_skip`` is called with the length of each jump, in seconds."""
         self._clock = _SkippingSelector()
         super().__init__(self._clock)
         self.set_debug(False)
@@ -57,7 +58,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 @contextmanager
 def virtual_system(loop: VirtualLoop | None = None) -> Iterator[None]:
-    """Give the proxy the time of this or the running loop, and let it ask a ``Transport`` for its send queue."""
+    """Patch the proxy to use the loop's virtual time, and the send queues of fake transports."""
 
     def now_s() -> float:
         return (loop or asyncio.get_running_loop()).time()
@@ -82,17 +83,18 @@ class Cut(NamedTuple):
 
 
 class Cutter:
-    """Counts positions while it is armed, and says when one of its cuts is reached."""
+    """Counts the byte positions of all sends while it is armed, and triggers the planned cuts."""
 
     def __init__(self, cuts: Sequence[Cut], on_cut: Callable[[Transport, str], None]) -> None:
         self.cuts, self.on_cut = deque(cuts), on_cut
         self.is_armed = False
         self.before_send: Callable[[], None] = lambda: None
         self._position = 0
-        self.sends: list[tuple[Transport, range]] = []  # since the last cut, with their positions
+        # The sender and the byte positions of each send since the last cut.
+        self.sends: list[tuple[Transport, range]] = []
 
     def count(self, sender: Transport, data: bytes) -> tuple[int, str]:
-        """How many of these bytes pass, and the kind of the cut that follows them, if any."""
+        """Return how many of these bytes get through, and the kind of cut after them, if any."""
         if not self.is_armed:
             return len(data), ""
         self.before_send()
@@ -105,7 +107,7 @@ class Cutter:
 
 
 class Transport(asyncio.Transport):
-    """One end of a link. It is its own socket, too."""
+    """One end of an in-memory TCP connection. It also stands in for its own socket."""
 
     family = socket.AF_INET
     peer: Transport
@@ -116,14 +118,15 @@ class Transport(asyncio.Transport):
         self._loop, self._cutter = asyncio.get_running_loop(), cutter
         self._protocol: Any = None
         self._send_buffer_bytes, self._high_water_bytes = send_buffer_bytes, SEND_BUFFER_BYTES
-        self._buffer = b""  # that the socket has not taken
-        self._in_flight: deque[bytes | OSError] = deque()  # towards this end; b"" is a FIN
+        self._buffer = b""  # written bytes that do not fit into the send buffer yet
+        # The data on its way to this end. An empty item is a FIN.
+        self._in_flight: deque[bytes | OSError] = deque()
         self._arrived: deque[bytes | OSError] = deque()
         self._is_closing = self._is_writing_paused = self._is_reading_paused = False
         self._wants_eof = self._has_sent_eof = self._is_read_due = False
         self.is_closed = False
-        self.is_cut = False  # nothing that it sends arrives
-        self.cut_off = b""  # what it has sent since
+        self.is_cut = False  # if true, nothing that this end sends arrives
+        self.cut_off = b""  # the bytes that this end has sent since the cut
         self.unacknowledged_bytes = self.received_bytes = 0
 
     # ---- As a transport ----
@@ -179,15 +182,15 @@ class Transport(asyncio.Transport):
     # ---- As a socket ----
 
     def fileno(self) -> Transport:
-        """What the ``ioctl`` of ``virtual_system`` gets."""
+        """Return the transport itself, for the fake ``ioctl`` of ``virtual_system``."""
         return self
 
     def getsockopt(self, _level: int, _option: int, size_bytes: int = 0) -> int | bytes:
-        """SO_NWRITE of macOS; or with a size, the TCP_INFO of a link without retransmissions."""
+        """Answer macOS' SO_NWRITE, or, if a size is given, TCP_INFO without retransmissions."""
         return bytes(size_bytes) if size_bytes else self.unacknowledged_bytes
 
     def setsockopt(self, *_: object) -> None:
-        """No option changes what a cut link delivers."""
+        """Ignore the option."""
 
     # ---- The network ----
 
@@ -196,7 +199,7 @@ class Transport(asyncio.Transport):
         self.is_cut = self.peer.is_cut = True
 
     def receive(self, item: bytes | OSError) -> None:
-        """Have data, a FIN or an error arrive after what is in flight, even if the link is cut."""
+        """Deliver data, a FIN or an error after the data in flight, even if the link is cut."""
         self._in_flight.append(item)
         self._loop.call_later(LATENCY_S, self._arrive)
 
@@ -204,7 +207,7 @@ class Transport(asyncio.Transport):
         self.receive(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
 
     def receive_late(self) -> None:
-        """Have what was cut off arrive after all."""
+        """Deliver the bytes that the peer has sent since the cut."""
         data, self.peer.cut_off = self.peer.cut_off, b""
         if data:
             self.receive(data)
@@ -230,7 +233,8 @@ class Transport(asyncio.Transport):
     def _arrive(self) -> None:
         item = self._in_flight.popleft()
         self._arrived.append(item)
-        if isinstance(item, OSError) and self._buffer:  # the socket is polled for writing
+        # With data to write, asyncio polls the socket, and so sees the error at once.
+        if isinstance(item, OSError) and self._buffer:
             self._end(item)
         elif isinstance(item, bytes):
             self.received_bytes += len(item)
@@ -278,7 +282,7 @@ class Transport(asyncio.Transport):
 
 
 def link(cutter: Cutter, send_buffer_bytes: int = SEND_BUFFER_BYTES) -> tuple[Transport, Transport]:
-    """The two ends of a new link. The size of the send buffer is that of the first."""
+    """Return the two ends of a new link. ``send_buffer_bytes`` applies to the first end."""
     near, far = Transport(cutter, send_buffer_bytes), Transport(cutter)
     near.peer, far.peer = far, near
     return near, far

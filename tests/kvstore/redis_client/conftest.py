@@ -18,7 +18,7 @@ _WRAPPED = (redis.asyncio.Redis, redis.asyncio.client.PubSub, redis.asyncio.Conn
 
 
 class Blocking:
-    """An object of ``redis.asyncio`` whose methods return their results."""
+    """Wraps an object of ``redis.asyncio``, so that a test can call it without ``await``."""
 
     def __init__(self, target, loop):
         self._target, self._loop = target, loop
@@ -42,7 +42,7 @@ class Blocking:
 
 
 class Clients:
-    """Makes clients of one kind, and closes them after the test."""
+    """Makes blocking or asyncio clients, and closes them after the test."""
 
     def __init__(self, kind, stack):
         self.is_asyncio = kind == "asyncio"
@@ -52,7 +52,7 @@ class Clients:
         self._loop = stack.enter_context(closing(asyncio.new_event_loop()))
 
     def __call__(self, url, **options):
-        # On a slow machine, only the tests of silence may take a node for silent.
+        # The timeouts are long, so that a slow machine does not cause a failover.
         options = {"silence_timeout": 20, "failover_timeout": 60, **options}
         return self.adopt(self.module.Redis.from_url(url, **options))
 
@@ -80,7 +80,7 @@ def connect(request):
 
 @pytest.fixture
 def make_proxy():
-    """Fails the test if a fault was never reached."""
+    """Yield a factory of faulty proxies. The test fails if a fault was never triggered."""
     proxies = []
     yield lambda port: proxies.append(Proxy(port)) or proxies[-1]
     for proxy in proxies:

@@ -1,8 +1,8 @@
-"""An application that knows one of three nodes, and whose clients are idle, blocked or subscribed.
+"""A test application that is given one node's address, and has to discover the other nodes.
 
-It prints "ready". It and its forked child print "learned" when they know of a fourth node. Then each
-client prints its result; the idle ones wait for standard input. Each client has a login of its own,
-and so a list of its own.
+It prints "ready". It and its forked child print "learned" once they know of a fourth node. Then its
+idle, blocked and subscribed clients each print a result; the idle ones first wait for standard
+input. Each client logs in as a different user, and so keeps its own list of nodes.
 """
 
 import sys
@@ -37,7 +37,7 @@ def await_input():
     while any(len(cluster.learned) < 3 for cluster in [*discovery._clusters.values()]):
         time.sleep(0.02)
     say("learned")
-    select.select([0], [], [])  # does not read it, so the forked child sees it too
+    select.select([0], [], [])  # leave the input unread, so that the forked child sees it too
 
 
 def idle():

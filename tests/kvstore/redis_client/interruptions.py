@@ -1,9 +1,10 @@
-"""Interrupts calls of ``kvstore.redis`` at each line or ``await``, and checks what follows.
+"""Interrupts calls of ``kvstore.redis`` at each line or ``await``, and checks the result.
 
-After each interruption: the caller has its own exception, later calls get their own replies, the
-write has taken effect at most once and not after a later one, and a popped element is returned or delivered again.
+The caller must get the exception that interrupted it, and later calls must get their own replies. A
+write takes effect at most once, and never after a later write. A popped element is either returned
+or put back.
 
-As a program, it does so with gevent: ``python -m MODULE PORT``.
+``python -m MODULE PORT`` runs the same checks with gevent.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S
 
 OURS = tuple(os.path.dirname(package.__file__) for package in (kvstore.redis, kvstore.failover))
 THEIRS = os.path.dirname(redis.__file__)
-# redis-py's metrics and its handling of maintenance: many lines that touch no request.
+# Skip redis-py's metrics and maintenance code, which has many lines and touches no request.
 SKIPPED = ("observability", "maint_notifications", "event.py", "utils.py", "driver_info")
 SCRIPT = "return redis.call('INCR', KEYS[1])"
 
@@ -61,8 +62,9 @@ def _single(call):
     return steps
 
 
-PIPELINES = []  # reset outside the interrupted part, as a ``with`` block would
-# Each is a generator that yields what an asyncio client has to await.
+# ``_check`` resets these pipelines after the interruption, as a ``with`` block would.
+PIPELINES = []
+# Each call is a generator that yields the values that an asyncio client has to await.
 CALLS = {
     "read": _single(lambda r: r.get("a")),
     "write": _single(lambda r: r.incr("n")),
@@ -82,9 +84,9 @@ _FAULTS = {"failover": b"INCRBY", "failover of a pop": b"\nACK"}
 
 
 class AtLine:
-    """Calls ``interrupt`` before the line with this number in the order of execution.
+    """A trace function that calls ``interrupt`` just before the n-th executed line.
 
-    It counts each line of ours, and each of redis-py's the first time that it is executed.
+    A line of ``kvstore`` counts each time that it runs, and a line of redis-py only the first time.
     """
 
     def __init__(self, number, interrupt):
@@ -94,7 +96,7 @@ class AtLine:
         self.where = None
 
     def __enter__(self):
-        gc.disable()  # Python ignores an exception in a finalizer
+        gc.disable()  # an interruption inside a finalizer would be ignored
         sys.settrace(self._on_call)
 
     def __exit__(self, *details):
@@ -114,7 +116,9 @@ class AtLine:
         if where[0].startswith(THEIRS):
             self._seen.add(where)
             if re.search(r"with .*(lock|condition)|try:", linecache.getline(*where)):
-                return self._on_line  # a trace function could skip ``__exit__``, unlike a signal
+                # An exception from a trace function here could skip ``__exit__``. A real signal
+                # cannot.
+                return self._on_line
         self.count += 1
         if self.count > self._number:
             self.where = where
@@ -135,7 +139,7 @@ class Sweep:
         self._name, self._proxy = call, proxy
         self._loop = asyncio.new_event_loop() if is_asyncio else None
         module = kvstore.redis.asyncio if is_asyncio else kvstore.redis
-        # With two names for the proxy, a failover has no pause.
+        # The proxy is listed under two names, so that the client fails over without a pause.
         nodes = f"{proxy.address},localhost:{proxy.port}" if call in _FAULTS else f"{HOST}:{port}"
         self.r = module.Redis.from_url(
             f"redis://{nodes}", silence_timeout=20, max_connections=10_000, **options
@@ -187,7 +191,10 @@ class Sweep:
             steps.close()
 
     def at_lines(self, kinds, samples=math.inf):
-        """Raise at each line, or at so many, each kind in turn. Returns how often it did."""
+        """Interrupt the call at each line, or at about ``samples`` lines, and return the count.
+
+        The interruptions cycle through the exception classes in ``kinds``.
+        """
         for _ in range(2):  # the first call fills caches
             self._prepare()
             counter = AtLine(math.inf, None)
@@ -200,7 +207,7 @@ class Sweep:
                 scope = AtLine(number, interrupt)
                 outcome = self._outcome(scope)
             where = f"{own!r} at {scope.where}"
-            # At its own lines, redis-py ignores some exceptions. Then the call must succeed.
+            # redis-py swallows some exceptions in its own code. The call must then succeed.
             may_succeed = scope.where is None or scope.where[0].startswith(THEIRS)
             assert outcome is own or may_succeed, f"{outcome!r} after {where}"
             self._check(outcome, where, must_succeed=outcome is not own)
@@ -211,7 +218,8 @@ class Sweep:
             task = self._loop.create_task(self._call_async(scope))
             try:
                 return self._wait(task)
-            except KeyboardInterrupt as error:  # in a callback of the loop, such as ``feed_data``
+            # The interruption hit a callback of the event loop, such as ``feed_data``.
+            except KeyboardInterrupt as error:
                 task.cancel()  # as ``asyncio.run`` does
                 self._wait(task)
                 return error
@@ -222,7 +230,7 @@ class Sweep:
             return error
 
     def at_awaits(self):
-        """Cancel the task at each point where it is suspended. Returns how often it did."""
+        """Cancel the task at each ``await`` that suspends it, and return the count."""
         for number in itertools.count():
             self._prepare()
             canceller = _Canceller(self._call_async(nullcontext()), number)
@@ -234,7 +242,7 @@ class Sweep:
             assert isinstance(outcome, asyncio.CancelledError)
 
     def at_switches(self):
-        """Kill the greenlet at each point where it waits. Returns how often it did."""
+        """Kill the greenlet at each point where it waits, and return the count."""
         import gevent
         import greenlet
 
@@ -265,7 +273,7 @@ class Sweep:
         assert not (has_failed and must_succeed), f"{outcome!r} after {where}"
         assert [self._wait(r.get(key)) for key in "ab"] == [b"A", b"B"], where
         assert self._wait(r.pipeline().echo("x").set("w", 1).execute()) == [b"x", True], where
-        # The interrupted write has taken effect before that one, or never will.
+        # The interrupted write has taken effect before the SET above, or it never will.
         before, self._settled = self._settled, int(self._observer.get("n"))
         assert self._settled <= before + 1, where
         if not has_failed and self._name in ("write", "script", "connecting", "failover"):
@@ -285,7 +293,7 @@ class Sweep:
 
 
 class _Canceller:
-    """Runs a coroutine as a task, and cancels that when it suspends for the n-th time."""
+    """Runs a coroutine as a task, and cancels the task when it suspends for the n-th time."""
 
     def __init__(self, coroutine, number):
         self._coroutine, self._left = coroutine, number
@@ -334,5 +342,6 @@ if __name__ == "__main__":
             closing(Proxy(node_port)) as own_proxy,
             closing(Sweep(node_port, own_proxy, name, is_asyncio=False)) as sweep,
         ):
-            while not sweep.at_switches():  # the reply can arrive before the greenlet waits
+            # Try again if the reply arrived before the greenlet had to wait.
+            while not sweep.at_switches():
                 pass

@@ -16,20 +16,21 @@ HOST = "127.0.0.1"
 
 @dataclass
 class Fault:
-    marker: bytes  # in the data from the client
+    marker: bytes  # the fault hits the first request that contains these bytes
     is_delivered: bool
-    meanwhile: Callable[[], object]  # runs before the client notices
-    reply: bytes = b""  # sent in place of the node's
+    meanwhile: Callable[[], object]  # runs before the client notices the fault
+    reply: bytes = b""  # if set, the client gets this instead of the node's reply
 
 
 class Proxy:
-    """Each fault happens once, in the order in which they were added."""
+    """A TCP proxy that injects faults. Each fault happens once, in the order of ``faults``."""
 
     def __init__(self, node_port: int, node_host: str = HOST) -> None:
-        self.node_host, self.node_port = node_host, node_port  # for new connections
+        # A test may change this address, to lead new connections to another node.
+        self.node_host, self.node_port = node_host, node_port
         self.faults: deque[Fault] = deque()
-        self.received: list[bytes] = []  # each read from a client
-        self.is_silent = False  # like a frozen node
+        self.received: list[bytes] = []  # all chunks that clients have sent
+        self.is_silent = False  # if true, the proxy behaves like a frozen node
         self.connection_count = 0
         self.on_reply: Callable[[socket.socket, bytes], object] = socket.socket.sendall
         self._dead: set[socket.socket] = set()
@@ -57,11 +58,11 @@ class Proxy:
             assert has_answered.wait(WAIT_TIMEOUT_S)
 
     def forget_connections(self) -> None:
-        """Drop all that the open connections carry, like a NAT that has lost its table."""
+        """Silently drop all traffic on the open connections, like a NAT that has lost its table."""
         self._dead.update(self._sockets)
 
     def break_connections(self) -> None:
-        """Close those that are open now, not one that the client opens in response."""
+        """Close the connections that are open now. The client can still reconnect."""
         for sock in self._sockets[::-1]:
             _close(sock)
 
@@ -75,7 +76,8 @@ class Proxy:
                 client = self._listener.accept()[0]
                 node = socket.create_connection((self.node_host, self.node_port))
                 self.connection_count += 1
-                for sock in client, node:  # before another thread may close them
+                # Set the option before another thread can close these sockets.
+                for sock in client, node:
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._sockets += client, node
                 shared = client, node, threading.Event(), threading.Event()

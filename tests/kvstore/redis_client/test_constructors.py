@@ -1,4 +1,4 @@
-"""Every way to make a client of ``kvstore.redis`` gives a protected one, or an error."""
+"""Every constructor of ``kvstore.redis`` returns a client with failover, or raises an error."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.program import ROOT
 
 
 def nodes_of(client):
-    """The addresses that a new connection of the client knows. It is not opened."""
+    """Return the node addresses that a new connection of this client would try."""
     connection = client.connection_pool.make_connection()
     return [str(node) for node in connection._cluster.nodes]
 

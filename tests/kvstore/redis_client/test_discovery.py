@@ -33,7 +33,7 @@ from tests.support.program import ROOT
 
 @pytest.fixture(autouse=True)
 def _quick_threads(monkeypatch):
-    """Also ends the threads, which would otherwise connect to the ports of later tests."""
+    """Refresh quickly, and then end the refresh threads, so that they dial no later test's ports."""
     monkeypatch.setattr(discovery, "REFRESH_INTERVAL_S", 0.05)
     yield
     for cluster in discovery._clusters.values():
@@ -92,7 +92,7 @@ def test_url_option_for_node_discovery_must_be_true_or_false(connect):
 
 
 def test_node_discovery_cannot_be_combined_with_a_custom_way_of_connecting():
-    """The background thread would send the password past the tunnel."""
+    """The discovery thread would bypass the tunnel, and send the password directly."""
 
     class Tunnel(kvstore.redis.Connection):
         def _connect(self):
@@ -188,7 +188,7 @@ def test_discovered_node_lists_of_closed_clients_do_not_pile_up(monkeypatch):
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory):
-    """Three nodes with TLS, and a user who may only count."""
+    """Yield three nodes with TLS, and a user who may run only INCRBY."""
     files = make_certificates(tmp_path_factory.mktemp("tls"))
     args = (
         f"--tls-ca={files.authority}",
@@ -234,7 +234,7 @@ def test_client_given_one_address_fails_over_to_a_discovered_node(
 
 @pytest.mark.cluster
 def test_discovered_address_is_not_used_until_it_has_answered(three, caplog):
-    """A frozen node is like an address behind NAT. The application's clock stands still."""
+    """A frozen node stands in for an unreachable address, such as one behind NAT."""
     source = three.primary()
     silent = next(node for node in three.nodes if node is not source)
     address = f"127.0.0.1:{silent.port}"
@@ -288,7 +288,7 @@ def test_client_warns_once_if_the_server_does_not_support_node_discovery(
 
 @contextmanager
 def stranger_at_a_learned_address(connect, single, make_proxy, port):
-    """A client whose given node is down, and whose learned address leads to ``port``."""
+    """Yield a client whose configured node is down, and whose discovered one leads to ``port``."""
     given, learned = make_proxy(single.port), make_proxy(port)
     with mock.patch.object(discovery.RefreshedCluster, "start_refresher"):
         client = connect(f"redis://{given.address}", discover=True, failover_timeout=0.5)
@@ -319,7 +319,7 @@ def test_plain_redis_is_accepted_at_a_configured_address_but_not_a_discovered_on
 
 @pytest.fixture(scope="module")
 def stranger():
-    """The node of another cluster, which accepts the same login."""
+    """Yield a node of another cluster, which accepts the same login."""
     with testing.Cluster(1) as running:
         yield running.nodes[0]
 
@@ -405,7 +405,6 @@ def application(address, mode):
 @pytest.mark.cluster
 @pytest.mark.proof
 def test_running_applications_survive_the_replacement_of_every_machine():
-    """Busy, idle, blocked, subscribed and forked, with threads, asyncio and gevent."""
     modes, users = ("threads", "gevent"), ("idle", "blocked", "subscribed", "asyncio")
     with Cluster(*STEADY_TIMERS) as cluster, ExitStack() as stack:
         first = cluster.address("node1")
@@ -432,7 +431,8 @@ def test_running_applications_survive_the_replacement_of_every_machine():
                     assert [process.stdout.readline() for _ in range(2)] == ["learned\n"] * 2
             old = cluster.address(f"node{number}")
             cluster.manager.remove(f"node{number}", report=lambda line: None)
-            stack.enter_context(socket.create_server(old))  # silent, like a machine that is gone
+            # Accept connections but never answer, so that the old machine seems to be gone.
+            stack.enter_context(socket.create_server(old))
         is_replaced.set()
 
         assert counting.result() == list(range(1, len(counting.result()) + 1))
@@ -449,6 +449,6 @@ def test_running_applications_survive_the_replacement_of_every_machine():
 
 
 def publish_until_exit(client, mode, process):
-    """A message is lost while the subscriber is moving."""
+    """Publish once more, since a reconnecting subscriber loses messages. Return whether it exited."""
     client.publish(f"{mode}:news", "news")
     return process.poll() is not None

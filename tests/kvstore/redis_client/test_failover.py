@@ -43,7 +43,7 @@ def cluster():
 
 @pytest.fixture
 def direct(cluster):
-    """A client that meets no proxy, on an empty store."""
+    """Empty the store, and yield a client that bypasses the faulty proxy."""
     with Redis.from_url(cluster.url, protocol=2, silence_timeout=20) as client:
         client.flushall()
         yield client
@@ -56,7 +56,7 @@ def proxy(cluster, direct, make_proxy):
 
 @pytest.fixture
 def url(cluster, proxy):
-    """The proxy first, and then another node."""
+    """Return a URL that lists the faulty proxy first, and then another node."""
     return f"redis://{proxy.address},127.0.0.1:{cluster.nodes[1].port}"
 
 
@@ -370,7 +370,7 @@ def test_unresponsive_node_found_by_one_client_is_avoided_by_the_others(connect,
 
 
 def test_write_that_hits_socket_timeout_is_not_retried(connect, url, proxy):
-    """Nor does the timeout become a WatchError, which would say that nothing was written."""
+    """The timeout must not become a WatchError, which would claim that nothing was written."""
     r = connect(
         url, socket_timeout=0.5, retry=connect.retry(3), retry_on_error=[redis.TimeoutError]
     )
@@ -460,7 +460,7 @@ def test_subscriber_resubscribes_after_its_connection_fails(connect, url, proxy,
 def test_unsubscribing_during_a_reconnect_does_not_lose_the_other_subscriptions(
     url, proxy, direct, monkeypatch
 ):
-    """The garbage collector runs that of Celery's results at any line."""
+    """Celery unsubscribes in a finalizer, which the garbage collector may run at any line."""
     say_hello = kvstore.redis.Connection._say_hello
 
     def interrupted(connection, *args):
@@ -588,7 +588,7 @@ def test_cancelled_write_leaves_no_reply_for_the_next_request(url, proxy, direct
 
 @pytest.fixture(scope="module")
 def electing_cluster():
-    """Three nodes that replace a silent primary within about a second."""
+    """Yield three nodes that replace a silent primary within about a second."""
     with Cluster(3) as running:
         yield running
 
@@ -600,7 +600,7 @@ def test_writes_and_a_waiting_blpop_survive_the_failure_of_their_node(electing_c
     own = cluster.primary()
     url = cluster.url.replace("//", f"//127.0.0.1:{own.port},")
     r = Redis.from_url(url, failover_timeout=WAIT_TIMEOUT_S)
-    # With another name for each node, it has to find the fault by itself.
+    # The consumer uses other host names, so it cannot learn of the failure from ``r``.
     consumer = Redis.from_url(
         url.replace("127.0.0.1", "localhost"), failover_timeout=WAIT_TIMEOUT_S
     )

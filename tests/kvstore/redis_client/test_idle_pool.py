@@ -1,4 +1,4 @@
-"""The idle connections in a pool of ``kvstore.redis`` cost a request nothing."""
+"""Idle connections in a pool of ``kvstore.redis`` do not slow down a request."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def port(server: TCPServer, node: PromptNode) -> int:
 
 @contextmanager
 def recording_visits(connections: Sequence[object]) -> Iterator[set[int]]:
-    """Yield a set that gets the identity of each connection whose method this thread calls."""
+    """Yield a set that collects the ``id`` of each connection on which this thread calls a method."""
     identities, visited = {*map(id, connections)}, set()
 
     def record(frame: FrameType, event: str, _: object) -> None:

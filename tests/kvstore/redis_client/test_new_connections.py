@@ -1,4 +1,4 @@
-"""A call survives a node that closes new connections before the pool has checked them, as at a stop."""
+"""A call succeeds even if a stopping node closes new connections before the pool checks them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulated.whole_system.simulated import simulated, simulator  # noqa:
 
 pytestmark = pytest.mark.proof
 
-CLOSE_COUNT = 2  # redis-py's pool connects again after the first
+CLOSE_COUNT = 2  # redis-py's pool would recover from a single close by itself
 
 
 @pytest.mark.parametrize("kind", ["sync", "asyncio"])

@@ -1,4 +1,4 @@
-"""``kvstore.redis`` takes no error of a connection for the application's, and not the reverse."""
+"""``kvstore.redis`` never confuses an application's exception with a connection error."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SILENCE_S = 0.2
 
 
 def raised_in(module, error):
-    """The error, with the traceback that it has if a function of that module raises it."""
+    """Return the error with a traceback, as if code in ``module`` had raised it."""
     try:
         exec("raise error", {"__name__": module, "error": error})
     except Exception as caught:  # noqa: BLE001 - it is the result
@@ -32,7 +32,8 @@ def raised_in(module, error):
         ("redis._parsers.hiredis", TimeoutError("Timeout reading from socket"), False),
         ("tracing", TimeoutError("timed out"), False),
         ("asyncio.timeouts", TimeoutError(), False),
-        ("redis._parsers.socket", TimeoutError(), True),  # thrown into the thread
+        # Another thread has injected this exception into the reading thread.
+        ("redis._parsers.socket", TimeoutError(), True),
         ("gevent.hub", TimeoutError("timed out"), False),
         ("gevent.ssl", TimeoutError("The read operation timed out"), False),
         ("gevent.hub", OSError(9, "closed in another greenlet"), False),

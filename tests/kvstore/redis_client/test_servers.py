@@ -34,7 +34,7 @@ def certificates(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, certificates):
-    """Two nodes and a witness, with TLS and a password."""
+    """Yield two nodes and a witness, with TLS and a password."""
     password_file = tmp_path_factory.mktemp("login") / "password"
     password_file.touch(0o600)
     password_file.write_text(PASSWORD)
@@ -51,7 +51,7 @@ def cluster(tmp_path_factory, certificates):
 
 @pytest.fixture
 def addresses(cluster):
-    """The witness comes first."""
+    """Empty the store, and return the nodes' addresses with the witness first."""
     with Redis.from_url(cluster.url) as r:
         r.flushall()
     return ",".join(f"127.0.0.1:{node.port}" for node in reversed(cluster.nodes))
@@ -137,7 +137,7 @@ def test_client_does_not_retry_if_the_server_certificate_is_untrusted(connect, a
 
 
 def test_tls_hostname_is_verified_for_each_node_separately(connect, cluster, tls):
-    """127.1 is 127.0.0.1, but the certificate does not have that name."""
+    """127.1 resolves to 127.0.0.1, but the certificate does not list that name."""
     witness, node = cluster.nodes[2].port, cluster.nodes[0].port
     url = f"rediss://:{PASSWORD}@127.0.0.1:{witness},127.1:{node}"
 
@@ -204,7 +204,7 @@ def test_client_behaves_like_redis_py_when_connected_to_plain_redis(
     r.delete("n")
     proxy.lose_reply(b"INCRBY")
 
-    assert r.incr("n") == 2  # twice, as with redis-py
+    assert r.incr("n") == 2  # the retry runs INCRBY a second time, as with redis-py
     assert r.blpop("queue", 0.4) is None
     proxy.close()
     with pytest.raises(redis.ConnectionError):

@@ -1,4 +1,4 @@
-"""Whom ``kvstore.redis`` blames for a silence: the node, the connection, or nobody."""
+"""How ``kvstore.redis`` tells a dead node from a dead connection and from a slow reply."""
 
 from __future__ import annotations
 
@@ -213,7 +213,8 @@ def test_subscriber_resubscribes_after_its_connection_is_silently_dropped(connec
     assert pubsub.get_message(timeout=WAIT_TIMEOUT_S)["type"] == "subscribe"
     proxy.forget_connections()
 
-    # The node's time for a message is a lower bound, so let it differ from that of the last byte.
+    # Let time pass before the lost message, so that the node's last send is clearly later than the
+    # last byte that the client received.
     assert pubsub.get_message(timeout=SILENCE_S / 2) is None
     direct.publish("news", "lost")
     while (message := pubsub.get_message(timeout=0.05)) is None:
@@ -291,7 +292,7 @@ def real_node():
 @pytest.mark.cluster
 @pytest.mark.parametrize("time_s", [0, 2e9])
 def test_failover_works_while_the_application_mocks_the_clock(real_node, make_proxy, time_s):
-    """On the simulator, the mock would stop the node's clock too."""
+    """This test needs a real node: on the simulator, the mock would stop the node's clock too."""
     proxy = make_proxy(real_node.port)
     r = Redis.from_url(f"redis://{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
     assert r.incr("n") == 1

@@ -1,4 +1,4 @@
-"""How ``kvstore.redis`` judges a silence and queues its handshakes, without I/O."""
+"""Without I/O: when ``kvstore.redis`` gives up on a silent connection, and how it queues logins."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ IDLE, BUSY, GONE = [0, 10, 10, -1], [1, 10, 10, -1], []
 
 
 class Clock:
-    """Stands in for ``now_s``."""
+    """A fake ``now_s``, whose time the test sets."""
 
     def __init__(self):
         self.time_s = 0.0
@@ -42,9 +42,10 @@ def clock(monkeypatch):
         (True, [BUSY, [0, 10, 20, -1], [0, 10, 20, -1]], True),
         (True, [IDLE, BUSY, IDLE], False),
         (True, [IDLE, [0, 20, 10, -1], [0, 30, 10, -1]], False),  # a long request is arriving
-        (True, [None, None, None], False),  # another node behind a load balancer
+        (True, [None, None, None], False),  # the probes reach another node behind a load balancer
         (False, [IDLE, IDLE, IDLE], False),  # a subscriber without messages
-        (False, [[0, 10, 20, 1500], [0, 10, 20, 2500]], False),  # its last message has arrived
+        # The subscriber has received the last message that the node sent.
+        (False, [[0, 10, 20, 1500], [0, 10, 20, 2500]], False),
         (False, [[0, 10, 20, 500], [0, 10, 20, 1500]], True),
         (False, [GONE, GONE], True),
     ],
@@ -92,7 +93,10 @@ def test_connections_with_a_pending_request_reconnect_before_idle_connections():
 
 
 def join_full_queue(blocked_since_s: list[float | None]):
-    """Queue a turn for each time, behind as many short requests as may connect at once."""
+    """Fill all handshake slots, and queue one more handshake for each item of ``blocked_since_s``.
+
+    Returns the queue, the running handshakes and the waiting ones.
+    """
     queue = handshakes.Handshakes()
     turns = [handshakes.Turn(queue) for _ in range(HANDSHAKES_MIN + len(blocked_since_s))]
     for turn, since_s in zip(turns, [None] * HANDSHAKES_MIN + blocked_since_s, strict=True):
@@ -134,7 +138,7 @@ def test_thread_that_opens_many_connections_never_waits_for_itself():
     for turn in turns:
         queue.join(turn, has_request=True, is_blocking=True)
 
-    assert len(begun(turns)) == len(turns)  # they are of one thread
+    assert len(begun(turns)) == len(turns)
     assert cluster.handshakes(is_blocking=False) is not queue
     with mock.patch("os.getpid", return_value=-1):
         assert cluster.handshakes(is_blocking=True) is not queue

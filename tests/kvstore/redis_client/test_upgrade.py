@@ -1,4 +1,4 @@
-"""``kvstore.redis`` while a cluster is upgraded to batch sessions, and a node that goes back."""
+"""``kvstore.redis`` during an upgrade to a version with batch sessions, and after a downgrade."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
 def restart(cluster, node_id, program):
-    """A clean stop saves the state."""
+    """Stop a node cleanly, so that it saves its state, and start it with ``program``."""
     cluster.run_program(program)
     cluster.process(node_id).terminate()
     cluster.eventually(lambda: cluster.process(node_id) is None, "it has stopped")

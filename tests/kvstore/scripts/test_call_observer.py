@@ -1,4 +1,4 @@
-"""Reporting scripts' calls from the script worker to the server. See also ``test_scheduler.py``."""
+"""The script worker reports the commands that scripts have called to the server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ def through_the_pipe(notes: CallRecorder) -> CallReport:
 
 
 def test_script_worker_reports_only_call_counts_if_no_client_is_monitoring() -> None:
-    """Also for a script batch that called nothing: the pipe can't carry an empty list."""
     notes = CallRecorder()
     assert through_the_pipe(notes) == CallReport(3, 4, [])
 
@@ -33,7 +32,7 @@ def test_script_worker_reports_only_call_counts_if_no_client_is_monitoring() -> 
 
 
 def test_script_worker_reports_which_errors_a_script_did_not_catch() -> None:
-    """It would count twice. One that the script has caught counts once in any case."""
+    """An uncaught error also becomes EVAL's reply, and the server must not count it twice."""
     notes = CallRecorder()
     error = WrongTypeError()
     passed_on = f"-WRONGTYPE {error} script: f1, on @user_script:1.\r\n"
@@ -51,7 +50,7 @@ def test_script_worker_reports_which_errors_a_script_did_not_catch() -> None:
 def test_monitor_command_omits_oversized_commands_that_a_script_runs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """MONITOR and the eviction of keys may not make a script fail, or fill the memory."""
+    """Recording calls for MONITOR or for eviction must not fail a script or fill the memory."""
     for limit in ("OBSERVED_KEYS_BYTES_MAX", "ARGV_BYTES_MAX"):
         monkeypatch.setattr(call_observer, limit, 300)
     notes = CallRecorder()
@@ -75,7 +74,7 @@ def test_monitor_command_omits_oversized_commands_that_a_script_runs(
         [b"CALLS"],
         [b"CALLS", b"0 0 GET"],
         [b"CALLS", b"0 0 GET -1"],
-        [b"CALLS", b"0 %b" % (b"9" * 400)],  # /metrics would fail from then on
+        [b"CALLS", b"0 %b" % (b"9" * 400)],  # such a number would break /metrics for good
         [b"ERROR", b"GET", b"ERR"],
         [b"PASSED", b"\xff", b"1"],
         [b"CALL", b"0", b"0", b"NOSUCH"],
@@ -83,7 +82,7 @@ def test_monitor_command_omits_oversized_commands_that_a_script_runs(
     ],
 )
 def test_server_refuses_malformed_statistics_from_the_script_worker(row: Argv) -> None:
-    """A script that broke out of Lua could say anything."""
+    """A script that escaped the Lua sandbox could make the worker send anything."""
     rows = [row] if row[0] == b"CALLS" else [[b"CALLS", b"0 0"], row]
     with pytest.raises(MALFORMED_MESSAGE_ERRORS):
         decode_call_report(rows)

@@ -1,4 +1,4 @@
-"""Script requests that go through the replicated state. ``test_upgrades.py`` uses real nodes."""
+"""Scripts that a secondary forwards to the primary through the Raft log."""
 
 from __future__ import annotations
 
@@ -47,7 +47,6 @@ def store() -> KeyValueStore:
 def test_script_that_is_rerun_after_a_failover_does_not_affect_the_next_script(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """It is run again if the next primary sees it before its answer."""
     agree_on(node.store, PROGRAM.level)
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
@@ -72,7 +71,6 @@ def test_script_that_is_rerun_after_a_failover_does_not_affect_the_next_script(
 def test_forwarded_script_takes_effect_only_once_even_if_two_primaries_run_it(
     store: KeyValueStore,
 ) -> None:
-    """Two primaries may run the same script request."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
     assert store.forwarded_scripts == {b"name": b"text"}
     answer = encode_script_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
@@ -104,7 +102,7 @@ def test_secondary_learns_which_commands_its_forwarded_script_ran(
 def test_restoring_a_backup_drops_pending_forwarded_scripts(
     store: KeyValueStore,
 ) -> None:
-    """Their clients belong to another cluster."""
+    """The clients that sent those scripts were connected to the old cluster."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
 
     write(store, b"RENEW", b"%d" % (store.revision + 1), stamp_ms=0)
@@ -128,7 +126,7 @@ def at_a_primary(
     level: int = SCRIPT_MESSAGES_LEVEL - 1,
     wants_argv: bool = False,
 ) -> ScriptForwarder:
-    """A primary that finds these script requests in the state."""
+    """Return the script forwarder of a primary whose state has these pending script requests."""
     clock, cluster_level = SimpleNamespace(now_ms=now_ms), SimpleNamespace(level=level)
     machine = cast(
         Any,
@@ -154,7 +152,7 @@ def at_a_primary(
 
 
 def test_primary_does_not_crash_if_scripts_finish_while_it_is_starting_others() -> None:
-    """The timer scans them too, concurrently with the thread that applies the answers."""
+    """The cron thread scans the pending scripts while another thread removes finished ones."""
     jobs = {b"a": encode_script_request(9), b"b": encode_script_request(9)}
 
     def now_ms() -> int:
@@ -169,7 +167,7 @@ def test_primary_does_not_crash_if_scripts_finish_while_it_is_starting_others() 
 
 
 def test_forwarded_script_not_started_by_its_deadline_gets_a_busy_error() -> None:
-    """And if the answer is lost, it comes again."""
+    """The first proposal of the error reply is lost, so the primary must propose it again."""
     answers: list[Argv] = []
     losses = [OutcomeUnknownError("lost"), None]
 
@@ -191,7 +189,7 @@ def test_forwarded_script_not_started_by_its_deadline_gets_a_busy_error() -> Non
 
 
 def test_primary_answers_a_corrupt_script_request_with_an_error() -> None:
-    """Otherwise it would crash one primary after the other."""
+    """The request is replicated, so an exception would crash each new primary in turn."""
     answers: list[Argv] = []
 
     at_a_primary(
@@ -205,7 +203,6 @@ def test_primary_answers_a_corrupt_script_request_with_an_error() -> None:
 
 
 def test_request_to_kill_a_function_does_not_wait_for_that_function() -> None:
-    """It does not wait for the one that it is to end."""
     answers: list[Argv] = []
 
     def kill(kind: str) -> None:
@@ -243,7 +240,7 @@ def test_reading_a_key_named_kill_does_not_kill_a_script() -> None:
 
 
 def test_forwarded_transaction_sends_each_script_body_only_once() -> None:
-    """Else a transaction of short requests could be too long for a message."""
+    """Repeating the body for each EVALSHA could make a short transaction too long to forward."""
     logged: list[Argv] = []
     jobs = at_a_primary(
         {}, lambda: 0, propose=lambda writes, _: logged.extend(argv for _, argv in writes)
@@ -260,7 +257,6 @@ def test_forwarded_transaction_sends_each_script_body_only_once() -> None:
 
 @pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
 def test_secondary_tells_the_primary_when_a_client_is_monitoring_scripts(level: int) -> None:
-    """A primary that runs an older version would not understand the script request."""
     logged: list[Argv] = []
     begun: list[ScriptRequest] = []
     at_a_primary(
@@ -295,7 +291,6 @@ def test_secondary_tells_the_primary_when_a_client_is_monitoring_scripts(level: 
 def test_pending_script_gets_an_unknown_outcome_when_a_snapshot_is_installed(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody will ever say what came of it."""
     agree_on(node.store, SCRIPT_MESSAGES_LEVEL - 1)
     jobs = server.service.forwarded_scripts
     monkeypatch.setattr(jobs._by_log, "_submit", lambda _: None)

@@ -1,6 +1,6 @@
-"""Script requests that go by message, between a secondary and a primary without threads or I/O.
+"""Scripts that a secondary forwards to the primary by message, tested without threads or I/O.
 
-``tests/simulated/whole_system/workloads/orders.py`` adds Raft and random faults, ``test_any_node.py`` real nodes.
+``tests/simulated/whole_system/workloads/orders.py`` adds Raft and random faults.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ OUTAGE_S = 16
 
 
 class Side:
-    """A forwarder, whose messages and scripts stay in lists."""
+    """One node's script forwarder, which records its messages and started scripts in lists."""
 
     def __init__(self, name):
         self.now_s, self.applied_term = 0.0, 1
@@ -112,7 +112,7 @@ def secondary():
 
 @pytest.fixture
 def running(primary, secondary):
-    """A request that the primary has started. The secondary's message is still in its list."""
+    """Forward one script, and return the request that the primary has started for it."""
     secondary.forward(EVAL)
     primary.receive(secondary.messages[0])
     return primary.started[0]
@@ -247,7 +247,7 @@ def test_secondary_answers_a_forwarded_read_only_script_only_after_catching_up(
 def test_primary_does_not_rerun_a_forwarded_script_whose_reply_was_lost(
     primary, secondary, running
 ):
-    """The lost answer may yet arrive, and a second run may write."""
+    """The first reply may still arrive, and a second run of the script might write."""
     running.on_done(ONE, 0)
     primary.receive(secondary.messages[0])
 
@@ -415,7 +415,7 @@ def test_large_script_is_sent_to_the_primary_as_a_raft_log_entry(secondary, long
 
 
 def test_secondary_forwards_scripts_through_the_raft_log_when_its_send_queue_is_full(secondary):
-    """Their messages would fill the queue that they share with PUBLISH."""
+    """Forwarded scripts must not fill the send queue, which PUBLISH uses too."""
     argv = [*EVAL, b"x" * (MESSAGE_BYTES_MAX - 10_000)]
     for _ in range(5):
         secondary.forward(argv)
@@ -445,7 +445,7 @@ def test_script_is_not_bounced_back_while_the_new_primary_is_not_yet_ready(prima
 def test_result_of_a_long_script_reaches_the_secondary_despite_a_short_outage(
     primary, secondary, running
 ):
-    """Else a script that an operator has killed would start again."""
+    """If the result were dropped, a script that an operator has killed would start again."""
     leader = secondary.leader
     for secondary.leader, seconds in (leader, OUTAGE_S + 1), (None, 1), (leader, OUTAGE_S + 1):
         secondary.wait(seconds)

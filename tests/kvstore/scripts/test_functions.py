@@ -48,7 +48,6 @@ redis.register_function{
 def test_fcall_appends_to_the_log_only_if_the_function_writes(
     client: redis.Redis, node: PromptNode
 ) -> None:
-    """The log has what it has done."""
     assert client.function_load(COUNT) == "counting"
     assert client.fcall("count", 1, "n", 5) == 5
     assert b"INCRBY" in node.entries[-1]
@@ -116,7 +115,7 @@ def test_dumped_functions_can_be_restored_unchanged(client: redis.Redis) -> None
 
 
 def as_bytes(client: redis.Redis) -> redis.Redis:
-    """The same client, for replies that are no text."""
+    """Return a client of the same server that does not decode its replies."""
     return redis.Redis(port=client.connection_pool.connection_kwargs["port"])
 
 
@@ -137,7 +136,7 @@ def test_concurrent_function_loads_keep_all_libraries(
 def test_functions_are_refused_until_all_members_support_them(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """It would not understand the entry."""
+    """A member with an older version would not understand the log entry."""
     agree_on(node.store, FUNCTIONS_LEVEL - 1)
     with client_of(server) as client:
         for request in (("FUNCTION", "LOAD", COUNT), ("FCALL", "count", 0)):
@@ -159,7 +158,6 @@ def test_function_load_beyond_the_library_size_limit_is_refused(
 def test_read_only_user_can_call_read_only_functions_but_not_load_libraries(
     client: redis.Redis, server: TCPServer
 ) -> None:
-    """What a function does is checked too."""
     client.function_load(COUNT)
     client.acl_setuser(
         "ann", enabled=True, nopass=True, keys=["*"], categories=["+@all", "-@write"]

@@ -1,4 +1,4 @@
-"""The sandbox: what scripts get and return, as Redis 7.0.15 has it, and what they can't reach."""
+"""The Lua sandbox converts values as Redis 7.0.15 does, and keeps scripts from escaping."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ def may(argv: Sequence[bytes]) -> Reply:
 
 @pytest.fixture(scope="module")
 def sandbox() -> Sandbox:
-    """One for all tests: none may leave a trace that another one notices."""
+    """Return one sandbox for all tests, so that state leaking between scripts fails a test."""
     return Sandbox(call, may, "7.0.15")
 
 
 def run(sandbox: Sandbox, code: str, protocol: int = 2) -> str:
-    """The lines of the reply, with blanks between them."""
+    """Run a script, and return its RESP reply with spaces in place of CR LF."""
     function = sandbox.compile(code.encode())
     reply = sandbox.run(function, b"<sha>", [b"k1", b"k2"], [b"a1"], protocol)
     assert reply.endswith(b"\r\n")
@@ -78,7 +78,7 @@ def run(sandbox: Sandbox, code: str, protocol: int = 2) -> str:
         ("return redis.sha1hex('')", "$40 da39a3ee5e6b4b0d3255bfef95601890afd80709"),
         ("return select(2, pcall(loadstring('error(1)', '=a\\0b')))", "$6 a:1: 1"),
         ("return select(2, loadstring('(', '=a\\0b'))", "$35 a:1: unexpected symbol near '<eof>'"),
-        # What calls return.
+        # How ``redis.call`` converts replies to Lua values.
         ("return type(redis.call('int'))", "$6 number"),
         ("return redis.call('null') == false", ":1"),
         ("return redis.call('ok').ok", "$2 OK"),
@@ -91,7 +91,7 @@ def run(sandbox: Sandbox, code: str, protocol: int = 2) -> str:
         ("local fine, e = pcall(error, {err = 'MY x', a = 1}) return e", "$4 MY x"),
         ("local fine, e = pcall(error, {a = 'x'}) return e.a", "$1 x"),
         ("return {pcall(function(...) return ... end, 1, 2)}", "*3 :1 :1 :2"),
-        # In RESP3 types stay as they are.
+        # After ``redis.setresp(3)``, replies keep their RESP3 types.
         ("redis.setresp(3) return redis.call('null') == nil", ":1"),
         ("redis.setresp(3) return redis.call('map').map.a", ":1"),
         ("redis.setresp(3) return {true, false}", "*2 :1 :0"),
@@ -179,7 +179,7 @@ def test_script_with_a_syntax_error_is_refused(sandbox: Sandbox) -> None:
     ],
 )
 def test_script_cannot_modify_shared_lua_globals(sandbox: Sandbox, code: str) -> None:
-    """All clients share one Lua."""
+    """The scripts of all clients share one Lua state."""
     assert run(sandbox, code).startswith("-ERR")
 
     assert run(sandbox, "return ('%d'):format(5) .. #string.format('%s', 'x')") == "$2 51"
@@ -209,7 +209,7 @@ def test_read_only_lua_library_behaves_like_a_plain_table(
 
 
 def test_script_cannot_modify_a_lua_library_through_pairs(sandbox: Sandbox) -> None:
-    """What ``pairs`` goes through can be caught, and changed."""
+    """``pairs`` returns the table that it iterates over, so that must not be the real library."""
     run(sandbox, "local _, found = pairs(string) found.format = nil found.new = 1")
 
     assert run(sandbox, "return type(string.format) .. type(string.new)") == "$11 functionnil"
@@ -250,13 +250,12 @@ def test_bad_argument_to_a_lua_builtin_names_the_script_line(
     ],
 )
 def test_script_cannot_access_unsafe_lua_globals(sandbox: Sandbox, name: str) -> None:
-    """Neither by its name, nor through code that it makes."""
     for code in (f"return {name}", f"return loadstring('return {name}')()", f"return _G.{name}"):
         assert f"nonexistent global variable '{name}'" in run(sandbox, code)
 
 
 def test_script_can_not_load_compiled_code(sandbox: Sandbox) -> None:
-    """Lua does not check it: it could read and write any memory of the process."""
+    """Lua does not verify bytecode, so crafted bytecode could read and write any process memory."""
     code = "local f, why = loadstring(string.dump(function() return 1 end)) return why"
 
     assert run(sandbox, code) == "$30 attempt to load a binary chunk"
@@ -266,7 +265,7 @@ def test_script_can_not_load_compiled_code(sandbox: Sandbox) -> None:
     "bounds", ["-1, 2^31 - 1", "-2^31, 2^31 - 1", "0, 2^31 - 1", "0/0, 1", "1, 1e300", "1, 8001"]
 )
 def test_lua_unpack_refuses_huge_ranges(sandbox: Sandbox, bounds: str) -> None:
-    """It would write beyond Lua's memory."""
+    """A huge range would make ``unpack`` write outside Lua's memory."""
     assert "too many results to unpack" in run(sandbox, f"return {{unpack({{}}, {bounds})}}")
 
 
@@ -303,7 +302,7 @@ def test_lua_unpack_function_can_return_a_slice_of_a_list(sandbox: Sandbox) -> N
 
 
 def test_script_sees_no_python_object_in_an_error(sandbox: Sandbox) -> None:
-    """An exception would lead from its attributes to everything."""
+    """The attributes of a Python exception would give a script access to the whole interpreter."""
     code = """local function f() redis.call('fail') end
     local _, e = xpcall(f, function(e) return e end)
     return type(e) .. type(e.err) .. type(redis.call)"""
@@ -327,7 +326,6 @@ def test_script_sees_no_python_object_in_an_error(sandbox: Sandbox) -> None:
 def test_script_cannot_obtain_a_python_object_by_passing_unusual_values(
     sandbox: Sandbox, call: str, kind: str
 ) -> None:
-    """All clients share what it could change there: the way to every command."""
     code = f"""local print = function() end
     local function odd(text) return setmetatable({{}}, {{__tostring = function() return text end}}) end
     local function run() return {call} end
@@ -341,7 +339,7 @@ def test_script_cannot_obtain_a_python_object_by_passing_unusual_values(
 def test_python_object_leaked_to_a_script_cannot_be_inspected_or_changed(
     sandbox: Sandbox,
 ) -> None:
-    """The second wall: it can't be looked into, and the way to call others can't be changed."""
+    """This is the second line of defense, in case a bug hands a Python object to a script."""
     function = sandbox.compile(b"""
     local object, found = KEYS[1], {}
     found[1] = type(object)
@@ -358,7 +356,7 @@ def test_python_object_leaked_to_a_script_cannot_be_inspected_or_changed(
 
 
 def test_script_cannot_catch_an_internal_exception_of_a_command() -> None:
-    """What it has changed may be half done. A script can't catch that and go on."""
+    """The failed command may have left its changes half done, so the script must not continue."""
 
     def call(argv: Sequence[bytes]) -> Reply:
         calls.append(argv)
@@ -386,7 +384,6 @@ def test_redis_call_reply_beyond_the_lua_memory_limit_is_an_error(sandbox: Sandb
 
 
 def test_script_that_exhausts_lua_memory_gets_an_error(sandbox: Sandbox) -> None:
-    """And the next script runs."""
     code = "local s = 'x' while true do s = s .. s end"
 
     assert "not enough memory" in run(sandbox, code)
@@ -394,7 +391,7 @@ def test_script_that_exhausts_lua_memory_gets_an_error(sandbox: Sandbox) -> None
 
 
 def test_math_randomseed_does_not_affect_later_scripts(sandbox: Sandbox) -> None:
-    """The numbers after a seed are those of Redis."""
+    """The expected numbers are those that Redis returns for the same seed."""
     seeded = "math.randomseed(1) return {math.random(1000000), math.random(10)}"
 
     for _ in range(2):
@@ -406,7 +403,7 @@ def test_math_randomseed_does_not_affect_later_scripts(sandbox: Sandbox) -> None
 
 
 def test_cjson_options_do_not_outlive_the_script(sandbox: Sandbox) -> None:
-    """In Redis they stay for all that follow."""
+    """This differs from Redis, where the options persist for later scripts."""
     for _ in range(2):
         code = "local text = cjson.encode(1 / 3) cjson.encode_number_precision(3) return text"
         assert run(sandbox, code) == "$16 0.33333333333333"
@@ -427,7 +424,6 @@ def test_cjson_options_do_not_outlive_the_script(sandbox: Sandbox) -> None:
 def test_lua_libraries_reject_hostile_input_with_an_error(
     sandbox: Sandbox, call: str, mistake: str
 ) -> None:
-    """With a text: nothing of Python comes along."""
     code = f"local print = function() end return {{select(2, pcall({call}))}}"
 
     assert mistake in run(sandbox, code)
@@ -437,7 +433,6 @@ def test_lua_libraries_reject_hostile_input_with_an_error(
 def test_library_code_can_only_register_functions_during_function_load(
     sandbox: Sandbox, name: str
 ) -> None:
-    """Scripts that come after it see what they saw before."""
     with pytest.raises(ScriptError, match=r"^Error registering functions: ERR user_function:2: "):
         sandbox.load_library(f"\nlocal found = {name}".encode())
 
@@ -447,7 +442,7 @@ def test_library_code_can_only_register_functions_during_function_load(
 
 @pytest.mark.slow
 def test_loading_a_library_with_an_infinite_loop_times_out(sandbox: Sandbox) -> None:
-    """Its functions may take longer when they are called."""
+    """The timeout applies only to loading. The library's functions may run for longer."""
     mistake = r"^Error registering functions: ERR FUNCTION LOAD timeout$"
     with pytest.raises(ScriptError, match=mistake):
         sandbox.load_library(b"while true do end")

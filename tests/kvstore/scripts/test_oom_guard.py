@@ -1,4 +1,4 @@
-"""When the script worker exits to save its container. ``make lab`` has it in a real pod."""
+"""The script worker exits before the kernel kills its whole container for lack of memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.scripts.oom_guard import open_oom_guard
 
 @pytest.fixture
 def cgroup(tmp_path):
-    """Writes the files of a cgroup, with sizes in MiB, and returns the paths for a guard."""
+    """Return a function that writes fake cgroup files (sizes in MiB) and returns their paths."""
 
     def write(limit=512, used=100, worker=30, is_killed_whole=1):
         files = {

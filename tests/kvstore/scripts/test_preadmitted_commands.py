@@ -1,4 +1,4 @@
-"""A call that skips checks has the outcome that it would have with all of them."""
+"""A command that a script calls without the usual checks has the same outcome as with them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.states import NOW, write
 pytest.importorskip("lupa")
 
 SCRIPT = b"return redis.pcall(unpack(ARGV))"
-# Their replies differ from run to run.
+# These commands return different replies from run to run, so they cannot be compared.
 RANDOM_READS = (b"HRANDFIELD", b"SRANDMEMBER", b"ZRANDMEMBER")
 KEYS = (b"string", b"hash", b"list", b"set", b"zset", b"stream", b"missing")
 ARGS = (*KEYS, b"0", b"1", b"1", b"2", b"-1", b"*", b"1.5", b"LEFT", b"NX", b"EX", b"FIELDS")
@@ -33,7 +33,7 @@ SETUP = ("SET string 1", "HSET hash 1 1", "RPUSH list 1 2", "SADD set 1 2", "ZAD
 
 @dataclass(frozen=True)
 class Conditions:
-    """What is constant for a script."""
+    """The settings that stay the same while one script runs."""
 
     command: bytes = b"EVALSHA"
     shebang: bytes = b""
@@ -44,7 +44,7 @@ class Conditions:
 
 
 def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
-    """Run a script for each call. Returns the replies, the writes and the report of the calls."""
+    """Run one script for each call, and return the replies, the writes and the call statistics."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % conditions.level, b"test")
     for command in (*SETUP, "XADD stream 1-1 1 1"):
@@ -74,7 +74,7 @@ def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
 
 
 def some_calls(rng: random.Random) -> list[Argv]:
-    """Some calls of each preadmitted command, many with a mistake."""
+    """Return a random call of each command that may skip checks. Many have invalid arguments."""
     calls: list[Argv] = []
     for name, command in ELIGIBLE.items():
         if name.upper() not in RANDOM_READS:

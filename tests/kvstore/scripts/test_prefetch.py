@@ -1,4 +1,4 @@
-"""Prefetching: scripts that iterate over keys need few round trips, and fetch little in vain."""
+"""Prefetching lets scripts iterate over keys in few round trips, and fetches few unused keys."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ UUIDS = [str(UUID(int=RNG.getrandbits(128))).encode() for _ in range(3000)]
 
 
 class Script:
-    """A script that needs keys, as the script worker serves it."""
+    """A model of a script that reads keys. It counts the worker's round trips to the server."""
 
     def __init__(self, *replies: Reply, ahead: Prefetcher | None = None) -> None:
-        """It has read these."""
+        """``replies`` are the replies that the script has already received."""
         self.ahead = ahead or Prefetcher()
         for reply in replies:
             self.ahead.observe_reply(reply)
-        self.came: dict[bytes, AccessPattern] = {}  # ahead
+        self.came: dict[bytes, AccessPattern] = {}  # the prefetched keys that are still unused
         self.known: set[bytes] = set()
         self.questions_count = 0
 
@@ -44,7 +44,7 @@ class Script:
         self.questions_count += bool(lacking)
 
     def take(self, queue: Sequence[bytes], at: int) -> None:
-        """Another script takes this element, and needs its key."""
+        """Simulate one script that pops the job id ``queue[at]`` and reads that job's key."""
         self.ahead.observe_pop(queue[at], iter(queue[at + 1 : at + 64]))
         self.need(b"job:" + queue[at])
         self.ahead.end_script()
@@ -95,7 +95,7 @@ def test_script_that_looks_up_a_list_of_ids_needs_few_fetches(
 
     script.go(name % element for element in elements)
 
-    assert script.questions_count < 30  # of 3,000
+    assert script.questions_count < 30  # without prefetching there would be 3,000
     assert len(script.came) < len(elements) / 9
 
 
@@ -114,7 +114,6 @@ def test_script_needs_few_fetches_even_if_key_names_have_no_separator(
 def test_script_that_reads_consecutively_numbered_keys_needs_few_fetches(
     numbers: Iterable[int],
 ) -> None:
-    """Without any list. Scripts may go up, down, or leave some out."""
     script = Script().go(b"job:%d:data" % number for number in numbers)
 
     assert script.questions_count < 30
@@ -122,7 +121,7 @@ def test_script_that_reads_consecutively_numbered_keys_needs_few_fetches(
 
 
 def test_script_that_reads_several_keys_per_job_needs_few_fetches() -> None:
-    """As those that BullMQ deletes with each job."""
+    """BullMQ deletes several such keys with each job."""
     script = Script(UUIDS)
 
     for element in UUIDS:
@@ -164,7 +163,7 @@ def test_second_script_with_the_same_access_pattern_needs_almost_no_fetches() ->
 
 def test_scripts_need_few_fetches_again_when_their_key_access_becomes_predictable() -> None:
     ahead = Prefetcher()
-    for at in range(0, 500, 50):  # others have taken those between
+    for at in range(0, 500, 50):  # other consumers have taken the jobs in between
         Script(ahead=ahead).take(UUIDS, at)
     script = Script(ahead=ahead)
 
@@ -199,7 +198,6 @@ def test_prefetching_stops_if_scripts_never_use_the_prefetched_keys() -> None:
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
 def test_script_fetches_at_most_about_two_unneeded_keys_per_key_used(seed: int) -> None:
-    """Whatever scripts do, but for a few keys at the start."""
     rng = random.Random(seed)
     script = Script(UUIDS, IDS)
     for _ in range(100):
@@ -212,8 +210,6 @@ def test_script_fetches_at_most_about_two_unneeded_keys_per_key_used(seed: int) 
 
 
 def test_script_predicts_its_next_keys_without_scanning_a_whole_long_reply() -> None:
-    """Nothing of it before a key is missing."""
-
     class Long(list[bytes]):
         seen = 0
 

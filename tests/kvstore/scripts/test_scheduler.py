@@ -103,7 +103,7 @@ def test_script_is_in_the_log_only_if_it_writes(connect: Connect, node: PromptNo
 def test_script_that_raises_an_error_keeps_what_it_has_written(
     connect: Connect, failure: str
 ) -> None:
-    """As in Redis, alone and among others."""
+    """Redis does not roll back a failed script either."""
     client = connect()
     code = f"redis.call('SET', KEYS[1], 1) {failure}"
 
@@ -136,7 +136,7 @@ def test_script_sees_correct_xpending_idle_times_after_a_clock_adjustment(
 def test_pausing_writes_does_not_block_a_read_only_script(
     connect: Connect,
 ) -> None:
-    """As in Redis, by its first line."""
+    """As in Redis, the flag ``no-writes`` in the shebang marks the script as read-only."""
     client = connect()
     code = "#!lua flags=no-writes\nreturn redis.call('GET', 'a')"
     sha = client.script_load(code)
@@ -173,7 +173,6 @@ def test_script_sees_an_expired_key_as_missing_while_writes_are_paused(
 def test_script_errors_count_in_errorstats_by_error_code(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By its error code, alone and among other requests. The number of codes is bounded."""
     monkeypatch.setattr(stats_module, "ERROR_COUNTS_MAX", 2)
     client = connect()
     client.config_resetstat()
@@ -196,12 +195,13 @@ def test_script_errors_count_in_errorstats_by_error_code(
 
 
 def test_script_calls_count_in_commandstats_as_in_redis(connect: Connect) -> None:
-    """The same requests gave these figures with Redis 7.0.15."""
+    """The expected counts are those of Redis 7.0.15 for the same requests."""
     client = connect()
     client.set("text", "x")
     client.config_resetstat()
     for code in (
-        "return redis.call('LPUSH', 'text', 1)",  # one error, though two commands have failed
+        # Both LPUSH and EVAL count as failed here, but errorstats counts one error.
+        "return redis.call('LPUSH', 'text', 1)",
         "redis.pcall('LPUSH', 'text', 1) return redis.call('GET', 'text')",
         "return redis.pcall('SET', 'text')",
         "return redis.pcall('EVAL', 'return 1', 0)",
@@ -233,7 +233,6 @@ def test_script_calls_count_in_commandstats_as_in_redis(connect: Connect) -> Non
 
 
 def test_monitor_command_shows_the_commands_that_a_script_runs(connect: Connect) -> None:
-    """Not what was refused."""
     client = connect()
     code = "redis.pcall('SET', 'a') redis.call('SELECT', 3) return redis.call('SET', 'a', 'b c')"
     with connect().monitor() as monitor:  # type: ignore[no-untyped-call]
@@ -250,13 +249,12 @@ def test_monitor_command_shows_the_commands_that_a_script_runs(connect: Connect)
 def test_keys_read_by_a_script_count_as_accessed_for_lfu_eviction(
     connect: Connect, server: TCPServer
 ) -> None:
-    """Also those that a script has not named as its keys."""
+    """The script does not declare the key in KEYS, and the reads must count anyway."""
     client = connect()
     client.config_set("maxmemory-policy", "allkeys-lfu")
 
     client.eval("for _ = 1, 3 do redis.call('GET', 'hot') end", 0)
 
-    # New uses count twice.
     assert server.service.machine.key_access.eviction_rank(0, b"hot", 1, 0) == 3
 
 
@@ -268,14 +266,13 @@ return count + 1
 
 
 def run_on_threads(connect: Connect, count: int, job: Callable[[redis.Redis], None]) -> None:
-    """Each thread has a client of its own. Raises what any of them raised."""
+    """Run ``job`` on ``count`` threads, each with its own client, and re-raise any exception."""
     with ThreadPoolExecutor(count) as threads:
         for future in [threads.submit(job, connect()) for _ in range(count)]:
             future.result()
 
 
 def test_scripts_of_concurrent_clients_run_atomically(connect: Connect, node: PromptNode) -> None:
-    """Each script reads what the last one wrote, even with ordinary writes in between."""
     numbers: list[int] = []
 
     def count(client: redis.Redis) -> None:
@@ -291,7 +288,7 @@ def test_scripts_of_concurrent_clients_run_atomically(connect: Connect, node: Pr
 def test_queued_scripts_share_a_log_entry(
     connect: Connect, node: PromptNode, server: TCPServer
 ) -> None:
-    """That keeps a hot key fast. They wait here because one of them takes long."""
+    """Sharing entries keeps a hot key fast. A slow script makes the others queue up here."""
     client = connect()
     client.eval(INCREMENT, 1, "n")
     entries = len(node.entries)
@@ -310,7 +307,6 @@ def test_queued_scripts_share_a_log_entry(
 def test_endless_script_does_not_block_writes_from_other_clients(
     clock: SteppedClock, connect: Connect, server: TCPServer
 ) -> None:
-    """SCRIPT KILL ends it, and nothing of it is done, not even what it wrote before."""
     client, looping = connect(), connect()
     with pytest.raises(redis.ResponseError, match="No scripts in execution"):
         client.script_kill()
@@ -318,7 +314,7 @@ def test_endless_script_does_not_block_writes_from_other_clients(
     with ThreadPoolExecutor(1) as threads:
         endless = threads.submit(looping.eval, "redis.call('SET', 'a', 1) while true do end", 0)
         eventually(lambda: server.service.scripts._is_busy, "it takes long")
-        clock.advance(1)  # the write gate opens
+        clock.advance(1)  # writes wait for a running script only until a timeout
         assert client.set("b", 2)
         assert client.script_kill()
         with pytest.raises(redis.ResponseError, match=r"killed by user .* Nothing of it was done"):
@@ -331,7 +327,7 @@ def test_endless_script_does_not_block_writes_from_other_clients(
 def test_script_kill_cannot_kill_a_finished_script_whose_writes_are_in_flight(
     connect: Connect, node: PromptNode
 ) -> None:
-    """Its writes are in flight. OK would mean that none of them takes effect."""
+    """An OK from SCRIPT KILL would promise that none of the script's writes takes effect."""
     client = connect()
     node.disk_hangs = True
     with ThreadPoolExecutor(1) as threads:
@@ -349,7 +345,7 @@ def test_script_kill_cannot_kill_a_finished_script_whose_writes_are_in_flight(
 def test_script_that_finishes_during_script_kill_has_no_effect(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its results were already in flight when SCRIPT KILL replied OK."""
+    """The worker has already sent the script's results when SCRIPT KILL replies OK."""
 
     was_killed, on_long_batch = threading.Event(), server.service.scripts._on_long_batch
 
@@ -376,7 +372,7 @@ def test_script_that_finishes_during_script_kill_has_no_effect(
 
 
 def test_script_that_takes_too_long_is_killed(connect: Connect, server: TCPServer) -> None:
-    """Even within a C function, where Lua runs no hooks."""
+    """The script spends its time inside a C function, where Lua runs no debug hooks."""
     server.service.scripts.script_s_max = 0.2
     code = "return string.find(string.rep('a', 10000), string.rep('a*', 20) .. 'b')"
     client = connect()
@@ -396,7 +392,7 @@ def test_script_does_not_time_out_while_its_process_is_suspended(
 ) -> None:
     scripts = server.service.scripts
     scripts.script_s_max = 3.0
-    assert connect().eval("return 1", 0) == 1  # the process has started
+    assert connect().eval("return 1", 0) == 1  # make sure that the worker has started
     with ThreadPoolExecutor(1) as threads:
         slow = threads.submit(connect().eval, "for i = 1, 2e8 do end return 1", 0)
         eventually(lambda: scripts._is_busy, "it takes long")
@@ -414,7 +410,7 @@ def test_script_does_not_time_out_while_its_process_is_suspended(
 def test_configuration_can_raise_the_script_time_limit_but_not_lower_it(
     connect: Connect, server: TCPServer, threshold_ms: int, seconds: float
 ) -> None:
-    """Applications that expect BUSY lower it, which must not kill their scripts sooner."""
+    """Applications lower the threshold to get BUSY sooner. That must not kill their scripts."""
     connect().config_set("busy-reply-threshold", threshold_ms)
 
     assert server.service.scripts.script_s_max == seconds
@@ -423,8 +419,8 @@ def test_configuration_can_raise_the_script_time_limit_but_not_lower_it(
 def test_script_worker_exits_when_its_server_is_gone(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Even amid an endless script, and after the machine has slept."""
-    assert connect().eval("return 1", 0) == 1  # the process has started
+    """The worker runs an endless script, and is suspended once, as if the machine had slept."""
+    assert connect().eval("return 1", 0) == 1  # make sure that the worker has started
     with ThreadPoolExecutor(1) as threads:
         endless = threads.submit(connect().eval, "while true do end", 0)
         eventually(lambda: server.service.scripts._is_busy, "it takes long")
@@ -433,7 +429,8 @@ def test_script_worker_exits_when_its_server_is_gone(
         process._process.send_signal(signal.SIGSTOP)
         os.waitpid(process._process.pid, os.WUNTRACED)
         process._process.send_signal(signal.SIGCONT)
-        monkeypatch.setattr(process._process, "kill", lambda: None)  # nobody does
+        # The worker must exit by itself, without being killed.
+        monkeypatch.setattr(process._process, "kill", lambda: None)
         process._pipe._sock.shutdown(socket.SHUT_RDWR)
         assert process._process.wait(WAIT_TIMEOUT_S) == 0
         with pytest.raises(redis.ResponseError, match="Nothing of it was done"):
@@ -443,7 +440,6 @@ def test_script_worker_exits_when_its_server_is_gone(
 def test_script_that_reads_keys_endlessly_is_killed_at_the_time_limit(
     connect: Connect, server: TCPServer
 ) -> None:
-    """And it holds up no plain write, though the process never falls silent."""
     server.service.scripts.script_s_max = 1.0
     client = connect()
     with ThreadPoolExecutor(1) as threads:
@@ -460,7 +456,6 @@ def test_script_that_reads_keys_endlessly_is_killed_at_the_time_limit(
 def test_endless_scripts_do_not_starve_a_short_script(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However soon their clients send them again."""
     server.service.scripts.script_s_max = 0.5
     monkeypatch.setattr(scripts, "SHORT_SCRIPT_S", 0.1)
     client, is_over = connect(), threading.Event()
@@ -484,7 +479,6 @@ def test_endless_scripts_do_not_starve_a_short_script(
 def test_slow_script_is_restarted_to_let_other_scripts_go_first(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It begins again, and nothing of its first attempt is left."""
     monkeypatch.setattr(scripts, "SHORT_SCRIPT_S", 0.0)
     client = connect()
     client.set("rounds", 10**15)
@@ -523,7 +517,7 @@ def test_concurrent_writes_wait_for_a_script_that_deletes_many_keys(
     monkeypatch: pytest.MonkeyPatch,
     code: str,
 ) -> None:
-    """From its first long answer on, the others wait, and the script is slow by all limits."""
+    """The fake clock makes the script exceed every time limit, but it must run only once."""
     scheduler, client = server.service.scripts, connect()
     fill_cache(client)
     answer_query, batches, others = scheduler._answer_query, set(), []
@@ -531,14 +525,15 @@ def test_concurrent_writes_wait_for_a_script_that_deletes_many_keys(
     def answer_slowly(batch: Any, query: Any, **options: bool) -> Any:
         batches.add(batch)
         if not others and query[0] == b"PROGRESS":
-            clock.skip(0.2)  # what its first deletions have taken
+            clock.skip(0.2)  # simulate the time that the first deletions took
         answer = answer_query(batch, query, **options)
         if not others and (answer[0][0] == b"NAMES" or query[0] == b"PROGRESS"):
             others.append(threads.submit(connect().incr, "visits"))
             others.append(threads.submit(connect().eval, INCREMENT, 1, "limit"))
             eventually(lambda: scheduler._queue and scheduler.gate._deferred, "the others wait")
         if others:
-            if query != [b"PROGRESS", b"NAMES"]:  # the first deletion follows that at once
+            # The first deletion follows this report at once, so no time passes.
+            if query != [b"PROGRESS", b"NAMES"]:
                 clock.skip({b"NAMES": 0.2, b"PROGRESS": 0.06}.get(answer[0][0], 0))
             scheduler._on_long_batch(scheduler._worker, batch, 2 * scripts.SHORT_SCRIPT_S)
             assert scheduler.gate.is_closed
@@ -590,9 +585,10 @@ def test_slow_keys_command_in_a_script_keeps_other_writes_waiting(
     call: str,
     closed: list[bool],
 ) -> None:
-    """The gate is checked while the names load, when the call returns, and a timeout later."""
+    """``closed`` says if other writes wait: while key names load, after the call, and later."""
     scheduler, client = server.service.scripts, connect()
-    fill_cache(client, 150)  # the names come with the second question about them
+    # With this many keys, the worker fetches all key names at the second call.
+    fill_cache(client, 150)
     answer_query, seen = scheduler._answer_query, {}
 
     def answer_slowly(batch: Any, query: Any, **options: bool) -> Any:
@@ -616,7 +612,7 @@ def test_slow_keys_command_in_a_script_keeps_other_writes_waiting(
 def test_script_is_not_timed_out_before_its_latest_progress_is_checked(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the gate could open just as the first deletion is reported."""
+    """The script must not stop holding back other writes just as it reports its first deletion."""
     scheduler, client = server.service.scripts, connect()
     fill_cache(client, 1)
     receive, unanswered, checks = WorkerPipe.receive, [], []
@@ -644,7 +640,7 @@ def test_script_is_not_timed_out_before_its_latest_progress_is_checked(
 def test_script_that_deletes_all_keys_also_deletes_a_concurrently_added_key(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has fetched no values, and still conflicts with a change of any key."""
+    """The script has read only key names, but a concurrent write must still make it run again."""
     scheduler, client, other = server.service.scripts, connect(), connect()
     fill_cache(client)
     answer_query, writes = scheduler._answer_query, [{"cache:new": 1, "cache:1": 1}]
@@ -680,7 +676,7 @@ def test_consecutive_dels_of_a_script_are_merged_in_the_log(
 
 
 def test_slow_script_completes_despite_continuous_writes(connect: Connect) -> None:
-    """Their writes wait for as long as it needs, once it has been overtaken."""
+    """After a conflict, other writes wait for as long as the script's next attempt needs."""
     writer, is_over = connect(), threading.Event()
 
     def write() -> None:
@@ -700,7 +696,7 @@ def test_slow_script_completes_despite_continuous_writes(connect: Connect) -> No
 def test_many_scripts_with_large_replies_are_spread_over_several_log_entries(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Other writes wait for one batch only. Large replies take as long as slow scripts."""
+    """Other writes wait for a whole batch of scripts, and large replies make a batch slow."""
     code = b"redis.call('INCR', KEYS[1]) return string.rep('x', ARGV[1])"
     run = [(IN_DATABASE[0], [b"EVAL", code, b"1", b"n", b"%d" % (SCRIPT_BATCH_BYTES_MAX // 4)])]
     ends: SimpleQueue[object] = SimpleQueue()
@@ -723,14 +719,14 @@ def test_many_scripts_with_large_replies_are_spread_over_several_log_entries(
 def test_script_worker_that_sends_malformed_messages_is_killed(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A script that broke out of Lua could make it say anything. The node takes no harm."""
+    """A script that escaped the Lua sandbox could make the worker send anything."""
     client = connect()
     for message in (
         [[b"DONE"]],
         [[b"DONE", b"0"]],
         [[b"DONE", b"0", b"x"], [b"+OK\r\n"]],
         [[b"DONE", b"x", b"0"], [b"+OK\r\n"]],
-        [[b"DONE", b"0", b"0"], [b""]],  # no key was watched
+        [[b"DONE", b"0", b"0"], [b""]],  # reports an aborted WATCH, but no key was watched
         [[b"DONE", b"0", b"0"], [b"+OK\r\n", b"+OK\r\n"]],
         [[b"DONE", b"1", b"0"], [b"+OK\r\n"], [b"NOSUCH"]],
         [[b"DONE", b"1", b"0"], [b"+OK\r\n"], [b"SHUTDOWN"]],
@@ -755,7 +751,6 @@ def test_script_cannot_call_commands_that_are_forbidden_in_scripts(
 
 
 def test_eval_in_multi_is_part_of_the_transaction(connect: Connect) -> None:
-    """With what stands before and behind it, and under the condition of a watched key."""
     client, other = connect(), connect()
     with client.pipeline() as pipe:
         pipe.set("n", 5)
@@ -789,7 +784,7 @@ def test_client_cannot_manage_sessions_in_a_transaction_that_contains_a_script(
 def test_time_command_gives_each_script_of_a_transaction_a_different_time(
     connect: Connect,
 ) -> None:
-    """Rate limiters name requests by time. The clock is frozen in a script; TIME counts on from it."""
+    """Rate limiters use TIME as a unique request id. Within one script, TIME must not change."""
     client = connect()
     with client.pipeline(transaction=True) as transaction:
         for _ in range(300):
@@ -805,10 +800,9 @@ def test_time_command_gives_each_script_of_a_transaction_a_different_time(
 def test_subscriber_notified_by_a_script_can_already_read_what_the_script_wrote(
     connect: Connect, node: PromptNode
 ) -> None:
-    """A subscriber that is notified of a change can read it. Discarded writes publish nothing."""
     listener: Any = connect().pubsub(ignore_subscribe_messages=True)
     listener.subscribe("changes")
-    assert listener.get_message(timeout=30) is None  # the confirmation
+    assert listener.get_message(timeout=30) is None  # consume the confirmation of SUBSCRIBE
     client = connect()
     change = "redis.call('SET', KEYS[1], 1) return redis.call('PUBLISH', 'changes', KEYS[1])"
 
@@ -830,7 +824,7 @@ def test_subscriber_notified_by_a_script_can_already_read_what_the_script_wrote(
 
 
 def test_script_in_the_text_protocol_is_refused(server: TCPServer, node: PromptNode) -> None:
-    """Its replies are made for Redis' protocol. A transaction with one is not done at all."""
+    """Scripts produce RESP replies, which the text protocol cannot carry."""
     agree_on(node.store, PROGRAM.level)
     with LineConnection(server.socket.getsockname()) as connection:
         for lines in ("EVAL return 0", "SCRIPT LOAD return", "MULTI; SET k 1; EVAL return 0; EXEC"):
@@ -843,7 +837,6 @@ def test_script_in_the_text_protocol_is_refused(server: TCPServer, node: PromptN
 def test_eval_without_the_lupa_package_says_what_to_install(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server itself runs without any package."""
     monkeypatch.setattr(script_process, "find_spec", lambda name: None)
     client = connect()
 
@@ -855,7 +848,7 @@ def test_eval_without_the_lupa_package_says_what_to_install(
 def test_eval_error_says_what_to_install_if_lua_5_1_is_missing(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """As the package of Debian."""
+    """Debian's package of lupa lacks Lua 5.1."""
     (tmp_path / "lupa").mkdir()
     (tmp_path / "lupa" / "__init__.py").touch()
     debians = PathFinder.find_spec("lupa", [str(tmp_path)])
@@ -880,8 +873,7 @@ def test_script_runs_in_a_new_worker_if_the_idle_one_was_killed(
 def test_eval_reports_a_script_worker_that_failed_to_start(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The cause is on the node's stderr."""
-    monkeypatch.setattr(script_process, "_ROOT", "/")  # where Python finds no kvstore
+    monkeypatch.setattr(script_process, "_ROOT", "/")  # so that the worker cannot import kvstore
 
     with pytest.raises(redis.ResponseError, match="exited before it ran a script"):
         connect().eval("return 1", 0)
@@ -891,7 +883,7 @@ def test_eval_reports_a_script_worker_that_failed_to_start(
 def test_running_scripts_requires_a_restart_after_the_program_is_upgraded_on_disk(
     version: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node still runs the old version, and speaks the old protocol to the worker."""
+    """A new worker would run the new version, while the node still speaks the old protocol to it."""
     monkeypatch.setattr(sys, "argv", ["process", "3", "4", "7.4.0", *version])
 
     with pytest.raises(SystemExit, match="until this node is restarted"):
@@ -901,7 +893,6 @@ def test_running_scripts_requires_a_restart_after_the_program_is_upgraded_on_dis
 def test_script_can_write_above_maxmemory_if_it_has_the_allow_oom_flag(
     connect: Connect, server: TCPServer
 ) -> None:
-    """Whoever says allow-oom may go beyond the limit, as in Redis."""
     client = connect()
     client.set("a", 1)
     client.config_set("maxmemory", 1)
@@ -926,7 +917,7 @@ def test_script_can_write_above_maxmemory_if_it_has_the_allow_oom_flag(
 def test_node_survives_an_internal_error_while_running_a_script(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, target: str, error: Exception
 ) -> None:
-    """Otherwise the next primary would run the script too, and crash as well."""
+    """After a crash, the next primary would run the same script and crash too."""
     client = connect()
     with monkeypatch.context() as patch:
         patch.setattr(target, Mock(side_effect=error))
@@ -940,7 +931,6 @@ def test_node_survives_an_internal_error_while_running_a_script(
 def test_queued_script_of_a_deleted_user_cannot_run_commands(
     server: TCPServer,
 ) -> None:
-    """Otherwise it could read what was written since."""
     ends: SimpleQueue[object] = SimpleQueue()
     run = [(IN_DATABASE[0], [b"EVAL", INCREMENT.encode(), b"1", b"n"])]
     user = replace(default_user(), name="deleted")
@@ -1018,7 +1008,7 @@ def test_script_sees_the_swapped_keys_after_swapdb(
 def test_key_expiry_seen_by_a_script_is_recorded_in_the_raft_log(
     clock: SteppedClock, connect: Connect, node: PromptNode
 ) -> None:
-    """Another primary's clock may be behind. So the log has to say that the key has expired."""
+    """The next primary's clock may be behind, so the log has to record that the key has expired."""
     client = connect()
     client.set("a", 1, px=50)
     deadline_ms = node.store.databases[0].expiry_ms(b"a")
@@ -1063,7 +1053,7 @@ def test_evalsha_gets_noscript_after_script_flush(
 
 
 def test_script_writes_trigger_maxmemory_eviction(connect: Connect, server: TCPServer) -> None:
-    """What they add is evicted again in their own entries, so that they can't outrun that."""
+    """Scripts must not be able to add data faster than it is evicted."""
     client = connect()
     client.config_set("maxmemory", "2mb", "maxmemory-policy", "allkeys-random")
     code = "for i = 1, 100 do redis.call('SET', ARGV[1] .. i, string.rep('x', 10000)) end"
@@ -1078,7 +1068,6 @@ def test_script_writes_trigger_maxmemory_eviction(connect: Connect, server: TCPS
 def test_script_interrupted_by_node_shutdown_gets_a_retryable_error(
     connect: Connect, server: TCPServer
 ) -> None:
-    """Nothing of it was done, and it is not the script's fault."""
     client = connect()
     with ThreadPoolExecutor(1) as threads:
         endless = threads.submit(client.eval, "while true do end", 0)
@@ -1091,10 +1080,7 @@ def test_script_interrupted_by_node_shutdown_gets_a_retryable_error(
 def test_script_reruns_after_a_conflicting_concurrent_write(
     clock: SteppedClock, connect: Connect, server: TCPServer
 ) -> None:
-    """The writes of others wait for a moment only. What it has read must still be true.
-
-    Its calls count once.
-    """
+    """The script runs twice, but its calls must count only once in the statistics."""
     client, other = connect(), connect()
     client.set("n", 0)
     code = READ_THEN_WRITE.replace("redis.call('SET'", "for i = 1, 3e7 do end redis.call('SET'")
@@ -1102,7 +1088,7 @@ def test_script_reruns_after_a_conflicting_concurrent_write(
     with ThreadPoolExecutor(1) as threads:
         slow = threads.submit(client.eval, code, 1, "n")
         eventually(lambda: server.service.scripts._is_busy, "it has read, and takes long")
-        clock.advance(1)  # the write gate opens
+        clock.advance(1)  # writes wait for a running script only until a timeout
         assert other.incr("n") == 1
         assert slow.result() == 2
 
@@ -1113,7 +1099,7 @@ def test_script_reruns_after_a_conflicting_concurrent_write(
 def test_script_refused_for_lack_of_a_leader_succeeds_on_retry(
     connect: Connect, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its code has not reached the process yet."""
+    """The refused attempt never sent the script's code to the worker, so the retry has to."""
     client = connect()
     with monkeypatch.context() as patch:
         patch.setattr(node, "wait_until_applied", Mock(side_effect=NoLeaderError))
@@ -1126,7 +1112,6 @@ def test_script_refused_for_lack_of_a_leader_succeeds_on_retry(
 def test_script_takes_effect_once_if_leadership_is_lost_and_regained(
     connect: Connect, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its entry says which state it saw. So if that has done something, all is well."""
     client, earlier_terms = connect(), iter([-1])
     monkeypatch.setattr(node, "wait_until_applied", lambda: next(earlier_terms, node._core.term))
 
@@ -1137,7 +1122,7 @@ def test_script_takes_effect_once_if_leadership_is_lost_and_regained(
 def test_new_primary_does_not_apply_a_forwarded_script_twice(
     connect: Connect, node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A new primary finds it in its state before it has applied what the last one did."""
+    """A new primary may see the script as pending before it has applied the old primary's result."""
     monkeypatch.setattr(server.service.forwarded_scripts, "cron", lambda *_: None)
     node.machine.remove_observer(server.service.forwarded_scripts)
     write(node.store, b"JOB", b"waits", b"text")
@@ -1174,7 +1159,7 @@ def test_demoted_primary_forwards_the_writes_of_a_script_if_secondaries_serve_cl
     monkeypatch: pytest.MonkeyPatch,
     serves: bool,
 ) -> None:
-    """Else its client would get UNKNOWN when this node loses the lead."""
+    """Without forwarding, the client would get UNKNOWN when this node loses its leadership."""
     service = server.service
     service.apply_settings(replace(service.settings, secondaries="serve" if serves else "refuse"))
     propose = Mock(side_effect=node.propose_later)
@@ -1189,7 +1174,7 @@ def test_demoted_primary_forwards_the_writes_of_a_script_if_secondaries_serve_cl
 def test_each_script_is_answered_once_if_leadership_is_lost_mid_batch(
     node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those that fit into the first entry fail with it. The last one runs again."""
+    """The scripts in the first log entry fail with that entry. The last script runs again."""
     monkeypatch.setattr("kvstore.scripts.scheduler.COMMANDS_BYTES_MAX", 10_000)
     ends: SimpleQueue[tuple[bytes, object]] = SimpleQueue()
 
@@ -1219,7 +1204,6 @@ def test_each_script_is_answered_once_if_leadership_is_lost_mid_batch(
 def test_script_batch_with_large_writes_is_split_into_several_log_entries(
     connect: Connect, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that writes too much alone gets an error."""
     monkeypatch.setattr("kvstore.scripts.scheduler.COMMANDS_BYTES_MAX", 10_000)
     append = "return redis.call('APPEND', KEYS[1], string.rep('x', ARGV[1]))"
 
@@ -1249,7 +1233,7 @@ def test_writes_that_fit_no_log_entry_do_not_reach_the_server(connect: Connect) 
 
 
 def test_script_can_update_a_hash_of_any_size(connect: Connect) -> None:
-    """Small ones, and those in blocks. They come back as what they were."""
+    """Large hashes are stored in blocks, so the test covers both representations."""
     client = connect()
     code = "redis.call('HSET', KEYS[1], 'n', redis.call('HLEN', KEYS[1])) return redis.call('HGET', KEYS[1], 'n')"
     for count in (3, 1000):
@@ -1260,7 +1244,7 @@ def test_script_can_update_a_hash_of_any_size(connect: Connect) -> None:
 
 
 def test_script_reads_a_large_value_intact(connect: Connect) -> None:
-    """The store keeps and sends it in chunks."""
+    """The store keeps a large value in chunks, and sends it to the script worker in chunks."""
     client, value = connect(), b"x" * 100_000
     client.set("k", value)
 
@@ -1271,7 +1255,7 @@ def test_script_reads_a_large_value_intact(connect: Connect) -> None:
 def test_dump_in_a_newer_format_cannot_be_restored_until_all_nodes_are_upgraded(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """That member would halt. Once it is upgraded too, all request paths work."""
+    """A member with an older version would halt on a RESTORE that it cannot parse."""
     dump = with_trailer(next(data for data in VALUES if data[0] == 27))
     script = "return redis.call('RESTORE', KEYS[1], 0, ARGV[1])"
 

@@ -21,7 +21,7 @@ from tests.support.states import flush, load, open_db, write
 
 
 def script(text: str) -> tuple[str, str]:
-    """A script that returns this, and its name."""
+    """Return a script that returns ``text``, and the script's SHA-1."""
     code = f"return '{text}'"
     return code, sha_of(code.encode()).decode()
 
@@ -33,7 +33,6 @@ def script(text: str) -> tuple[str, str]:
 def test_explicitly_loaded_script_still_runs_after_a_node_clears_its_script_cache(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """What came with EVAL does not, as in Redis."""
     agree_on(node.store, PROGRAM.level)
     code, sha = script("loaded")
     other, other_sha = script("sent")
@@ -134,7 +133,6 @@ def test_transaction_can_evalsha_a_script_that_it_has_just_loaded(trio: Cluster)
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_script_is_known_at_all_nodes_until_script_flush(trio: Cluster) -> None:
-    """As Redis keeps what comes with EVAL, and what is loaded."""
     loaded_code, loaded = script("loaded")
     for node_id in trio.node_ids:
         code, sha = script(f"sent to {node_id}")
@@ -159,7 +157,6 @@ def test_script_is_known_at_all_nodes_until_script_flush(trio: Cluster) -> None:
 def test_loaded_script_survives_a_rolling_restart(
     trio: Cluster,
 ) -> None:
-    """An application that runs meanwhile does not load it again."""
     code, sha = script("x" * 5_000_000)
     with trio.resp(trio.secondaries()[0]) as client:
         assert client.ask("SCRIPT", "LOAD", code) == sha.encode()
@@ -179,10 +176,7 @@ def test_loaded_script_survives_a_rolling_restart(
 @pytest.mark.cluster
 @pytest.mark.proof
 def test_script_cache_works_in_a_cluster_that_includes_a_0_5_0_node(tmp_path: Path) -> None:
-    """Each node knows its own, and the log names none: members of version 0.5.0 know nothing of them.
-
-    Nor are they sent cluster queries.
-    """
+    """Version 0.5.0 cannot replicate scripts, so each node keeps its own cache in such a cluster."""
     older = older_program(tmp_path / "older", "0.5.0")
     code, sha = script("loaded")
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:

@@ -1,7 +1,7 @@
-"""The replies that a script sees match what is applied from the log.
+"""The replies that a script sees match what every node later applies from the log.
 
-A script runs before its writes get into the log. So what SPOP took there, and which id XADD gave,
-has to come out again on every node that applies them.
+A script runs before its writes enter the log. So every node must reproduce the same results, such
+as the members that SPOP took and the id that XADD chose.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvstore.state.transactions import decode_exec
 from kvstore.version import PROGRAM
 from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 
-# Does the commands that it gets as JSON, and returns their replies.
+# This script runs the commands that it is given as JSON, and returns their replies.
 _SCRIPT = """
 local replies = {}
 for i, argv in ipairs(cjson.decode(ARGV[1])) do
@@ -59,7 +59,7 @@ def _some_commands(rng: random.Random) -> list[list[str]]:
 
 
 def _in_json(reply: Reply) -> object:
-    """A reply as Lua has it, and then JSON."""
+    """Convert a reply as Lua and then ``cjson.encode`` would."""
     match reply:
         case None | NullArray():
             return False
@@ -77,7 +77,10 @@ def _in_json(reply: Reply) -> object:
 
 
 def _replayed(entries: list[bytes]) -> dict[str, list[tuple[list[str], object]]]:
-    """By the mark of each script: what another node does for it, and what comes of that."""
+    """Apply the entries to a new store, and return the commands and replies of each transaction.
+
+    The result is keyed by the marker key that each transaction sets first.
+    """
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     found: dict[str, list[tuple[list[str], object]]] = {}
@@ -85,7 +88,7 @@ def _replayed(entries: list[bytes]) -> dict[str, list[tuple[list[str], object]]]
         results = store.apply(store.applied_index + 1, entry)
         for (_, argv), (replies, _) in zip(decode_payload(entry)[1], results, strict=True):
             if argv[0] != b"EXEC" or replies is None:
-                continue  # a plain write; or something had come between, and the scripts ran again
+                continue  # not a script, or scripts that hit a conflict and ran again
             assert isinstance(replies, list)
             for (_, script), of_script in zip(decode_exec(argv).commands, replies, strict=True):
                 assert isinstance(of_script, list)
@@ -99,7 +102,6 @@ def _replayed(entries: list[bytes]) -> dict[str, list[tuple[list[str], object]]]
 def test_replaying_the_raft_log_reproduces_the_results_of_scripts(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Of the first and the second command, script and batch, while others write between them."""
     agree_on(node.store, PROGRAM.level)
     reported: dict[str, list[tuple[list[str], object]]] = {}
 
@@ -128,5 +130,6 @@ def test_replaying_the_raft_log_reproduces_the_results_of_scripts(
     for mark, writes in done.items():
         rest = iter(reported[mark])
         for write in writes:
-            assert write in rest, mark  # those that changed nothing are not in the log
+            # The log omits commands that changed nothing, so this checks for a subsequence.
+            assert write in rest, mark
     assert sum(map(len, done.values())) > 300

@@ -11,7 +11,7 @@ from tests.support.in_process.local_cluster import LocalCluster, Node, local_clu
 pytestmark = pytest.mark.slow
 
 READS = "return redis.call(unpack(ARGV))"
-WRITES = f"redis.call('INCR', 'calls') {READS}"  # so it runs on the primary
+WRITES = f"redis.call('INCR', 'calls') {READS}"  # the INCR makes the script run on the primary
 
 
 @pytest.fixture(scope="module")

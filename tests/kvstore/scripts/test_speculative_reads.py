@@ -1,4 +1,4 @@
-"""Scripts that only read run at the node that was asked, and all others at the primary."""
+"""Read-only scripts run at the node that the client asked. All others run at the primary."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def call(code: bytes, name: bytes = b"EVALSHA") -> Argv:
 
 
 class SpeculativeRuns:
-    """Speculative runs at a node that knows both scripts. Its worker returns ``results`` in order."""
+    """A secondary that tries scripts locally. Its fake worker returns ``results`` in order."""
 
     def __init__(self) -> None:
         self.clock = SteppedClock()
@@ -59,7 +59,7 @@ class SpeculativeRuns:
         self.runs_count = 0
         self.forwarded: list[ScriptRequest] = []
         self.answered: list[Outcome] = []
-        self.error: NoLeaderError | None = None  # of the barrier
+        self.error: NoLeaderError | None = None  # the read barrier fails with this error, if set
         machine = SimpleNamespace(store=KeyValueStore())
         self.cache = ScriptCache(cast("Any", machine))
         for code in (READ, OTHER):
@@ -74,7 +74,7 @@ class SpeculativeRuns:
             has_sent_script=self.reported.__contains__,
             observer=Mock(),
         )
-        self.ask([call(READ)])  # the first one finds no process
+        self.ask([call(READ)])  # the first script is forwarded, since no worker runs yet
         assert len(self.forwarded) == 1
         self.forwarded.clear()
 
@@ -96,7 +96,7 @@ class SpeculativeRuns:
         attempt.on_end(attempt)
 
     def ask(self, *runs: Sequence[Argv], watched: bool = False) -> None:
-        """Clients send these."""
+        """Submit one request for each list of commands."""
         self._attempts.submit(
             [
                 ScriptRequest(
@@ -179,7 +179,8 @@ def test_secondary_remembers_for_a_while_which_scripts_must_go_to_the_primary(
 
     tried.clock.advance(speculative_reads.FORWARD_DIRECTLY_S)
     if result is takes_long:
-        tried.ask([call(READ)])  # its process was ended, and another one has to start
+        # The slow script's worker was killed. This request is forwarded while a new one starts.
+        tried.ask([call(READ)])
     tried.ask([call(READ)])
     assert tried.answered == [DONE]
 
@@ -214,7 +215,7 @@ def test_secondary_forwards_a_script_that_keeps_conflicting_with_writes(
 def test_pipelining_with_writes_does_not_ban_a_read_only_script_from_secondaries(
     tried: SpeculativeRuns,
 ) -> None:
-    """In one pipeline nobody can tell which of them has written."""
+    """The node cannot tell which script of a pipeline has written, so it must blame neither."""
     tried.results = [writes, reads]
 
     for _ in range(2):
@@ -242,8 +243,8 @@ def test_secondary_forwards_only_those_scripts_that_write(
 @pytest.mark.parametrize(
     "run",
     [
-        [call(b"return 1")],  # which this node does not know
-        [[b"EVAL", READ, b"1", b"k"]],  # which the primary has not got yet
+        [call(b"return 1")],  # this node does not know the script
+        [[b"EVAL", READ, b"1", b"k"]],  # the primary has not received this script yet
         [call(READ), [b"SET", b"k", b"v"]],
         [call(READ), [b"PUBLISH", b"c", b"m"]],
         [[b"SCRIPT", b"LOAD", READ]],
@@ -279,7 +280,7 @@ def test_secondary_runs_an_already_cached_read_only_script_locally(
 def test_script_at_a_secondary_fails_if_there_is_no_primary(
     tried: SpeculativeRuns,
 ) -> None:
-    """It has waited for one, so it does not wait as long once more."""
+    """The read barrier has already waited for a primary. Forwarding would wait a second time."""
     tried.error = NoLeaderError()
 
     tried.ask([call(READ)])
@@ -290,7 +291,7 @@ def test_script_at_a_secondary_fails_if_there_is_no_primary(
 def test_secondary_without_a_working_script_worker_forwards_all_scripts(
     tried: SpeculativeRuns,
 ) -> None:
-    """For example because the package lupa is missing here."""
+    """The worker fails to start if, for example, this node lacks the package lupa."""
 
     def fails(attempt: SpeculativeRun) -> None:
         attempt.has_failed = True
@@ -309,7 +310,7 @@ def test_secondary_without_a_working_script_worker_forwards_all_scripts(
 def forwarded(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> SimpleQueue[ScriptRequest]:
-    """Script requests that the server has tried, and left to the primary."""
+    """Return a queue of the script requests that the server has forwarded to the primary."""
     agree_on(node.store, PROGRAM.level)
     jobs: SimpleQueue[ScriptRequest] = SimpleQueue()
     tried = server.service.speculative_runner
@@ -360,7 +361,8 @@ def test_secondary_hands_a_script_that_deletes_many_keys_to_the_primary_early(
     [
         b"redis.call('GET', 'n') return redis.call('INCR', 'n')",
         b"return redis.call('PUBLISH', 'c', 'm')",
-        b"return redis.call('GET', 'expired')",  # the log has to delete it before any client sees that
+        # The primary must log the key's expiry before any client sees the key as missing.
+        b"return redis.call('GET', 'expired')",
         b"while true do end",
     ],
 )
@@ -381,7 +383,6 @@ def test_secondary_writes_nothing_when_it_passes_a_script_on_to_the_primary(
 def test_secondary_runs_queued_scripts_in_one_batch(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each has come with a barrier of its own."""
     turns: list[ScriptBatch] = []
     answer = SpeculativeRunner._send_replies
 
@@ -392,7 +393,7 @@ def test_secondary_runs_queued_scripts_in_one_batch(
     monkeypatch.setattr(SpeculativeRunner, "_send_replies", note)
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
-    with server.service.scripts._changed:  # so that none of them begins yet
+    with server.service.scripts._changed:  # holding this lock keeps any script from starting
         for number in range(5):
             server.service.speculative_runner.submit(
                 [script_request_of(server, b"return %d" % number, ends)]
@@ -427,7 +428,6 @@ def test_secondary_does_not_buffer_the_large_replies_of_many_scripts_all_at_once
 def test_no_two_scripts_on_a_secondary_see_the_same_timestamp(
     server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
 ) -> None:
-    """The timestamps come from the node, which also answers TIME."""
     code = b"local t = redis.call('TIME') assert(redis.call('TIME')[2] == t[2]) return t[1] * 1e6 + t[2]"
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
@@ -438,7 +438,8 @@ def test_no_two_scripts_on_a_secondary_see_the_same_timestamp(
 
     time_replies = {end[0].data for end in found if isinstance(end, list)}
     assert len(time_replies) == 20
-    assert len({time_reply[-3:] for time_reply in time_replies}) == 1  # the digit of this node
+    # The last digit of the microseconds identifies the node, so it is the same in all replies.
+    assert len({time_reply[-3:] for time_reply in time_replies}) == 1
     assert forwarded.empty()
 
 
@@ -450,7 +451,6 @@ def test_no_two_scripts_on_a_secondary_see_the_same_timestamp(
 def test_script_at_a_secondary_sees_each_acknowledged_mset_atomically(
     trio: Cluster,
 ) -> None:
-    """Also if it does not say beforehand which keys it reads."""
     code = "return {redis.call('GET', 'left'), redis.call('GET', 'right')}"
     with trio.resp(trio.primary()) as writer, trio.resp(trio.secondaries()[0]) as reader:
         sha = load(writer, code)
@@ -472,7 +472,7 @@ def test_script_on_a_secondary_can_be_killed_from_another_node(trio: Cluster) ->
     with ExitStack() as stack:
         client, killer = (stack.enter_context(trio.resp(each)) for each in (secondary, other))
         sha = load(client, "while true do end")
-        for _ in range(2):  # the first one may find no process there
+        for _ in range(2):  # the first run may be forwarded, if the secondary has no worker yet
             with ThreadPoolExecutor(1) as threads:
                 endless = threads.submit(client.ask, "EVALSHA", sha, "0")
                 eventually(lambda: killer.ask("SCRIPT", "KILL") == "OK", "it is killed")

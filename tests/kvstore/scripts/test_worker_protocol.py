@@ -1,4 +1,4 @@
-"""Messages to the script worker survive their encoding, and long ones are not copied for it."""
+"""Messages to the script worker round-trip through their encoding, which copies no long values."""
 
 import socket
 import threading

@@ -62,7 +62,7 @@ RARE = [
 ]
 
 
-# The keys of each type, by the first letters of its commands. So collections grow long.
+# The first key number for commands with each prefix. Keeping types apart lets collections grow.
 KEYS = {"H": 0, "SA": 2, "SP": 2, "SM": 2, "R": 4, "L": 4, "Z": 6, "X": 8, "G": 10, "A": 10}
 
 
@@ -80,7 +80,7 @@ def some_command(rng: random.Random) -> Argv:
 
 
 class StoreAndWorker:
-    """A store, and the copy on which scripts would run."""
+    """A store, and the script worker's cached copy of it."""
 
     def __init__(self) -> None:
         self.store = KeyValueStore()
@@ -92,7 +92,7 @@ class StoreAndWorker:
         self.now_ms = NOW
         self.questions_count = 0
         self.answered_bytes = self.answer_bytes_max = self.answer_rows_max = 0
-        self.reports: list[bytes] = []  # of progress
+        self.reports: list[bytes] = []  # the progress reports that the worker has sent
 
     def _ask(self, question: Sequence[Argv]) -> Sequence[Argv]:
         if question[0][0] == b"PROGRESS":
@@ -107,7 +107,7 @@ class StoreAndWorker:
         return answer
 
     def begin(self, *named: bytes) -> None:
-        """Send the copy the new changes and these keys. Then it matches the store."""
+        """Begin a batch: send the worker the latest changes and the ``named`` keys."""
         if not self._sent.is_valid_for(self.store):
             self._sent.close()
             self._sent = SentRows(self.store)
@@ -118,12 +118,13 @@ class StoreAndWorker:
         self.compare()
 
     def is_good(self) -> bool:
-        """Whether scripts may go on with what they have left."""
+        """Return whether the worker's copy can still be used without a reset."""
         return self._sent.is_valid_for(self.store)
 
     def compare(self) -> None:
-        """What the copy has is what the store has."""
-        assert Blocks.get(self._copy._blocks, b"") == self.store.keys.blocks.get(b"")  # the last id
+        """Assert that everything in the worker's copy equals the store."""
+        # The empty key holds the last block id that was handed out.
+        assert Blocks.get(self._copy._blocks, b"") == self.store.keys.blocks.get(b"")
         for copied in self._copy.databases:
             keys = self.store.databases[copied.number]
             for key in copied._known:
@@ -141,14 +142,14 @@ class StoreAndWorker:
                     assert [*getattr(rows, part)] == [*getattr(blocks._rows[number], part)]
 
     def run(self, commands: Sequence[Argv]) -> list[bytes]:
-        """The replies of the copy. Each key that is missing there may bring others."""
+        """Run the commands on the worker's copy, with prefetching on, and return the replies."""
         self._copy.prefetcher.observe_reply([b"key%d" % number for number in range(12)])
         self._context.now_ms, self._context.draws = self.now_ms, (0, 0)
         self._context.next_revision = self.store.revision + 1
         return [encode_reply(self._reply(argv)) for argv in commands]
 
     def call(self, *argv: bytes) -> Reply:
-        """The copy's reply to one command of a script."""
+        """Run one command on the worker's copy, as a script would, and return the reply."""
         reply = self._reply(argv)
         self._copy.observe_reply(0, argv[0].decode(), argv, reply)
         return reply
@@ -165,7 +166,6 @@ class StoreAndWorker:
 def test_data_cached_for_scripts_stays_correct_when_other_clients_write(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The copy has the store's rows, and gives scripts the replies that the store would."""
     monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 400_000)
     rng, turns = random.Random(seed), StoreAndWorker()
     for _ in range(150):
@@ -175,7 +175,7 @@ def test_data_cached_for_scripts_stays_correct_when_other_clients_write(
 
         replies = turns.run(ours)
 
-        if rng.random() < 0.7:  # else their entry does not get into the log
+        if rng.random() < 0.7:  # in the other cases, the script's writes are never committed
             wanted = write(turns.store, *encode_exec([(NO_ENVELOPE, argv) for argv in ours]))
             assert isinstance(wanted, list)
             for argv, reply, want in zip(ours, replies, wanted, strict=True):
@@ -185,7 +185,7 @@ def test_data_cached_for_scripts_stays_correct_when_other_clients_write(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_data_cached_for_scripts_stays_correct_after_scripts_write(seed: int) -> None:
-    """Later scripts of a batch rely on it: down to the last version, expiry and block."""
+    """Later scripts of the same batch read what the earlier ones have left in the cache."""
     rng, turns = random.Random(seed), StoreAndWorker()
     turns.begin()
     for _ in range(150):
@@ -207,8 +207,8 @@ def test_data_cached_for_scripts_stays_correct_after_scripts_write(seed: int) ->
 def test_scripts_see_the_correct_key_sizes_and_key_count_after_each_write(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The copy knows the size of a value, and the number of keys, without having all of them."""
-    monkeypatch.setattr(worker_store_cache, "_QUERY_COST", -9)  # as if there were many keys
+    # Keep the server from sending all key names, as if there were very many keys.
+    monkeypatch.setattr(worker_store_cache, "_QUERY_COST", -9)
     rng, turns = random.Random(seed), StoreAndWorker()
     for _ in range(100):
         others, writes = ([some_command(rng) for _ in range(rng.randrange(20))] for _ in "ab")
@@ -220,7 +220,7 @@ def test_scripts_see_the_correct_key_sizes_and_key_count_after_each_write(
 
         replies = turns.run(ours)
 
-        if rng.random() < 0.7:  # else their entry does not get into the log
+        if rng.random() < 0.7:  # in the other cases, the script's writes are never committed
             wanted = write(turns.store, *encode_exec([(NO_ENVELOPE, argv) for argv in ours]))
             assert isinstance(wanted, list)
             assert replies == [*map(encode_reply, wanted)]
@@ -239,7 +239,7 @@ def test_script_sees_the_correct_size_of_a_long_list_after_ltrim() -> None:
 
 
 def large_store_and_worker() -> StoreAndWorker:
-    """Many keys, and a value of each type in hundreds of blocks."""
+    """Return a store with many keys, and with one value of each type that spans many blocks."""
     turns, names = StoreAndWorker(), [b"%0400d" % number for number in range(1000)]
     pairs = [arg for name in names for arg in (b"1", name)]
     write(turns.store, b"MSET", *(b"%d" % (number // 2) for number in range(6000)))
@@ -278,7 +278,7 @@ SHORT_COMMANDS = [
 def test_cheap_command_on_large_data_is_cheap_in_a_script_too(
     large: StoreAndWorker, command: str
 ) -> None:
-    """Function calls on both sides are counted. A walk through the blocks or keys makes thousands."""
+    """The test counts Python function calls. Walking all blocks or keys would take thousands."""
     large.begin(*map(str.encode, LARGE_KEYS))
 
     with cProfile.Profile() as profile:
@@ -341,7 +341,7 @@ def test_script_that_calls_dbsize_and_then_creates_a_list_sees_the_list() -> Non
 def test_uncommitted_write_of_a_script_does_not_affect_the_next_script() -> None:
     turns = StoreAndWorker()
     turns.begin()
-    # The entry does not get into the log.
+    # These writes reach only the worker's copy, and are never committed.
     turns.run([[b"LLEN", b"list"], [b"SETRANGE", b"string", b"70000", b"x"]])
     write(turns.store, b"RPUSH", b"list", *(b"element %d" % number for number in range(2000)))
     turns.begin()
@@ -361,7 +361,6 @@ def test_uncommitted_write_of_a_script_does_not_affect_the_next_script() -> None
 def test_script_fetches_many_keys_or_list_elements_in_a_few_batches(
     commands: Sequence[str],
 ) -> None:
-    """Numbered keys, and the blocks of a collection. Each round trip costs a script time."""
     turns = StoreAndWorker()
     write(turns.store, b"RPUSH", b"list", *(b"element %d" % number for number in range(5000)))
     turns.begin()
@@ -386,7 +385,7 @@ def test_script_that_pops_job_ids_fetches_the_jobs_in_batches(pop: str) -> None:
 
     for _ in ids:
         reply = turns.call(*pop.format("queue").encode().split())
-        while isinstance(reply, list | tuple):  # ZPOPMIN says the score too
+        while isinstance(reply, list | tuple):  # ZPOPMIN also returns the score
             reply = reply[0]
         assert isinstance(reply, bytes)
         turns.call(b"HGETALL", b"job:" + reply)
@@ -396,7 +395,7 @@ def test_script_that_pops_job_ids_fetches_the_jobs_in_batches(pop: str) -> None:
 
 
 def cache_of(count: int, value: bytes) -> tuple[StoreAndWorker, list[bytes]]:
-    """A store with so many strings and their names, which follow no pattern."""
+    """Return a store with ``count`` strings whose names follow no pattern, and those names."""
     turns, names = StoreAndWorker(), [b"cache:%x" % (at * 7919**3) for at in range(1, count + 1)]
     write(turns.store, b"MSET", *(arg for name in names for arg in (name, value)))
     turns.begin()
@@ -506,7 +505,8 @@ def test_deleting_keys_found_by_a_scan_extends_the_time_limit_of_a_script(listin
     for name in names[1:4]:
         turns.call(b"DEL", name)
         assert turns.reports == [b"DELETIONS"]
-    assert reports_count == (listing == "SCAN 0")  # after a deletion, the page is progress itself
+    # A SCAN page that follows a deletion is itself reported as progress.
+    assert reports_count == (listing == "SCAN 0")
 
 
 @pytest.mark.parametrize("has_names", [False, True], ids=["pages of the server", "cached names"])
@@ -546,7 +546,7 @@ FLUSHES = [
 def test_generic_key_commands_in_scripts_reply_as_the_store_does(
     seed: int, query_cost: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Keys and fields expire between the batches, and some entries get lost."""
+    """Keys and hash fields expire between the batches, and some batches are never committed."""
     monkeypatch.setattr(worker_store_cache, "_QUERY_COST", query_cost)
     rng, turns = random.Random(seed), StoreAndWorker()
 
@@ -572,7 +572,7 @@ def test_generic_key_commands_in_scripts_reply_as_the_store_does(
 
 
 def test_script_worker_prefetches_only_a_few_large_values_at_a_time() -> None:
-    """They would take long, and maybe nobody needs them."""
+    """Fetching large values is slow, and the script may never read them."""
     turns = StoreAndWorker()
     for number in range(200):
         write(turns.store, b"SET", b"job:%d" % number, 50_000 * b"x")
@@ -616,7 +616,6 @@ def test_script_deletes_many_keys_with_few_round_trips_to_the_server(
 def test_commands_run_through_eval_give_the_same_state_hash_as_direct_commands(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """To the last bit, while other clients write between them, and some get no entry."""
     agree_on(node.store, PROGRAM.level)
     rng, store = random.Random(5), KeyValueStore()
     write(store, b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode())
@@ -632,7 +631,8 @@ def test_commands_run_through_eval_give_the_same_state_hash_as_direct_commands(
                     client.eval("return redis.call(unpack(ARGV))", 0, *argv)
             node.refusals = 0
             if len(node.entries) > entries:
-                stamp_ms, _ = decode_payload(node.entries[-1])  # XADD makes an id of it
+                # XADD derives its ids from the entry's timestamp, so both stores need the same one.
+                stamp_ms, _ = decode_payload(node.entries[-1])
                 write(store, *encode_exec([(NO_ENVELOPE, argv)]), stamp_ms=stamp_ms)
 
     assert store.state_hash == node.store.state_hash

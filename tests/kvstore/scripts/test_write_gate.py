@@ -1,4 +1,4 @@
-"""The write gate wakes the event loop exactly if that has held writes back."""
+"""Opening the write gate wakes the event loop if, and only if, the loop has held writes back."""
 
 from __future__ import annotations
 

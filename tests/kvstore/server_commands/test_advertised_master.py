@@ -36,12 +36,12 @@ def member(number: int, *, leads: int = 1, link: str = "up", voter: bool = True)
 
 
 def as_learner(status: MemberStatus) -> MemberStatus:
-    """The same member, as a learner for the applications on its machine."""
+    """Return the same member as a permanent learner."""
     return replace(status, member=status.member._replace(voter=False, stays_learner=True))
 
 
 def status_of(me: int = 1, leads: int = 1, second: MemberStatus | None = None) -> NodeStatus:
-    """Node ``me`` of three sees that this one leads."""
+    """Return the status of node ``me`` in a cluster of three that node ``leads`` leads."""
     members = [member(n, leads=leads, link="up" if n != me else "") for n in (1, 2, 3)]
     if second is not None:
         members[1] = second
@@ -61,7 +61,6 @@ def status_of(me: int = 1, leads: int = 1, second: MemberStatus | None = None) -
 def test_all_nodes_name_the_same_master_even_if_another_node_leads_raft(
     me: int,
 ) -> None:
-    """All nodes say the same, also the two that it is about."""
     advertised = with_advertised_leader(status_of(me, leads=1), "m2")
     assert advertised.leader == member(2).member
     assert [each.is_leader for each in advertised.members] == [False, True, False]
@@ -69,7 +68,7 @@ def test_all_nodes_name_the_same_master_even_if_another_node_leads_raft(
 
 
 def test_no_master_is_reported_to_clients_while_no_leader_is_available() -> None:
-    """What it could name would answer nobody."""
+    """Without a Raft leader, no node could serve the clients that were sent to it."""
     unsure = replace(status_of(me=1, leads=1), is_serving=False)
     leaderless = replace(status_of(me=3), leader=None)
     assert known_primary(with_advertised_leader(unsure, "m2")) is None
@@ -78,19 +77,19 @@ def test_no_master_is_reported_to_clients_while_no_leader_is_available() -> None
 
 @pytest.mark.parametrize("advertised", ["m1", "m2"])
 def test_isolated_secondary_tells_clients_that_it_knows_no_master(advertised: str) -> None:
-    """Not itself either: the others may have chosen another one."""
+    """The node must not even name itself, because the majority may have chosen another master."""
     reported = with_advertised_leader(replace(status_of(me=2), is_serving=False), advertised)
     assert (known_primary(reported), reported.role) == (None, Role.FOLLOWER)
 
 
 def test_clients_see_the_raft_leader_as_master_by_default() -> None:
-    """So it is in a new cluster, and after a restore."""
+    """No master has been advertised yet in a new cluster, or after a restore."""
     status = status_of()
     assert with_advertised_leader(status, "") == with_advertised_leader(status, "gone") == status
 
 
 def test_other_nodes_do_not_list_a_permanent_learner_as_a_replica() -> None:
-    """Its machine may be hidden by a firewall. Its own clients do see it."""
+    """A firewall may hide the learner from other hosts, so only its own clients are told of it."""
     learner = as_learner(member(2))
 
     def seen_by(me: int) -> list[str]:
@@ -105,11 +104,11 @@ def test_other_nodes_do_not_list_a_permanent_learner_as_a_replica() -> None:
 
 
 class LeadingNode(PromptNode):
-    """Sees the members as the test says."""
+    """A node whose view of the cluster's members is set by the test."""
 
     seen = status_of()
     dead: MemberId = ""
-    was_asked = False  # whether that one lives
+    was_asked = False  # whether the server has asked if a member is dead
 
     def status(self) -> NodeStatus:
         return self.seen
@@ -124,7 +123,7 @@ class LeadingNode(PromptNode):
 
 
 class Scene:
-    """Node 1 leads and node 2 is advertised, as ``server`` sees it."""
+    """A server that sees node 1 as the Raft leader, and node 2 as the advertised master."""
 
     def __init__(self, node: LeadingNode, server: TCPServer) -> None:
         self.node = node
@@ -178,7 +177,7 @@ def test_info_sentinel_and_cluster_commands_all_name_the_same_master(
 
 
 def test_sentinel_clients_are_not_told_of_replicas_that_would_refuse_them(tmp_path: Path) -> None:
-    """There are no replicas then: Sentinel's clients would read from them without READONLY."""
+    """Sentinel clients read from replicas without sending READONLY, so they would be refused."""
     node = LeadingNode()
     with serving(node, tmp_path, "--secondaries=refuse") as server, client_of(server) as client:
         agree_on(node.store, PROGRAM.level)
@@ -194,7 +193,7 @@ def test_sentinel_clients_are_not_told_of_replicas_that_would_refuse_them(tmp_pa
 def test_change_of_master_is_published_as_sentinel_events(
     clock: SteppedClock, tmp_path: Path
 ) -> None:
-    """node-redis heeds +slave alone."""
+    """node-redis ignores +switch-master and listens only for +slave, so both are published."""
     node = LeadingNode()
     with serving(node, tmp_path, clock=clock) as server:
         agree_on(node.store, PROGRAM.level)
@@ -216,7 +215,6 @@ def test_change_of_master_is_published_as_sentinel_events(
 
 
 def test_sentinel_master_query_waits_for_the_successor_of_a_dead_master(scene: Scene) -> None:
-    """The dead one would answer nobody."""
     scene.node.dead = "m2"
     client = RawClient(scene.server)
     client.send_lines("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")
@@ -233,7 +231,6 @@ def test_raft_election_alone_does_not_trigger_a_sentinel_failover(scene: Scene) 
 
 
 def test_raft_leader_becomes_the_sentinel_master_if_there_is_no_master_yet(tmp_path: Path) -> None:
-    """But not as long as a member does not know that level."""
     node = LeadingNode()
     with serving(node, tmp_path) as server:
         announcer = MasterAdvertiser(server.service)
@@ -258,7 +255,6 @@ def test_sentinel_master_is_replaced_when_it_is_no_longer_a_voter(
 def test_unhealthy_sentinel_master_is_replaced_only_by_a_healthy_node(
     scene: Scene, sickness: str
 ) -> None:
-    """Sentinel clients would otherwise stay with a node that is slow, or refuses them."""
     scene.node.seen = status_of(second=replace(member(2), **{sickness: True}))
     assert scene.announcer.due_master() == "m1"
     scene.node.seen = replace(scene.node.seen, is_disk_slow=True)
@@ -269,7 +265,7 @@ def test_unhealthy_sentinel_master_is_replaced_only_by_a_healthy_node(
 def test_unreachable_sentinel_master_is_replaced_after_a_timeout(
     scene: Scene, clock: SteppedClock, dead: str, timeout_s: float
 ) -> None:
-    """Not at once: a connection may break, and be there again."""
+    """The timeout gives a briefly broken connection time to come back."""
     for _ in range(2):
         scene.node.seen, scene.node.dead = status_of(second=member(2, link="refused")), dead
         assert scene.announcer.due_master() is None
@@ -284,13 +280,13 @@ def test_unreachable_sentinel_master_is_replaced_after_a_timeout(
 
 
 def test_sentinel_master_is_replaced_while_it_is_receiving_a_snapshot(scene: Scene) -> None:
-    """It refuses its clients meanwhile."""
+    """A node refuses its clients while it receives a snapshot."""
     scene.node.seen = status_of(second=replace(member(2), snapshot=0.5))
     assert scene.announcer.due_master() == "m1"
 
 
 def test_outdated_request_to_change_the_sentinel_master_is_ignored(scene: Scene) -> None:
-    """Two leaders may propose at the same time."""
+    """An old and a new leader may both propose a change."""
     late = advertise_master_request(scene.node.store, "m3")
     scene.advertise("m1")
     write(scene.node.store, *late, stamp_ms=0)
@@ -304,11 +300,11 @@ def test_outdated_request_to_change_the_sentinel_master_is_ignored(scene: Scene)
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True])
 def test_clients_see_a_new_master_only_when_the_old_master_stops(leads: bool) -> None:
-    """Silence causes no election here, so the others can only learn it from its exit."""
+    """Election timeouts are off here, so the other nodes react only to the master's exit."""
     with Cluster(*NO_ELECTIONS) as cluster:
 
         def masters() -> set[int]:
-            """The ports that the nodes name which run."""
+            """Return the ports that the running nodes report for the master."""
             running = filter(cluster.process, cluster.node_ids)
             asked = [b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", b"mymaster"]
             found = set()
@@ -342,7 +338,7 @@ def test_clients_see_a_new_master_only_when_the_old_master_stops(leads: bool) ->
 def test_metrics_omit_the_lag_of_a_disconnected_learner(
     scene: Scene, link: str, is_announced: bool
 ) -> None:
-    """Its machine may be switched off for days. Nobody has to be woken for that."""
+    """A learner's machine may be switched off for days, and that must not trigger an alert."""
     learner = replace(as_learner(member(2, link=link)), lag=10**6)
     scene.node.seen = status_of(second=learner)
 

@@ -1,4 +1,4 @@
-"""Backups that somebody asks a node for."""
+"""Backups that a client requests from a node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raft.core.errors import NoLeaderError
 
 
 def test_secondary_catches_up_with_the_primary_before_taking_a_backup() -> None:
-    """It may be behind the primary, which has answered the writes."""
+    """A secondary may lack writes that the primary has already acknowledged."""
     node, machine = Mock(), Mock()
     node.attach_mock(machine, "machine")
 
@@ -25,7 +25,7 @@ def test_secondary_catches_up_with_the_primary_before_taking_a_backup() -> None:
 
 
 def test_backup_without_a_quorum_requires_the_from_node_flag() -> None:
-    """A file without the last writes looks like any other."""
+    """Such a backup may lack the latest writes, and nothing in the file would show that."""
     node = Mock(read_barrier=Mock(side_effect=NoLeaderError()))
     machine = Mock()
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 
 
 class Clients(NamedTuple):
-    """One at each of three nodes."""
+    """One client for each of three nodes."""
 
     near: RespConnection
     far: RespConnection
@@ -25,7 +25,7 @@ class Clients(NamedTuple):
 
 @pytest.fixture
 def clients(trio: Cluster) -> Iterator[Clients]:
-    """Their names are those of their nodes."""
+    """Yield one client for each node, named after that node."""
     with ExitStack() as stack:
         found = [stack.enter_context(trio.resp(node_id)) for node_id in trio.node_ids]
         for node_id, client in zip(trio.node_ids, found, strict=True):
@@ -35,7 +35,7 @@ def clients(trio: Cluster) -> Iterator[Clients]:
 
 
 def rows(client: RespConnection, *args: str) -> list[dict[str, str]]:
-    """What CLIENT LIST answers about the clients that have a name."""
+    """Return the parsed lines of CLIENT LIST for the clients that have a name."""
     text = client.ask("CLIENT", "LIST", *args)
     assert isinstance(text, bytes), text
     found = [dict(f.split("=", 1) for f in row.split()) for row in text.decode().splitlines()]
@@ -43,7 +43,7 @@ def rows(client: RespConnection, *args: str) -> list[dict[str, str]]:
 
 
 def client_count(client: RespConnection) -> int:
-    """How many are connected, to all nodes."""
+    """Count the clients of all nodes."""
     return str(client.ask("CLIENT", "LIST")).count("id=")
 
 
@@ -57,7 +57,7 @@ def address_of(client: RespConnection) -> str:
 
 
 def is_cut_off(client: RespConnection) -> bool:
-    """Whether its node ends the connection. Fails if that takes long."""
+    """Return whether the node closes this connection without sending anything more."""
     return not [*client.replies()]
 
 
@@ -89,9 +89,10 @@ def test_commands_aimed_at_a_client_of_a_hung_node_return_an_error(
         reply = clients.near.ask("CLIENT", *args)
         assert isinstance(reply, OutcomeUnknownError)
         assert "node3 did not answer" in str(reply)
-    assert clients.near.ask("CLIENT", "UNBLOCK", id_of(clients.far)) == 0  # it does not wait
+    # A command for a client of a healthy node does not wait for the hung node.
+    assert clients.near.ask("CLIENT", "UNBLOCK", id_of(clients.far)) == 0
     assert clients.near.ask("CLIENT", "KILL", "ID", id_of(clients.far)) == 1
-    # Nobody is asked about the own node's clients, whether they are spared or gone.
+    # Commands for this node's own clients involve no other node, even if the client is gone.
     assert clients.near.ask("CLIENT", "KILL", "ID", id_of(clients.near)) == 0
     with trio.resp("node1") as gone:
         number = id_of(gone)
@@ -145,7 +146,7 @@ def test_client_kill_in_a_transaction_reaches_other_nodes(clients: Clients) -> N
 
 
 def redirect(reader: RespConnection, listener: RespConnection) -> str:
-    """Redirect the reader's invalidations to the listener; returns the listener's id."""
+    """Redirect the reader's invalidations to the listener, and return the listener's id."""
     number = id_of(listener)
     listener.ask("SUBSCRIBE", "__redis__:invalidate")
     assert reader.ask("CLIENT", "TRACKING", "ON", "REDIRECT", number) == "OK"
@@ -169,7 +170,7 @@ def test_cache_invalidations_can_be_redirected_to_a_client_on_another_node(
 def test_client_is_disconnected_when_the_node_that_sends_its_invalidations_dies(
     trio: Cluster, clients: Clients
 ) -> None:
-    """Else it would trust for ever what was read there."""
+    """A client that stayed connected would keep stale values in its cache forever."""
     redirect(clients.near, clients.far)
 
     trio.kill("node1")

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 @pytest.fixture
 def clients(trio: Cluster) -> Iterator[dict[str, RespConnection]]:
-    """One at each node, the primary's first."""
+    """Yield one client for each node, the primary's first."""
     primary = trio.primary()
     connections = {each: trio.resp(each) for each in (primary, *trio.others(primary))}
     for connection in connections.values():
@@ -37,7 +37,7 @@ def address_of(client: RespConnection) -> bytes:
 
 
 def slow(client: RespConnection, *args: str) -> list[Any]:
-    """The slow log entries with these arguments, as this node reports them."""
+    """Return the slow log entries with these arguments, as this client's node reports them."""
     rows: Any = client.ask("SLOWLOG", "GET", "-1")
     return [row for row in rows if row[3] == [arg.encode() for arg in args]]
 
@@ -45,7 +45,7 @@ def slow(client: RespConnection, *args: str) -> list[Any]:
 def test_slowlog_at_any_node_shows_each_command_once_with_its_client(
     clients: dict[str, RespConnection],
 ) -> None:
-    """Every node does a write, and takes long for it: the client is at one of them."""
+    """Every node applies each write, but only the client's node may report it."""
     log_everything(clients)
     for node_id, client in clients.items():
         client.ask("GET", node_id)
@@ -106,7 +106,6 @@ def test_slowlog_still_shows_entries_from_healthy_nodes_while_one_node_hangs(
 def test_running_function_can_be_seen_and_killed_from_any_node(
     trio: Cluster, clients: dict[str, RespConnection]
 ) -> None:
-    """The primary runs it, whoever has called it."""
     code = "#!lua name=endless\nredis.register_function('Turn', function() while true do end end)"
     assert clients[trio.primary()].ask("FUNCTION", "LOAD", "REPLACE", code) == b"endless"
     callers = [*clients]
@@ -126,7 +125,6 @@ def test_running_function_can_be_seen_and_killed_from_any_node(
 def test_acl_log_at_any_node_shows_the_denials_of_all_nodes(
     trio: Cluster, clients: dict[str, RespConnection]
 ) -> None:
-    """With the last one first, until they are forgotten."""
     first, *_, last = clients.values()
     first.ask("ACL", "LOG", "RESET")
     first.ask("ACL", "SETUSER", "guest", "on", "nopass", "+get", "~own")

@@ -15,7 +15,6 @@ from tests.support.in_process.prompt_node import RawClient, agree_on, client_of,
 
 
 def test_config_set_with_one_invalid_value_changes_nothing(server: TCPServer) -> None:
-    """All or nothing, with Redis' own texts."""
     with client_of(server) as client:
         assert client.config_set("maxmemory", "1gb", "maxclients", 7)
         assert client.config_get("MAXmemory", "maxc*") == {
@@ -84,7 +83,6 @@ def test_refused_config_set_explains_why(server: TCPServer, line: str, error: st
 def test_config_get_returns_what_config_set_was_given(
     server: TCPServer, name: str, value: str
 ) -> None:
-    """Some of these mean nothing here, and no value of theirs does harm."""
     root = logging.getLogger()
     level = root.level
     with client_of(server) as client:
@@ -103,7 +101,7 @@ def test_config_set_maxmemory_above_host_memory_logs_a_warning(
 
 
 def test_config_aliases_return_the_same_value(server: TCPServer) -> None:
-    """ioBroker sets the older name of this one whenever it connects."""
+    """ioBroker sets ``lua-time-limit``, an old alias, whenever it connects."""
     with client_of(server) as client:
         assert client.config_set("lua-time-limit", 10_000)
         assert client.config_set("hash-max-listpack-value", 7)
@@ -115,7 +113,6 @@ def test_config_aliases_return_the_same_value(server: TCPServer) -> None:
 def test_config_get_returns_each_name_once_as_the_client_spelled_it(
     server: TCPServer,
 ) -> None:
-    """Of a pattern all names come but those that are there already."""
     with client_of(server) as client:
         found = client.config_get("SLAVEOF", "*of", "slaveof", "nosuch")
 
@@ -123,7 +120,6 @@ def test_config_get_returns_each_name_once_as_the_client_spelled_it(
 
 
 def test_config_size_units_k_m_g_are_decimal_as_in_redis(server: TCPServer) -> None:
-    """So it is in Redis: 1k is 1000, and 1kb 1024."""
     with client_of(server) as client:
         assert client.config_set("maxmemory", "5g", "repl-backlog-size", "5gb")
         found = client.config_get("maxmemory", "repl-backlog-size")
@@ -142,7 +138,6 @@ def test_config_set_treats_an_empty_size_as_0(server: TCPServer) -> None:
 def test_size_of_the_replication_backlog_is_reported_in_bytes(
     server: TCPServer,
 ) -> None:
-    """Tools compare it with what they wanted."""
     with client_of(server) as client:
         assert client.config_set("repl-backlog-size", "10mb")
         assert client.config_get("repl-backlog-size") == {"repl-backlog-size": "10485760"}
@@ -156,7 +151,6 @@ def test_config_set_accepts_every_value_that_config_get_returns(server: TCPServe
 
 
 def test_config_set_accepts_but_ignores_weaker_durability_settings(server: TCPServer) -> None:
-    """And what was promised stays."""
     with client_of(server) as client:
         assert client.config_set("appendonly", "no", "appendfsync", "everysec")
         found = client.config_get("appendonly", "appendfsync")
@@ -167,7 +161,7 @@ def test_config_set_accepts_but_ignores_weaker_durability_settings(server: TCPSe
 def test_low_tcp_keepalive_setting_puts_no_time_limit_on_slow_readers(
     server: TCPServer,
 ) -> None:
-    """Firewalls forget silent connections, so people set it low."""
+    """Operators set a low keepalive because firewalls drop idle connections."""
     with client_of(server) as client:
         assert client.config_set("tcp-keepalive", 5)
     with connect(server):
@@ -181,7 +175,7 @@ def test_low_tcp_keepalive_setting_puts_no_time_limit_on_slow_readers(
             for option in (socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT)
         )
         assert idle_s <= 5
-        assert read_ms == 0  # no limit
+        assert read_ms == 0  # 0 means no limit
 
 
 def test_idle_timeout_closes_ordinary_clients_but_not_subscribers(

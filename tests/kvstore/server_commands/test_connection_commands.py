@@ -1,4 +1,4 @@
-"""CLIENT: who is connected, whom to cut off, and who wants no replies."""
+"""CLIENT subcommands that list, kill, pause and unblock clients, and turn their replies off."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, connect
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
-# Of Redis 7.0.15.
+# The fields of CLIENT LIST in Redis 7.0.15.
 FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem
     rbs rbp obl oll omem tot-mem events cmd user redir resp"""
 
@@ -25,7 +25,6 @@ FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbu
 def test_client_list_shows_the_redis_fields_for_each_client(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
-    """In the fields that libraries read, and by kind or number."""
     agree_on(node.store, PROGRAM.level)
     listener = RawClient(server)
     listener.send_lines("SUBSCRIBE news")
@@ -48,7 +47,6 @@ def test_client_list_shows_the_redis_fields_for_each_client(
 
 
 def test_unknown_subcommand_cannot_inject_a_line_into_client_list(server: TCPServer) -> None:
-    """Each client has one line, and its command is the last field but two."""
     with connect(server) as sock, client_of(server) as client:
         sock.sendall(encode_request([b"CLIENT", b"x\nid=7 addr=10.0.0.1:1 name=forged"]))
         assert sock.recv(1000).startswith(b"-ERR")
@@ -57,7 +55,6 @@ def test_unknown_subcommand_cannot_inject_a_line_into_client_list(server: TCPSer
 
 
 def test_client_kill_closes_clients_by_address_or_type(server: TCPServer) -> None:
-    """The one that asks is spared unless it says otherwise, and gets its answer even then."""
     victim, bystander = connect(server), connect(server)
     host, port = victim.getsockname()
     with client_of(server) as client:
@@ -76,7 +73,6 @@ def test_client_kill_closes_clients_by_address_or_type(server: TCPServer) -> Non
 
 
 def test_client_kill_filters_by_user_maxage_and_laddr(server: TCPServer) -> None:
-    """Filters of Redis 7.0, and MAXAGE of 7.4: whoever is connected at least so long."""
     victim = connect(server)
     host, port = server.socket.getsockname()
     with client_of(server) as client:
@@ -92,7 +88,7 @@ def test_client_kill_filters_by_user_maxage_and_laddr(server: TCPServer) -> None
 
         assert client.execute_command("CLIENT KILL", "LADDR", f"{host}:{port}") == 1
         assert victim.recv(1) == b""
-        # Its own thread removes a killed client. Until then, another KILL would count it again.
+        # A killed client is removed by its own thread. Until then, another KILL would count it too.
         eventually(lambda: len(client.client_list()) == 1, "it is gone from the list")
         victim = connect(server)
         assert client.execute_command("CLIENT KILL", "USER", "default") == 1
@@ -114,7 +110,6 @@ def test_client_kill_filters_by_user_maxage_and_laddr(server: TCPServer) -> None
 def test_pausing_writes_does_not_block_reads(
     server: TCPServer, node: PromptNode, lines: list[str], at_once: str, later: str
 ) -> None:
-    """A write waits on every request path. The longer of two pauses counts."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as operator:
         assert operator.execute_command("CLIENT PAUSE 100000 WRITE") == "OK"
@@ -126,14 +121,14 @@ def test_pausing_writes_does_not_block_reads(
         eventually(lambda: operator.info("clients")["blocked_clients"] == 1, "it waits")
         assert operator.get("n") is None
         waiting = next(row["id"] for row in operator.client_list() if "b" in row["flags"])
-        assert operator.client_unblock(waiting) == 0  # as that is for WAIT
+        assert operator.client_unblock(waiting) == 0  # CLIENT UNBLOCK does not end a pause.
 
         assert operator.client_unpause()
         writer.expect(later)
 
 
 def test_user_cannot_be_created_through_the_peer_port(server):
-    """Whoever has a member's address could relay the handshake of a node."""
+    """An attacker at a member's address could relay a node's handshake to reach this port."""
     assert b'"commands"' in answer_admin_request(server.service, b"ACL SETUSER eve on nopass +@all")
 
     assert server.service.access.find_user("eve") is None
@@ -142,7 +137,6 @@ def test_user_cannot_be_created_through_the_peer_port(server):
 def test_operator_can_still_check_status_and_unpause_while_clients_are_paused(
     server: TCPServer,
 ) -> None:
-    """STATUS is what operators and other nodes ask. And the one who paused can take it back."""
     with client_of(server) as operator:
         operator.execute_command("CLIENT PAUSE 100000")
         reader = RawClient.__new__(RawClient)
@@ -160,7 +154,7 @@ def test_operator_can_still_check_status_and_unpause_while_clients_are_paused(
 def test_paused_write_of_a_killed_client_is_not_executed(
     server: TCPServer,
 ) -> None:
-    """That may be why the operator has paused them."""
+    """An operator may pause writes precisely in order to kill a client before its write runs."""
     with client_of(server) as operator:
         operator.execute_command("CLIENT PAUSE 100000 WRITE")
         writer = RawClient(server)
@@ -177,7 +171,7 @@ def test_paused_write_of_a_killed_client_is_not_executed(
 def test_paused_writes_are_refused_when_the_node_shuts_down(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """The pause holds at the other nodes too, so their writes must not execute here."""
+    """The pause applies to the whole cluster, so a shutdown must not release the waiting writes."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     client.send_lines("CLIENT PAUSE 100000 WRITE", "INCR n", "INCR n")
@@ -190,7 +184,6 @@ def test_paused_writes_are_refused_when_the_node_shuts_down(
 
 
 def test_client_unblock_ends_a_blocked_wait_command(server: TCPServer) -> None:
-    """WAIT is the only command here that blocks."""
     waiter = RawClient(server)
     with client_of(server) as client:
         number = next(c.id for c in server.service.clients.values())
@@ -204,7 +197,6 @@ def test_client_unblock_ends_a_blocked_wait_command(server: TCPServer) -> None:
 
 
 def test_requests_still_run_while_replies_are_turned_off(server: TCPServer) -> None:
-    """Also those that came with the one that turns replies on again."""
     client = RawClient(server)
     client.send_lines(
         "CLIENT REPLY OFF", "INCR n", "GET n", "NOSUCH", "INCR n", "CLIENT REPLY ON", "GET n"
@@ -220,7 +212,6 @@ def test_requests_still_run_while_replies_are_turned_off(server: TCPServer) -> N
 
 
 def test_client_can_skip_the_reply_to_its_next_request(server: TCPServer) -> None:
-    """Nor has CLIENT REPLY SKIP itself."""
     client = RawClient(server)
     client.send_lines("CLIENT REPLY SKIP", "INCR n", "INCR n")
     client.expect(":2")
@@ -242,7 +233,7 @@ def test_client_reply_skip_command_has_no_effect_while_replies_are_off(
 
 
 def test_client_setname_rejects_an_overlong_name(server: TCPServer) -> None:
-    """ACL LOG and the slow log keep copies of it."""
+    """ACL LOG and the slow log keep copies of the name, so its length must be bounded."""
     with connect(server) as sock:
         sock.sendall(encode_request([b"CLIENT", b"SETNAME", b"n" * (NAME_BYTES_MAX + 1)]))
         assert sock.recv(1000).startswith(b"-ERR a client name may have")

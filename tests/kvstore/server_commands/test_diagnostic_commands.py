@@ -37,14 +37,12 @@ from tests.support.processes.cluster import eventually
     ],
 )
 def test_monitor_quotes_arguments_as_redis_does(arg: bytes, shown: str) -> None:
-    """So that a line stays a line."""
     assert quoted(arg).decode() == shown
 
 
 def test_monitor_command_streams_requests_until_the_connection_is_reset(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Requests of all clients, on every request path."""
     agree_on(node.store, PROGRAM.level)
     watcher, other = RawClient(server), RawClient(server)
     watcher.send_lines("MONITOR")
@@ -66,7 +64,7 @@ def test_monitor_command_streams_requests_until_the_connection_is_reset(
 
 
 def seen_by(watcher: RawClient, count: int) -> list[str]:
-    """The next lines of MONITOR, each as the database and the request."""
+    """Read ``count`` lines of MONITOR, and return the database and the command of each."""
     lines = [watcher.file.readline().decode() for _ in range(count)]
     pattern = r'\+\d+\.\d{6} \[(\d+) 127\.0\.0\.1:\d+\] (".*")\r\n'
     return [" ".join(match.groups()) for line in lines if (match := re.fullmatch(pattern, line))]
@@ -75,7 +73,7 @@ def seen_by(watcher: RawClient, count: int) -> list[str]:
 def test_monitor_shows_executed_commands_but_not_refused_or_discarded_ones(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """What only operators may send is not shown either. All this is as in Redis."""
+    """As in Redis, admin commands such as CONFIG are not shown either."""
     agree_on(node.store, PROGRAM.level)
     watcher, other = RawClient(server), RawClient(server)
     watcher.send_lines("MONITOR")
@@ -116,7 +114,7 @@ def test_monitor_shows_a_blocking_command_as_soon_as_it_blocks(
 
 
 def test_monitor_client_cannot_access_the_keyspace(server: TCPServer) -> None:
-    """A second MONITOR has no answer."""
+    """As in Redis, a second MONITOR gets no reply."""
     watcher = RawClient(server)
     watcher.send_lines("MONITOR", "MONITOR", "GET k", "PING")
 
@@ -129,7 +127,7 @@ def test_monitor_client_cannot_access_the_keyspace(server: TCPServer) -> None:
 def test_long_argument_is_escaped_piece_by_piece_for_the_monitor_command(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a whole, one of 60 MB would stop all threads for seconds, and the primary would be replaced."""
+    """Escaping 60 MB at once would stall all threads for seconds, and cause a failover."""
     lengths: list[int] = []
 
     def noted(arg: bytes) -> bytes:
@@ -148,7 +146,6 @@ def test_long_argument_is_escaped_piece_by_piece_for_the_monitor_command(
 
 
 def test_slowlog_redacts_passwords(clock: SteppedClock, server: TCPServer) -> None:
-    """What counts is the work: a client that waits keeps nobody busy."""
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0)
         secret = "CONFIG SET timeout 0 requirepass"
@@ -170,7 +167,6 @@ def test_slowlog_redacts_passwords(clock: SteppedClock, server: TCPServer) -> No
 def test_slowlog_records_scripts_with_their_client_name(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Alone or in a transaction, each under its own name and that of its client."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.client_setname("me")
@@ -187,7 +183,7 @@ def test_slowlog_records_scripts_with_their_client_name(
 def test_slowlog_shows_a_served_blpop_as_the_client_sent_it(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """The log of the cluster has it inside of another command."""
+    """The Raft log wraps BLPOP in an internal command, which the slow log must not show."""
     agree_on(node.store, PROGRAM.level)
     waiting = RawClient(server)
     waiting.send_lines("BLPOP l 0")
@@ -203,7 +199,6 @@ def test_slowlog_shows_a_served_blpop_as_the_client_sent_it(
 def test_slowlog_shows_the_commands_of_a_transaction_instead_of_exec(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """As Redis does, and not the command that holds them in the log of the cluster."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0)
@@ -255,7 +250,7 @@ def test_slowlog_redacts_the_payload_of_internal_commands() -> None:
 
 
 def test_looking_up_client_addresses_does_not_block_new_slowlog_entries() -> None:
-    """The thread that applies entries writes into it."""
+    """The thread that applies Raft entries writes to the slow log, and must never wait for it."""
     log, long_key = SlowLog(), b"k" * 500
     log.record(1.0, [[b"SET", long_key, b"1"]], index=1)
     log.record(1.0, [[b"SET", b"a", b"1"]], index=2)
@@ -273,7 +268,6 @@ def test_looking_up_client_addresses_does_not_block_new_slowlog_entries() -> Non
 
 
 def test_slowlog_keeps_only_the_newest_slow_commands(server: TCPServer) -> None:
-    """With the newest first, for as many as were asked for, until they are forgotten."""
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0, "slowlog-max-len", 3)
         assert client.config_get("slowlog*") == {
@@ -301,7 +295,6 @@ def test_slowlog_get_rejects_extra_arguments(server: TCPServer) -> None:
 
 
 def test_latency_commands_report_spikes_once_a_threshold_is_set(server: TCPServer) -> None:
-    """None before a threshold was set."""
     with client_of(server) as client:
         client.get("k")
         assert client.execute_command("LATENCY LATEST") == []

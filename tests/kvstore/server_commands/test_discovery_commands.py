@@ -1,4 +1,4 @@
-"""The notifications that Sentinel clients get when another node leads."""
+"""The notifications that Sentinel clients get when the leader changes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class FollowingNode(PromptNode):
         return replace(super().status(), role=Role.FOLLOWER, leader=self.leader)
 
     def set_leader(self, number: int) -> None:
-        """This one leads now."""
+        """Make node ``number`` the leader."""
         self.leader = Member(str(number), "", f"10.0.0.{number}", 6379, 16379, voter=True)
         self.driver.leader_changes += 1
 
@@ -33,7 +33,6 @@ class FollowingNode(PromptNode):
 def test_leader_change_is_published_as_a_sentinel_failover_event(
     clock: SteppedClock, tmp_path: Path
 ) -> None:
-    """Also those of a secondary, and those who know no channel by its name."""
     node = FollowingNode()
     with serving(node, tmp_path, "--service-name=accounts", clock=clock) as server:
         by_name, by_pattern = RawClient(server), RawClient(server)
@@ -51,21 +50,22 @@ def test_leader_change_is_published_as_a_sentinel_failover_event(
 
         node.set_leader(1)
         expect("accounts 10.0.0.1 6379 10.0.0.1 6379")
-        node.leader = None  # an election
+        node.leader = None  # an election is in progress
         clock.advance(0)
         node.set_leader(2)
         expect("accounts 10.0.0.1 6379 10.0.0.2 6379")
-        node.set_leader(2)  # again, in another term: no news
+        node.set_leader(2)  # the same leader in a new term causes no event
         clock.advance(0)
         node.set_leader(3)
         expect("accounts 10.0.0.2 6379 10.0.0.3 6379")
-        node.driver.leader_changes += 1  # another one led for less than a polling interval
+        # Another node was the leader, but too briefly for the server to see it.
+        node.driver.leader_changes += 1
         node.set_leader(3)
         expect("accounts 10.0.0.3 6379 10.0.0.3 6379")
 
 
 def test_client_cannot_publish_a_fake_sentinel_failover_event(tmp_path: Path) -> None:
-    """It could lead all of Sentinel's clients to another server."""
+    """A fake event could send all Sentinel clients to another server."""
     claim = ("+switch-master", "mymaster 10.0.0.1 6379 10.0.0.9 6379")
     with (
         serving(PromptNode(), tmp_path) as server,

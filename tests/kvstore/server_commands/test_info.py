@@ -1,4 +1,4 @@
-"""INFO: which sections and fields there are, and that what they say is true."""
+"""INFO has the expected sections and fields, and their values are correct."""
 
 from __future__ import annotations
 
@@ -78,7 +78,8 @@ def test_info_has_every_redis_exporter_field_except_documented_omissions(
     wanted = {name: reason for name, *reason in rows}
     found = {*client.info("everything")}
     node.is_leader = False
-    found |= {*client.info("everything"), "master_host", "master_port"}  # it has no master
+    # The fake node knows no master, so INFO omits these two fields.
+    found |= {*client.info("everything"), "master_host", "master_port"}
 
     assert {name for name, reason in wanted.items() if not reason} <= found
     assert found.isdisjoint(name for name, reason in wanted.items() if reason)
@@ -90,12 +91,13 @@ def test_info_has_every_redis_exporter_field_except_documented_omissions(
 def test_network_stats_count_request_and_reply_bytes(
     server: TCPServer,
 ) -> None:
-    with connect(server) as sock:  # whose PING was read, so it is counted
+    with connect(server) as sock:  # connect() sends a PING, so take the baseline after it
         traffic = server.service.statistics.traffic
         received_before, sent_before = traffic.received.totals(), traffic.sent.totals()
         sock.sendall(b"*2\r\n$4\r\nECHO\r\n$2\r\nab\r\n")
         assert sock.recv(100) == b"$2\r\nab\r\n"
-        sock.sendall(b"*1\r\n$4\r\nPING\r\n")  # by its reply, the one before it is counted
+        # Once this PING is answered, the reply to ECHO has been counted.
+        sock.sendall(b"*1\r\n$4\r\nPING\r\n")
         assert sock.recv(100) == b"+PONG\r\n"
 
     received_bytes, receives_count = traffic.received.totals()
@@ -114,10 +116,9 @@ def test_network_stats_do_not_count_a_zero_byte_send() -> None:
 def test_info_counts_a_blocked_client_until_it_is_served_or_disconnects(
     server: TCPServer, client: redis.Redis
 ) -> None:
-    """Those with a time limit count once more."""
     with connect(server) as forever, connect(server) as limited:
         forever.sendall(b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$1\r\n0\r\n")
-        while blocked(server) < 1:  # so that it is first in the queue
+        while blocked(server) < 1:  # so that this client is first in the queue
             pass
         limited.sendall(b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$2\r\n99\r\n")
         while blocked(server) < 2:
@@ -137,7 +138,6 @@ def test_info_counts_a_blocked_client_until_it_is_served_or_disconnects(
 def test_commandstats_has_a_line_per_known_subcommand(
     client: redis.Redis,
 ) -> None:
-    """As in Redis. An unknown subcommand gets none."""
     client.set("a", "x")
     client.config_get("maxmemory")
     client.object("encoding", "a")
@@ -152,7 +152,7 @@ def test_commandstats_has_a_line_per_known_subcommand(
 def test_latencystats_shows_rare_slow_reads_only_in_the_top_percentile(
     server: TCPServer, client: redis.Redis
 ) -> None:
-    """The figures are the upper bounds of buckets that double in size."""
+    """The reported percentiles are the upper bounds of buckets that double in size."""
     server.service.statistics.reads.reset()
     server.service.statistics.reads.record(100e-6, 990)
     server.service.statistics.reads.record(0.1, 10)
@@ -190,7 +190,7 @@ def test_time_spent_above_maxmemory_adds_up_over_separate_periods() -> None:
 
 
 def test_resetting_statistics_while_they_are_being_updated_does_not_crash() -> None:
-    """CONFIG RESETSTAT runs on another thread than the sampler, whose failure stops the node."""
+    """CONFIG RESETSTAT may race with the sampling thread, and an exception there stops the node."""
 
     def read_clock() -> float:
         if has_begun:
@@ -229,7 +229,7 @@ def test_errorstats_tolerates_scripts_adding_error_codes_concurrently(
 
 
 def test_script_cache_stats_do_not_need_the_store_lock(server: TCPServer, node: PromptNode) -> None:
-    """ioredis sends INFO whenever it connects."""
+    """ioredis sends INFO whenever it connects, so INFO must not wait for a busy store."""
     with node.machine.lock:
         usage = in_thread(server.service.scripts.cache.usage)
         assert usage.result(WAIT_TIMEOUT_S) == (0, 0)

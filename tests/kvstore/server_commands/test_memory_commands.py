@@ -39,7 +39,7 @@ def small_sample(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def admin(server: TCPServer) -> Iterator[Any]:
-    """A client of an empty server."""
+    """Yield a client of an empty server."""
     agree_on(server.service.store, PROGRAM.level)
     with client_of(server) as client:
         yield client
@@ -47,7 +47,7 @@ def admin(server: TCPServer) -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def filled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """A client of a server where two lists hold half of the data. Tests leave it unchanged."""
+    """Yield a client of a server where two lists hold half of the data. Tests must not write."""
     with serving(PromptNode(), tmp_path_factory.mktemp("node")) as server:
         agree_on(server.service.store, PROGRAM.level)
         with client_of(server) as client:
@@ -89,7 +89,7 @@ def report_of(
 
 
 def column(report: Document, table: str, field: str = "keys") -> dict[object, int]:
-    """A field of each row, by the row's name."""
+    """Return one field of each row of a table in the report, keyed by the row's name."""
     return {next(iter(row.values())): row[field] for row in report[table]}
 
 
@@ -105,7 +105,8 @@ def test_memory_report_has_exact_totals_when_all_keys_are_scanned(filled: Any) -
 
     assert not report["is_sample"]
     assert report["examined_keys"] == report["total"]["keys"] == SMALL_COUNT + 8
-    assert 0 <= report["data_bytes"] - report["total"]["bytes"] < 1000  # the system's own keys
+    # The difference is the size of the internal system keys.
+    assert 0 <= report["data_bytes"] - report["total"]["bytes"] < 1000
     assert report["total"]["keys_without_ttl"] == SMALL_COUNT * 3 // 4 + 8
     assert column(report, "databases") == {0: SMALL_COUNT + 4, 3: 4}
     others = dict.fromkeys(("hash", "set", "zset", "stream"), 1)
@@ -116,7 +117,7 @@ def test_memory_report_has_exact_totals_when_all_keys_are_scanned(filled: Any) -
     )
 
 
-@pytest.mark.parametrize("count", [3, 1500])  # inline, and in blocks
+@pytest.mark.parametrize("count", [3, 1500])  # the larger value is stored in blocks
 def test_memory_report_shows_the_length_of_each_large_collection(admin: Any, count: int) -> None:
     names = [f"{n:050}" for n in range(count)]
     admin.rpush("list", *names)
@@ -156,7 +157,7 @@ def test_sampled_memory_report_comes_close_to_a_full_scan(filled: Any) -> None:
     assert largest(report)[:4] == ["queue:video", "queue:mail", "string-in-blocks", "inline-string"]
     assert column(report, "databases") == column(exact, "databases")
     assert column(report, "types", "bytes")["list"] == column(exact, "types", "bytes")["list"]
-    # Three standard errors for the 750 sessions in the sample.
+    # The sample has about 750 ``session:`` keys, so 10% is three standard errors.
     assert column(report, "prefixes", "bytes") == pytest.approx(
         column(exact, "prefixes", "bytes"), rel=0.1
     )
@@ -194,7 +195,7 @@ def test_memory_report_gives_a_large_unprefixed_key_its_own_row(admin: Any) -> N
 
 
 def test_memory_report_counts_each_unchanged_key_once_despite_concurrent_writes(admin: Any) -> None:
-    """The table is split into shards meanwhile."""
+    """The new keys make the hash table split into shards during the scan."""
     set_all(admin, (f"stays:{n}" for n in range(5000)))
     set_all(admin, (f"goes:{n}" for n in range(2000)))
     pages = count()
@@ -233,7 +234,7 @@ def test_memory_report_shows_maxmemory_and_the_hit_rate(admin: Any) -> None:
 def test_memory_report_examines_a_limited_number_of_keys_at_a_time(
     filled: Any, scans_all: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Under the store lock."""
+    """Each page of keys is examined under the store lock, so pages must be small."""
     sizes = Mock(wraps=key_sizes._sizes)
     monkeypatch.setattr(key_sizes, "_sizes", sizes)
 
@@ -260,13 +261,14 @@ def test_search_for_large_values_returns_each_key_exactly_once(
 
     assert sorted(key for page in pages for key in page) == sorted(large)
     assert max(map(len, pages)) <= 7
-    assert len(pages) > small_count // 200  # a step probes few keys, even if it finds none
+    # Each step examines only a few keys, even if none of them is large.
+    assert len(pages) > small_count // 200
 
 
 def test_memory_report_tracks_a_limited_number_of_key_prefixes(
     admin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A hundred young collections lead to a full one, which visits every block of every list."""
+    """The report must also trigger few garbage collections: a full one visits all of the data."""
     monkeypatch.setattr(memory_report, "_TRACKED_PREFIXES_MAX", 1500)
     monkeypatch.setattr(memory_report, "_COMPACTED_PREFIXES_MAX", 100)
     tracked, collections = [], []
@@ -288,14 +290,14 @@ def test_memory_report_tracks_a_limited_number_of_key_prefixes(
 
     assert max(tracked) < 1500 + 2 * PAGE_KEYS
     assert column(report, "prefixes") == {"": 10_000, "job:": 1000}
-    assert collections[-1] - collections[0] <= 2  # of more than twenty pages
+    assert collections[-1] - collections[0] <= 2  # the scan has more than twenty pages
 
 
 def test_memory_report_does_not_affect_key_access_statistics(
     server: TCPServer, admin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run(admin, ["SET 0 v", "SETRANGE large 100000 x"])
-    admin.ping()  # a request is recorded after its reply
+    admin.ping()  # the writes above are recorded only after their replies
     monkeypatch.setattr(type(server.service.machine.key_access), "record", record := Mock())
 
     report_of(admin)
@@ -327,7 +329,7 @@ def test_memory_report_names_only_keys_that_the_user_may_read(
 
     with redis.Redis(port=port, username="ann", password="pw") as ann:
         ann.execute_command("MEMORY", "OVERVIEW")
-        admin.acl_log_reset()  # of the library's greeting
+        admin.acl_log_reset()  # drop the denials that redis-py's handshake has caused
         report = report_of(ann)
 
     assert largest(report) == names
@@ -351,7 +353,6 @@ def test_memory_report_includes_earlier_writes_of_the_same_pipeline(
 
 @pytest.mark.usefixtures("real_time")
 def test_memory_scan_in_a_script_is_refused(admin: Any) -> None:
-    """A script must give the same result on every node."""
     with pytest.raises(redis.ResponseError, match="command"):
         admin.eval("return redis.call('MEMORY', 'SCAN', 0, 0)", 0)
 

@@ -1,4 +1,4 @@
-"""What INFO and STATUS say of a node that can't serve, or is in the middle of an entry."""
+"""What INFO and STATUS report while a node cannot serve, or is applying a log entry."""
 
 from __future__ import annotations
 

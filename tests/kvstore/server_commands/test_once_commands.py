@@ -24,7 +24,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(params=["primary", "secondary"])
 def connect(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Callable[..., Wire]]:
-    """Connects to the same node each time."""
+    """Yield a function that opens connections, by default all to the same node."""
     cluster.reset()
     primary = cluster.primary()
     node = next(n for n in cluster.nodes if (n is primary) == (request.param == "primary"))
@@ -47,7 +47,7 @@ class Probed:
         (self.token,) = self.wire.ask("ONCE ID")
 
     def until(self, holds: Callable[..., object], mode: str = "READ") -> list[int]:
-        """Probe until ``holds(is_executing, received, sent)``, and return those."""
+        """Probe until ``holds(is_executing, received, sent)`` is true, and return the reply."""
 
         def probe() -> Any:
             [[found]] = self.prober.ask(f"ONCE PROBE {mode} {self.token}")

@@ -1,4 +1,4 @@
-"""ONCE PROBE STATE: a node says at once whether its clients should stay."""
+"""ONCE PROBE STATE: a node reports at once whether its clients should move to another node."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def test_raft_node_reports_unavailable_in_every_state_that_refuses_requests(
 
 @pytest.mark.slow
 def test_follower_is_unavailable_until_it_has_applied_its_backlog(server, node, monkeypatch):
-    """After a snapshot, a proxy that moved there would wait for seconds."""
+    """A proxy that moved to such a follower would wait for seconds while it catches up."""
     driver = node.driver
     monkeypatch.setattr(type(driver), "has_caught_up_once", True)
     driver.core.leader_id = "another"

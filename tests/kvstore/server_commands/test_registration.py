@@ -1,4 +1,4 @@
-"""The declarations of server commands and their handlers fit together."""
+"""The declared server commands match the registered handlers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.execution.multi import TRANSACTION_COMMANDS
 from kvstore.server_commands.handler_table import FUNCTIONS
 from kvstore.server_commands.registration import SUBCOMMAND_HANDLERS, handles
 
-# The store or the batch session executes these.
+# These subcommands have no server handler, because the store or the batch session runs them.
 WITHOUT_HANDLER = {"MEMORY": {b"USAGE"}, "ONCE": {b"ACK", b"NACK", b"BATCH", b"RESUME"}}
 
 

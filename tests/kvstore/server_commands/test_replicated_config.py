@@ -1,4 +1,4 @@
-"""CONFIG SET for all nodes: what is in the state, what each node does with it, and who may still answer."""
+"""CONFIG SET is replicated: it is stored in the state, and every node applies it."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from tests.support.processes.cluster import STEADY_TIMERS, Cluster, ask
 
 @pytest.fixture
 def client(node: PromptNode, server: TCPServer) -> Iterator[redis.Redis]:
-    """A client of a node whose cluster knows settings for all."""
+    """Yield a client of a node whose cluster level supports replicated settings."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         yield client
 
 
 def setting(version: int, *pairs: tuple[bytes, bytes]) -> list[bytes]:
-    """The command of the log that sets these."""
+    """Return the log command that stores these settings."""
     return [b"SYSTEM", SETTINGS, b"%d" % version, encode_argvs(0, pairs)]
 
 
@@ -68,7 +68,7 @@ def test_resetting_a_setting_to_default_restores_its_startup_value(
 def test_keyspace_events_can_be_turned_off_despite_the_startup_flag(
     node: PromptNode, tmp_path: Path
 ) -> None:
-    """As in Redis. It is not the same as the default, which may be a flag."""
+    """The empty value turns events off, whereas "default" goes back to the startup flag."""
     with serving(node, tmp_path, "--notify-keyspace-events=KEA") as server:
         agree_on(node.store, PROGRAM.level)
         with client_of(server) as client:
@@ -83,7 +83,7 @@ def test_keyspace_events_can_be_turned_off_despite_the_startup_flag(
 def test_text_setting_can_be_set_to_the_literal_word_default(
     client: redis.Redis,
 ) -> None:
-    """All other settings refuse "default" as a value, so there it can mean something else."""
+    """For every other setting "default" is not a valid value, so there it means "reset"."""
     texts = {name for name in SETTABLE if _is_text(name)}
     assert texts == {"ignore-warnings", "proc-title-template"}
 
@@ -104,7 +104,7 @@ def _is_text(name: str) -> bool:
 def test_requirepass_setting_rejects_the_word_default(
     client: redis.Redis,
 ) -> None:
-    """To answer OK would make somebody believe that the node has one."""
+    """An OK would make the operator believe that the node now has a password."""
     with pytest.raises(redis.ResponseError, match="use ACL SETUSER default"):
         client.config_set("requirepass", "default")
 
@@ -128,7 +128,7 @@ def test_setting_that_fails_to_apply_is_logged_and_other_settings_still_apply(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """All nodes follow it on the thread that applies entries, and again when they start."""
+    """Settings are applied with the log entry, so an exception would crash every node."""
 
     def fail(keys_max: int) -> None:
         raise RuntimeError(keys_max)
@@ -144,7 +144,7 @@ def test_setting_that_fails_to_apply_is_logged_and_other_settings_still_apply(
 def test_config_set_to_the_current_value_appends_no_log_entry(
     node: PromptNode, client: redis.Redis
 ) -> None:
-    """Some libraries set the same whenever they connect."""
+    """Some libraries send the same CONFIG SET whenever they connect."""
     client.config_set("notify-keyspace-events", "KEA")
     count = len(node.entries)
 
@@ -156,7 +156,7 @@ def test_config_set_to_the_current_value_appends_no_log_entry(
 def test_info_command_waits_for_a_pending_configuration_change(
     node: PromptNode, server: TCPServer, client: redis.Redis
 ) -> None:
-    """ioBroker connects again while it waits for CONFIG SET, and misses a connection that is ready before."""
+    """ioBroker hangs if INFO on its second connection is answered before its CONFIG SET."""
     live = server.service.runtime_config
     threads: list[threading.Thread] = []
     were_answered: list[bool] = []
@@ -203,7 +203,7 @@ def test_configuration_change_is_not_replicated_while_a_member_runs_an_older_ver
 def test_enabling_keyspace_events_takes_effect_from_the_very_next_log_entry(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """A node that was behind gets many entries at once, and clients elsewhere know that events are on."""
+    """A lagging node may apply the CONFIG SET and later writes in the same batch."""
     agree_on(node.store, PROGRAM.level)
     listener = RawClient(server)
     listener.send_lines("SUBSCRIBE __keyspace@0__:a")
@@ -224,7 +224,7 @@ def test_enabling_keyspace_events_takes_effect_from_the_very_next_log_entry(
 def test_node_ignores_replicated_config_values_that_its_version_does_not_know(
     node: PromptNode, client: redis.Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A value was checked at the node that was asked, which may know more, or have known less."""
+    """The node that accepted the CONFIG SET may run another version, which allows other values."""
     client.config_set("maxmemory-policy", "allkeys-lru")
     version = node.store.system_version(SETTINGS)
     rows = (b"maxmemory-policy", b"allkeys-new"), (b"of-tomorrow", b"1"), (b"hz", b"20")
@@ -241,7 +241,7 @@ def test_node_ignores_replicated_config_values_that_its_version_does_not_know(
 def test_node_warns_once_when_a_runtime_setting_overrides_a_startup_flag(
     node: PromptNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Otherwise somebody would edit a unit file in vain."""
+    """Without the warning, an operator would change the flag and wonder why nothing happens."""
     with serving(node, tmp_path, "--max-memory=1gb") as server, client_of(server) as client:
         agree_on(node.store, PROGRAM.level)
         client.config_set("maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
@@ -260,7 +260,7 @@ def test_node_warns_once_when_a_runtime_setting_overrides_a_startup_flag(
 def test_node_logs_when_a_startup_flag_is_no_longer_overridden(
     node: PromptNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node that starts reads old entries again, and warns of settings that were undone since."""
+    """A restarting node replays old entries, and may warn about an override that has since ended."""
     caplog.set_level("INFO")
     with serving(node, tmp_path, "--max-memory=1gb") as server, client_of(server) as client:
         agree_on(node.store, PROGRAM.level)
@@ -294,7 +294,7 @@ def test_config_rewrite_command_fails_if_a_change_would_not_survive_a_restart(
 def test_config_set_maxmemory_resizes_internal_caches(
     node: PromptNode, client: redis.Redis, server: TCPServer
 ) -> None:
-    """What they take is part of the limit."""
+    """The caches count towards the memory limit."""
     recent: RecentChanges = server.service.feeds.changes._recent
     before = recent.bytes_max, node.machine._file.cache_bytes
 
@@ -309,7 +309,7 @@ def test_config_set_maxmemory_resizes_internal_caches(
 def test_node_evicts_no_keys_until_it_has_caught_up_with_the_log(
     node: PromptNode, tmp_path: Path
 ) -> None:
-    """Its flag may be older than what CONFIG SET has said, which is still to come from the log."""
+    """A CONFIG SET that is still to be applied may override the memory limit of the startup flag."""
     node.has_caught_up = False
     flags = "--max-memory=1000", "--max-memory-policy=allkeys-lru"
     with serving(node, tmp_path, *flags) as server, client_of(server) as client:
@@ -324,7 +324,6 @@ def test_node_evicts_no_keys_until_it_has_caught_up_with_the_log(
 
 
 def test_config_set_rejects_values_over_1024_bytes(client: redis.Redis) -> None:
-    """Each node keeps all of them in memory."""
     with pytest.raises(redis.ResponseError, match="a value has 1024 bytes at most"):
         client.config_set("ignore-warnings", "x" * 1025)
 
@@ -350,7 +349,6 @@ def await_level(trio: Cluster) -> None:
 
 @pytest.mark.cluster
 def test_acknowledged_config_set_is_visible_on_every_node(trio: Cluster) -> None:
-    """Applications set a value at one node and read it at another."""
     await_level(trio)
     clients = clients_of(trio)
     for number in range(1, 10):
@@ -381,7 +379,6 @@ def test_config_set_inside_multi_reaches_every_node(
 def test_config_set_works_on_a_follower_that_redirects_clients(
     refusing_trio: Cluster,
 ) -> None:
-    """So it did when each node had settings of its own."""
     await_level(refusing_trio)
     clients = clients_of(refusing_trio)
 
@@ -393,7 +390,6 @@ def test_config_set_works_on_a_follower_that_redirects_clients(
 @pytest.mark.cluster
 @pytest.mark.proof
 def test_runtime_settings_override_startup_flags_on_restarted_and_new_nodes() -> None:
-    """And their logs say so."""
     with Cluster(*STEADY_TIMERS, "--max-memory=1gb") as cluster:
         await_level(cluster)
         first = clients_of(cluster)["node1"]
@@ -417,7 +413,7 @@ def test_runtime_settings_override_startup_flags_on_restarted_and_new_nodes() ->
 def test_cluster_settings_can_be_read_but_not_changed_without_a_leader(
     trio: Cluster,
 ) -> None:
-    """Some libraries send CONFIG GET whenever they connect."""
+    """Some libraries send CONFIG GET whenever they connect, so it must work without a leader."""
     await_level(trio)
     node_id = trio.secondaries()[0]
     clients_of(trio)[node_id].config_set("hz", 30)

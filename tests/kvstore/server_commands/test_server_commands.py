@@ -1,4 +1,4 @@
-"""What tools for Redis ask a server: whether all is saved, which commands there are."""
+"""Server commands that Redis tools use, such as BGSAVE, ROLE, MEMORY STATS and COMMAND."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 def test_node_without_persistence_rejects_commands_that_save_to_disk(
     node: PromptNode, tmp_path: Path, name: str
 ) -> None:
-    """The error says what saves the data instead."""
     with serving(node, tmp_path, "--in-memory") as server, client_of(server) as client:
         with pytest.raises(redis.ResponseError, match=r"cluster_manager\.py backup"):
             client.execute_command(name)
@@ -32,7 +31,7 @@ def test_node_without_persistence_rejects_commands_that_save_to_disk(
 def test_bgrewriteaof_syncs_the_disk_if_fsync_is_off(
     node: PromptNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With ``--fsync no`` only the operating system has the newest writes."""
+    """With ``--fsync no``, the newest writes may be only in the page cache."""
     monkeypatch.setattr(os, "sync", sync := Mock())
     with serving(node, tmp_path, "--fsync", "no") as server, client_of(server) as client:
         assert client.bgrewriteaof()
@@ -43,7 +42,6 @@ def test_bgrewriteaof_syncs_the_disk_if_fsync_is_off(
 def test_info_and_role_commands_list_only_connected_replicas(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """INFO and ROLE are what monitoring of Redis looks at."""
     members = tuple(
         MemberStatus(
             Member(str(port), f"node{port}", "127.0.0.1", port, port, voter=True),
@@ -69,7 +67,6 @@ def test_info_and_role_commands_list_only_connected_replicas(
 
 
 def test_command_list_filters_by_acl_category(server: TCPServer) -> None:
-    """The categories are those of ACL."""
     with client_of(server) as client:
         bitmaps = client.command_list(category="bitmap")
         assert {"setbit", "bitop"} < {*bitmaps} == {*client.acl_cat("bitmap")}
@@ -83,7 +80,6 @@ def test_list_of_all_commands_includes_subcommands(server: TCPServer) -> None:
 
 
 def test_follower_answers_memory_commands_locally(server: TCPServer, node: PromptNode) -> None:
-    """It is about the node, so a secondary does not send the client away."""
     with client_of(server) as client:
         client.set("a", "x" * 100)
         stats = client.memory_stats()
@@ -99,7 +95,6 @@ def test_follower_answers_memory_commands_locally(server: TCPServer, node: Promp
 def test_info_commandstats_counts_calls_rejections_and_failures_per_command(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Calls that were refused, and calls that failed, are told apart as in Redis."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.mset({"a": "x", "b": "y"})
@@ -137,7 +132,6 @@ def test_info_commandstats_counts_calls_rejections_and_failures_per_command(
 def test_config_resetstat_resets_all_stats_that_redis_does(
     server: TCPServer,
 ) -> None:
-    """Otherwise the time of each call would still be the mean since the start."""
     service = server.service
     for timer in (service.statistics.reads, service.statistics.writes, service.statistics.scripts):
         timer.record(1.0, 100)
@@ -161,13 +155,13 @@ def test_config_resetstat_resets_all_stats_that_redis_does(
 def test_eval_command_is_listed_with_the_movablekeys_flag(
     server: TCPServer,
 ) -> None:
-    """Where they are depends on the request: clients then send COMMAND GETKEYS."""
+    """The flag tells clients to find the keys of each request with COMMAND GETKEYS."""
     with client_of(server) as client:
         assert "movablekeys" in client.command()["eval"]["flags"]
         assert client.command_getkeys("EVAL", "return 1", 1, "k") == ["k"]
 
 
 def test_describing_too_many_commands_in_one_request_is_refused(server: TCPServer) -> None:
-    """Each name adds to the reply, however often it is repeated."""
+    """Every repetition of a name adds to the reply, so a short request could get a huge one."""
     with client_of(server) as client, pytest.raises(redis.ResponseError, match="may name"):
         client.execute_command("COMMAND INFO", *["get"] * 1000)

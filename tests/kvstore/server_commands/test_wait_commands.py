@@ -75,7 +75,7 @@ def test_waitaof_at_any_node_counts_the_disks_that_have_the_write(trio: Cluster)
 def test_wait_command_on_a_follower_works_while_the_leader_is_at_maxclients(
     tmp_path: Path, release: str
 ) -> None:
-    """The password keeps other nodes out of the primary's reserved connections."""
+    """With a password set, other nodes cannot use the connections that the primary reserves."""
     program = older_program(tmp_path, release) if release else SERVER_SCRIPT
     with Cluster(server_script=program) as cluster:
         secondary = cluster.secondaries()[0]
@@ -118,7 +118,7 @@ def test_waitaof_counts_only_nodes_that_have_certainly_synced_the_write(
     changes: dict[str, int],
     expected: list[int],
 ) -> None:
-    """Any majority may have committed the write, so the nodes that do not count may be in it."""
+    """Any majority may have committed the write, including nodes that WAITAOF must not count."""
     facts = {"commit_index": 5, "stable_index": 5, "is_settled": True} | changes
     kinds = {f"m{number}": kind for number, kind in enumerate(["me", *others.split()])}
     links = {"me": "", "down": "refused"}
@@ -198,7 +198,7 @@ def test_waitaof_does_not_confirm_a_write_that_a_failover_may_have_lost(
     term: int,
     is_counted: bool,
 ) -> None:
-    """Another entry may have its index now."""
+    """After a change of term, another entry may have taken the write's log index."""
     me = MemberStatus(
         Member("m", "node1", "127.0.0.1", 1, 2, True), True, 9, 0, "", None, None, None
     )
@@ -234,7 +234,7 @@ def test_node_knows_whether_an_async_write_committed_even_after_log_compaction()
 @pytest.mark.cluster
 @pytest.mark.proof
 def test_wait_command_counts_no_replicas_if_a_failover_lost_an_earlier_write() -> None:
-    # The old primary answers early until it notices the partition.
+    # With async replication, the old primary acknowledges writes until it notices the partition.
     with testing.Cluster(3, args=["--replication=async", "--election-timeout=4-5"]) as cluster:
         old = cluster.primary()
         address = "127.0.0.1", old.port
@@ -252,7 +252,8 @@ def test_wait_command_counts_no_replicas_if_a_failover_lost_an_earlier_write() -
             assert unlucky.ask("INCR", "later") == 1
             assert unlucky.ask("WAIT", "1", "50") == 0
             assert unlucky.ask("WAITAOF", "0", "1", "50") == [0, 0]
-            assert unlucky.ask("SET", "lost", "1") == "OK"  # it was told, and writes again
+            # The client has learned of the loss, and repeats its write.
+            assert unlucky.ask("SET", "lost", "1") == "OK"
             assert unlucky.ask("WAIT", "2", "0") == 2
 
 

@@ -1,4 +1,4 @@
-"""Which clients make their node subscribe to commits: when they begin to wait, and until they leave."""
+"""Which waiting clients make their node subscribe to commits, and for how long."""
 
 from __future__ import annotations
 

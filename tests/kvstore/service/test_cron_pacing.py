@@ -107,7 +107,6 @@ def test_each_write_evicts_only_a_few_keys_after_maxmemory_is_lowered(
 def test_eviction_keeps_memory_under_maxmemory_despite_ongoing_writes(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
-    """Otherwise they would outrun eviction, and a cache would refuse writes."""
     client.config_set("maxmemory", 100_000, "maxmemory-policy", "allkeys-lru")
     for number in range(800):
         write(node.store, b"SET", b"%d" % number, b"v" * 4000)
@@ -143,7 +142,7 @@ def test_expiry_speeds_up_when_clients_set_many_ttls(
     *,
     is_new_primary: bool,
 ) -> None:
-    """So writers can't outrun expiry. What an earlier primary has seen does not count."""
+    """A new primary does not count the TTLs that were set before its term."""
     run_cron(node, server)
     make_backlog("expiry", client, clock)
     node.driver.core.term += is_new_primary

@@ -69,7 +69,10 @@ FILES = {
 
 @pytest.fixture
 def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
-    """Runs the check beside FILES and the data of a stopped node1. No file may change."""
+    """Return a function that runs ``--check-config`` and asserts that it changes no file.
+
+    The working directory has FILES, and the data of a stopped node1.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     for name in "redis", "large", "new/directory":
@@ -148,7 +151,7 @@ def test_checking_the_config_reports_the_same_problems_as_starting_the_node(
         ("--bootstrap-expect 3 --join 127.0.0.1:1", 0, "knows of only 2"),
         ("--bootstrap-expect 3 --host 0.0.0.0 --advertise-host 192.0.2.1", 0, "knows of only 1"),
         ("--data-dir data/node1 --join 192.0.2.2:1", 0, "WARNING --join names"),
-        # These settings are right, and get no warning.
+        # These settings are valid, and cause no warning.
         ("--bootstrap-expect 3 --join 127.0.0.1:1,localhost:2", 0, ""),
         ("--join 192.0.2.1:1", 0, ""),
         ("--host 0.0.0.0 --advertise-host 192.0.2.1 --join 192.0.2.2:1", 0, ""),

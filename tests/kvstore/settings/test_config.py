@@ -37,7 +37,7 @@ def refusal(*argv: str, **environ: str) -> str:
 
 @pytest.fixture
 def toml(tmp_path: Path) -> Callable[[str], str]:
-    """Writes a configuration file; returns the flag that names it."""
+    """Return a function that writes a configuration file and returns its ``--config`` flag."""
 
     def write(text: str) -> str:
         path = tmp_path / "kv.toml"
@@ -51,7 +51,6 @@ def toml(tmp_path: Path) -> Callable[[str], str]:
 
 
 def test_default_settings_match_the_quick_start_guide():
-    """The first node of the quick start needs no flag but --primary."""
     node = settings()
 
     assert (node.node_id, node.host, node.data_dir) == ("node1", "127.0.0.1", Path("data/node1"))
@@ -61,7 +60,6 @@ def test_default_settings_match_the_quick_start_guide():
 
 
 def test_peer_port_and_data_directory_are_derived_from_other_settings():
-    """The peer port follows the port, the directory the name, the advertised host the host."""
     node = settings("--node-id", "b", "--port", "7000", "--host", "10.0.0.2")
 
     assert node.peer_port == 17000
@@ -71,7 +69,7 @@ def test_peer_port_and_data_directory_are_derived_from_other_settings():
 
 
 def test_node_ignores_duplicates_and_itself_in_the_list_of_addresses_to_join():
-    """Every node may get the same list. An address that occurs twice is asked once."""
+    """Operators may give every node the same list."""
     node = settings(
         "--port=6380", "--join", "127.0.0.1:6379, 127.0.0.1:6380,[::1]:1,127.0.0.1:6379"
     )
@@ -80,7 +78,6 @@ def test_node_ignores_duplicates_and_itself_in_the_list_of_addresses_to_join():
 
 
 def test_node_removes_its_own_advertised_address_from_the_join_list():
-    """A node's own entry in --join is the address that others use."""
     node = settings(
         "--port",
         "6379",
@@ -100,7 +97,6 @@ def test_node_removes_its_own_advertised_address_from_the_join_list():
 
 
 def test_bootstrapping_node_finds_its_own_address_in_the_join_list():
-    """A node finds out by itself which of the addresses is its own, and takes its name from it."""
     node = settings(
         "--host",
         "0.0.0.0",
@@ -118,7 +114,7 @@ def test_bootstrapping_node_finds_its_own_address_in_the_join_list():
 
 @pytest.fixture
 def ways(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """This machine's address on the route to each of these hosts; the others have no route."""
+    """Fake the routing table: map each reachable host to this machine's address on that route."""
     ways = {"127.0.0.1": "127.0.0.1", "10.0.0.1": "10.0.0.9", "fd00::1": "fd00::9"}
 
     class Probe(socket.socket):
@@ -149,7 +145,7 @@ def ways(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 def test_learner_joining_remote_hosts_detects_its_own_address(
     ways: dict[str, str], join: str, host: str, listens_on: str, name: str
 ):
-    """One command does on every machine. The address may change, and the data is found all the same."""
+    """The data directory does not depend on the detected address, because that may change."""
     node = settings("--learner", "--join", join)
 
     assert (node.advertise_host, node.host, node.node_id) == (host, listens_on, name)
@@ -169,7 +165,6 @@ def test_learner_joining_remote_hosts_detects_its_own_address(
 def test_node_defaults_to_localhost_unless_it_joins_another_host_as_a_learner(
     ways: dict[str, str], flags: tuple[str, ...]
 ):
-    """So it was before learners found their address."""
     ways["10.0.0.9"] = "10.0.0.9"
 
     node = settings(*flags)
@@ -182,7 +177,7 @@ def test_node_defaults_to_localhost_unless_it_joins_another_host_as_a_learner(
 def test_learner_without_a_route_to_the_cluster_fails_with_a_retryable_error(
     ways: dict[str, str], first: str
 ):
-    """So it is while a machine boots. Its own voter is there already, and says nothing about the others."""
+    """A machine that is still booting may have no route yet."""
     with pytest.raises(OwnAddressUnknownError, match=r"no route to 10\.0\.0\.3:1 yet: Net"):
         settings("--learner", f"--join={first},10.0.0.3:1")
 
@@ -203,7 +198,7 @@ def test_learner_keeps_an_explicitly_configured_node_id(ways: dict[str, str]):
     ],
 )
 def test_node_must_be_told_its_address_if_that_address_is_ambiguous(join: str, may_come: bool):
-    """That is so if none of the addresses is this machine's (yet), or several, or none at this port."""
+    """The address is ambiguous unless exactly one entry of --join is this machine at this port."""
     with pytest.raises(ConfigError, match="--advertise-host") as caught:
         settings("--host", "0.0.0.0", "--join", join)
 
@@ -222,14 +217,12 @@ def test_every_default_round_trips_through_config_get_and_config_set():
 
 
 def test_passing_the_documented_default_of_a_flag_changes_nothing():
-    """The defaults that --help shows can be typed as values."""
     for row in SETTINGS:
         if row.default and row.metavar:
             assert settings(row.flag, row.default) == settings()
 
 
 def test_help_shows_every_flag_with_its_default(capsys):
-    """--help has each flag with its default, and commands to copy."""
     with pytest.raises(SystemExit) as caught:
         settings("--help")
 
@@ -245,7 +238,6 @@ def test_help_shows_every_flag_with_its_default(capsys):
 
 
 def test_flags_override_the_environment_which_overrides_the_config_file(toml):
-    """The order is: defaults, file, environment, command line. Later ones win."""
     file = toml('port = 1001\nmax-clients = 11\nmax_memory = "1mb"\n')
 
     node = settings(file, "--port=3001", KV_PORT="2001", KV_MAX_CLIENTS="22")
@@ -254,7 +246,6 @@ def test_flags_override_the_environment_which_overrides_the_config_file(toml):
 
 
 def test_config_file_accepts_toml_booleans_numbers_strings_and_lists(toml):
-    """The file uses TOML's own types. Names may have dashes or underscores."""
     node = settings(
         toml(
             "primary = true\nheartbeat_interval = 1\nelection-timeout = '2.5-3'\n"
@@ -280,7 +271,6 @@ def test_config_file_must_be_encoded_as_utf8(
 
 
 def test_config_file_can_be_chosen_with_an_environment_variable(toml):
-    """KV_CONFIG names the file, as --config does."""
     path = toml("port = 1001").partition("=")[2]
 
     assert settings(KV_CONFIG=path).port == 1001
@@ -290,7 +280,7 @@ def test_config_file_can_be_chosen_with_an_environment_variable(toml):
 def test_each_setting_records_where_its_value_came_from(
     toml: Callable[[str], str],
 ) -> None:
-    """A node that can't follow a setting names its source."""
+    """Error messages use this to say which flag, variable or file has to be changed."""
     file = toml('max-memory = "1gb"\nport = 7000')
     found = settings(file, "--port=7001", KV_MAX_MEMORY_POLICY="allkeys-lru").origins
 
@@ -300,7 +290,7 @@ def test_each_setting_records_where_its_value_came_from(
 
 
 def test_empty_environment_variable_counts_as_unset():
-    """Container tools pass on variables that nobody has set."""
+    """Container tools pass unset variables on as empty strings."""
     assert settings(KV_PORT="", KV_PRIMARY="yes") == settings("--primary")
 
 
@@ -326,7 +316,6 @@ def test_empty_environment_variable_counts_as_unset():
     ],
 )
 def test_config_file_error_names_the_file_the_key_and_the_fix(toml, text, expected):
-    """An error names the file, the key and what would be right."""
     message = refusal(toml(text))
 
     assert "kv.toml" in message
@@ -376,7 +365,7 @@ def test_error_for_an_unquoted_toml_value_mentions_the_missing_quotes(toml, sett
 
 
 def test_unclosed_brace_in_the_config_file_is_reported_with_its_line_number(toml):
-    # From Python 3.15 on, a brace may be closed in a later line, so the line's end is no error.
+    # From Python 3.15 on, an inline table may span lines, so the test needs a wrong bracket.
     assert "Unclosed inline table (at line 1" in refusal(toml('port = {a = "1"]\n'))
 
 
@@ -417,7 +406,6 @@ def test_unclosed_brace_in_the_config_file_is_reported_with_its_line_number(toml
     ],
 )
 def test_command_line_error_names_the_flag_the_value_and_the_fix(argv, message):
-    """An error names the flag, the value and what would be right. Flags can't be abbreviated."""
     assert message in refusal(*argv)
 
 
@@ -434,14 +422,12 @@ def test_kubernetes_service_variables_are_not_taken_as_settings():
 
 
 def test_error_for_an_invalid_environment_value_names_the_variable():
-    """Nobody remembers what is in the environment."""
     output = refusal(KV_PORT="abc")
 
     assert output == "KV_PORT: expected a port from 1 to 65535, not 'abc'"
 
 
 def test_highest_allowed_port_and_heartbeat_interval_are_accepted():
-    """The limits themselves are allowed."""
     node = settings("--heartbeat-interval=2.5", "--election-timeout=5-5", "--port=55535")
 
     assert node.peer_port == 65535
@@ -450,7 +436,6 @@ def test_highest_allowed_port_and_heartbeat_interval_are_accepted():
 
 
 def test_default_heartbeat_is_2_s_and_election_timeout_5_to_8_s():
-    """Promise G7, in the core's ticks. ``tests/raft/core/test_paper_rules.py`` shows that it then starts an election."""
     config = node_config(settings()).in_ticks()
 
     timers = (config.heartbeat_ticks, config.election_ticks_min, config.election_ticks_max)
@@ -462,13 +447,11 @@ def test_default_heartbeat_is_2_s_and_election_timeout_5_to_8_s():
 
 @pytest.mark.parametrize("text", ["67108864", "64MiB", "64mb", "64m", "65536 kB", "67108864b"])
 def test_size_parser_treats_all_units_as_binary(text):
-    """Every unit is binary: 64mb and 64MiB are both 67108864."""
     assert parse_size(text) == 64 * 1024**2
 
 
 @pytest.mark.parametrize("text", ["", "-1", "1.5g", "mb", "64 MiBs", "0x10", "1e6", "\u0661"])
 def test_size_parser_rejects_fractions_signs_and_unknown_units(text):
-    """Fractions, signs and unknown units are errors, not guesses."""
     with pytest.raises(ValueError, match="expected a size"):
         parse_size(text)
 
@@ -476,7 +459,6 @@ def test_size_parser_rejects_fractions_signs_and_unknown_units(text):
 @pytest.mark.proof
 @given(st.sampled_from([row for row in SETTINGS if row.metavar]), st.text(max_size=30))
 def test_any_error_about_a_flag_value_names_the_flag(row, text):
-    """Whatever is typed, the parser raises nothing but ConfigError."""
     try:
         settings(f"{row.flag}={text}")
     except ConfigError as error:
@@ -484,7 +466,7 @@ def test_any_error_about_a_flag_value_names_the_flag(row, text):
 
 
 def test_ipv6_address_with_a_port_needs_brackets():
-    """``[::1]:6379`` is an address; ``::1:6379`` could be two."""
+    """Without brackets, ``::1:6379`` could also be an address with no port."""
     assert Address.parse("[::1]:6379") == ("::1", 6379)
     assert str(Address("::1", 6379)) == "[::1]:6379"
     assert str(Address("db1", 6379)) == "db1:6379"
@@ -506,14 +488,14 @@ def test_ipv6_address_with_a_port_needs_brackets():
     ],
 )
 def test_changing_one_startup_flag_of_a_node_keeps_its_other_flags(given, merged):
-    """A password must not go because somebody wants another port."""
+    """For example, changing the port must not drop the flag that sets a password."""
     assert sorted(merged_flags(["--http-port", "8379", "--access-optional"], given)) == sorted(
         merged
     )
 
 
 def test_relative_paths_in_startup_flags_are_remembered_as_absolute_paths(tmp_path, monkeypatch):
-    """The flags are used again in other directories."""
+    """The saved flags may later be used from another working directory."""
     monkeypatch.chdir(tmp_path)
 
     flags = merged_flags([], ["--password-file", "pw", "--backup-to=b", "--config", "/etc/kv.toml"])
@@ -531,7 +513,6 @@ def test_merging_flags_rejects_an_unknown_flag():
 
 
 def test_error_for_a_broken_tls_certificate_names_the_file(tmp_path: Path) -> None:
-    """The manager reports it like any wrong flag, before it starts a node."""
     files = make_certificates(tmp_path)
     flags = [f"--tls-cert={files.certificate}", f"--tls-key={files.key}"]
     settings = parse_settings([*flags, f"--tls-ca={files.authority}"], {})
@@ -555,14 +536,14 @@ def test_error_for_a_broken_tls_certificate_names_the_file(tmp_path: Path) -> No
 def test_scheduled_backups_turn_on_log_archiving_by_default(
     flags: list[str], seconds: float | None
 ) -> None:
-    """None: as long as the backups, if there is free disk space."""
+    """None means that the log is kept for as long as the backups, if disk space allows."""
     assert parse_settings(flags, {}).backup_log_s == seconds
 
 
 def test_running_without_persistence_requires_a_ram_file_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """macOS has none."""
+    """macOS, for example, has no /dev/shm."""
     settings = parse_settings(["--in-memory"], {})
     monkeypatch.setattr("kvstore.settings.validation.MEMORY_DIR", tmp_path / "missing")
 

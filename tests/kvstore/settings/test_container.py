@@ -1,4 +1,4 @@
-"""The image's entry point: today's flags, the command lines of Redis, and other images' variables."""
+"""The image's entry point accepts our flags, Redis' arguments, and other images' variables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each program makes of a list of nodes and of the TLS variables. All that 0.9.0 took is here."""
+"""How each program parses node lists and TLS variables, including all that 0.9.0 accepted."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from kvstore.failover.nodes import parse_nodes
 from kvstore.proxy import command_line as proxy
 from kvstore.settings.address import Address
 
-# The readers: kv-cluster and kv-client (T), KVStoreClient (C), the chart's hooks (H), the option
-# ``nodes`` of kvstore.redis (R), and kv-proxy's flag (F) and variable (V).
+# Each letter stands for a parser of node lists: kv-cluster and kv-client (T), KVStoreClient (C),
+# the Helm chart's hooks (H), the option ``nodes`` of kvstore.redis (R), and kv-proxy's flag (F) and
+# environment variable (V).
 READERS = "TCHRFV"
-# The text, its meaning, the readers that took it in 0.9.0, and those that have taken it since.
+# Each row has the input, the nodes that it means, the parsers that accepted it in 0.9.0, and the
+# parsers that have accepted it since.
 TABLE = [
     ("a:1,10.0.0.1:2", "a:1 10.0.0.1:2", "TCHRFV", ""),
     (" a:1 , [::1]:2 ", "a:1 [::1]:2", "TCHRFV", ""),
@@ -53,7 +55,7 @@ TABLE = [
 
 
 class Captured(Exception):  # noqa: N818 - it is no error
-    """Ends a program once it has read its settings."""
+    """Raised to stop a program as soon as it has parsed its settings."""
 
 
 def capture(*values):

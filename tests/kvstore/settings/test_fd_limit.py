@@ -1,4 +1,4 @@
-"""Clients never take the files that a node needs for itself."""
+"""Clients never use up the file descriptors that a node needs for itself."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.in_process.prompt_node import client_of
 
 @pytest.fixture
 def limits(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The soft and the hard limit of open files."""
+    """Fake the limit of open files, and return it as a mutable list: [soft, hard]."""
     found = [300, 1000]
 
     def change(_: int, new: tuple[int, int]) -> None:
@@ -30,7 +30,6 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_node_raises_its_open_file_limit_to_fit_maxclients(
     limits: list[int],
 ) -> None:
-    """And when it can't, the answer is how many clients there may be."""
     assert fd_limit.fit_clients_to_fd_limit(10) == 10
     assert limits == [300, 1000]
     assert fd_limit.fit_clients_to_fd_limit(100) == 100
@@ -42,7 +41,7 @@ def test_node_raises_its_open_file_limit_to_fit_maxclients(
 def test_node_settles_for_a_lower_open_file_limit_if_the_os_refuses(
     limits: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some versions of macOS begin with 256, and raise that to 10,240 at most."""
+    """Some versions of macOS start with a limit of 256, and allow 10,240 at most."""
     change = resource.setrlimit
 
     def refuse(which: int, new: tuple[int, int]) -> None:
@@ -67,7 +66,6 @@ def test_maxclients_is_not_lowered_when_there_is_no_limit_on_open_files(limits: 
 def test_config_set_maxclients_beyond_the_open_file_limit_is_rejected(
     server: TCPServer, limits: list[int]
 ) -> None:
-    """The error is that of Redis. What was set stays."""
     with client_of(server) as client:
         before = client.config_get("maxclients")
         with pytest.raises(redis.ResponseError, match="clients, try with 744"):
@@ -81,8 +79,8 @@ def test_config_set_maxclients_beyond_the_open_file_limit_is_rejected(
 def test_client_is_rejected_if_only_reserved_file_descriptors_remain(
     server: TCPServer, limits: list[int]
 ) -> None:
-    """They are for the log, whatever has taken the others, and whatever --max-clients allows."""
-    limits[0] = 8  # tests have more open files than that
+    """The last descriptors are reserved for the Raft log, whatever --max-clients allows."""
+    limits[0] = 8  # the test process already has more files open than this
     with socket.create_connection(server.socket.getsockname()) as client:
         assert client.recv(1000) == b"-ERR max number of clients reached\r\n"
     limits[0] = 1000

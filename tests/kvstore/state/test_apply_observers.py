@@ -1,4 +1,4 @@
-"""What apply observers are notified of."""
+"""The notifications that observers get when the store applies log entries."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class ObservedStore:
         self.machine.add_observer(self.listener)
 
     def apply(self, *args: bytes, now_ms: int = 1) -> list[object]:
-        """Apply a command; returns the notifications that it caused."""
+        """Apply a command, and return the notifications that it caused."""
         return self.apply_entry(encode_payload(now_ms, args))
 
     def apply_entry(self, data: bytes) -> list[object]:
@@ -148,7 +148,7 @@ def test_change_listener_sees_a_transaction_as_one_write(
 
 
 def test_change_listener_sees_an_undone_blmove_as_one_write(followed: ObservedStore) -> None:
-    """It leaves one list for the other at one revision."""
+    """Moving the element back changes both lists at the same revision."""
     followed.apply(b"RPUSH", b"a", b"x", b"y")
     name = delivery_name(DeliveryOwner("member", "boot"), 1)
     followed.apply(b"DELIVER", name, b"BLMOVE", b"a", b"b", b"LEFT", b"RIGHT", b"0")
@@ -188,7 +188,7 @@ def test_read_only_transaction_does_not_notify_change_listeners(followed):
     with pytest.raises(ExpiredKeysError):
         read(b"GET expires")
 
-    assert results == [([20_000], 0)]  # the other two were abandoned
+    assert results == [([20_000], 0)]  # the other two reads were abandoned
     assert followed.listener.heard == []
 
 
@@ -295,7 +295,7 @@ def test_removed_change_listener_is_not_notified(followed: ObservedStore) -> Non
 
 
 class FailingObserver(RecordingObserver):
-    """Fails at every notification. A transaction must not take that for a command's error."""
+    """An observer that raises at every notification, with an error that a command could raise too."""
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         raise BadRequestError("of sets")
@@ -315,7 +315,7 @@ class FailingObserver(RecordingObserver):
 def test_writes_are_still_applied_when_a_change_listener_fails(
     followed: ObservedStore, tmp_path: Path
 ) -> None:
-    """Else all nodes would die of the same entry, and again after each restart."""
+    """An exception would crash every node on the same entry, and again after each restart."""
     (directory := tmp_path / "other").mkdir()
     other = ObservedStore(directory)
     other.machine.add_observer(failing := FailingObserver())

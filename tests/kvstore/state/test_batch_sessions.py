@@ -1,4 +1,4 @@
-"""Batch sessions in the state: the floor, the limits, and that kept replies decide nothing."""
+"""Batch sessions in the replicated state: their expiry, their limits and their cached replies."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_request_with_a_timestamp_far_in_the_future_is_rejected():
 
 
 def test_cached_session_replies_do_not_affect_the_state_hash(monkeypatch):
-    """As after RANDOMKEY or OBJECT IDLETIME, whose replies differ from node to node."""
+    """Cached replies may differ between nodes, as those of RANDOMKEY or OBJECT IDLETIME do."""
     monkeypatch.setattr(batch_sessions, "ALL_REPLIES_BYTES_MAX", 5000)
     small, large = Node(), Node()
     for session in range(1, 6):
@@ -143,7 +143,8 @@ def test_restart_preserves_which_sessions_are_live_and_which_have_expired(
 
     assert again.replies(2) == {0: [b":4\r\n"]}
     assert again.fence(1, 1) == node.fence(1, 1) == "EXPIRED"
-    assert again.do("INCR n", 4, 5) == node.do("INCR n", 4, 5) == 5  # both drop session 3
+    # Opening session 4 makes both nodes evict session 3.
+    assert again.do("INCR n", 4, 5) == node.do("INCR n", 4, 5) == 5
     assert again.store.state_hash == node.store.state_hash
 
 
@@ -331,7 +332,7 @@ def test_confirmed_pop_gives_the_same_data_checksum_as_in_version_0_7():
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
 def test_sessions_are_saved_consistently_despite_concurrent_writes(seed, monkeypatch):
-    """Every change of a session must be announced before it is made, or a restart finds damage."""
+    """A running save must learn of each session change beforehand, or it writes a corrupt state."""
     monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 200)
     node, stored, random = Node(), StoredRows(), Random(seed)
     node.write([b"RPUSH", b"q", *[b"x" * 50] * 60])

@@ -1,4 +1,4 @@
-"""Chunks of long commands in saved states, backups from a survivor, and point-in-time restores."""
+"""A large write is split over several log entries. Restarts and restores may fall between them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VALUE = bytes(range(200))
 
 
 def log() -> list[Entry]:
-    """Five short entries, three chunks, and their end, which the leader appended in second 9."""
+    """Return five small entries and a large SET in chunks, whose last entry comes 9 s later."""
     command = encode_payload(NOW, [b"SET", b"k", VALUE, b"PX", b"60000"])
     its_parts, (end,) = chunks.split_commands(7, [command], long_bytes=0, chunk_bytes=100)
     long = [*its_parts, chunks.with_timestamp(EntryChunk(end), NOW + 9000)]
@@ -40,7 +40,7 @@ def apply(store: KeyValueStore, some: Sequence[Entry]) -> KeyValueStore:
 
 @pytest.fixture
 def halfway(tmp_path: Path) -> Path:
-    """A directory whose state has two chunks, each from another save; and a backup of it."""
+    """Return a directory with a state and a backup that hold only two chunks of the large SET."""
     store = KeyValueStore()
     with open_db(tmp_path) as db:
         for some in (log()[:6], log()[6:7]):
@@ -50,7 +50,7 @@ def halfway(tmp_path: Path) -> Path:
 
 
 def test_large_write_completes_even_if_the_node_restarts_halfway_through(halfway: Path) -> None:
-    """The key's lifetime starts at the final entry, however long the chunks took."""
+    """The key's TTL starts at the last entry, however long the chunks took."""
     with open_db(halfway) as db:
         store = apply(db.load()[1], log()[7:])
         flush(store, db)
@@ -84,7 +84,7 @@ def test_large_write_that_spans_a_backup_is_restored_from_the_log(
 
 
 def test_restoring_a_backup_discards_incomplete_large_writes(halfway: Path) -> None:
-    """Their ends would never come."""
+    """The remaining chunks will never arrive in the restored cluster."""
     (halfway / "new").mkdir()
     with open_db(halfway / "new") as db:
         restore_backup(halfway / "backup", db)

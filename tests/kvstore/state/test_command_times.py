@@ -1,4 +1,4 @@
-"""A command's mean time, by which the fair queue estimates it, does not outlive its cause."""
+"""The fair queue's estimate of a command's duration recovers once the command is fast again."""
 
 from __future__ import annotations
 

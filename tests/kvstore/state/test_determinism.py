@@ -1,7 +1,7 @@
-"""All commands on keys, at random, on a node that never restarts and on one that often does.
+"""Random commands have the same effect on a node that never restarts and on one that often does.
 
-Which element is in which block, what SPOP takes, where a stream is trimmed: all of it may depend on
-nothing but the rows that a node saves, and sends to others.
+The layout of blocks, the members that SPOP takes and the point where a stream is trimmed may depend
+only on the saved state.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def many_blocks() -> Iterator[None]:
 
 
 class Restarting:
-    """A node that loads what it has saved, and answers reads."""
+    """A node that restarts from its saved state, and also serves reads."""
 
     def __init__(self) -> None:
         self.store = new_store()
@@ -63,7 +63,7 @@ class Restarting:
 def _run(
     rng: random.Random, writer: HistoryGenerator, dumps: Sequence[bytes]
 ) -> Iterator[tuple[Write, bool]]:
-    """Good requests, and whether each is a write. RESTORE brings back one of ``dumps``."""
+    """Yield valid random requests, each with whether it writes. RESTORE uses one of ``dumps``."""
     has_ids_of_time = rng.random() < 0.5
     while True:
         argv = writer.mutate(writer.random_args())
@@ -86,9 +86,6 @@ def _apply(store: KeyValueStore, now_ms: int, writes: Sequence[Write]) -> list[t
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_frequent_restarts_change_neither_the_state_nor_the_replies(seed: int) -> None:
-    """And gives the same replies, and the same commands to replicas of Redis. What it reads meanwhile
-    changes nothing.
-    """
     rng = random.Random(seed)
     dumps = [b"none yet"]
     requests = _run(rng, HistoryGenerator(seed, for_redis=False), dumps)
@@ -107,7 +104,7 @@ def test_frequent_restarts_change_neither_the_state_nor_the_replies(seed: int) -
             write, is_write = next(requests)
             if is_write:
                 writes.append(write)
-        if rng.random() < 0.2:  # as scripts write
+        if rng.random() < 0.2:  # wrap the writes as the script runner does
             transaction = [(NO_ENVELOPE, encode_exec(writes))]
             writes = [
                 (

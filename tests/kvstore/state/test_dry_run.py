@@ -1,4 +1,4 @@
-"""The memory ceiling refuses a transaction or script whole, or not at all."""
+"""The hard memory limit refuses a transaction or script as a whole, or not at all."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def new_store(level=PROGRAM.level):
 
 
 def apply_within(store, headroom_bytes, command):
-    """Apply one write in an entry whose limit is this much above the data; None: no limit."""
+    """Apply one write with a memory limit ``headroom_bytes`` above the data, or none if None."""
     limit = 0 if headroom_bytes is None else max(1, store.keys.data_bytes + headroom_bytes)
     level = store.cluster_level.level
     return apply_one(store, encode_batch(NOW, [command], level, memory_limit=limit))
@@ -75,7 +75,7 @@ def test_transaction_dry_run_predicts_memory_use_without_changing_the_store(seed
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_transaction_under_a_memory_limit_applies_fully_or_not_at_all(seed, monkeypatch):
-    """Nothing counts as small here, so that the few bytes of these commands reach the limit."""
+    """The exemption for small writes is turned off, so that these tiny commands hit the limit."""
     monkeypatch.setattr("kvstore.data.engine.keyspace.SMALL_KEPT_BYTES_MAX", 0)
     monkeypatch.setattr(dry_run, "SMALL_KEPT_BYTES_MAX", 0)
     rng = random.Random(seed)
@@ -98,7 +98,7 @@ def test_transaction_under_a_memory_limit_applies_fully_or_not_at_all(seed, monk
 
 @pytest.mark.slow
 def test_every_command_that_reserves_memory_is_flagged_in_the_command_table(monkeypatch):
-    """One without it could be refused in the middle of a transaction."""
+    """A command without the flag could run out of memory in the middle of a transaction."""
     asking, store = set(), new_store()
 
     def require_memory(keys, kept_bytes, temporary_bytes=0):
@@ -118,7 +118,7 @@ def test_every_command_that_reserves_memory_is_flagged_in_the_command_table(monk
 
 @pytest.fixture
 def store():
-    """With the key ``big``, of 1 MB."""
+    """Return a store with the keys ``small`` and ``big``, which has 1 MB."""
     store = new_store()
     write_lines(store, "SET small 1", f"SETRANGE big {MB} x")
     return store
@@ -213,7 +213,7 @@ def test_transaction_that_runs_out_of_memory_leaves_client_sessions_unchanged(st
 
 
 def test_oom_error_of_a_transaction_is_not_cached_for_retries(store):
-    """A kept reply says that it was executed."""
+    """A cached reply would mark the transaction as executed, so a retry could never succeed."""
     tag = BatchTag(session=1, batch=NOW * 10**6, attempt=0, position=0, flags=0)
     _, argv = transaction("DEL small", "COPY big copy")
     before = store.state_hash
@@ -227,7 +227,7 @@ def test_oom_error_of_a_transaction_is_not_cached_for_retries(store):
 
 @pytest.fixture
 def limited(server, node) -> Iterator[redis.Redis]:
-    """A client of a node whose ceiling is 17 MiB."""
+    """Yield a client of a node whose hard memory limit is 17 MiB."""
     pytest.importorskip("lupa")
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
@@ -272,7 +272,7 @@ def test_script_may_reuse_the_memory_that_it_has_freed(limited):
 
 @pytest.mark.slow
 def test_script_cannot_bypass_the_hard_memory_limit_by_starting_with_del(limited, node):
-    """Redis has no bound for them."""
+    """Redis lets a script write without limit after its first write. This server does not."""
     add, value = "redis.call('DEL', 'none') redis.call('SET', KEYS[1], ARGV[1])", "x" * MB
 
     with pytest.raises(redis.exceptions.OutOfMemoryError):

@@ -1,4 +1,4 @@
-"""Writes as entries of the log."""
+"""The encoding of writes as the payloads of Raft log entries."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SERIALS = st.integers(1, INT64_MAX)
 ENVELOPES = st.sampled_from(IN_DATABASE) | st.builds(
     Envelope, st.integers(0, 15), st.tuples(SERIALS, SERIALS, SERIALS), st.none()
 )
-# The first argument is the command's name, which distinguishes it from an envelope in argv form.
+# Each command begins with SET, so that its random arguments cannot be mistaken for an envelope.
 ARGVS = st.lists(st.binary(max_size=40), max_size=11).map(lambda rest: [b"SET", *rest])
 WRITES = st.lists(st.tuples(ENVELOPES, ARGVS), min_size=1, max_size=12)
 
@@ -41,7 +41,6 @@ WRITES = st.lists(st.tuples(ENVELOPES, ARGVS), min_size=1, max_size=12)
 def test_batch_of_writes_round_trips_through_a_log_entry(
     now_ms: int, writes: list[Write], level: int
 ) -> None:
-    """However many were proposed together, all come out of the log, in their order."""
     assert decode_payload(encode_batch(now_ms, writes, level)) == (now_ms, writes)
 
 
@@ -50,14 +49,13 @@ def test_batch_of_writes_round_trips_through_a_log_entry(
 def test_single_write_is_unchanged_after_encoding_and_decoding_a_log_entry(
     now_ms: int, write: Write
 ) -> None:
-    """So servers write their own entries, and all of them at level 1."""
     assert decode_payload(encode_payload(now_ms, inline_envelope(write))) == (now_ms, [write])
 
 
 @pytest.mark.slow
 @given(st.lists(st.integers(0, SHARED_ENTRY_BYTES_MAX + 2), min_size=1, max_size=12))
 def test_writes_are_packed_into_log_entries_of_bounded_size(sizes: list[int]) -> None:
-    """A large entry would be applied by another thread. A single command can't be divided."""
+    """An entry may exceed the limit only if it holds a single command, which cannot be split."""
     writes = [(NO_ENVELOPE, [b"%d" % number, bytes(size)]) for number, size in enumerate(sizes)]
 
     entries = []
@@ -78,7 +76,6 @@ def test_writes_are_packed_into_log_entries_of_bounded_size(sizes: list[int]) ->
 def test_truncated_or_extended_entry_payload_is_rejected(
     writes: list[Write], level: int, more: bytes
 ) -> None:
-    """A payload says its own length: nothing shorter or longer passes for a command."""
     (payload, _), *_ = pack_into_entries(NOW_MS, writes, level)
 
     for length in range(len(payload)):
@@ -96,7 +93,6 @@ def test_truncated_or_extended_entry_payload_is_rejected(
     | st.binary(max_size=60).map(lambda tail: b"\x04" + bytes(11) + b"\x01" + tail)
 )
 def test_decoding_random_bytes_as_a_log_entry_raises_no_unexpected_error(data: bytes) -> None:
-    """Any bytes either decode to a timestamp and commands, or are refused."""
     try:
         _, writes = decode_payload(data)
     except ValueError:
@@ -115,7 +111,6 @@ def test_decoding_random_bytes_as_a_log_entry_raises_no_unexpected_error(data: b
     ],
 )
 def test_entry_payload_with_huge_counts_is_rejected_without_allocating(data: bytes) -> None:
-    """A count is held against the length before anything is made of it."""
     tracemalloc.start()
     try:
         with pytest.raises(ValueError, match="cut short"):
@@ -128,7 +123,6 @@ def test_entry_payload_with_huge_counts_is_rejected_without_allocating(data: byt
 
 
 def test_entry_payload_in_a_newer_format_is_rejected() -> None:
-    """Another format, or a column that is not known here."""
     payload = encode_batch(0, [(NO_ENVELOPE, [b"PING"])], ENVELOPES_LEVEL)
 
     with pytest.raises(ValueError, match="unknown payload format 5"):

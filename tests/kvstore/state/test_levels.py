@@ -1,7 +1,7 @@
-"""The store and all that members agree on beside the data: levels, revisions, Unix time, sessions.
+"""Replicated state other than the data: the cluster level, revisions, the clock and sessions.
 
-Here a state is at the level of this version, as in a new cluster; the other tests of the store take
-one at level 1, where a key's version is a log index.
+These tests use the current cluster level, as a new cluster does. Most other tests of the store use
+level 1, where a key's version is a log index.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SESSION = 2**62 + 17
 
 @pytest.fixture
 def store() -> KeyValueStore:
-    """A store as a new cluster begins."""
+    """Return the store of a newly founded cluster."""
     store = KeyValueStore()
     begin(store)
     return store
@@ -77,7 +77,6 @@ def version(store: KeyValueStore, key: bytes) -> object:
 def test_each_write_that_changes_data_increments_the_revision_number(
     store: KeyValueStore, line: str, grows_by: int
 ) -> None:
-    """So that whoever compares two of them knows what lies between."""
     write(store, b"SET", b"k", b"1")
     assert (version(store, b"k"), store.revision) == (FLOOR + 1, FLOOR + 1)
     before = store.state_hash
@@ -92,13 +91,13 @@ def test_each_write_that_changes_data_increments_the_revision_number(
 def test_compare_and_swap_rejects_a_version_that_was_read_before_a_restore(
     store: KeyValueStore,
 ) -> None:
-    """A client that read before a disaster must not overwrite what it never saw."""
+    """A client that read a key before the restore must not overwrite a value that it never saw."""
     write(store, b"SET", b"stock", b"28 pieces")
     seen = version(store, b"stock")
     assert isinstance(seen, int)
 
     restored = KeyValueStore()
-    begin(restored, FLOOR + 1_000_000)  # a second later
+    begin(restored, FLOOR + 1_000_000)  # the restore happens a second later
     for _ in range(5):
         write(restored, b"SET", b"stock", b"other")
         reply = write(restored, b"CAS", b"stock", b"%d" % seen, b"27 pieces")
@@ -107,7 +106,6 @@ def test_compare_and_swap_rejects_a_version_that_was_read_before_a_restore(
 
 
 def test_key_versions_never_go_back_when_a_backup_is_restored(store: KeyValueStore) -> None:
-    """The larger of the last known number and the time: neither alone is enough."""
     write(store, b"RENEW", b"5")
     write(store, b"SET", b"k", b"1")
 
@@ -120,7 +118,7 @@ def test_key_versions_never_go_back_when_a_backup_is_restored(store: KeyValueSto
 def test_reusing_a_session_sequence_number_for_another_command_is_an_error(
     store: KeyValueStore,
 ) -> None:
-    """Both sides of a fork count on from the same serial."""
+    """After a fork, the parent and the child process continue from the same sequence number."""
     assert write(store, b"SESSION", b"OPEN", b"%d" % SESSION) == SESSION
     assert do(store, 1, b"INCRBY", b"a", b"5") == 5
 
@@ -139,7 +137,6 @@ def test_reusing_a_session_sequence_number_for_another_command_is_an_error(
 def test_command_with_differently_split_arguments_is_not_mistaken_for_a_retry(
     store: KeyValueStore, other: tuple[bytes, ...]
 ) -> None:
-    """Where an argument ends is a part of the command."""
     write(store, b"SESSION", b"OPEN", b"%d" % SESSION)
     assert do(store, 1, b"SET", b"k", b"a") == OK
 
@@ -149,9 +146,7 @@ def test_command_with_differently_split_arguments_is_not_mistaken_for_a_retry(
 def test_upgraded_cluster_rejects_the_legacy_way_of_opening_a_client_session(
     store: KeyValueStore,
 ) -> None:
-    """A primary that has just started may not know the level yet. Its log index is no id: a
-    restored cluster comes to the same one again.
-    """
+    """The legacy session id is a log index, which a restored cluster would use a second time."""
     reply = write(store, b"SESSION", b"OPEN")
 
     assert isinstance(reply, BusyError)
@@ -168,7 +163,6 @@ def apply_together(store: KeyValueStore, *commands: str) -> list[Reply]:
 def test_write_and_its_retry_in_the_same_log_entry_take_effect_only_once(
     store: KeyValueStore,
 ) -> None:
-    """A client that has lost its connection may send a write again before the first is applied."""
     replies = apply_together(
         store,
         f"SESSION OPEN {SESSION}",
@@ -190,7 +184,7 @@ def test_write_and_its_retry_in_the_same_log_entry_take_effect_only_once(
 def test_eviction_order_of_sessions_survives_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
-    """The one unused for longest goes. So the place in the entry counts, and has to be saved."""
+    """Sessions used in the same log entry are ordered by their position, which must be saved too."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % level, b"test")
     apply_together(store, *(f"SESSION OPEN {number}" for number in (5, 9, 1, 7, 3)))
@@ -211,7 +205,7 @@ def test_eviction_order_of_sessions_survives_a_restart(
 def test_concurrent_read_cannot_expire_a_key_midway_through_a_log_entry(
     store: KeyValueStore,
 ) -> None:
-    """The clocks of readers differ from node to node."""
+    """A read uses its node's own clock, so any effect of it would make the nodes diverge."""
     write(store, b"SET", b"n", b"5", b"PX", b"10", stamp_ms=NOW)
     commands = [b"INCR n".split(), b"INCR n".split(), b"PEXPIRE n 10".split()]
     replies = []
@@ -219,12 +213,11 @@ def test_concurrent_read_cannot_expire_a_key_midway_through_a_log_entry(
         replies.append(reply)
         assert read_one(store, [b"GET", b"n"], NOW + 15) == b"%d" % min(2, len(replies))
 
-    assert replies == [1, 2, 1]  # the 5 had expired
+    assert replies == [1, 2, 1]  # the old value 5 had expired
     assert store.keys.expiry_ms(b"n") == NOW + 20
 
 
 def test_restoring_a_backup_ends_all_client_sessions(store: KeyValueStore) -> None:
-    """Their clients wrote to a cluster that is no more."""
     write(store, b"SESSION", b"OPEN", b"%d" % SESSION)
     do(store, 1, b"SET", b"k", b"a")
 
@@ -240,7 +233,7 @@ def test_restoring_a_backup_ends_all_client_sessions(store: KeyValueStore) -> No
 
 @pytest.mark.parametrize("level", [UNIX_EXPIRY_LEVEL - 1, UNIX_EXPIRY_LEVEL])
 def test_absolute_expiry_gives_the_right_ttl_after_the_wall_clock_jumps(level: int) -> None:
-    """Keys expire by cluster time, of which Unix time may be an hour ahead by now."""
+    """Keys expire by the cluster's own clock. Here Unix time has jumped an hour ahead of it."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % level, b"test")
     write(store, b"CLOCK", b"3600000")
@@ -256,9 +249,9 @@ def test_absolute_expiry_gives_the_right_ttl_after_the_wall_clock_jumps(level: i
 def test_clock_correction_preserves_absolute_expiry_times_and_relative_ttls(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
-    """After an outage, machines without a battery for their clock go on with the time of its begin.
+    """A machine without a clock battery is behind after an outage, until its clock is corrected.
 
-    An absolute expiry takes effect at that time. A time to live does not end early.
+    An absolute expiry must then follow the corrected time, but a relative TTL must not end early.
     """
     hour_ms, unix_ms = 3_600_000, NOW + 5_400_000
     for key in (b"soon", b"later"):
@@ -283,7 +276,7 @@ def test_clock_correction_preserves_absolute_expiry_times_and_relative_ttls(
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
 def test_keys_expire_on_time_despite_random_clock_jumps(seed: int) -> None:
-    """Against a dict. What has expired never comes back, though Unix time may go back."""
+    """The store is compared with a simple model. An expired key must never come back."""
     rng = random.Random(seed)
     store, now_ms, offset_ms = KeyValueStore(), NOW, 0
     write(store, b"LEVEL", b"%d" % PROGRAM.level, b"test", stamp_ms=NOW)
@@ -323,7 +316,7 @@ def test_keys_expire_on_time_despite_random_clock_jumps(seed: int) -> None:
 
 
 def test_key_versions_keep_growing_after_an_upgrade_from_the_first_release() -> None:
-    """Until then log indexes are versions and session ids; none of either may come again."""
+    """The first release used log indexes as versions and session ids. None may be reused."""
     store = KeyValueStore()
     session = write(store, b"SESSION", b"OPEN")
     write(store, b"SET", b"k", b"1")
@@ -338,7 +331,6 @@ def test_key_versions_keep_growing_after_an_upgrade_from_the_first_release() -> 
 
 
 def test_state_hash_stays_correct_after_a_cluster_upgrade(tmp_path: Path) -> None:
-    """A node that loads the state afterwards rehashes all keys. Members compare their hashes."""
     store = KeyValueStore()
     write(store, b"SET", b"k", b"before")
     write(store, b"LEVEL", b"4", b"0.4.0")
@@ -354,7 +346,7 @@ def test_state_hash_stays_correct_after_a_cluster_upgrade(tmp_path: Path) -> Non
 
 
 def test_checksum_of_the_cluster_level_never_changes_between_releases() -> None:
-    """Members of the next version compare it with theirs, whatever Agreement looks like there."""
+    """Nodes of different releases compare this hash during a rolling upgrade."""
     assert ClusterLevel(2, "0.2.0", -5).hash == 0x9E8EBE22
     assert LEVEL_1.hash == 0
 
@@ -381,7 +373,7 @@ def test_cluster_level_never_decreases(store: KeyValueStore) -> None:
 def test_node_refuses_to_apply_an_entry_from_a_newer_version(
     store: KeyValueStore, argv: tuple[bytes, ...]
 ) -> None:
-    """An error for an answer would be another state than the primary's."""
+    """If the node replied with an error and went on, its state would diverge from the primary's."""
     write(store, b"SESSION", b"OPEN", b"%d" % SESSION)
     before = state(store)
 
@@ -395,7 +387,7 @@ def test_node_refuses_to_apply_an_entry_from_a_newer_version(
 
 
 def test_snapshot_keeps_the_old_file_format_until_the_cluster_is_upgraded(tmp_path: Path) -> None:
-    """It may be sent to a follower that is not upgraded yet, or the node may be downgraded."""
+    """The snapshot may go to a follower that is not upgraded yet, or this node may be downgraded."""
     store = KeyValueStore()
     write(store, b"SET", b"k", b"1")
     with open_db(tmp_path) as db:
@@ -405,7 +397,7 @@ def test_snapshot_keeps_the_old_file_format_until_the_cluster_is_upgraded(tmp_pa
         flush(store, db)
         second = snapshot(db)
 
-    # SQLite keeps user_version at byte 60; the seal has our version behind its magic.
+    # Byte 60 has sqlite's user_version. In our trailer, the version follows the magic "KVSS".
     versions = [(data[60:64][-1], data[data.rindex(b"KVSS") + 4 :][3]) for data in (first, second)]
     assert versions == [(1, 1), (7, 7)]
     assert LEVEL_1.hash == 0
@@ -414,7 +406,6 @@ def test_snapshot_keeps_the_old_file_format_until_the_cluster_is_upgraded(tmp_pa
 def test_snapshot_of_a_newer_release_is_rejected_naming_its_format_version(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To read it as far as possible would lose the rest."""
     with open_db(tmp_path) as db:
         flush(store, db)
     monkeypatch.setattr(state_schema, "FORMATS", (1, 4, 5, 6))
@@ -438,7 +429,7 @@ NEW_WRITES = [
 def test_first_write_after_startup_waits_until_the_cluster_level_is_known(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Until its log is applied, it does not know what all members know."""
+    """A node learns the cluster level only by applying its log."""
     waits: list[int] = []
 
     call_when_applied = node.call_when_applied
@@ -461,7 +452,7 @@ def test_first_write_after_startup_waits_until_the_cluster_level_is_known(
 def test_client_can_open_a_session_during_an_election(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Meanwhile the node learns what was agreed on: another id is due then than at level 1."""
+    """The node learns the cluster level while it waits, and the level decides the session id."""
 
     def stamp_ms() -> int:
         if node.store.cluster_level.level == 1:
@@ -475,14 +466,15 @@ def test_client_can_open_a_session_during_an_election(
     monkeypatch.setattr(node, "stamp_ms", stamp_ms)
     monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
     client = RawClient(server)
-    client.send_lines("SESSION OPEN", "PING")  # not alone, so that its own thread takes them
+    # The PING makes this a pipeline, which the connection's own thread executes.
+    client.send_lines("SESSION OPEN", "PING")
     assert client.file.readline().startswith(b":")
 
 
 def test_newly_started_follower_redirects_a_write_with_a_moved_error(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A secondary that has just started must not report an upgrade when there is none."""
+    """The node does not know the cluster level yet, but must not claim that an upgrade is running."""
 
     def refuse(_) -> None:
         raise NotLeaderError(Member("m" * 16, "node2", "10.0.0.2", 6379, 16379, voter=True))
@@ -499,7 +491,6 @@ def test_newly_started_follower_redirects_a_write_with_a_moved_error(
 
 
 def test_write_is_rejected_until_every_member_supports_the_command(server: TCPServer) -> None:
-    """During an upgrade. In a transaction, and in another database, too."""
     client = RawClient(server)
     for lines in (["GETEX k"], ["SELECT 1", "SET k v"], ["SELECT 0", "MULTI", "SET k v", "EXEC"]):
         client.send_lines(*lines)

@@ -1,4 +1,4 @@
-"""How much of ``--max-memory`` is left for the data, and what is said of limits that do not fit."""
+"""How much of ``--max-memory`` is left for data, and the warnings about unsuitable limits."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ MIB = 1 << 20
 def test_memory_available_for_data_is_maxmemory_minus_the_process_overhead(
     limit_mib: int, data_mib: int
 ) -> None:
-    """A limit that is too small for a process counts the data alone, as it always did."""
+    """A limit too small to hold the process itself applies to the data alone."""
     assert data_bytes_max(limit_mib * MIB) == data_mib * MIB
 
 
@@ -103,7 +103,8 @@ def test_warning_for_maxmemory_without_a_unit_suggests_a_unit(number: int, meant
     [
         ("0::/\n", {"memory.max": "134217728"}, 128),
         ("0::/app/node1\n", {"app/memory.max": "134217728", "app/node1/memory.max": "max"}, 128),
-        ("0::/of/the/host\n", {"memory.max": "134217728"}, 128),  # a container that sees its name
+        # In a container, the named cgroup may be a path on the host that is not mounted.
+        ("0::/of/the/host\n", {"memory.max": "134217728"}, 128),
         ("4:memory:/app\n0::/\n", {"memory/app/memory.limit_in_bytes": "134217728"}, 128),
         ("4:cpu,memory:/x\n", {"memory/memory.limit_in_bytes": "134217728"}, 128),
         ("0::/\n", {"memory.max": "max"}, None),
@@ -114,7 +115,7 @@ def test_warning_for_maxmemory_without_a_unit_suggests_a_unit(number: int, meant
 def test_process_memory_limit_is_the_lowest_of_cgroup_limits_and_physical_memory(
     tmp_path: Path, own: str | None, limits: dict[str, str], mib: int | None
 ) -> None:
-    """Containers and systemd's services have such groups; None stands for the whole host."""
+    """An expected limit of None stands for the host's physical memory."""
     own_groups = tmp_path / "own"
     if own is not None:
         own_groups.write_text(own)
@@ -132,7 +133,6 @@ def test_process_memory_limit_is_the_lowest_of_cgroup_limits_and_physical_memory
 def test_process_memory_stays_within_125_percent_of_maxmemory_across_a_restart(
     value_bytes: int,
 ) -> None:
-    """A container a quarter larger than --max-memory holds a full node, also after a restart."""
     with Cluster("--max-memory", "160mb", nodes=1, forks=False) as cluster:
         fill(cluster, value_bytes)
         peak_mib = peak_memory_mib(cluster)
@@ -145,7 +145,6 @@ def test_process_memory_stays_within_125_percent_of_maxmemory_across_a_restart(
 
 @pytest.mark.cluster
 def test_every_node_stays_near_maxmemory_under_concurrent_large_writes() -> None:
-    """Sessions at the primary and at a secondary, then values of 2 MiB, from 32 connections."""
     limit_mib, largest_mib = 160, 2
     values = random.Random(1).randbytes(largest_mib * MIB)
 
@@ -169,7 +168,7 @@ def test_every_node_stays_near_maxmemory_under_concurrent_large_writes() -> None
 
 
 def peak_memory_mib(cluster: Cluster, node_id: str = "node1") -> int:
-    """The most that the process of a node has taken."""
+    """Return the peak resident memory of a node's process."""
     process = cluster.process(node_id)
     assert process is not None
     (peak_kib,) = re.findall(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{process.pid}/status").read_text())
@@ -177,7 +176,7 @@ def peak_memory_mib(cluster: Cluster, node_id: str = "node1") -> int:
 
 
 def fill(cluster: Cluster, value_bytes: int) -> None:
-    """Write until the node refuses."""
+    """Write until the node reports that it is out of memory."""
     count = max(1, 1_000_000 // value_bytes)
     value = os.urandom(value_bytes // 2).hex()
     with cluster.resp("node1") as connection:

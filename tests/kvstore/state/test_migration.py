@@ -36,7 +36,7 @@ MOVED = MigrationState(shards=SHARDS).encode()
 
 
 class Log:
-    """Applies one command after the other."""
+    """A store that applies each command as its own log entry."""
 
     def __init__(self) -> None:
         self.store = KeyValueStore()
@@ -71,7 +71,7 @@ def test_writes_are_rejected_while_paused_for_a_migration(log: Log) -> None:
 
 
 def test_pausing_writes_for_a_migration_is_flagged_as_affecting_later_writes() -> None:
-    """Raft asks for this with ``--replication async``. The version is as long as any."""
+    """With ``--replication async``, Raft asks whether an entry may make later writes fail."""
     stop = encode_payload(
         2**60, [b"SYSTEM", MIGRATION_KEY, b"%d" % 2**64, MigrationState(2**60).encode()]
     )
@@ -80,7 +80,7 @@ def test_pausing_writes_for_a_migration_is_flagged_as_affecting_later_writes() -
 
 
 def test_migration_cannot_finish_after_its_write_pause_has_expired(log: Log) -> None:
-    """Else what was written since would be lost."""
+    """Finishing would lose the writes that were accepted after the pause expired."""
     log.migrate(MigrationState(100).encode())
     version = b"%d" % log.store.system_version(MIGRATION_KEY)
 
@@ -108,7 +108,7 @@ def test_expired_keys_are_still_deleted_while_a_migration_pauses_writes(log: Log
 
 
 def test_script_is_told_to_retry_while_writes_are_paused_for_a_migration(log: Log) -> None:
-    """No reply reports that to them. An error would look as if they had written."""
+    """The reply None makes the script run again. An error would suggest that it had written."""
     log.migrate(MigrationState(100).encode())
     write = [(NO_ENVELOPE, [b"INCR", b"k"])]
     read_version = ReadVersion(log.store.revision, 1)
@@ -119,7 +119,7 @@ def test_script_is_told_to_retry_while_writes_are_paused_for_a_migration(log: Lo
 
 
 def test_function_libraries_cannot_change_during_a_migration_pause(log: Log) -> None:
-    """They move too."""
+    """Function libraries are migrated together with the keys."""
     log.migrate(MigrationState(100).encode())
 
     assert isinstance(log.do(b"SYSTEM", LIBRARIES, b"0", b"x"), WritesPausedError)
@@ -127,7 +127,6 @@ def test_function_libraries_cannot_change_during_a_migration_pause(log: Log) -> 
 
 
 def test_restoring_a_backup_clears_the_redirect_left_by_a_migration(log: Log) -> None:
-    """As in a cluster that was restored from a backup."""
     log.migrate(MOVED)
 
     log.do(b"RENEW", b"1")
@@ -189,7 +188,7 @@ def test_clients_are_redirected_to_the_new_cluster_after_a_migration(client: Any
 def test_old_node_redirects_clients_after_a_migration_even_without_a_quorum(
     node: PromptNode, client: Any, name: str
 ) -> None:
-    """The old nodes are shut down one by one, and the last one has no majority."""
+    """The old nodes are shut down one by one, so the last one has no majority."""
     migrate(client)
 
     with mock.patch.object(node, "read_later") as read, pytest.raises(redis.exceptions.MovedError):
@@ -211,7 +210,7 @@ def test_transaction_is_redirected_as_a_whole_after_a_migration(client: Any) -> 
 
 
 def test_cluster_commands_list_the_new_nodes_after_a_migration(client: Any) -> None:
-    """Also if a master has several ranges, as after any resharding. Lettuce looks for "myself"."""
+    """One master has two slot ranges, as after a resharding. Lettuce needs a "myself" node."""
     one, other, replica = (["10.0.0.1", 7000 + n, f"{n}" * 40] for n in range(3))
     shards = [[0, 99, [one]], [100, 100, [other, replica]], [101, SLOTS - 1, [one]]]
     stop = client.execute_command("HANDOVER", "STOP", 10_000)
@@ -247,7 +246,7 @@ def test_undoing_a_migration_makes_the_old_keys_available_again(client: Any) -> 
 
 
 def test_unpausing_writes_does_not_undo_a_finished_migration(client: Any) -> None:
-    """The target may have been written by then."""
+    """Clients may already have written to the target cluster."""
     migrate(client)
 
     client.execute_command("HANDOVER", "END")
@@ -266,7 +265,6 @@ def test_migration_cannot_finish_after_writes_have_resumed(client: Any) -> None:
 
 
 def test_migration_cannot_finish_if_writes_resumed_after_its_original_pause(client: Any) -> None:
-    """Writes went on between the two."""
     stop = client.execute_command("HANDOVER", "STOP", 9_000)
     client.execute_command("HANDOVER", "END")
     client.incr("k")
@@ -279,7 +277,7 @@ def test_migration_cannot_finish_if_writes_resumed_after_its_original_pause(clie
 def test_migration_can_pause_writes_again_after_an_earlier_pause_expired(
     clock: SteppedClock, client: Any
 ) -> None:
-    """As after a command that was killed."""
+    """The first pause is left to expire, as when the migration tool is killed."""
     first = client.execute_command("HANDOVER", "STOP", 1)
     clock.skip(0.01)
 
@@ -334,7 +332,7 @@ def test_flushing_many_keys_forces_a_migration_to_start_over(
 def test_migration_keeps_tracking_recent_changes_when_too_many_keys_change(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a long migration would restart again and again: the caller has the older ones."""
+    """Only the oldest changes are dropped. Dropping all would restart a long migration forever."""
     monkeypatch.setattr(migration_changes, "NAMES_MAX", 2)
     _, begin, _ = client.execute_command("HANDOVER", "CHANGED", 0)
     client.set("a", 1)

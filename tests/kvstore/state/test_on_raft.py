@@ -1,4 +1,4 @@
-"""The store on whole nodes in one process: its levels, its long entries, its hash, and MEMBER."""
+"""The store on real Raft nodes in one process: levels, long entries, state hashes and joins."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.proof]
 
 @pytest.fixture
 def make_trio(tmp_path: Path) -> Iterator[Callable[..., StoreTrio]]:
-    """Makes clusters in this process, whose first node leads."""
+    """Yield a factory of in-process clusters, whose first node is the leader."""
     with making(StoreTrio, tmp_path) as make:
         yield make
 
 
 @pytest.fixture(scope="module")
 def shared_trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTrio]:
-    """One cluster for all tests of a module that leave it as they found it."""
+    """Yield one cluster for the whole module. Tests must leave it unchanged."""
     with making(StoreTrio, tmp_path_factory.mktemp("trio")) as make:
         yield make(ENDLESS)
 
@@ -57,7 +57,6 @@ def shared_trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTrio]
 def test_leader_halts_and_steps_down_on_a_committed_unknown_command(
     make_trio: Callable[..., StoreTrio],
 ) -> None:
-    """They are committed but never applied here, so waiting for them would not help."""
     leader = make_trio(QUICK).leader()
 
     with pytest.raises(OutcomeUnknownError, match="start the version"):
@@ -92,7 +91,6 @@ def test_node_downgraded_below_the_clusters_feature_level_does_not_campaign(
 def test_slowly_applied_entry_does_not_block_reads(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One entry may hold many commands, and each of them may be slow."""
     trio = make_trio()
     leader = trio.leader()
     leader.set("n", "0")
@@ -110,7 +108,8 @@ def test_slowly_applied_entry_does_not_block_reads(
 
     monkeypatch.setattr(machine.store, "apply_steps", slow)
     entry = encode_argvs(1, [[b"APPEND", b"n", b"x"]] * count)
-    in_thread(lambda: leader.node.propose([entry]))  # may be given up, and is done all the same
+    # The proposal may time out, but the entry is applied anyway.
+    in_thread(lambda: leader.node.propose([entry]))
 
     eventually(lambda: length() in range(2, count), "a reader comes between two commands")
     eventually(lambda: length() == count + 1, "all of them are applied")
@@ -121,7 +120,6 @@ def test_slowly_applied_entry_does_not_block_reads(
 def test_state_hash_check_detects_a_diverged_follower(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Promise G6. ``tests/raft/test_node.py`` has what the nodes do then."""
     trio = make_trio()
     leader = trio.leader()
     wrong = trio.others(leader)[0]
@@ -145,12 +143,12 @@ def test_state_hash_check_detects_a_diverged_follower(
 
 @pytest.fixture
 def believed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Newcomers are let in without being dialled back: they are not there, or not yet."""
+    """Let new nodes join without the leader's check that their address is reachable."""
     monkeypatch.setattr(Peers, "probe_address", lambda peers, there: None)
 
 
 def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:
-    """The messages of a new node."""
+    """Return the MEMBER JOIN command that this new node would send."""
     args = (member.node_id, member.member_id, member.host, member.port, member.peer_port)
     return [b"MEMBER", b"JOIN", *(str(arg).encode() for arg in args), boot_id.encode()]
 
@@ -159,10 +157,9 @@ def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:
 def test_join_is_rejected_if_the_name_or_address_belongs_to_another_member(
     shared_trio: StoreTrio,
 ) -> None:
-    """A new member under an old name has lost what the old one had voted and acknowledged (T12).
+    """A new node must not take a live member's name: it lacks that member's votes and log.
 
-    While that one lives, there is nothing to take the place of. A second process under one member's
-    id is that of a data directory that was copied.
+    A second process with an existing member id comes from a copied data directory.
     """
     leader = shared_trio.leader()
     taken = shared_trio.servers[0].member
@@ -198,7 +195,7 @@ def test_join_is_rejected_if_the_name_or_address_belongs_to_another_member(
 def test_join_request_with_a_malformed_field_is_rejected(
     shared_trio: StoreTrio, position: int, arg: bytes
 ) -> None:
-    """Every node dials the addresses in the log, for ever. So they are checked before (promise G8)."""
+    """Every node dials the addresses in the log, so they are validated before they get there."""
     leader = shared_trio.leader()
     argv = joining(shared_trio.new_member("n9"))
     argv[position] = arg
@@ -212,7 +209,7 @@ def test_join_request_with_a_malformed_field_is_rejected(
 def test_join_is_rejected_if_the_leader_cannot_reach_the_advertised_address(
     shared_trio: StoreTrio,
 ) -> None:
-    """No primary could reach it. The refusal is temporary: a firewall may be opened meanwhile."""
+    """The refusal is temporary, because an operator may still open a firewall."""
     leader = shared_trio.leader()
     newcomer = shared_trio.new_member("n9")
     secondary = shared_trio.others(leader)[0].member
@@ -228,9 +225,10 @@ def test_join_is_rejected_if_the_leader_cannot_reach_the_advertised_address(
 def test_node_of_version_0_1_0_cannot_join_an_upgraded_cluster(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While that one joins, the system accepts connections for it, and nobody answers.
+    """A joining 0.1.0 node accepts connections but never answers, like the socket in this test.
 
-    At a higher level it would exit at the first entry, and as a voter take the majority with it.
+    Above level 1, such a node would exit at its first entry, and could cost the cluster its
+    majority.
     """
     monkeypatch.setattr(raft.transport.admin_requests, "HANDSHAKE_TIMEOUT_S", 0.1)
     trio = make_trio(count=1)
@@ -251,7 +249,7 @@ def test_node_of_version_0_1_0_cannot_join_an_upgraded_cluster(
 def test_join_is_not_confirmed_before_the_membership_change_commits(
     make_trio: Callable[..., StoreTrio],
 ) -> None:
-    """It may yet be taken back, and the newcomer would wait for a cluster that knows nothing."""
+    """An uncommitted change may be rolled back, and the new node would then wait forever."""
     trio = make_trio()
     leader = trio.leader()
     newcomer = joining(trio.new_member("n9"))
@@ -269,7 +267,7 @@ def test_join_is_not_confirmed_before_the_membership_change_commits(
 def test_member_restarted_at_a_new_address_keeps_replicating(
     make_trio: Callable[..., StoreTrio],
 ) -> None:
-    """It says where it is when it dials; its peers must not go on dialling where it was."""
+    """The member announces its new address when it dials, and its peers must switch to it."""
     trio = make_trio()
     leader = trio.leader()
     moved = trio.move(trio.others(leader)[0])

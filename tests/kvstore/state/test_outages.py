@@ -1,6 +1,6 @@
-"""Outages of machines without a battery for their clocks: real clocks and a store in simulated time.
+"""Power failures of machines without a clock battery, with the real clock code on simulated time.
 
-Such a machine starts with the time at which it stopped, and somebody sets it right later.
+Such a machine restarts with the time at which it stopped, until its clock is corrected.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Member:
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
-        self.behind_ms = 0  # its wall clock
+        self.behind_ms = 0  # how far the member's wall clock is behind the true time
         self.name = name
         self.peers = self
         self.start()
@@ -54,7 +54,7 @@ class Member:
 
 
 class World:
-    """Three members that all have applied the same."""
+    """Three members that share one store, as if all had applied the same entries."""
 
     def __init__(self) -> None:
         self.true_ms = NOW
@@ -69,7 +69,7 @@ class World:
         self.run(0)
 
     def run(self, ms: int) -> None:
-        """Advance time while all run. They exchange their clocks, and the leader does what is due."""
+        """Advance the time, exchange clock reports, and run the leader's periodic work."""
         self.true_ms += ms
         for member in self.members:
             for other in self.members:
@@ -82,7 +82,7 @@ class World:
             member.cluster_clock.agreed_offset_ms = self.store.cluster_level.clock_offset_ms
 
     def lose_power(self, ms: int) -> None:
-        """Time passes while nobody runs, and no clock."""
+        """Advance the true time while all members and their clocks are stopped, then restart them."""
         self.true_ms += ms
         for member in self.members:
             member.behind_ms += ms
@@ -104,7 +104,7 @@ def test_absolute_expiries_and_lock_ttls_stay_correct_across_power_failures(
     rng = random.Random(seed)
     world = World()
     moments: dict[str, int] = {}
-    locks: dict[str, int] = {}  # how long each has to last yet while the members run
+    locks: dict[str, int] = {}  # each lock's remaining TTL, in ms
     gone: set[str] = set()
     for number in range(60):
         match rng.choice(("moment", "lock", "run", "power", "set right", "set right")):
@@ -117,7 +117,7 @@ def test_absolute_expiries_and_lock_ttls_stay_correct_across_power_failures(
             case "power":
                 world.lose_power(rng.randrange(1000, 50_000))
                 world.lead(rng.choice(world.members))
-                locks.clear()  # an outage may count or not
+                locks.clear()  # an outage may or may not count towards a TTL
             case "set right":
                 rng.choice(world.members).behind_ms = 0
         passed_ms = rng.randrange(2000)

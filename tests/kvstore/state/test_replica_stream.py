@@ -1,4 +1,4 @@
-"""The stream that replicas follow: what it keeps, and how nodes find out that theirs differ."""
+"""The replication stream for Redis replicas: its backlog, and how nodes detect that it diverged."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ def _keeps_little(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 def test_replication_backlog_is_readable_from_every_retained_offset() -> None:
-    """From every offset, however the parts were cut; None from before the first one that is there."""
     rng = Random(1)
     stream, data = ReplicaStream(b"id"), b""
     for _ in range(200):
@@ -52,7 +51,8 @@ def test_replication_backlog_grows_for_a_slow_replica_up_to_a_limit() -> None:
 
 def test_replication_backlog_shrinks_under_a_low_memory_limit() -> None:
     stream = ReplicaStream(b"id")
-    stream.limit_memory(160)  # a 16th, and a quarter for a replica that waits
+    # The backlog gets 1/16 of the limit (10 bytes), or 1/4 (40 bytes) if a replica needs it.
+    stream.limit_memory(160)
     for _ in range(4):
         stream.append(b"x" * 10)
     assert stream.can_resume_at(30)
@@ -102,7 +102,7 @@ def test_heartbeat_appears_as_ping_in_the_replication_stream() -> None:
 
 @pytest.mark.parametrize("other", [b"SET b 1", b"SET a 12", b""])
 def test_heartbeat_checksum_detects_a_diverged_replication_stream(other: bytes) -> None:
-    """At the heartbeat after the one that follows on the difference."""
+    """The difference is detected at the second heartbeat after it."""
     proposer, node = ReplicaStream(b"id"), ReplicaStream(b"id")
     proposer.append(b"SET a 1")
     node.append(other)

@@ -97,7 +97,7 @@ def fill(store):
 
 @pytest.fixture
 def stores(tmp_path):
-    """A store that was saved, and its loaded copy."""
+    """Return a filled store, and the copy that results from saving and loading it."""
     with closing(StateDb(tmp_path, fsync=False)) as file:
         machine = StoreMachine(file)
         fill(machine.store)
@@ -121,7 +121,8 @@ def test_sample_data_for_these_tests_covers_every_attribute_of_the_store(stores)
         and not any(differences(saved[name], new[name], name, set()))
     ]
 
-    # Raft fills the first: see test_chunks.py. A store that has the second is never saved.
+    # ``parts`` is filled only by Raft, and test_chunks.py covers it. A store with a nonzero
+    # ``_unloaded_count`` is never saved.
     assert unchanged == ["parts", "_unloaded_count"]
 
 

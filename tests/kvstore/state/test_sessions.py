@@ -1,7 +1,7 @@
-"""Exactly once: what is sent under a serial is done once, and answered the same ever after.
+"""Exactly once: a write with a serial number is executed once, and a retry gets the same reply.
 
-The simulation has random histories of sessions, with lost answers, failovers and snapshots.
-Source: thesis 6.3.
+The simulator adds random histories of sessions, with lost replies, failovers and snapshots. Source:
+thesis 6.3.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Node:
         self.session = self.open()
 
     def write(self, *argv: bytes) -> Reply:
-        """The reply to the next entry; an error as ``CODE text``."""
+        """Apply the command as the next entry, and return its reply. An error is ``CODE text``."""
         reply = apply_one(self.store, encode_payload(self.now_ms, argv))
         assert self.store.state_hash == self.store.recompute_state_hash()
         return comparable(reply)
@@ -54,7 +54,7 @@ class Node:
         return session
 
     def do(self, serial: int, line: str, first: int = 1, session: int | None = None) -> Reply:
-        """The reply to ``line`` under ``serial``; of one that came again, in a list."""
+        """Run ``line`` in a session. A cached reply is returned as ``["again", reply]``."""
         numbers = (session or self.session, serial, first)
         return self.write(b"SESSION", b"DO", *(b"%d" % n for n in numbers), *to_argv(line))
 
@@ -100,7 +100,6 @@ def node() -> Node:
 def test_retried_write_returns_the_original_reply_and_changes_nothing(
     node: Node, before: str, line: str, reply: Reply
 ) -> None:
-    """A command of any kind is done once; an error of its own is an answer like any other."""
     node.write(*to_argv(before))
     assert node.do(1, line) == reply
     done = (node.store.state_hash, node.store.memory_bytes, node.get(b"k"))
@@ -111,7 +110,7 @@ def test_retried_write_returns_the_original_reply_and_changes_nothing(
 
 
 def test_retried_cas_returns_its_original_result(node: Node) -> None:
-    """Executed again, it would find its own write and reply MISMATCH."""
+    """If the CAS ran again, it would see its own write and reply MISMATCH."""
     version = node.do(1, "CAS k 0 x")
 
     assert node.do(1, "CAS k 0 x") == ["again", version]
@@ -125,7 +124,7 @@ def test_retried_cas_returns_its_original_result(node: Node) -> None:
 def test_retry_of_a_failed_cas_command_gets_the_original_error(
     node: Node,
 ) -> None:
-    """The answer is kept whole, not just its text."""
+    """The cached error keeps its attributes, not just its text."""
     node.write(b"SET", b"k", b"1")
     argv = [b"SESSION", b"DO", b"%d" % node.session, b"1", b"1", b"CAS", b"k", b"99", b"x"]
 
@@ -143,7 +142,7 @@ def test_retry_of_a_failed_cas_command_gets_the_original_error(
 def test_late_duplicate_of_an_acknowledged_write_is_rejected(
     node: Node,
 ) -> None:
-    """first-unanswered frees the answers before it; a late copy of those is refused, not done."""
+    """``first`` acknowledges all lower serials, so the session drops their cached replies."""
     base = node.store.memory_bytes
     for serial in (1, 2, 3):
         node.do(serial, "INCR n")
@@ -159,7 +158,7 @@ def test_late_duplicate_of_an_acknowledged_write_is_rejected(
 
 
 def test_acknowledged_sequence_number_of_a_session_never_moves_back(node: Node) -> None:
-    """Connections overtake each other: what is forgotten stays so."""
+    """Requests on different connections may arrive out of order."""
     node.do(5, "INCR n", first=5)
 
     assert node.do(6, "INCR n", first=2) == 2
@@ -167,7 +166,7 @@ def test_acknowledged_sequence_number_of_a_session_never_moves_back(node: Node) 
 
 
 def test_client_can_skip_far_ahead_in_its_request_numbers(node: Node) -> None:
-    """Answers are forgotten by the number that there is, not by the number that could have been."""
+    """Dropping cached replies must not loop over all the skipped numbers."""
     node.do(1, "INCR n")
 
     assert node.do(2**62, "INCR n", first=2**62) == 2
@@ -177,7 +176,6 @@ def test_client_can_skip_far_ahead_in_its_request_numbers(node: Node) -> None:
 def test_retry_of_a_write_whose_reply_was_too_large_to_cache_is_rejected(
     node: Node, level: int
 ) -> None:
-    """A session keeps a bounded amount; what was done is still never done again."""
     node.write(b"LEVEL", b"%d" % level, b"test")
     node.write(b"SESSION", b"OPEN", b"77")
     node.write(b"SET", b"k", b"x" * (ANSWERS_BYTES_MAX + 1))
@@ -190,7 +188,7 @@ def test_retry_of_a_write_whose_reply_was_too_large_to_cache_is_rejected(
 
 
 def test_session_stops_caching_replies_at_its_size_limit(node: Node) -> None:
-    """The limit is for all answers of a session that are unanswered."""
+    """The limit applies to the sum of a session's unacknowledged replies."""
     value = b"x" * (ANSWERS_BYTES_MAX // 2 - 100)
     for key in (b"a", b"b", b"c"):
         node.write(b"SET", key, value)
@@ -214,7 +212,6 @@ def test_session_stops_caching_replies_at_its_size_limit(node: Node) -> None:
     ],
 )
 def test_retried_write_gets_exactly_the_same_array_reply_as_the_original(line: str) -> None:
-    """Unless it is too large to keep."""
     store = new_store()
     write_lines(store, "SESSION OPEN 7", "ZADD z 1 a 2 b", "XADD x 1-1 f v", "RPUSH l a b")
     write_lines(store, "XGROUP CREATE x g 0", f"RPUSH long a {'b' * ANSWERS_BYTES_MAX}")
@@ -230,7 +227,7 @@ def test_retried_write_gets_exactly_the_same_array_reply_as_the_original(line: s
 
 
 def test_session_with_too_many_unacknowledged_writes_gets_a_busy_error(node: Node) -> None:
-    """BUSY is definite: not done, and the same serial may come again once others are answered."""
+    """BUSY means that the write was not executed, so the client may reuse its serial."""
     assert node.do(SERIALS_MAX, "INCR n") == 1
 
     assert str(node.do(SERIALS_MAX + 1, "INCR n")).startswith("BUSY")
@@ -242,7 +239,7 @@ def test_session_with_too_many_unacknowledged_writes_gets_a_busy_error(node: Nod
 
 
 def test_write_in_a_closed_or_unknown_session_is_rejected(node: Node) -> None:
-    """Never "treat as new": what it had done would be done again."""
+    """Treating the session as new would execute its retried writes a second time."""
     node.do(1, "INCR n")
     assert node.write(b"SESSION", b"CLOSE", b"%d" % node.session) == 1
     assert node.write(b"SESSION", b"CLOSE", b"%d" % node.session) == 0
@@ -254,7 +251,7 @@ def test_write_in_a_closed_or_unknown_session_is_rejected(node: Node) -> None:
 
 
 def test_idle_session_expires_an_hour_after_its_last_write(node: Node) -> None:
-    """An hour after its last new write, by log timestamps; a retry does not count as use."""
+    """A retry does not renew the session."""
     node.now_ms += 1000
     node.do(1, "INCR n")
     node.now_ms += SESSION_TTL_MS - 1
@@ -265,7 +262,6 @@ def test_idle_session_expires_an_hour_after_its_last_write(node: Node) -> None:
 
 
 def test_new_write_renews_the_ttl_of_its_session(node: Node) -> None:
-    """Each new write gives it another hour; others expire by the timestamp of any entry."""
     idle = node.open()
     node.now_ms += SESSION_TTL_MS - 1
     node.do(1, "INCR n")
@@ -279,7 +275,6 @@ def test_new_write_renews_the_ttl_of_its_session(node: Node) -> None:
 
 
 def test_expired_client_session_stays_expired_if_the_clock_goes_back(node: Node) -> None:
-    """The latest timestamp counts, whichever primary's clock gave it."""
     node.now_ms += SESSION_TTL_MS
     node.write(b"SET", b"k", b"1")
     node.now_ms = NOW
@@ -292,7 +287,6 @@ def test_expired_client_session_stays_expired_if_the_clock_goes_back(node: Node)
 def test_least_recently_used_session_is_evicted_at_the_count_limit(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Opening never fails, and what is in use stays."""
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 3)
     second, third = node.open(), node.open()
     node.do(1, "INCR n")
@@ -308,7 +302,6 @@ def test_least_recently_used_session_is_evicted_at_the_count_limit(
 def test_least_recently_used_session_is_evicted_at_the_memory_limit(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ten thousand sessions of a mebibyte each would be a way to fill a node."""
     monkeypatch.setattr(sessions, "SESSIONS_BYTES_MAX", 10_000)
     node.write(b"SET", b"k", b"x" * 5000)
     node.do(1, "GETSET k small")
@@ -325,7 +318,7 @@ def test_least_recently_used_session_is_evicted_at_the_memory_limit(
 def test_lru_order_of_sessions_used_in_one_transaction_survives_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uses: list[str]
 ) -> None:
-    """Otherwise the restarted node lets go of another one than the others do, and stops serving."""
+    """If the order were lost, the restarted node would evict another session, and so diverge."""
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
@@ -357,7 +350,7 @@ def test_lru_order_of_sessions_used_in_one_transaction_survives_a_restart(
     ],
 )
 def test_log_entry_with_a_malformed_session_command_is_not_applied(node: Node, line: str) -> None:
-    """Such requests are refused earlier: a primary that logged one runs a newer version."""
+    """A primary validates requests, so such an entry must come from a newer version."""
     with pytest.raises(NewerProgramNeededError):
         node.write(*to_argv(line))
 
@@ -368,7 +361,6 @@ def test_log_entry_with_a_malformed_session_command_is_not_applied(node: Node, l
 
 
 def test_memory_estimate_returns_to_zero_after_all_sessions_end(node: Node) -> None:
-    """The estimate is kept by adding and taking away, and nothing is lost on the way."""
     other = node.open()
     for serial in range(1, 20):
         node.do(serial, "APPEND k x", first=max(1, serial - 7))
@@ -406,7 +398,7 @@ print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
 @pytest.mark.proof
 @pytest.mark.parametrize("answers", [1, 30])
 def test_memory_estimate_for_10000_sessions_is_within_20_percent_of_rss(answers: int) -> None:
-    """The estimate that --max-memory and the sessions' limit use is close to the process' memory."""
+    """--max-memory and the sessions' own memory limit both rely on this estimate."""
     run = subprocess.run(
         [sys.executable, "-c", MEMORY_PROGRAM.replace("ANSWERS", str(answers))],
         cwd=ROOT,

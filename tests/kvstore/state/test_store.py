@@ -38,15 +38,15 @@ class Node:
         self.now_ms = NOW
 
     def write(self, *argv: bytes) -> Reply:
-        """Applies a command as the next entry; an error becomes ``!`` and its text.
+        """Apply a command as the next entry, and return its reply. An error is ``!`` and its text.
 
-        A request that ``check`` refuses is not proposed, and so not applied.
+        As on a real node, a request that fails validation is not applied.
         """
         try:
             if argv[0] not in INTERNAL:
                 validate(argv)
         except TooLargeError:
-            pass  # a log from before this limit may hold it
+            pass  # an old log may have entries from before the size limit
         except KVError as error:
             return comparable(error)
         return comparable(apply_one(self.store, encode_payload(self.now_ms, argv)))
@@ -75,10 +75,10 @@ def node() -> Node:
 
 # ---- Replies ------------------------------------------------------------------------------------
 
-# Request -> reply: +simple string, !error, or JSON (its strings are bulk strings). Each block has a
-# store of its own. NOW is 1700000000 s. These are the rules that tests/compatibility/redis_replies can't ask Redis
-# 7.0.15 about, for it has no exact times, no IFEQ, DELEX, CAS or GETS; and a few others, so that a
-# gross mistake shows at once.
+# Each line is "request -> reply". A reply is +simple string, !error, or JSON, whose strings stand
+# for bulk strings. Each block runs on a new store, at the Unix time 1700000000. Most blocks cover
+# what tests/compatibility/redis_replies cannot compare with Redis 7.0.15: exact times, IFEQ, DELEX,
+# CAS and GETS.
 CONVERSATIONS = """
 # set nx
 SET a 1 NX -> +OK
@@ -320,7 +320,7 @@ BLOCKS = [block.splitlines() for block in CONVERSATIONS.strip().split("\n\n")]
 
 
 def expectation(text: str) -> object:
-    """The reply that an answer in ``CONVERSATIONS`` stands for."""
+    """Parse an expected reply in the notation of ``CONVERSATIONS``."""
     if text[0] in "+!":
         return SimpleString(text[1:]) if text[0] == "+" else text
 
@@ -334,7 +334,6 @@ def expectation(text: str) -> object:
 
 @pytest.mark.parametrize("steps", [b[1:] for b in BLOCKS], ids=[b[0][2:] for b in BLOCKS])
 def test_store_replies_to_commands_as_redis_does(node: Node, steps: list[str]) -> None:
-    """Every command answers as its documentation and a Redis server say."""
     for step in steps:
         line, answer = step.split(" -> ")
         reply, expected = node.do(line), expectation(answer)
@@ -344,7 +343,6 @@ def test_store_replies_to_commands_as_redis_does(node: Node, steps: list[str]) -
 
 
 def test_failed_compare_and_swap_reports_the_current_version_of_the_key(node: Node) -> None:
-    """A MismatchError carries the version to try again with."""
     node.write(b"SET", b"a", b"1")
 
     reply = apply_one(node.store, encode_payload(NOW, [b"CAS", b"a", b"7", b"2"]))
@@ -354,7 +352,7 @@ def test_failed_compare_and_swap_reports_the_current_version_of_the_key(node: No
 
 
 def test_append_beyond_512_mb_is_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A value may be as long as in Redis (proto-max-bulk-len), and no longer."""
+    """The limit is Redis' default for proto-max-bulk-len."""
     assert VALUE_BYTES_MAX == 512 * 1024 * 1024
     monkeypatch.setattr("kvstore.data.engine.block_strings.VALUE_BYTES_MAX", 4)
     node.write(b"APPEND", b"a", b"1234")
@@ -366,7 +364,7 @@ def test_append_beyond_512_mb_is_rejected(node: Node, monkeypatch: pytest.Monkey
 
 
 def test_mget_of_more_than_512_mb_is_rejected(node: Node) -> None:
-    """A value that is named often enough would fill the memory, whatever it weighs itself."""
+    """An MGET that names one key many times could otherwise fill the memory."""
     count = 32
     value = bytes(VALUE_BYTES_MAX // count)
     node.write(b"SET", b"a", value)
@@ -374,7 +372,7 @@ def test_mget_of_more_than_512_mb_is_rejected(node: Node) -> None:
 
     assert node.read(b"MGET", *[b"a"] * count, b"none") == [value] * count + [None]
     reply = read_one(node.store, [b"MGET", *[b"a"] * count, b"b"], NOW)
-    # As a reply: a thread that reads for many clients must not fail.
+    # The error is returned, not raised, because one thread reads for many clients.
     assert isinstance(reply, TooLargeError)
     assert str(reply) == "the values of one MGET may have 536870912 bytes at most"
 
@@ -413,7 +411,6 @@ def test_mget_of_more_than_512_mb_is_rejected(node: Node) -> None:
     ],
 )
 def test_no_op_write_leaves_the_key_version_and_state_hash_unchanged(node: Node, line: str) -> None:
-    """A write that is refused, or has nothing to do, is not seen in the state."""
     node.do("SET a text")
     before = (node.read(b"GETS", b"a"), node.store.state_hash, node.store.memory_bytes)
 
@@ -427,7 +424,6 @@ def test_no_op_write_leaves_the_key_version_and_state_hash_unchanged(node: Node,
 
 
 def test_applying_entries_out_of_order_raises_an_assertion(node: Node) -> None:
-    """Every entry is applied once, in order: anything else is our bug and stops the node."""
     node.write(b"SET", b"a", b"1")
 
     for index in (1, 3):
@@ -442,7 +438,7 @@ def test_applying_entries_out_of_order_raises_an_assertion(node: Node) -> None:
     [b"", b"junk", encode_payload(NOW, [b"NEWCOMMAND", b"a"]), encode_payload(NOW, [b"GET", b"a"])],
 )
 def test_applying_an_entry_that_is_not_a_known_write_raises(node: Node, data: bytes) -> None:
-    """Bytes that no check lets through are a newer format or damage: going on would diverge."""
+    """Such an entry is damaged or from a newer version. Skipping it would make the state diverge."""
     with pytest.raises(NewerProgramNeededError):
         node.store.apply(1, data)
 
@@ -457,7 +453,7 @@ def test_applying_an_entry_that_is_not_a_known_write_raises(node: Node, data: by
 def test_applying_a_command_with_invalid_arguments_raises_and_changes_nothing(
     node: Node, name: str
 ) -> None:
-    """The primary let it in, so it knows more: an error for an answer would be another state."""
+    """A primary that logged the command runs a newer version. An error reply here would diverge."""
     node.do("SET x 1")
     for argc in range(6):
         argv = [name.encode(), *[b"x"] * argc]
@@ -473,7 +469,6 @@ def test_applying_a_command_with_invalid_arguments_raises_and_changes_nothing(
 
 @pytest.mark.slow
 def test_state_hash_history_covers_only_recent_log_indexes(node: Node) -> None:
-    """The hash after each of the last 8192 entries can be asked for, older and later ones not."""
     hashes = {0: 0}
     for index in range(1, HISTORY_ENTRIES + 101):
         node.write(b"INCR", b"a")
@@ -493,9 +488,9 @@ def test_state_hash_history_covers_only_recent_log_indexes(node: Node) -> None:
 
 
 def store_of(*rows: tuple[bytes, bytes, int, int], level: int = 1) -> KeyValueStore:
-    """A store with these keys, values, versions and expiries (0: none), written in this order.
+    """Return a store with these rows of (key, value, version, expiry or 0), written in order.
 
-    Versions are log indexes, so another order of writing needs another way into the store.
+    The rows are put in directly, because commands would assign versions in the order of writing.
     """
     store = KeyValueStore()
     if level > 1:
@@ -507,7 +502,6 @@ def store_of(*rows: tuple[bytes, bytes, int, int], level: int = 1) -> KeyValueSt
 
 
 def test_state_hash_does_not_depend_on_write_order() -> None:
-    """Equal states have equal hashes, whatever history led there."""
     rows = [(b"k%d" % i, b"v%d" % i, i + 1, NOW + i if i % 3 else 0) for i in range(50)]
     shuffled = rows[:]
     random.Random(7).shuffle(shuffled)
@@ -522,7 +516,6 @@ def test_state_hash_does_not_depend_on_write_order() -> None:
 
 @pytest.mark.parametrize("level", [1, PROGRAM.level])
 def test_data_checksum_changes_if_any_part_of_a_key_changes(level: int) -> None:
-    """Key, value, version and expiry all count, and none can pass for a part of its neighbour."""
     states: list[list[tuple[bytes, bytes, int, int]]] = [
         [],
         [(b"ab", b"c", 1, 0)],
@@ -542,7 +535,7 @@ def test_data_checksum_changes_if_any_part_of_a_key_changes(level: int) -> None:
 
 
 def test_entry_with_an_older_timestamp_does_not_turn_back_the_clock(node: Node) -> None:
-    """A primary with a slower clock resurrects nothing and gives no shorter lives (promise G5)."""
+    """A new primary with a slower clock must not revive expired keys or shorten new TTLs."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 100
     node.write(b"SET", b"other", b"1")
@@ -583,18 +576,17 @@ def test_entry_with_an_older_timestamp_does_not_turn_back_the_clock(node: Node) 
     ],
 )
 def test_write_treats_an_expired_key_as_missing(node: Node, line: str, reply: object) -> None:
-    """A key whose expiry is at or before the entry's timestamp is absent for it, and is deleted."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 100
 
     assert node.do(line) == reply
-    left = node.read(b"PTTL", b"a")  # raises if the old expiry were still there
+    left = node.read(b"PTTL", b"a")  # this would raise if the old expiry were still set
     assert left == (-1 if node.read(b"EXISTS", b"a") else -2)
     assert node.store.state_hash == node.store.recompute_state_hash()
 
 
 def test_write_does_not_delete_unrelated_expired_keys(node: Node) -> None:
-    """An expired key stays until an entry touches it: an apply costs as much as the entry names."""
+    """The cost of applying an entry must depend only on the keys that the entry names."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 1000
     node.write(b"SET", b"b", b"1")
@@ -604,10 +596,10 @@ def test_write_does_not_delete_unrelated_expired_keys(node: Node) -> None:
 
 
 def test_active_expiry_deletes_a_key_only_after_its_exact_deadline(node: Node) -> None:
-    """The stored expiry must equal the named one and have passed."""
+    """A purge names a key and its expiry. That expiry must match the stored one, and have passed."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
 
-    replies = [node.purge((b"a", NOW + 100))]  # not due yet
+    replies = [node.purge((b"a", NOW + 100))]  # the key has not expired yet
     node.now_ms = NOW + 100
     replies += [node.purge((b"a", NOW + 99)), node.purge((b"a", NOW + 101))]
     before = len(node.store)
@@ -621,7 +613,7 @@ def test_active_expiry_deletes_a_key_only_after_its_exact_deadline(node: Node) -
     "line", ["SET a 2", "SET a 2 EX 100", "PERSIST a", "EXPIRE a 100", "DEL a"]
 )
 def test_rewritten_key_is_not_deleted_because_of_its_old_ttl(node: Node, line: str) -> None:
-    """A purge that a former primary proposed can't take what was written since."""
+    """A purge that was proposed earlier must not delete a value that was written since."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.do(line)
     node.now_ms = NOW + 100
@@ -653,7 +645,7 @@ def test_rewritten_key_is_not_deleted_because_of_its_old_ttl(node: Node, line: s
 def test_consistent_read_does_not_expire_a_key_by_the_local_clock_alone(
     node: Node, line: str, seen: object
 ) -> None:
-    """No answer rests on a reader's own clock, except those that may be stale. The log alone deletes."""
+    """Only a log entry can expire a key. Only stale reads may go by the reader's clock."""
     node.do("SET b 1 EX 1000")
     node.do("SET a 1 PX 100")
     node.now_ms = NOW + 99
@@ -679,7 +671,6 @@ def test_consistent_read_does_not_expire_a_key_by_the_local_clock_alone(
     ],
 )
 def test_read_is_not_delayed_by_unrelated_expired_keys(node: Node, line: str, reply: Reply) -> None:
-    """A read waits for no purge that its answer doesn't depend on."""
     node.do("SET b 1")
     node.do("SET a 1 PX 100")
     node.now_ms = NOW + 1000
@@ -688,7 +679,7 @@ def test_read_is_not_delayed_by_unrelated_expired_keys(node: Node, line: str, re
 
 
 def test_log_entry_that_deletes_expired_keys_has_a_size_limit(node: Node) -> None:
-    """A PURGE is an entry of the log, which has to fit into a frame; a key alone always does."""
+    """A PURGE entry has to fit into one Raft message."""
     part = EXPIRED_KEYS_BYTES_MAX // 4
     large = [b"%d" % number + bytes(part) for number in range(9)]
     huge = b"huge" + bytes(2 * EXPIRED_KEYS_BYTES_MAX)
@@ -707,10 +698,10 @@ def test_log_entry_that_deletes_expired_keys_has_a_size_limit(node: Node) -> Non
 
 
 def test_keys_that_expired_first_are_offered_for_deletion_first(node: Node) -> None:
-    """The primary learns what to purge, earliest first; a proposal that failed loses nothing."""
     for number in (3, 1, 4, 2):
         node.write(b"SET", b"k%d" % number, b"v", b"PX", b"%d" % number)
-    node.write(b"PEXPIREAT", b"k1", b"%d" % (NOW + 1))  # the same expiry again
+    # This sets the expiry that k1 already has, which must not list k1 twice.
+    node.write(b"PEXPIREAT", b"k1", b"%d" % (NOW + 1))
     node.write(b"PERSIST", b"k2")
     expected = [(b"k1", NOW + 1), (b"k3", NOW + 3)]
 
@@ -727,7 +718,6 @@ def test_keys_that_expired_first_are_offered_for_deletion_first(node: Node) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["SET a 1 EX 9", "PERSIST a", "SET a 1", "DEL a", "FLUSHALL"])
 def test_replacing_a_ttl_many_times_does_not_leak_memory(node: Node, line: str) -> None:
-    """The index behind ``due`` has the current expiries, and no past ones."""
     for number in range(3000):
         node.write(b"SET", b"a", b"1", b"EX", b"%d" % (number + 1))
         node.do(line)
@@ -737,7 +727,7 @@ def test_replacing_a_ttl_many_times_does_not_leak_memory(node: Node, line: str) 
 
 @pytest.mark.slow
 def test_key_still_expires_after_all_other_ttls_are_removed(node: Node) -> None:
-    """The index joins its chunks as they empty: what is in them must be purged all the same (G5)."""
+    """The expiry index merges its chunks as they empty, and must not lose a key in a merge."""
     for number in range(3000):
         node.write(b"SET", b"k%d" % number, b"1", b"PX", b"%d" % (number + 1))
     for number in range(2999):
@@ -750,7 +740,6 @@ def test_key_still_expires_after_all_other_ttls_are_removed(node: Node) -> None:
 
 
 def test_memory_estimate_returns_to_zero_after_all_keys_are_deleted(node: Node) -> None:
-    """The estimate is kept by adding and taking away, and nothing is lost on the way."""
     node.do("MSET a 1 b 22 c 333")
     three = node.store.memory_bytes
     node.do("EXPIRE a 100")
@@ -798,7 +787,7 @@ print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
 def test_million_small_keys_fit_in_the_expected_amount_of_memory(
     options: str, megabytes_max: int
 ) -> None:
-    """A node with a million small keys fits in 400 MB: 150 for log and threads, the rest here."""
+    """A node with a million small keys should fit in 400 MB, of which 150 are for log and threads."""
     run = subprocess.run(
         [sys.executable, "-c", MEMORY_PROGRAM, options],
         cwd=ROOT,

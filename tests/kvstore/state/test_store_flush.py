@@ -1,4 +1,4 @@
-"""A flush yields exactly the state at its start, and a store can be loaded from that."""
+"""An incremental save (a "flush") yields exactly the state at its start, in loadable form."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def store() -> KeyValueStore:
 
 
 def flushed(store: KeyValueStore) -> list[RowSlice]:
-    """All that a flush of its own hands out now."""
+    """Run a complete incremental save, and return its slices of rows."""
     slices = [*store.begin_flush().slices(UNLOCKED)]
     store.end_flush(saved=True)
     return slices
@@ -48,7 +48,6 @@ def flushed(store: KeyValueStore) -> list[RowSlice]:
 
 
 def test_incremental_save_writes_no_keys_if_nothing_changed(store: KeyValueStore) -> None:
-    """Entries that change no row show in the flush's index alone."""
     write_lines(store, "SET a 1")
     flushed(store)
     write_lines(store, "SET a 2 NX", "DEL b", "PERSIST a")
@@ -63,7 +62,6 @@ def test_incremental_save_writes_no_keys_if_nothing_changed(store: KeyValueStore
 def test_incremental_save_writes_only_the_keys_changed_since_the_last_save(
     store: KeyValueStore,
 ) -> None:
-    """A row that changed twice comes once, as it is now; one that went is named."""
     write_lines(store, "SET a 1", "SET b 2", "SET c 3")
     assert flushed(store) == [
         RowSlice(Table.KEY, [(b"a", 1, 0, b"1"), (b"b", 2, 0, b"2"), (b"c", 3, 0, b"3")], [])
@@ -75,7 +73,6 @@ def test_incremental_save_writes_only_the_keys_changed_since_the_last_save(
 
 
 def test_incremental_save_releases_the_store_lock_between_slices(store: KeyValueStore) -> None:
-    """Requests get in between slices, and a slice is short."""
     for number in range(3 * FLUSH_ROWS_MAX):
         write(store, b"SET", b"%d" % number, b"")
     write_lines(store, "DEL 1")
@@ -83,13 +80,14 @@ def test_incremental_save_releases_the_store_lock_between_slices(store: KeyValue
 
     for count, part in enumerate(store.begin_flush().slices(lock), 1):
         assert not lock.is_held
-        assert lock.count == 1 + count  # the blocks come first, and there are none
+        # The extra acquisition is for the blocks of large values, of which this store has none.
+        assert lock.count == 1 + count
         assert len(part.rows) + len(part.deleted) == FLUSH_ROWS_MAX
     assert count == 3
 
 
 def test_incremental_save_cannot_begin_while_another_is_in_progress(store: KeyValueStore) -> None:
-    """Two at once would each miss what the other one hands out."""
+    """Two concurrent saves would each miss the changes that the other one took."""
     store.begin_flush()
 
     with pytest.raises(AssertionError, match="in progress"):
@@ -97,7 +95,6 @@ def test_incremental_save_cannot_begin_while_another_is_in_progress(store: KeyVa
 
 
 def test_incremental_save_ignores_writes_made_after_it_began(store: KeyValueStore) -> None:
-    """Changed, made, deleted, and made again: the flush sees nothing of it."""
     write_lines(store, "SET a 1", "SET b 2", "SET c 3", "DEL c")
     slices = store.begin_flush().slices(UNLOCKED, rows_max=1)
     assert next(slices).rows == [(b"a", 1, 0, b"1")]
@@ -121,7 +118,6 @@ def test_incremental_save_ignores_writes_made_after_it_began(store: KeyValueStor
 def test_next_save_includes_the_changes_that_a_failed_save_missed(
     store: KeyValueStore, slices_taken: int
 ) -> None:
-    """Wherever it broke off, no change is forgotten."""
     write_lines(store, "SET x 1", "FLUSHALL", "SET a 3", "SET b 4")
     slices = store.begin_flush().slices(UNLOCKED, rows_max=1)
     for _ in range(slices_taken):
@@ -135,7 +131,6 @@ def test_next_save_includes_the_changes_that_a_failed_save_missed(
 
 
 def test_incremental_save_writes_only_the_sessions_that_changed(store: KeyValueStore) -> None:
-    """It has the rows that changed, as they were, with the deleted ones and those not saved before."""
     write_lines(store, "SESSION OPEN", "SESSION OPEN", "SESSION DO 1 1 1 DEL a")
     rows = sorted(state(store)[4].values())
     slices = store.begin_flush().slices(UNLOCKED, rows_max=1)
@@ -154,7 +149,7 @@ def test_incremental_save_writes_only_the_sessions_that_changed(store: KeyValueS
 def test_background_save_stops_copying_old_values_after_it_has_read_all_keys(
     store: KeyValueStore,
 ) -> None:
-    """To write the file may take much longer, and clients may change all of the data meanwhile."""
+    """Writing the file may take much longer, and clients may overwrite all data meanwhile."""
     write_lines(store, "SET a 1", "SET b 2")
     flush = store.begin_flush()
     write_lines(store, "SET a 3")
@@ -168,7 +163,6 @@ def test_background_save_stops_copying_old_values_after_it_has_read_all_keys(
 
 
 def test_old_values_are_no_longer_copied_after_a_background_save_ends(store: KeyValueStore) -> None:
-    """Rows that were kept aside go with the flush: a store that is not flushed keeps no second copy."""
     for saved in (True, False):
         write_lines(store, "SET a 1", "SET b 2")
         flush = store.begin_flush()
@@ -182,7 +176,7 @@ def test_old_values_are_no_longer_copied_after_a_background_save_ends(store: Key
 def test_keys_and_values_are_not_tracked_by_the_garbage_collector(
     store: KeyValueStore,
 ) -> None:
-    """Otherwise it visits every key, under the store lock: a tenth of a second for a million."""
+    """A collection would visit every key under the store lock, which takes 0.1 s per million."""
     write_lines(store, "SET a 1", "SET b 2 PX 5000", "SET c 3", "DEL c")
     flush = store.begin_flush()
     loaded = KeyValueStore.load(4, NOW, {0: [(b"a", 1, 0, b"1"), (b"b", 2, NOW + 5000, b"2")]})
@@ -200,7 +194,7 @@ def test_keys_and_values_are_not_tracked_by_the_garbage_collector(
 def test_client_sessions_keep_their_eviction_order_after_a_restart(
     store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The one that goes next is not the one with the first row."""
+    """The eviction order must not depend on the order in which the rows are loaded."""
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 3)
     write_lines(store, *["SESSION OPEN"] * 3, "SESSION DO 1 1 1 DEL a")
     rows = state(store)[4].values()
@@ -211,7 +205,6 @@ def test_client_sessions_keep_their_eviction_order_after_a_restart(
 
 
 def test_loaded_store_has_no_state_hashes_for_earlier_indexes(store: KeyValueStore) -> None:
-    """A follower that is compared at an older index says that it does not know."""
     for _ in range(3):
         write_lines(store, "INCR a")
     loaded = KeyValueStore.load(3, NOW, {0: [(b"a", 3, 0, b"3")]})
@@ -228,6 +221,5 @@ def test_loaded_store_has_no_state_hashes_for_earlier_indexes(store: KeyValueSto
     [(None, 1, 0, b""), (b"a", "1", 0, b""), (b"a", -1, 0, b""), (b"a", 1, 2**64, b""), (b"a",)],
 )
 def test_loading_a_malformed_key_row_raises(row: KeyRow) -> None:
-    """Nothing that a damaged file can hold gets past the hash."""
     with pytest.raises((TypeError, ValueError, struct.error)):
         KeyValueStore.load(1, NOW, {0: [row]})

@@ -1,4 +1,4 @@
-"""Random histories: two stores that apply the same are the same."""
+"""Two stores that apply the same random history end up in the same state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KEYS = (b"a", b"b", b"c")
 
 
 def comparable(reply: Reply) -> Reply:
-    """An error becomes ``!`` and its text, so that replies can be compared."""
+    """Replace each error by ``!`` and its text, so that replies can be compared."""
     if isinstance(reply, list):
         return [*map(comparable, reply)]
     return f"!{reply}" if isinstance(reply, KVError) else reply
@@ -45,7 +45,7 @@ def _number(low: int, high: int) -> st.SearchStrategy[bytes]:
 
 
 def _maybe(*options: bytes) -> Args:
-    """One of the options, or none."""
+    """Return a strategy that draws one of the options, or none."""
     return st.sampled_from([[], *([option] for option in options)])
 
 
@@ -61,7 +61,7 @@ def _command(name: bytes, *parts: st.SearchStrategy[bytes] | Args) -> Args:
 
 _KEY = st.sampled_from(KEYS)
 _VALUE = st.sampled_from([b"", b"1", b"-5", b"01", b"x", b"9223372036854775807", b"long" * 15])
-# Small, so that expiries, purges and the clock often meet on the same millisecond.
+# The ranges are small, so that expiries, purges and the clock often meet in one millisecond.
 _TIMESTAMP = _number(NOW - 2, NOW + 12)
 _SPAN = _number(1, 8)
 
@@ -89,7 +89,7 @@ COMMANDS = st.one_of(
     _command(b"PURGE", _KEY, _TIMESTAMP),
     _command(b"FLUSHALL"),
 )
-# Databases 0 and 3 are all that there are.
+# The histories use only the databases 0 and 3.
 _DATABASE = st.sampled_from([b"0", b"3"])
 OTHERS = st.one_of(
     _command(b"GETEX", _KEY, st.one_of(_maybe(b"PERSIST"), _command(b"PX", _SPAN))),
@@ -102,14 +102,14 @@ OTHERS = st.one_of(
     _command(b"MOVE", _KEY, _DATABASE),
     _command(b"SWAPDB", _DATABASE, _DATABASE),
 )
-# All commands in any database, alone or in a transaction.
+# Any command, in either database.
 EVERYWHERE = st.one_of(COMMANDS, OTHERS).flatmap(
     lambda argv: st.sampled_from([argv, inline_envelope((IN_DATABASE[3], argv))])
 )
 TRANSACTIONS = st.lists(EVERYWHERE, max_size=4).map(
     lambda run: encode_exec(map(split_envelope, run))
 )
-# Each command with the timestamp that some primary gave it: clocks that disagree, and step back.
+# Each command has a random timestamp, as if the primaries' clocks disagreed and stepped back.
 HISTORIES = st.lists(st.tuples(COMMANDS, st.integers(NOW, NOW + 12)), max_size=40)
 
 
@@ -122,7 +122,7 @@ HISTORIES = st.lists(st.tuples(COMMANDS, st.integers(NOW, NOW + 12)), max_size=4
 def test_two_stores_applying_the_same_log_are_equal_at_every_index(
     history: list[tuple[list[bytes], int]], rng: random.Random
 ) -> None:
-    """Same log, same replies and hashes; what is read in between, on one, takes no part."""
+    """Only one of the stores serves reads in between, which must make no difference."""
     log = [encode_payload(stamp_ms, argv) for argv, stamp_ms in history]
     quiet, busy = KeyValueStore(), KeyValueStore()
     replies = [comparable(apply_one(quiet, data)) for data in log]
@@ -156,7 +156,6 @@ ENTRIES = st.lists(
 def test_commands_batched_in_one_entry_behave_as_in_separate_entries(
     entries: list[tuple[list[list[bytes]], int]], rng: random.Random
 ) -> None:
-    """Replies, versions and hash are the same, whoever reads between two commands of an entry."""
     together, alone = KeyValueStore(), KeyValueStore()
     level = rng.choice((USERS_LEVEL, PROGRAM.level))
     for store in (together, alone):

@@ -1,4 +1,4 @@
-"""MULTI, EXEC and WATCH: what is queued, what the log holds, and what comes of it."""
+"""MULTI, EXEC and WATCH: queueing, the log entry of a transaction, and its results."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ KEYS = st.tuples(st.integers(0, 15), ARGS)
 def test_transaction_round_trips_through_its_log_encoding(
     run: list[list[bytes]], watched: dict[tuple[int, bytes], int], read_version: ReadVersion | None
 ) -> None:
-    """Any arguments, and any number of them."""
     conditions = [(database, key, version) for (database, key), version in watched.items()]
 
     writes = [(IN_DATABASE[number % 16], argv) for number, argv in enumerate(run)]
@@ -61,7 +60,6 @@ def to_writes(*lines: str) -> list[Write]:
 
 
 def test_failing_command_does_not_roll_back_its_transaction(store: KeyValueStore) -> None:
-    """As in Redis: an error while it runs does not take back what went before."""
     run = to_writes("SET a x", "INCR a", "IN 3 SET a 1", "IN 3 INCR a", "GET a", "EXISTS b")
 
     replies = write(store, *encode_exec(run))
@@ -72,7 +70,6 @@ def test_failing_command_does_not_roll_back_its_transaction(store: KeyValueStore
 
 
 def test_all_keys_written_by_a_transaction_get_the_same_version(store: KeyValueStore) -> None:
-    """All its keys get the same version: a client that watches one has seen all or nothing."""
     write(store, *encode_exec(to_writes("SET a 1", "SET b 2")))
 
     assert store.keys.version(b"a") == store.keys.version(b"b") == store.revision
@@ -82,7 +79,7 @@ def test_all_keys_written_by_a_transaction_get_the_same_version(store: KeyValueS
     ("between", "is_done"),
     [
         ("SET other 1", True),
-        ("SET a 1", False),  # the same value
+        ("SET a 1", False),  # writing the same value counts as a change
         ("PEXPIRE a 100000", False),
         ("DEL a", False),
         ("FLUSHALL", False),
@@ -94,7 +91,6 @@ def test_all_keys_written_by_a_transaction_get_the_same_version(store: KeyValueS
 def test_exec_aborts_if_a_watched_key_has_changed(
     store: KeyValueStore, between: str, is_done: bool
 ) -> None:
-    """A change counts even if the value is the same. Another key, or one of another database, doesn't."""
     write(store, b"SET", b"a", b"1")
     watched = {(0, b"a"): store.keys.version(b"a"), (0, b"missing"): 0}
     write(store, *between.encode().split())
@@ -106,7 +102,7 @@ def test_exec_aborts_if_a_watched_key_has_changed(
 
 
 def test_exec_aborts_if_a_watched_key_has_expired(store: KeyValueStore) -> None:
-    """The time of the transaction's own entry decides."""
+    """The timestamp of the transaction's own log entry decides whether the key has expired."""
     write(store, b"SET", b"a", b"1", b"PX", b"100")
     watched = {(0, b"a"): store.keys.version(b"a")}
     transaction = encode_exec(to_writes("INCR n"), watched)
@@ -118,7 +114,6 @@ def test_exec_aborts_if_a_watched_key_has_expired(store: KeyValueStore) -> None:
 def test_transaction_aborts_if_the_data_changed_since_it_was_read(
     store: KeyValueStore,
 ) -> None:
-    """What was computed from one state must not be written to another."""
     transaction = encode_exec(to_writes("SET a 1"), read_version=ReadVersion(store.revision, NOW))
 
     assert write(store, *transaction) == ["OK"]
@@ -128,7 +123,7 @@ def test_transaction_aborts_if_the_data_changed_since_it_was_read(
 def test_optimistic_transaction_aborts_if_a_key_expired_since_its_reads(
     store: KeyValueStore,
 ) -> None:
-    """A key may have expired meanwhile, which is no write before somebody meets it."""
+    """An expiry does not change the revision until the key is deleted, so it needs its own check."""
     write(store, b"SET", b"a", b"7", b"PX", b"100")
     transaction = encode_exec(
         to_writes("INCR a"), read_version=ReadVersion(store.revision, NOW + 99)
@@ -141,7 +136,6 @@ def test_optimistic_transaction_aborts_if_a_key_expired_since_its_reads(
 def test_keys_written_by_two_transactions_in_one_log_entry_get_different_versions(
     store: KeyValueStore,
 ) -> None:
-    """Clients see their versions one after the other, so each has to differ."""
     write(
         store, *encode_exec([(NO_ENVELOPE, encode_exec(to_writes(f"SET {key} 1"))) for key in "ab"])
     )
@@ -153,7 +147,6 @@ def test_keys_written_by_two_transactions_in_one_log_entry_get_different_version
 def test_transaction_of_thousands_of_reads_returns_all_the_right_replies(
     store: KeyValueStore, line: str
 ) -> None:
-    """Its arguments belong to many requests, so they say nothing about any one of them."""
     (read,) = to_writes(line)
 
     replies = read_one(store, encode_exec([read] * 2000), 0)
@@ -167,7 +160,7 @@ Ask = Callable[[str], Reply]
 
 
 def comparable(reply: Reply) -> Reply:
-    """The reply with each error replaced by its text."""
+    """Return the reply with each error replaced by its text."""
     if isinstance(reply, list):
         return [*map(comparable, reply)]
     return SimpleString(reply) if isinstance(reply, KVError) else reply
@@ -175,7 +168,7 @@ def comparable(reply: Reply) -> Reply:
 
 @pytest.fixture
 def ask(server: TCPServer, node: PromptNode) -> Callable[[], Ask]:
-    """Makes clients: each sends a line of arguments and returns the reply."""
+    """Return a factory of clients. A client is a function that sends a line and returns the reply."""
     agree_on(node.store, PROGRAM.level)
 
     def make() -> Ask:
@@ -205,7 +198,7 @@ def test_client_can_open_a_session_inside_a_transaction(ask: Callable[[], Ask]) 
 def test_transaction_in_a_session_runs_once_even_if_the_server_retries_it(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Its own thread does it again as the client has sent it, not without the session."""
+    """The node refuses the first proposal. The server's retry must keep the SESSION wrapper."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     client.send_lines("MULTI", "SESSION OPEN", "EXEC")
@@ -222,7 +215,6 @@ def test_transaction_in_a_session_runs_once_even_if_the_server_retries_it(
 def test_pipelined_nested_multi_is_rejected_without_ending_the_transaction(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """The first one goes on, and ends with EXEC."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     client.send_lines("MULTI", "MULTI", "SET a 1", "EXEC", "SET a 2")
@@ -254,7 +246,6 @@ def test_exec_rejects_a_queued_write_if_maxmemory_has_since_been_reached(
 def test_exec_returns_null_after_another_client_writes_a_watched_key(
     ask: Callable[[], Ask],
 ) -> None:
-    """And only the next EXEC."""
     one, other = ask(), ask()
     one("WATCH a b")
     other("SET b 1")
@@ -271,7 +262,7 @@ def test_exec_returns_null_after_another_client_writes_a_watched_key(
 def test_watch_command_registers_its_keys_while_holding_the_store_lock(
     ask: Callable[[], Ask], node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a key could come and go unnoticed, just after WATCH has found none."""
+    """Without the lock, a missing key could be created and deleted before WATCH has registered it."""
     was_locked: list[bool] = []
     watch = node.machine.watch_locked
 
@@ -288,7 +279,6 @@ def test_watch_command_registers_its_keys_while_holding_the_store_lock(
 def test_watching_an_already_expired_key_does_not_abort_the_transaction(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
-    """An expired key is deleted when the server comes to it, which changes nothing for clients."""
     one = ask()
     write(node.store, b"SET", b"a", b"1", b"PX", b"1", stamp_ms=1)
     one("WATCH a")
@@ -303,7 +293,7 @@ def test_watching_an_already_expired_key_does_not_abort_the_transaction(
 def test_snapshot_install_aborts_a_transaction_with_watched_keys(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
-    """Nobody knows what has happened on the way to that state."""
+    """The node cannot know which keys changed in the entries that the snapshot replaces."""
     one = ask()
     one("WATCH a")
     node.machine.replace_store(KeyValueStore)
@@ -331,7 +321,7 @@ def test_unwatch_and_disconnect_release_all_watched_keys(
 def test_oversized_transaction_is_rejected_while_queueing(
     ask: Callable[[], Ask], monkeypatch: pytest.MonkeyPatch, request_: str
 ) -> None:
-    """It would fit into no entry of the log. Until EXEC comes it takes memory."""
+    """The transaction would not fit into a log entry, and its queue takes memory until EXEC."""
     monkeypatch.setattr("kvstore.state.transactions.COMMANDS_BYTES_MAX", 200)
     one = ask()
     one("MULTI")
@@ -379,7 +369,7 @@ def test_total_size_of_watched_key_names_is_limited(
 def test_read_only_transaction_appends_no_log_entry(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
-    """Many libraries send all that they read as a transaction."""
+    """Many libraries wrap every pipeline in MULTI, even one that only reads."""
     one = ask()
     one("SET a 1")
     entries = len(node.entries)

@@ -1,6 +1,6 @@
-"""What threads read from the store without its lock, while an entry is being applied.
+"""Threads read some fields of the store without its lock, while an entry is being applied.
 
-Each test puts one side between any two lines of the other, so none depends on a real race.
+Each test runs one thread's code between every two lines of the other's, so none needs a real race.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def test_repeated_updates_never_give_a_lock_free_reader_a_torn_value(store, firs
 
 
 def test_unlocked_reads_of_store_statistics_never_raise_during_writes(store):
-    """INFO, STATUS and the metrics read these."""
+    """INFO, STATUS and the metrics read these fields without the store lock."""
 
     def read() -> None:
         assert min(len(store), store.memory_bytes, store.dirty_count, store.state_hash) >= 0

@@ -1,4 +1,4 @@
-"""A background child yields the processor to every node of its machine."""
+"""A background child process has a lower CPU priority than every node on its machine."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ with in_background(os.getppid()):
 @pytest.mark.skipif(not os.access(AUTOGROUP, os.W_OK), reason="needs Linux with autogroups")
 @pytest.mark.skipif(os.geteuid() != 0, reason="other users share one write in 0.1 s")
 def test_background_process_lowers_only_its_own_cpu_priority() -> None:
-    before = AUTOGROUP.read_text()  # empty in the session of init, which has no autogroup
+    before = AUTOGROUP.read_text()  # empty if the tests run in init's session
 
     output = subprocess.check_output([sys.executable, "-c", CHILD], text=True)
 
@@ -33,7 +33,7 @@ def test_background_process_lowers_only_its_own_cpu_priority() -> None:
     assert AUTOGROUP.read_text() == before
 
 
-# As in Debian's unit for Redis, setpriority(2) kills the process.
+# In this child, seccomp kills the process on setpriority(2), as Debian's unit for Redis does.
 FILTERED_CHILD = """
 import ctypes, os
 from kvstore.system.background_process import in_background

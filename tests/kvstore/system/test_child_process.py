@@ -1,4 +1,4 @@
-"""An operator's program under its supervisor: its outcome, and that nothing of it stays behind."""
+"""Running an operator's program: its outcome is reported, and none of its processes survives."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.processes.cluster import eventually
 
 pytestmark = pytest.mark.slow
 
-# Starts a child that ignores SIGTERM, and writes that child's pid to the file $0.
+# This shell code starts a child that ignores SIGTERM, and writes the child's pid to the file $0.
 LEAVES_A_CHILD = """trap '' TERM; sleep 600 & trap - TERM; echo $! > "$0"; """
 
 

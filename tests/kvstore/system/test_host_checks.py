@@ -69,7 +69,7 @@ def test_node_survives_sighup_sigusr_and_sigpipe(
 def test_node_exits_with_an_error_if_its_data_files_are_deleted(
     start: Callable[..., SingleNode], what: str
 ) -> None:
-    """Else it would acknowledge writes that no restart finds again."""
+    """A node that kept running would acknowledge writes that are lost at the next restart."""
     node = start()
     node.serves()
 
@@ -120,7 +120,7 @@ def test_startup_waits_for_a_busy_port_to_become_free(
 def test_startup_waits_for_the_old_process_to_release_the_data_directory(
     start: Callable[..., SingleNode],
 ) -> None:
-    """The directory is what a process frees last."""
+    """An exiting node releases its data directory last, after its ports."""
     old = start()
     old.serves()
     new = start()
@@ -135,7 +135,7 @@ def test_startup_waits_for_the_old_process_to_release_the_data_directory(
 def test_node_exits_with_a_restartable_status_if_its_port_stays_busy(
     start: Callable[..., SingleNode],
 ) -> None:
-    """With 78 a supervisor would never start the node again."""
+    """After exit status 78 (a configuration error), a supervisor would not restart the node."""
     (port,) = find_free_ports(1)
     with socket.create_server(("127.0.0.1", port)):
         node = start(port=port)
@@ -148,14 +148,15 @@ def test_node_exits_with_a_restartable_status_if_its_port_stays_busy(
 def test_startup_error_for_another_users_data_files_suggests_chown(
     start: Callable[..., SingleNode],
 ) -> None:
-    """SQLite only says that it can't open the file, which looked like a broken disk."""
+    """SQLite's own error only says that it cannot open the file, which suggests a broken disk."""
     if os.getuid() != 0 or shutil.which("setpriv") is None:
         pytest.skip("only root can make files of others")
     node = start()
     node.serves()
     assert node.stop() == 0
     os.chown(node.directory / "state.db", 1, 1)
-    limits = "--bounding-set=-dac_override,-dac_read_search"  # root may not read everything then
+    # Without these capabilities, file permissions apply to root too.
+    limits = "--bounding-set=-dac_override,-dac_read_search"
 
     node = start(through=("setpriv", limits))
 
@@ -168,7 +169,7 @@ def test_startup_error_for_another_users_data_files_suggests_chown(
 def test_running_as_root_in_another_users_directory_gives_a_chown_warning(
     tmp_path: Path,
 ) -> None:
-    """That user could not start the node any more."""
+    """After root has created files there, the directory's owner could no longer start the node."""
     assert not root_warning(tmp_path / "new")
     assert not root_warning(tmp_path)
 
@@ -182,13 +183,13 @@ def test_running_as_root_in_another_users_directory_gives_a_chown_warning(
 def test_cluster_manager_suggests_chown_for_files_of_another_user(
     tmp_path: Path,
 ) -> None:
-    """As a node does. "Permission denied" alone does not tell what to do."""
     if os.getuid() != 0 or shutil.which("setpriv") is None:
         pytest.skip("only root can make files of others")
     lock = tmp_path / "cluster.lock"
     lock.touch(0o644)
     os.chown(lock, 1, 1)
-    limits = "--bounding-set=-dac_override,-dac_read_search"  # root may not write everything then
+    # Without these capabilities, file permissions apply to root too.
+    limits = "--bounding-set=-dac_override,-dac_read_search"
     manager = [sys.executable, str(ROOT / "cluster_manager.py"), "--data-dir", str(tmp_path)]
 
     done = subprocess.run(
@@ -213,7 +214,7 @@ def test_process_holding_a_port_is_described_vaguely_if_psutil_is_missing(
 
 
 def test_user_is_warned_if_systemd_would_delete_the_data_at_logout(tmp_path: Path) -> None:
-    """systemd spares its own users, and those that may linger."""
+    """systemd spares system users, and users for whom lingering is enabled."""
     nobody = pwd.getpwnam("nobody")
     (tmp_path / "run/systemd/seats").mkdir(parents=True)
 
@@ -224,7 +225,6 @@ def test_user_is_warned_if_systemd_would_delete_the_data_at_logout(tmp_path: Pat
 
 
 def test_no_data_directory_is_found_for_an_unused_port() -> None:
-    """So it is for an ordinary user, if another one has started the node."""
     assert data_dir_of_port_owner(find_free_ports(1)[0]) is None
 
 
@@ -232,7 +232,7 @@ def test_no_data_directory_is_found_for_an_unused_port() -> None:
 def test_in_memory_node_accepts_writes_with_a_64_mib_dev_shm(
     start: Callable[..., SingleNode],
 ) -> None:
-    """The reserve is a share of the whole memory. The log says how to get more."""
+    """64 MiB is the default size of /dev/shm in a Docker container."""
     mounts = ("unshare", "--mount", "sh", "-c")
     if subprocess.run([*mounts, SMALL_MEMORY], capture_output=True, check=False).returncode:
         pytest.skip("a test may not mount a disk here")
@@ -246,7 +246,7 @@ def test_in_memory_node_accepts_writes_with_a_64_mib_dev_shm(
     assert ask(node.address, "STATUS")["trouble"] is None
 
 
-# As systemd's ProtectSystem=strict, and as a container with a volume for the data.
+# Make only the node's own directory writable, as ProtectSystem=strict or a container volume does.
 ONLY_THE_DATA = (
     "mkdir -p data/node1 && mount --bind data data && mount --bind data/node1 data/node1"
     " && mount -o remount,bind,ro data"
@@ -270,7 +270,6 @@ def test_backups_go_into_the_data_directory_if_its_parent_is_read_only(
 def test_writes_are_rejected_at_the_file_size_limit_until_it_is_raised(
     start: Callable[..., SingleNode],
 ) -> None:
-    """As on a full disk, the node lives on and answers reads."""
     node = start()
     node.serves()
     process = psutil.Process(node.popen.pid)
@@ -289,14 +288,13 @@ def test_writes_are_rejected_at_the_file_size_limit_until_it_is_raised(
 def test_node_recovers_after_running_out_of_file_descriptors(
     start: Callable[..., SingleNode],
 ) -> None:
-    """Whatever it has to open meanwhile: a segment of the log, the state, a connection."""
     node = start("--max-log=1MiB")
     node.serves()
     process = psutil.Process(node.popen.pid)
     limits = process.rlimit(psutil.RLIMIT_NOFILE)
     with RespConnection(node.address) as client:
-        assert client.ask("PING") == "PONG"  # it is accepted
-        process.rlimit(psutil.RLIMIT_NOFILE, (8, limits[1]))  # poll needs some
+        assert client.ask("PING") == "PONG"  # make sure that the node has accepted the connection
+        process.rlimit(psutil.RLIMIT_NOFILE, (8, limits[1]))  # poll(2) fails with a limit of 0
         for _ in range(3):
             client.send("SET", "k", "x" * 100_000)
         node.await_output("the limit of open files is reached (ulimit -n)")
@@ -307,9 +305,9 @@ def test_node_recovers_after_running_out_of_file_descriptors(
     eventually(lambda: ask(node.address, "SET more 1")["status"] == "OK", "it takes writes again")
 
 
-# The numbers of Linux' system calls depend on the processor.
+# Linux system call numbers depend on the architecture.
 PWRITEV2 = {"x86_64": 328, "aarch64": 287}.get(platform.machine())
-# A filter of system calls (seccomp): one call fails with an errno, all others are allowed.
+# This program installs a seccomp filter that makes one system call fail with a given errno.
 WITHOUT_PWRITEV2 = """
 import ctypes, os, struct, sys
 number, code = int(sys.argv[1]), int(sys.argv[2])
@@ -331,7 +329,7 @@ os.execvp(sys.argv[3], sys.argv[3:])
 def test_node_falls_back_to_fdatasync_if_pwritev2_is_unavailable(
     start: Callable[..., SingleNode], code: int
 ) -> None:
-    """gVisor, old kernels and containers with a strict filter refuse it."""
+    """gVisor, old kernels and strict seccomp filters refuse pwritev2."""
     node = start(through=(sys.executable, "-c", WITHOUT_PWRITEV2, str(PWRITEV2), str(code)))
 
     node.serves()
@@ -347,7 +345,7 @@ def test_node_falls_back_to_fdatasync_if_pwritev2_is_unavailable(
 def test_cluster_manager_works_with_closed_standard_streams(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed: str
 ) -> None:
-    """Cron jobs and daemons may start it like that."""
+    """Cron jobs and daemons may start the manager with its standard streams closed."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     shape = ("--nodes", 1, "--base-port", find_free_ports(1)[0], "--data-dir", tmp_path / "data")
 

@@ -1,4 +1,4 @@
-"""Listen queues are short during a retry storm, and only then."""
+"""Listen queues are shortened during a storm of reconnects, and only then."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def refuse(*args: object) -> None:
 
 @pytest.fixture
 def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Make new processes run on the kernel that the parameter names."""
+    """Make new processes run on an emulated kernel with missing features, named by the parameter."""
     if request.param != "qemu":
         monkeypatch.setenv("KV_TEST_KERNEL", request.param)
         monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/sparse_kernel"), os.pathsep)

@@ -1,4 +1,4 @@
-"""Clients never take the last threads of a container, and no listen queue refuses a burst."""
+"""Clients never use up a container's threads, and a burst of connections is not refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``kvstore.testing.Cluster``: its faults are real, it starts or says why not, and leaves nothing."""
+"""``kvstore.testing.Cluster`` injects real faults, explains failed starts, and cleans up."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_cluster_fixture_supports_tls_a_password_and_a_witness(
     with Cluster(3, args=args, node_args={"node3": ["--witness"]}) as cluster:
         first, second, witness = cluster.nodes
         cluster.partition(first)
-        first.ask("SET n 100")  # what it sends must not get through either
+        first.ask("SET n 100")  # the partition must block this node's outgoing traffic too
 
         assert run(cluster.primary(), "INCR", "n") == 1
         assert witness.status()["role"] == "WITNESS"
@@ -229,7 +229,7 @@ def test_cluster_fixture_leaves_no_process_or_directory_on_exit(kills_supervisor
             supervisor.kill()
 
     assert len(processes) == 3
-    # A process closes its files a moment before it ends.
+    # A process closes its files a moment before it exits, so wait for the exit.
     eventually(lambda: not running(processes), "all have ended")
     assert not cluster.directory.exists()
 

@@ -1,4 +1,4 @@
-"""The pytest plugin, in a run of its own. ``tests/project/test_packaging.py`` runs it as pip installs it."""
+"""The pytest plugin, tested in a separate pytest run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real node notices what its virtual environment lacks, also if that changes while it runs."""
+"""A real node reports packages missing from its virtual environment, even if that changes later."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member that loads its data is not taken for dead, unless its load gets no further."""
+"""A member that is loading its data is not taken for dead, unless the load stalls."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock

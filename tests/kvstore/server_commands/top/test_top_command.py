@@ -1,4 +1,4 @@
-"""TOP at one node whose clock the test moves: the window, the samples, and the ACL."""
+"""The TOP command on one node with a fake clock: its time window, its sampling and its ACL."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_resetting_statistics_clears_the_activity_report(client, clock):
 
 @pytest.mark.slow
 def test_activity_report_lists_a_hot_key_and_no_cold_keys(client):
-    """It is every third request, so a fixed gap between samples could miss it altogether."""
+    """Every third request reads the hot key, so sampling at a fixed interval could miss it."""
     send(client, [("GET", "hot" if n % 3 == 0 else f"cold:{n}") for n in range(15_000)])
     client.ping()  # reads are recorded after their reply
 
@@ -169,7 +169,7 @@ def test_diagnostic_commands_stay_out_of_the_slowlog(client):
 
 @pytest.fixture
 def secrets(server, client):
-    """Traffic in which every key, value and name with "secret" is not for the user `app`."""
+    """Generate traffic in which "secret" marks everything that the user ``app`` must not see."""
     client.client_setname("secret-client")
     long_key = "app:" + "x" * 200 + ":secret"
     send(client, [("GET", key) for key in ("app:hot", "secret:hot", long_key) * 300])
