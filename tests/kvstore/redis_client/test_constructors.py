@@ -56,12 +56,6 @@ def test_client_constructor_takes_the_same_positional_arguments_as_redis_py():
     assert client.auto_close_connection_pool
 
 
-def test_client_has_no_reply_or_connect_timeout_by_default(connect):
-    connection = connect.module.Redis(host="a").connection_pool.make_connection()
-
-    assert (connection._reply_timeout_s, connection._options.connect_timeout_s) == (None, None)
-
-
 REFUSED = {
     "has no failover": lambda kv, library: kv.Redis(connection_pool=library.ConnectionPool()),
     "no failover: use": lambda kv, library: kv.Redis.from_pool(library.BlockingConnectionPool()),

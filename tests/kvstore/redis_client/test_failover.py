@@ -9,6 +9,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from functools import partial
 from importlib.util import find_spec
 
 import pytest
@@ -410,6 +411,18 @@ def test_connection_errors_say_whether_a_write_was_in_flight(connect, proxy):
         r.incr("n")
     with pytest.raises(NoNodeError, match="nothing was written"):
         r.incr("n")
+
+
+def test_default_timeouts_of_redis_py_do_not_limit_a_failover(connect, proxy, monkeypatch):
+    """The test shrinks redis-py's defaults (5 s in version 8), so that any retry exceeds them."""
+    impatient = partial(connect.library.Redis, socket_timeout=1e-6, socket_connect_timeout=1e-6)
+    with monkeypatch.context() as patch:
+        patch.setattr(connect.library, "Redis", impatient)
+        r = connect.module.Redis(host=proxy.host, port=proxy.port, silence_timeout=20)
+    proxy.hold_request(b"HELLO")  # the first connection attempt fails
+    proxy.lose_reply(b"INCRBY")
+
+    assert connect.adopt(r).incr("n") == 1
 
 
 def test_client_stops_trying_nodes_after_its_connect_timeout(connect, proxy):
