@@ -437,19 +437,33 @@ def test_script_worker_exits_when_its_server_is_gone(
             endless.result()
 
 
+READ_UNTIL_STOPPED = "local i = 0 repeat i = i + 1 until redis.call('EXISTS', i, 'stop') > 0"
+
+
 def test_script_that_reads_keys_endlessly_is_killed_at_the_time_limit(
     connect: Connect, server: TCPServer
 ) -> None:
     server.service.scripts.script_s_max = 1.0
-    client = connect()
+
+    with pytest.raises(redis.ResponseError, match=r"took more than 1 s .*. Nothing"):
+        connect().eval(READ_UNTIL_STOPPED, 0)
+
+
+def test_script_that_reads_keys_endlessly_does_not_block_writes(
+    clock: SteppedClock, connect: Connect, server: TCPServer
+) -> None:
+    """Only the SET can end the script before its time limit."""
+    has_read = threading.Event()
+    server.service.scripts._call_server = lambda _: has_read.set() or b"+OK\r\n"
+    code = f"redis.call('GET', 'first') redis.call('INFO') {READ_UNTIL_STOPPED}"
     with ThreadPoolExecutor(1) as threads:
-        endless = threads.submit(
-            connect().eval, "local i = 0 while true do i = i + 1 redis.call('GET', i) end", 0
-        )
-        eventually(lambda: server.service.scripts._is_busy, "it takes long")
-        assert client.set("b", 2)
-        with pytest.raises(redis.ResponseError, match=r"took more than 1 s .*. Nothing"):
-            endless.result()
+        reading = threads.submit(connect().eval, code, 0)
+        assert has_read.wait(WAIT_TIMEOUT_S)
+        clock.advance(1)  # writes wait for a running script only until a timeout
+
+        assert connect().set("stop", 1)
+
+        assert reading.result() is None
 
 
 @pytest.mark.usefixtures("real_time")
