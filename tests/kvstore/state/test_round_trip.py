@@ -6,8 +6,10 @@ what is saved, or moved to ``LocalState``.
 
 from __future__ import annotations
 
+import gc
 from collections import OrderedDict
 from contextlib import closing
+from types import FunctionType, ModuleType
 
 import pytest
 
@@ -132,11 +134,26 @@ def test_helper_that_compares_two_stores_detects_a_lost_field(stores):
     assert [*differences(*stores, "store", set())] == ["store.sessions.batches.new_field"]
 
 
-def test_watched_keys_and_blocked_clients_carry_over_when_a_snapshot_is_loaded(stores):
+def reachable_from(root):
+    """Return the mutable objects that ``root`` refers to, directly or not, keyed by their ids."""
+    found, pending = {}, [root]
+    while pending:
+        thing = pending.pop()
+        if id(thing) not in found and not isinstance(thing, type | FunctionType | ModuleType):
+            found[id(thing)] = thing
+            pending += gc.get_referents(thing)
+    immutable = int | float | str | bytes | tuple | None
+    return {key: thing for key, thing in found.items() if not isinstance(thing, immutable)}
+
+
+def test_loaded_store_uses_only_the_local_state_of_its_node(stores):
+    """A snapshot install attaches the loaded store to the node's watches and blocked clients."""
     store, local = stores[1], LocalState()
+    former, shared = reachable_from(store.local), reachable_from(local)
 
     store.attach(local)
 
+    assert not [former[key] for key in reachable_from(store) if key in former and key not in shared]
     assert store.local is store.context.local is local
     for keys in store.databases:
         assert keys.watches is local.watches[keys.number]
