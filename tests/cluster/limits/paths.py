@@ -132,7 +132,8 @@ class OverHttp(Alone, Http):
         return is_text and not is_blocking and "MULTI" not in row.command_names
 
 
-# The paths other than ``Alone`` at the primary, as (class, node index). Node 0 is the primary.
+# The ways to send a request, as (class, node index), where node 0 is the primary. The baseline,
+# ``(Alone, 0)``, is left out.
 OTHER_PATHS: Final[Mapping[str, tuple[type[Alone], int]]] = {
     "pipelined": (Pipelined, 0),
     "one-by-one": (OneByOne, 0),

@@ -30,7 +30,7 @@ _SCANS: Final = {"SCAN": 1, "SSCAN": 1, "HSCAN": 2, "ZSCAN": 2}
 _DRAWS: Final = {"RANDOMKEY", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER", "SPOP"}
 # These commands may leave different data on two correct servers.
 _DIVERGING: Final = {"INCRBYFLOAT", "HINCRBYFLOAT", "SPOP", "XADD"}
-# Matches the numbers in XPENDING and XINFO that depend on time or on a stream's internal layout.
+# Matches the values of XPENDING and XINFO that are not compared here.
 _FIGURES: Final = re.compile(
     rb":\d+(?=\r\n:\d+\r\n)|(?<=\nidle\r\n):\d+|(?<=\nseen-time\r\n):\d+"
     rb"|(?<=\nradix-tree-keys\r\n):\d+|(?<=\nradix-tree-nodes\r\n):\d+"

@@ -370,7 +370,8 @@ def test_pipelined_writes_with_an_unknown_outcome_are_not_proposed_again(
     [
         {"GET a": "-UNKNOWN", "SET a new": "-UNKNOWN"},
         {"SET b 1": "-UNKNOWN", "EXISTS a": "-UNKNOWN", "TTL a": "-UNKNOWN", "DEL a": "-UNKNOWN"},
-        # This pipeline runs on the client's thread.
+        # The PING makes the server run this pipeline on the connection's thread, not on the event
+        # loop.
         {"GET a": "-UNKNOWN", "PING": "+PONG", "SET a new": "-UNKNOWN"},
         {
             "GET a": "-UNKNOWN",

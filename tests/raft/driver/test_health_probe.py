@@ -1,4 +1,4 @@
-"""Tests of the health probe, which reports a node's own load and links to its failure detector."""
+"""The health probe tells the failure detector how busy the node is, and which links are down."""
 
 from __future__ import annotations
 
