@@ -1,8 +1,9 @@
 """Admission control: decides whether a command may run now, or is rejected or paused. Any thread.
 
 To add a reason to reject commands, add a ``node_condition(...)`` at the end of ``CONDITIONS``. It
-then holds on every request path, also for the commands that a script calls. The fast paths that
-skip ``admit`` are derived from the same list.
+then holds on every request path, because the fast paths are derived from the same list. The node
+that receives a command checks it. A script's calls are checked by the node that runs the script,
+and a script with a rejected call writes nothing.
 
 These checks stand elsewhere:
 
@@ -59,7 +60,6 @@ from kvstore.version import PROGRAM, USERS_LEVEL
 _REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
 
 _Check = Callable[[Client, CommandSpec, Argv], KVError | None]
-_NodeCheck = Callable[[Service, CommandSpec, Argv], KVError | None]
 _ClientTest = Callable[[Client], bool]
 
 
@@ -83,23 +83,31 @@ class Condition(NamedTuple):
     # Set if ``check_request`` tests the condition. Otherwise ``check_availability`` does, which
     # runs again at EXEC.
     is_about_request: bool = False
-    check_script_call: _NodeCheck | None = None
+    check_script_call: Callable[[Service, Argv], KVError | None] | None = None
 
 
 def node_condition(
     applies_to: Callable[[CommandSpec], bool],
-    check: _NodeCheck,
+    check: Callable[[Service, CommandSpec, Argv], KVError | None],
     node_passes: Callable[[Service], bool],
 ) -> Condition:
     """Return a condition whose check needs no client, and so covers the calls of scripts too.
 
     While ``node_passes`` returns False, each such call costs a round trip to the server process.
     """
+
+    def check_command(service: Service, argv: Argv) -> KVError | None:
+        argv = registry.unwrap_session(argv)
+        spec = registry.lookup(argv)
+        if "write" in spec.flags and registry.only_reads(spec, argv):
+            spec = spec.read_only_spec
+        return check(service, spec, argv) if applies_to(spec) else None
+
     return Condition(
-        applies_to,
-        lambda client, spec, argv: check(client.service, spec, argv),
+        lambda spec: spec.name == "SESSION" or applies_to(spec),
+        lambda client, spec, argv: check_command(client.service, argv),
         node_passes,
-        check_script_call=check,
+        check_script_call=check_command,
     )
 
 
@@ -327,11 +335,10 @@ class ScriptAdmission(NamedTuple):
         return not all(each.node_passes(self.service) for each in _SCRIPT_CONDITIONS)
 
     def check(self, argv: Argv) -> KVError | None:
-        spec = registry.lookup(argv)
-        checks = (each.check_script_call for each in _SCRIPT_CONDITIONS if each.applies_to(spec))
-        return next(
-            filter(None, (check(self.service, spec, argv) for check in checks if check)), None
-        )
+        for each in _SCRIPT_CONDITIONS:
+            if each.check_script_call and (error := each.check_script_call(self.service, argv)):
+                return error
+        return None
 
 
 def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:

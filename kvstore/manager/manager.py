@@ -333,7 +333,7 @@ class ClusterManager(ClusterOperator):
     def remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
     ) -> None:
-        """Remove the member if it still is one. If it is a local node, also stop and forget it."""
+        """The last step of ``remove``, without its lock and checks. It also retires a local node."""
         super().remove_member(node_id, report, progress, within_s)
         for node in self.nodes:
             if node.node_id == node_id:

@@ -318,7 +318,7 @@ class ClusterOperator:
     def remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
     ) -> None:
-        """Remove the member from the cluster, unless it is gone already."""
+        """The last step of ``remove``, without its checks. The member may be gone already."""
 
         def gone(status: ClusterStatus) -> bool:
             return bool(status.members) and status.member(node_id) is None

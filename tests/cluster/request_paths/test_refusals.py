@@ -25,3 +25,12 @@ def test_new_condition_refuses_its_writes_and_no_others(nodes, request_path):
     assert isinstance(request_path.execute(*request_path.writing(key)), KVError)
     assert not nodes.exists(key)
     assert not isinstance(request_path.write(fresh()), KVError)
+
+
+def test_script_with_a_refused_call_writes_nothing(nodes):
+    script = "redis.call('SET', 'first', 1) redis.pcall('SET', 'frozen:1', 1)"
+
+    with pytest.raises(KVError, match="frozen"):
+        nodes.ask("EVAL", script, "0")
+
+    assert not nodes.exists("first")

@@ -6,8 +6,8 @@ from pathlib import Path
 
 SCRIPT = Path(__file__)
 ROW = """    node_condition(
-        _is_write,
-        lambda _, spec, argv: BadRequestError("frozen") if b"frozen:" in b"".join(argv) else None,
+        lambda spec: spec.name in ("SET", "BLMOVE"),
+        lambda _, spec, argv: BadRequestError("frozen") if argv[1].startswith(b"frozen:") else None,
         lambda service: False,
     ),
 """
