@@ -328,7 +328,7 @@ class Replies(Target):
 # ---- What kv-proxy receives --------------------------------------------------------------------
 
 _BYTEWISE_MAX: Final = 300  # a longer input is not fed byte by byte
-# The proxy's scanner does not limit a request's size, so the node's scanner must not either.
+# The proxy's scanner has no size limit, so the node's scanner is compared without one.
 _NO_LIMIT_BYTES: Final = 2**40
 
 

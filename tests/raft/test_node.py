@@ -213,7 +213,7 @@ def test_slow_tasks_in_the_event_loop_are_logged_by_name(
 def test_write_on_a_partitioned_leader_fails_with_unknown_outcome(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """A proposed write never gets a definite error (guarantee G4), even if it is rolled back."""
+    """The leader can't know that the write will be rolled back (guarantee G4)."""
     trio = make_trio()
     old = trio.leader()
     trio.isolate(old)
@@ -364,7 +364,6 @@ def test_shutdown_fails_each_pending_read_exactly_once(make_trio: Callable[..., 
 def test_leader_rejects_an_impossible_peer_message_and_keeps_running(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """The leader closes that peer's connection, but still processes its earlier messages."""
     trio = make_trio()
     leader = trio.leader()
     liar = trio.others(leader)[0].member.member_id

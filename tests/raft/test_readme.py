@@ -84,7 +84,7 @@ def counters(tmp_path: Path) -> Iterator[Counters]:
 @pytest.mark.cluster
 @pytest.mark.acceptance
 def test_readme_counter_example_keeps_counting_when_leaders_are_killed(counters: Counters) -> None:
-    """No increment is lost or applied twice, and a restarted node catches up."""
+    """No count is printed twice, and a restarted node catches up."""
     first, *others = counters.ports
     for port in others:
         counters.start(port)

@@ -112,7 +112,7 @@ def test_large_write_is_rejected_while_other_large_writes_use_too_much_memory(
 def test_restart_does_not_change_how_a_large_write_is_rebuilt_from_its_pieces(
     data: st.DataObject,
 ) -> None:
-    """The chunks of two writes arrive in any order, with duplicates and drop markers."""
+    """The chunks of two writes are mixed with random duplicates and drop markers."""
     one, other = cut(LONG, b"x", b"abcdefg"), cut(b"ABCDEFGHI", write_id=2)
     whole = [*one[0], *other[0], *one[1], *other[1]]
     log = [*whole]

@@ -1,8 +1,8 @@
 """Tests of the Raft paper's rules for terms, elections, replication and safety.
 
 ``tests/raft/core/test_ready.py`` covers durability and message sizes, and
-``tests/raft/core/test_thesis_rules.py`` covers pre-vote, check-quorum and reads. The normal,
-fault-free cases are in ``tests/raft/scenarios``.
+``tests/raft/core/test_thesis_rules.py`` covers pre-vote, check-quorum and reads. Step-by-step
+scenarios are in ``tests/raft/scenarios``.
 """
 
 from __future__ import annotations

@@ -240,7 +240,7 @@ def test_leader_resends_in_flight_entries_after_a_reconnect() -> None:
     lost = appends(core, "b")
 
     core.leadership.on_connected("b")
-    core.leadership.on_connected("z")  # a connection from a non-member is ignored
+    core.leadership.on_connected("z")
 
     (again,) = appends(core, "b")
     assert again.entries == lost[0].entries

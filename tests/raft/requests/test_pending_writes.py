@@ -140,7 +140,7 @@ def test_deposed_leader_does_not_acknowledge_an_uncommitted_async_write() -> Non
 
 
 def test_timed_out_write_has_an_unknown_outcome_unless_it_was_never_sent() -> None:
-    """A write that no leader has received fails with a definite error (guarantee G4)."""
+    """A write that was never sent fails with a definite error (guarantee G4)."""
     in_log, on_its_way, unsent = (write(deadline_s=10.0) for _ in range(3))
     new = write(deadline_s=20.0)
     writes = placed(in_log, new)

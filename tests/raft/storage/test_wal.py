@@ -339,7 +339,7 @@ def test_wal_append_reuses_preallocated_space(tmp_path: Path) -> None:
 
 
 def test_wal_does_not_preallocate_after_a_large_record(tmp_path: Path) -> None:
-    """The next large record would overwrite all the zeros at once, so they would save nothing."""
+    """For large records, writing the zeros would cost more than it saves."""
     with open_log(tmp_path) as log:
         for index in range(1, 4):
             log.append(VOTE, [entry(index, data=b"x" * 100_000)])

@@ -279,7 +279,7 @@ def test_corruption_in_a_record_full_of_zeros_never_yields_a_wrong_entry(
 
 
 def test_wal_recovery_refuses_a_log_with_a_missing_segment(tmp_path: Path) -> None:
-    """The first segment is exempt, because its absence looks like compaction."""
+    """Only a segment in the middle leaves a gap in the segment numbers."""
     write_log(tmp_path, *([item] for item in entries(1, 20)), segment_bytes_max=300)
 
     for segment in segments(tmp_path)[1:-1]:

@@ -205,9 +205,9 @@ class PowerLossDisk:
             self._unlinked[path] = synced
 
     def lose_power(self, directory: Path, choose: Callable[[int, int], int]) -> None:
-        """Simulate a power loss: undo some of the unsynced sectors, file lengths and names.
+        """Simulate a power loss, in which each unsynced change is either kept or lost.
 
-        ``choose(low, high)`` picks a number for each decision, where ``low`` loses the change.
+        ``choose(0, 1)`` returns 1 to keep a change. ``choose(low, high)`` picks a file's length.
         """
         self.syncs_left = sys.maxsize
         for path, content in self._unlinked.items():

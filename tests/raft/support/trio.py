@@ -1,6 +1,6 @@
 """In-process clusters of real nodes, each with its own threads, sockets and log files.
 
-``stop`` simulates a crash: the node's ports refuse connections, so its peers know that it died.
+``stop`` shuts a node down: its ports refuse connections, so its peers know that it is gone.
 ``isolate`` simulates a partition: the node's connections stay up, but its messages are dropped.
 
 ``Trio`` and ``Server`` replicate the state machine of ``keys.py``. For another state machine,

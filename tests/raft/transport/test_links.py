@@ -918,7 +918,7 @@ def test_calls_on_a_closed_peer_link_do_nothing(peers: Peers, heard: Recorder) -
 def test_unreachable_peer_is_not_assumed_to_have_exited(
     connected: dict[str, str], is_running: bool | None, port_refuses: bool
 ) -> None:
-    """A refused connection proves nothing, because a firewall can refuse for a live process."""
+    """A firewall can refuse connections to a live process."""
     known = PeerLinks(lambda member: pytest.fail("nobody is dialled"))
     known.connected = connected
     known.dead = {B} if port_refuses else set()

@@ -114,7 +114,7 @@ def test_each_old_release_can_decode_the_messages_that_would_be_sent_to_it(
 ) -> None:
     """A release must decode the messages of its protocol to the same values, and no later ones."""
     directory = older_tree(tmp_path, version)
-    # Skip appends with MARK entries, which are not proposed while an old release is a member.
+    # Skip appends with MARK entries, which the oldest releases can't decode.
     messages = [m for m in MESSAGES if "MARK" not in str(m) or not isinstance(m, AppendEntries)]
     frames = "\n".join(encode_message(CLUSTER, message).hex() for message in messages)
 

@@ -159,7 +159,7 @@ def test_tls_server_refuses_a_client_certificate_of_another_authority(
 def test_certificate_is_reloaded_even_if_mtime_and_size_are_unchanged(
     tmp_path: Path,
 ) -> None:
-    """Some tools preserve or fix the mtime when they copy a file."""
+    """Some tools preserve the mtime when they copy a file."""
     files = make_certificates(tmp_path)
     certificates = Certificates(files)
     before, paths = (
