@@ -4,7 +4,7 @@ A refused request was not executed, so a client may resend it. After a timeout, 
 only reads, idempotent writes, and writes with a session's serial number. The checks are:
 
 - An acknowledged write is in the log, at the position that its answer names.
-- A refused request is never executed, and any other at most once.
+- A refused request is never executed, and any other at most once, unless it is idempotent.
 - Each key's history is linearizable, and an expired value never comes back.
 - In the end each client has its answers, whichever server it asked first.
 """
@@ -48,9 +48,9 @@ if TYPE_CHECKING:
 # The optional kinds of request. Clients always use registers too.
 WORKLOADS = ("collection", "counter", "expiring", "fork", "other", "session")
 TIMEOUT_TICKS = 40  # How long a client waits for an answer.
-# A client gives up after this many refusals, unless it is safe to resend its request.
+# After this many refusals, a client may give a request up.
 REFUSALS_MAX = 12
-# Then clients switch to a new key, because a longer history takes too long to check.
+# After this many operations on a key, clients use a new one: a longer history is slow to check.
 KEY_OPERATIONS_MAX = 50
 CHECK_STEPS_MAX = 100_000
 # Templates for writes to collections. ``#`` becomes a key number, ``?`` one of 30 elements, and
@@ -334,7 +334,7 @@ class Clients:
             case "fork" if client.session:
                 self._fork(client.session)
                 return self._use_register(client, self._key("r"))
-            # A forked session must not count: its two clients could send identical INCRs with one
+            # A forked session uses no counters: its two clients could send identical INCRs with one
             # serial number, and both get the same reply.
             case "counter" if client.session and not client.session.is_forked:
                 return self._count(self._key("n"))
@@ -435,7 +435,7 @@ class Clients:
         return self._wanted(None, "", rng.choice(commands))
 
     def _change_collection(self) -> ClientRequest:
-        """Return a random write to a collection. Only the state hashes check its effect."""
+        """Return a random write to a collection. Only the invariants check its effect."""
         rng, numbers = self.cluster.rng, self.cluster.numbers
         some = {
             "#": lambda: rng.randrange(2),

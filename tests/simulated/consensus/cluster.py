@@ -203,9 +203,9 @@ class SimServer(ObservedServer):
         # none. Meanwhile, this server must not save a snapshot of its own.
         self.installing = ""
         self.last_chunk: SnapshotChunk | None = None
-        # To simulate a diverged state, the server reports its state hash XOR ``lie``.
         self.hash_check = HashCheck(name)
         self.next_hash_check = 0.0
+        # To simulate a diverged state, the server reports its state hash XOR ``lie``.
         self.lie = 0
         self.cron_ticks = 0
         self.is_leaving = False

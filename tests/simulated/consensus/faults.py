@@ -99,7 +99,7 @@ class Faults:
             server.disk_hangs_until = self._cluster.now + ticks
 
     def _fill_disk(self) -> None:
-        """Fill a server's disk for a while. As leader, it then refuses sessionless writes."""
+        """Fill a server's disk for a while, as its ``RequestTracker`` sees it."""
         server = self._some_server()
         if server is not None:
             server.callers.full_until = self._cluster.now + self._cluster.rng.uniform(1, 30)

@@ -99,7 +99,7 @@ class ObservedServer:
         self.rows_before: dict[bytes, KeyRow | None] = {}
         self.vote = (core.term, core.voted_for)
         self.ticks = self.voted_at_ticks = 0
-        # True once the server has suspected its leader, which allows an early campaign.
+        # True once the server may have suspected a leader, which allows an early campaign.
         self.has_evidence = False
         self.began = 0.0
         self.leads_since = 0.0

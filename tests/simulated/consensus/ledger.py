@@ -102,7 +102,7 @@ class Ledger:
         self._follow_lifetimes(position, entry, args, revision)
 
     def _check_once(self, argv: Argv) -> None:
-        """Check that no request is executed twice. Each request writes a unique value."""
+        """Check that no write of a unique value ``v<number>`` is executed twice."""
         for arg in argv:
             if arg.startswith(b"v") and arg[1:].isdigit():
                 text = f"{b' '.join(argv)!r} was done before"

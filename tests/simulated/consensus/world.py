@@ -74,7 +74,7 @@ class Tendencies(NamedTuple):
     backlogs: float  # A link has a backlog, so that no entries are pipelined.
     waits: float  # In a given tick, a client begins to wait for commits on a server.
     picks_leader: float  # A fault hits a leader instead of a random server.
-    # A transfer or a removal is requested from a random server.
+    # A transfer or a removal is requested from any server, not only from a leader.
     picks_anyone: float
     hands_over_at_once: float  # A leadership transfer follows soon after a learner is added.
     stays_learner: float  # A new server is never promoted to voter.

@@ -34,7 +34,7 @@ FADING_PROBLEMS += ("MEMORY_LOW", "PREFERRED_PRIMARY", "SATURATED")
 
 
 def list_standing_problems(setup: Setup) -> tuple[str, ...]:
-    """Return the problem codes that this setup's small disks cause even without a fault."""
+    """Return the problem codes that this setup's small disks may cause without a fault."""
     return SMALL_DISK_PROBLEMS if setup.disk_bytes < LARGE_DISK_BYTES else ()
 
 
@@ -62,7 +62,7 @@ class Operator:
         }
 
     def recover(self, name_unserved: Callable[[], str], ignored: tuple[str, ...]) -> None:
-        """Follow the printed advice until all workloads are served and the problems are gone."""
+        """Follow the printed advice until all workloads are served and only ``ignored`` remain."""
         began_s = self._acted_s = history.now_s
         while True:
             self._follow_cures(ignored)
@@ -86,7 +86,7 @@ class Operator:
             if cure is not None and words in problem["cure"]:
                 with suppress(OSError):
                     cure(problem)
-        # No problem names a removed node, so bring its machine back without advice.
+        # No problem names a removed node once it has exited, so bring it back without advice.
         self._start(
             [node for node in self._cluster.nodes if node.program.returncode == EXIT_REMOVED]
         )
@@ -172,7 +172,7 @@ class Operator:
             history.abort("cure", text)
 
     def _enlarge_disks(self, problem: dict) -> None:
-        """Double the named nodes' disks if a flood of data fills them, but writes still work."""
+        """Double the named nodes' disks, but only after a flood of data and without DISK_FULL."""
         is_refusing = any(each["code"] == "DISK_FULL" for each in self._problems)
         if is_refusing or not self._call("KEYS", f"{FLOOD_PREFIX}*"):
             return

@@ -1,4 +1,4 @@
-"""Bugs that the seeds run in CI must catch. A miss means that a check is too lax."""
+"""Bugs that the seeds run in CI must catch."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from tests.support.sampling import sample
 
 pytestmark = pytest.mark.proof
 
-# For each mutant of tests/project/mutants/table.py: the arguments, and the check that fails.
+# Some mutants of tests/project/mutants/table.py, with the arguments and the check that fails.
 SEARCHES = {
     # Mutants that break exactly-once execution.
     "resent-without-resume": ("--seed 17 --only orders,dropped-connections", "at most once"),

@@ -70,7 +70,7 @@ class Strike:
         history.note(text)
 
     def restart(self, node: Node) -> None:
-        """Restart a node. Errors and delays are allowed only until shortly after it is ready again."""
+        """Restart a node. Unless another has failed, its excuses end soon afterwards."""
         failed, excuses = self.site.trouble.failed, self.incident.excuses
         failed_count, excuse_count = len(failed), len(excuses)
         self.excuse_stop(node)

@@ -371,7 +371,7 @@ class Epoll(File):
         return ready
 
     def close(self) -> None:
-        # The caller is ``epoll.close()``, so the descriptor is still open.
+        # If the caller is ``epoll.close()``, the descriptor is still open.
         if self.fd_count:
             self._table.close(self._fd)
         for fd in [*self._registered]:

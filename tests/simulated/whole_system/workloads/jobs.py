@@ -145,8 +145,7 @@ class Jobs(Workload):
         """Return whether docs/QUEUES.md allows this job to be delivered twice.
 
         It does if a directly connected worker got the job around a failure, or if a proxy or a
-        library gave up confirming the pop. That worker is the second to get the job only if its
-        reply was delayed.
+        library gave up confirming the pop.
         """
         first, since_s = self._takers[job][0], self._sent[job][0] - 1
         if (can_move(first) or can_move(second)) and any(
