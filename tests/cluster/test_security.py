@@ -113,7 +113,6 @@ def test_node_with_a_different_cluster_secret_cannot_join(tmp_path: Path) -> Non
 def test_rolling_restart_can_change_the_password(
     tmp_path: Path,
 ) -> None:
-    """Meanwhile the manager needs the old password for some nodes, and the new for others."""
     for name in ("old", "new"):
         (tmp_path / name).write_text(f"the {name} password\n")
     with Cluster(*STEADY_TIMERS, f"--password-file={tmp_path / 'old'}") as cluster:

@@ -98,7 +98,7 @@ def test_session_write_retried_at_a_new_primary_gets_the_original_reply(
 def test_increments_with_a_ttl_run_exactly_once_across_a_failover(
     trio: Cluster,
 ) -> None:
-    """The client sends a write with a TTL as a transaction inside its session."""
+    """The client sends ``incr`` and ``cas`` with a TTL as transactions inside its session."""
     old = trio.primary()
     with trio.client() as client, client.in_database(3) as other:
         version = other.cas("session", {"user": 1}, 0, ttl_s=1000)

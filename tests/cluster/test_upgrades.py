@@ -24,7 +24,7 @@ from tests.support.processes.older_server import older_program
 from tests.support.program import copy_program
 
 LONG = "long " * 20_000  # Older versions store a value this long in one piece.
-VOTE_S = 60.0  # A timeout. A new node normally gets its vote in two seconds.
+VOTE_S = 60.0  # A timeout. A new node normally becomes a voter in two seconds.
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -351,7 +351,7 @@ def test_collection_commands_are_refused_until_all_members_support_them(tmp_path
         cluster.await_in_sync()
 
 
-# These commands need feature level 8. The last is a read, which is logged only inside MULTI.
+# These commands need feature level 8. The last is a read, which enters the log inside MULTI.
 LEVEL_8 = (
     *("SET k new IFNE other", "DELEX k IFNE new", "DELIFEQ k other", "XACKDEL x g IDS 1 1-1"),
     *("XDELEX x IDS 1 1-1", "XREADGROUP GROUP g ann CLAIM 0 STREAMS x >", "DIGEST k"),
@@ -363,7 +363,7 @@ DRAWS = "for i = 1, 20 do redis.call('SADD', KEYS[1], redis.call('SPOP', KEYS[1]
 def test_commands_unknown_to_version_0_6_are_refused_until_all_members_are_upgraded(
     tmp_path: Path,
 ) -> None:
-    """The witness is upgraded last, because its data directory has a different format."""
+    """The cluster has a witness, whose data directory has its own format. It is upgraded last."""
     older = older_program(tmp_path / "older", "0.6.0")
     with Cluster(*SHORT_TIMERS, server_script=older, witness=True) as cluster:
 

@@ -291,7 +291,7 @@ def test_data_node_refuses_to_start_at_the_address_of_the_witness(
 def test_witness_can_rejoin_with_its_old_directory_after_starting_with_an_empty_one(
     tmp_path: Path,
 ) -> None:
-    """The empty directory mimics an unmounted disk. Default timers keep the primary leading."""
+    """The empty directory mimics an unmounted disk. Default timers delay the step-down."""
     with Cluster(witness=True) as cluster:
         witness, disk = cluster.node(WITNESS), tmp_path / "disk"
         cluster.kill(next(each for each in FULL if each != cluster.primary()))

@@ -277,8 +277,8 @@ class FaultClass:
     server_script: Path = SERVER_SCRIPT
     first_server_script: Path | None = None  # Replaces server_script for the first node.
     is_mixed: bool = False  # If true, half of the rounds also run with slow, lossy links.
-    # The longest time in which no client may get a reply. The default allows for a few failed
-    # elections, and for a round that stops a majority.
+    # The limit on how long all clients at once may go without a reply. The default allows for a few
+    # failed elections, and for a round that stops a majority.
     pause_s_max: float = 15.0
     # Error messages that this fault may cause in the nodes' logs.
     expected: tuple[str, ...] = ()

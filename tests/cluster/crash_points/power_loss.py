@@ -156,7 +156,7 @@ class DiskDirectory:
 
     def replay(self, directory: Path, journal: Path) -> None:
         """Apply the calls in a process's journal to this model of its directory."""
-        # Maps each descriptor to (name, file). The file is None for the directory itself.
+        # Maps each file number to (name, file). The file is None for the directory itself.
         opened: dict[int, tuple[str, DiskFile | None]] = {}
         for kind, number, offset, data in read_journal(journal):
             paths = [Path(part.decode()) for part in data.split(b"\0")] if kind in "octdur" else []

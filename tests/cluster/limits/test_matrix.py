@@ -42,7 +42,7 @@ CHANGES_NO_KEY = re.compile(r"(SESSION|ONCE) .*|.* (HELP|GET u8 0|ALPHA|KM)")
 # Reads and writes whose rows end in an error even without a limit.
 FAILS_ANYWAY = re.compile(r"OBJECT FREQ .*|SESSION DO .*|ONCE (FROM|BATCH|RESUME) .*")
 PARTS = 4  # Each column's rows are split into this many parts, of which CI runs one.
-# CI sends only these rows over the other request paths. `make exhaustive` sends the rest.
+# CI sends only these rows over the other paths. `make exhaustive` adds all but ``COMMAND_ROWS``.
 SAMPLE = re.compile(
     r"(MULTI|EVAL|MULTI command EVAL): (delete, add|add, delete)|BullMQ: finish|Celery: (add|ack.*)"
     r"|EVAL_RO: read|BLMOVE: .*|BLPOP: blocks"

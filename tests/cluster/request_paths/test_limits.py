@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 def test_write_that_adds_data_is_refused_above_maxmemory(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """As in Redis, EXEC is refused even if it was queued earlier. BLMOVE adds no data, so runs."""
+    """As in Redis, EXEC is refused even if its write was queued earlier. BLMOVE adds no data."""
     key, is_move = fresh(), request_path.writes == "BLMOVE"
     request_path.feed(key)
     request_path.begin(*request_path.writing(key))

@@ -42,7 +42,7 @@ def test_commandstats_counts_calls_on_every_request_path(
 def test_activity_report_lists_a_repeated_write_and_its_key(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
-    """TOP only samples requests, so the write is repeated until it appears."""
+    """TOP samples keys and write phases, so the write is repeated until they appear."""
     key = fresh()
     names = {*request_path.counted(request_path.writing(key))}
     nodes.ask("CONFIG", "RESETSTAT")

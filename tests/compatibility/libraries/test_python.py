@@ -201,7 +201,9 @@ def test_django_redis_supports_ttls_key_patterns_and_locks(cache) -> None:
     assert cache.expire("foo", timeout=5)
     assert list(cache.iter_keys("fo*")) == cache.keys("fo*") == ["foo"]
     with cache.lock("somekey"):
-        assert get_redis_connection("default").exists("somekey") or cache.keys("*")
+        assert get_redis_connection("default").exists(cache.make_key("somekey"))
+        assert not cache.lock("somekey").acquire(blocking=False)
+    assert not cache.has_key("somekey")
     assert cache.delete_pattern("fo*") == 1
 
 

@@ -154,7 +154,7 @@ def test_migration_to_another_server_and_back_keeps_all_keys(
 def test_redis_or_valkey_replica_receives_all_keys(
     single: Cluster, here: Any, other: RedisConnection
 ) -> None:
-    """The replica must also get a key that was restored from a DUMP format newer than its own."""
+    """The replica must also get a key restored from a DUMP format that it may not know."""
     contents = fill_here(here)
     there: Any = redis.Redis(port=other.address.port)
 

@@ -2,7 +2,7 @@
 
 A history is either fixed (``chosen.txt``) or random. A seed always gives the same history, unless
 the command table changes. No reply depends on a server's speed: a TTL is either expired at once or
-lasts about a month, and blocking commands time out immediately.
+lasts about a month or longer, and blocking commands time out immediately.
 """
 
 from __future__ import annotations

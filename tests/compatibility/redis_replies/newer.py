@@ -51,7 +51,6 @@ _STREAMS: Final = (
     *["XPENDING s {group} - + 100", "XINFO GROUPS s"] * 2,
     *("XPENDING s {group}", "XPENDING s {group} IDLE 900000 - + 100", "XRANGE s - +"),
 )
-# Malformed requests, each with exactly one mistake.
 _MISTAKES: Final = (
     *("DELEX a IFEQ", "DELEX a IFEQ 1 2", "DELEX a IF 1", "DELEX a IFDEQ 1", "SET a 1 IFDNE 1"),
     *("SET a 1 IFNE", "SET a 1 NX IFNE 1", "DIGEST", "XREAD CLAIM 1 STREAMS s 0"),

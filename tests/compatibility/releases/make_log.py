@@ -177,7 +177,7 @@ def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
             for envelope in (in_session, Envelope(batch_tag=tag)):
                 propose(argv, envelope=envelope, memory_limit=limit)
                 propose(argv, envelope=envelope, memory_limit=1 << 30)  # Retry with enough memory.
-        # Earlier commands of a transaction first free, and then use up, the memory for a later one.
+        # One transaction frees memory before the guarded command. The next one uses it up.
         propose([b"COPY", b"bitt", b"large"])
         freeing = [b"DEL", b"large"], guarded, [b"DEL", b"d"]
         propose(*freeing, in_exec=True, memory_limit=store.keys.data_bytes)

@@ -376,7 +376,7 @@ def test_toml_examples_from_earlier_manuals_still_parse(tmp_path: Path) -> None:
 def test_cluster_management_examples_from_earlier_releases_still_work(
     terminal: Terminal, part: int
 ) -> None:
-    """Each example runs on a fresh cluster with one key, which must survive."""
+    """An example that starts no cluster gets a fresh one with a key, which must survive."""
     for text in group("manager")[part::PARTS]:
         if not text.startswith(START):
             terminal.run(f"{START} && redis-cli SET k v")

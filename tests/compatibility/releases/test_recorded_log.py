@@ -54,7 +54,7 @@ def test_raft_log_used_in_upgrade_tests_includes_writes_refused_for_lack_of_memo
     store, found = KeyValueStore(), set()
     for index, (payload, state_hash) in enumerate(recorded(HERE / "b0c9e748.log.xz"), 1):
         if not state_hash and index > 1:
-            break  # Only random commands follow.
+            break  # The recorded refusals are over.
         (envelope, argv), *_ = decode_payload(payload)[1]
         (reply, _), *_ = store.apply(index, payload)
         replies = reply if isinstance(reply, list) else [reply]
@@ -114,7 +114,7 @@ def test_replaying_an_old_log_detects_any_changed_constant_of_the_storage_layout
 
 
 def test_constants_for_estimating_memory_usage_have_not_changed():
-    """Replaying the recorded logs would not detect a small change in these constants."""
+    """Replaying the recorded logs might miss a small change in these constants."""
     assert {name: value for name, value in vars(memory_constants).items() if name.isupper()} == {
         "KEY_OVERHEADS": (140, 0, 30),
         "LEGACY_KEY_OVERHEADS": (240, 40, 165),

@@ -2,7 +2,7 @@
 
 Pages of releases since 0.7.0 run too, if their commands have changed since. ``NOT_RUN_TODAY`` lists
 the exceptions, and ``BEFORE`` has the setup that the text around a block assumes.
-``test_examples.py`` runs the blocks in other languages.
+``test_examples.py`` runs the Python and TOML blocks and the transcripts.
 """
 
 from __future__ import annotations
