@@ -23,7 +23,7 @@ from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-# The files other than Python modules that the package must contain.
+# The package must contain these files, besides its modules and the manual.
 DATA_FILES = (
     "kvstore/scripts/prelude.lua",
     "kvstore/scripts/libraries.lua",
@@ -59,9 +59,7 @@ class Installation:
         self.environ["PYTHONPATH"] = str(self.site)
 
     def run(self, *argv: object) -> str:
-        """Run a command in the empty folder and return its output. Raise AssertionError if it
-        fails.
-        """
+        """Return the output of a command. Raise AssertionError if it fails."""
         return run_program(argv, self.folder, self.environ)
 
     def program(self, name: str) -> Path:

@@ -326,7 +326,7 @@ def test_acl_log_shows_whether_a_denied_command_was_in_a_transaction(server: TCP
 def test_subscriber_that_loses_its_permission_is_disconnected(
     server: TCPServer, request_: str, rule: str
 ) -> None:
-    """Revoking an unrelated permission, here PING, leaves the subscription open."""
+    """A change that keeps the needed permissions leaves the subscription open."""
 
     def publish(message: str) -> None:
         client(server).publish("news", message)

@@ -182,7 +182,7 @@ def test_leaked_password_can_be_revoked_during_a_rolling_upgrade(
 
         assert ask(cluster, "node1", "kept", "ACL SETUSER default resetpass") == OK
         eventually(lambda: is_refused("leaked"), "no node takes the copy")
-        # While old nodes run, editing the user stores the configured password again.
+        # node2 still runs 0.9.0, so its edit stores the configured password again.
         assert ask(cluster, "node2", "kept", "ACL SETUSER default -keys") == OK
         await_problems(cluster, "kept", "PASSWORD_COPIED", "stored password")
 

@@ -159,7 +159,7 @@ def problem_codes(node: Node, login: str) -> set[str]:
 def expected(cell: Cell) -> set[str]:
     """Return the passwords that should work once only the second source is configured."""
     is_seeded = cell.style == "flags" and cell.first == "acl-file"
-    # A password set by a command, or at the cluster's creation, stays until a command removes it.
+    # Only a command removes a password that came from SETUSER or a new cluster's ACL file.
     old_is_stored = cell.first == "SETUSER" or is_seeded
     if cell.second == "CONFIG-SET":  # CONFIG SET is refused, so the first source stays
         return {""} if cell.first == "CONFIG-SET" else {"old"}

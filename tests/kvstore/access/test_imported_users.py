@@ -32,7 +32,7 @@ pytestmark = [
 ]
 
 USERS: Final = 40
-# The manual documents that the permissions of these commands differ from Redis'.
+# The permissions of these commands may differ from Redis'.
 EXCEPTIONS: Final = {"wait", "hgetex", "psync", "sync"}
 KEY_PATTERNS: Final = ["a*", "[a-h]*", "?", "*s*", "{*", "*e*", "it's*", '"*', "\\*"]
 CHANNEL_PATTERNS: Final = ["a", "a*", "?", "b*"]

@@ -453,7 +453,7 @@ def test_resent_write_gets_the_reply_of_its_first_execution(
     assert client.append("log", "entry") == 5
     version = client.cas("k", "a", 0)
     assert client.delete("lock") == 1
-    # A write with a TTL is a transaction, which is resent as a whole.
+    # With a TTL, cas and incr send a transaction, which is resent as a whole.
     lasting = client.cas("with expiry", "a", 0, ttl_s=100)
     assert client.incr("n", ttl_s=100) == 1
 

@@ -1,4 +1,4 @@
-"""A connection's state changes, and its waits for the node to catch up on a thread or the loop."""
+"""A connection's state changes, and how its commands wait for the node to catch up."""
 
 import socket
 

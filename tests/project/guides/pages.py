@@ -20,7 +20,7 @@ PRODUCTION: Final = ROOT / "docs/PRODUCTION.md"
 DISASTER_RECOVERY: Final = ROOT / "docs/DISASTER_RECOVERY.md"
 BACKUPS: Final = ROOT / "docs/BACKUPS.md"
 CLUSTERING: Final = ROOT / "docs/CLUSTERING.md"
-# in these pages, every code block is a step or its output
+# In these pages, every code block is a step or its output.
 GUIDES: Final = PRODUCTION, DISASTER_RECOVERY, BACKUPS
 PAGES_WITH_STEPS: Final = *GUIDES, CLUSTERING
 OUTPUTS: Final = ROOT / "tests/project/guides/outputs.md"

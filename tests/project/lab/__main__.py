@@ -38,9 +38,9 @@ PROGRAMS = {
     "openssl": "openssl",
     "git": "git",
 }
-# The kernel kills a PID namespace with its first process, which dies with unshare, and so with this program.
+# Killing this program kills unshare, and with it every process of the PID namespace.
 CONFINED = ("setpriv", "--pdeathsig=KILL", "unshare", "--pid", "--kill-child", "--mount-proc")
-# A process in a guest may need a mapping for each of its pages, and is killed without one. This allows 1 GiB.
+# A guest's process may need one memory mapping per page. This many suffice for 1 GiB.
 MAPPINGS_MIN = 262144
 EXIT_USAGE, EXIT_INTERRUPTED = 2, 130
 

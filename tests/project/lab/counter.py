@@ -12,7 +12,7 @@ ARGUMENTS = "-r -1 -i 0.5 INCR counter"
 
 
 def check_replies(lines, count):
-    """Return the last number in redis-cli's output, and the errors. ``count`` is where it began."""
+    """Check the replies of a counter that began at ``count``. Return its value and the errors."""
     errors, unknown = [], 0
     for line in filter(None, lines):
         if line.isdecimal():
@@ -21,7 +21,7 @@ def check_replies(lines, count):
             count, unknown = int(line), 0
         else:
             errors.append(line)
-            # These two leave it open whether the write has happened. All other errors deny it.
+            # After these two errors the write may have happened. After any other it has not.
             unknown += line.startswith(("UNKNOWN", "Error:"))
     return count, errors
 
@@ -40,7 +40,7 @@ class Counter:
         return count
 
     def assert_counts(self, for_s=1):
-        """Nothing has gone wrong so far, and the client goes on for at least this long."""
+        """Check the replies so far, and that the client keeps counting for ``for_s`` seconds."""
         goal = self.count() + 2 * for_s
         wait_until(lambda: self.count() >= goal, f"the client has counted to {goal}", 2 + for_s / 4)
 

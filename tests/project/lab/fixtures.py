@@ -27,7 +27,7 @@ class Shared:
         self._failed_makers = set()
 
     def get(self, maker, *arguments):
-        """Return the deployment of this context manager, which is entered only if necessary."""
+        """Return the deployment of the context manager ``maker``, reusing it if it is running."""
         if maker in self._failed_makers:
             pytest.fail(f"{maker.__name__}() has already failed, as shown above", pytrace=False)
         if maker is not self._maker:
@@ -51,7 +51,7 @@ def pytest_runtest_logreport(report):
 
 @pytest.fixture(scope="session")
 def lab():
-    """The lab, or None if the maintainer has named a site."""
+    """The lab, or None if ``--site`` names other machines."""
     (WORK / "scratch").mkdir()
     if not os.environ["KV_LAB_CACHE"]:
         return None

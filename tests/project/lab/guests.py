@@ -20,14 +20,14 @@ from tests.project.lab.machines import Machines
 from tests.project.lab.site import Site, archive, run, say, wait_until, working_tree
 from tests.raft.support.released import LAST_RELEASE, RELEASED
 
-HOST = "10.0.0.254"  # build.sh has it too, and the workers' numbers.
+HOST = "10.0.0.254"  # build.sh repeats this address and the numbers in WORKERS.
 REGISTRY = f"{HOST}:5000"
 WORKERS = {"worker1": 51, "worker2": 52, "worker3": 53}
 NUMBERS = {name: int(address.split(".")[-1]) for name, address in ADDRESSES.items()}
 NUMBERS |= {"docker": 40, **WORKERS}
 VOLUMES_PER_WORKER = 100
 OLD_IMAGES = ("0.8.0", "0.9.0", LAST_RELEASE)
-# No public registry can be reached, so these take the place of its images. Each is a Dockerfile's end.
+# Dockerfile fragments for stand-ins of public images, which the lab can't download.
 SUBSTITUTES = {
     "library/python:3.13-slim": "",
     "library/pause:latest": 'ENTRYPOINT ["sleep", "infinity"]',
@@ -119,7 +119,7 @@ class Lab:
     # ---- Images ----
 
     def push_images(self, *, with_ours):
-        """Build the images that the registry lacks, or has of other sources, with a guest's Docker."""
+        """Build and push the images that are missing or out of date, with a guest's Docker."""
         builds = [*self._substitute_builds(), *(self._own_builds() if with_ours else ())]
         stamps = {name: self._cache / "pushed" / name for name, *_ in builds}
         builds = [
@@ -192,7 +192,7 @@ class Lab:
 
 
 def _cluster_objects():
-    """What kubeadm and a cloud would add: the service of the DNS, and volumes, here on local disks."""
+    """Return the DNS service and the volumes that kubeadm and a cloud would provide."""
 
     def new(version, kind, name, metadata=None, **fields):
         metadata = {"name": name} | (metadata or {})

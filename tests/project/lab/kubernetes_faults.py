@@ -11,7 +11,7 @@ from tests.project.lab.manual import operation
 from tests.project.lab.releases import TIMEOUT
 from tests.project.lab.site import wait_until
 
-# It stays within Lua's own limit, but the worker also keeps the values that it has read.
+# This script stays within Lua's memory limit, but its worker also keeps the values it has read.
 GREEDY_SCRIPT = """redis.call('INCR', 'runs')
     local held = {}
     for n, key in ipairs(redis.call('KEYS', 'key:*')) do held[n % 300] = redis.call('GET', key) .. n end"""
@@ -48,7 +48,7 @@ def write_mib(release, pod, count):
 
 
 def test_nodes_serve_and_fail_over_during_a_dns_outage(release):
-    """Open connections serve on. A new one needs the node's address in place of its name."""
+    """Open connections keep working. New ones can't resolve the nodes' names."""
     counter, primary = release.start_counter(), release.status()["primary"]
     others, restarts = secondaries_of(release), release.restarts()
 
@@ -132,7 +132,7 @@ def test_full_pods_survive_a_snapshot_and_a_greedy_script(new_release):
 
     assert "evicted_keys:0" not in release.ask(primary, "INFO stats")
 
-    # It misses more than the log holds, so it gets a snapshot while it has its old data.
+    # The pod misses more than the log holds, so it gets a snapshot on top of its old data.
     with release.without(away):
         write_mib(release, primary, 80)
     release.shell(f"kubectl wait --for=condition=Ready pod/{away} {TIMEOUT}")
@@ -140,7 +140,7 @@ def test_full_pods_survive_a_snapshot_and_a_greedy_script(new_release):
     assert "installed a snapshot" in release.store.log(away)
     assert "The system allows only" not in release.store.log(away)
 
-    # The proxy would send the script again to each new primary.
+    # If the script got the primary killed, the proxy would resend it to each new primary.
     assert release.ask(primary, "CONFIG SET busy-reply-threshold 600000") == "OK"
     assert release.execute(primary, "cat /sys/fs/cgroup/memory.oom.group") == "1"
     evaluate = "kubectl exec example -c application -- redis-cli EVAL"
@@ -149,7 +149,7 @@ def test_full_pods_survive_a_snapshot_and_a_greedy_script(new_release):
     assert release.shop.shell(f"""{evaluate} "return redis.call('INCR', 'runs')" 0""") == "1"
     assert not any(release.restarts().values())
 
-    # Any other process that passes the limit still takes the container with it.
+    # If any other process exceeds the memory limit, the whole container is killed.
     hog = "python -c \"held = b'x' * (512 << 20)\""
     release.execute(away, hog, fails=True)
     ended = wait_until(lambda: release.container(away)["lastState"], "the container has ended")

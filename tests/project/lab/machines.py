@@ -20,7 +20,7 @@ class Machines:
         self._last_said = ""
 
     def add(self, *names):
-        """Switch on empty machines. "admin" and "docker" get a clone. The bucket is no machine here."""
+        """Boot empty machines, except "s3". "admin" and "docker" get a clone of the project."""
         names = [name for name in names if name != "s3"]
         for name in names:
             self._site.power("erase", name)
@@ -29,7 +29,7 @@ class Machines:
             self._clone(name)
 
     def _clone(self, name):
-        """Its branch "main" has the working tree, and the tag LAST_COMMIT has the last release."""
+        """Create a clone with the working tree as "main", and the last release as a tag."""
         self.check(name, "command -v git || { apt-get update && apt-get install -y git; }")
         author = "-c", "user.name=test", "-c", "user.email=test@example.com"
         old, new = (
@@ -71,7 +71,7 @@ class Machines:
         """Run commands as root, until one fails. Returns the exit status and both output streams."""
         lines = [line for line in commands.strip().splitlines() if not line.startswith("# On ")]
         if (text := f"{name}: {lines[0][:100]}{' ...' * (len(lines) > 1)}") != self._last_said:
-            say(text)  # A wait repeats its command.
+            say(text)  # Polling repeats a command, so log it only once.
         self._last_said = text
         script = SHELL_PRELUDE + _VARIABLES + self._site.fill_in_bucket(commands)
         return self._ssh(name, f"bash --norc -euo pipefail -c {shlex.quote(script)}", stdin)

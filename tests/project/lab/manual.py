@@ -16,7 +16,7 @@ def blocks(page, heading):
 
 
 def operation(words, **replacements):
-    """The commands in the row of KUBERNETES' table that has these words, with placeholders filled in."""
+    """Return the commands in the Kubernetes guide's table row that contains ``words``."""
     lines = (ROOT / KUBERNETES).read_text().splitlines()
     (row,) = (line for line in lines if line.startswith("| ") and words in line.split("|")[1])
     commands = "\n".join(re.findall(r"`((?:kubectl|helm) [^`]+)`", row))

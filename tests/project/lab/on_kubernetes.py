@@ -115,7 +115,7 @@ def test_kubectl_scale_does_not_change_the_number_of_voters(release, counter):
     assert len(release.status()["members"]) == 3
 
     release.shell("kubectl scale statefulset kv --replicas=3")
-    release.upgrade("--set size=5 --force-conflicts")  # kubectl has come to own the replicas.
+    release.upgrade("--set size=5 --force-conflicts")  # kubectl now owns the replicas field.
     release.assert_voters(5)
     release.shell("kubectl scale statefulset kv --replicas=3")
     wait_until(lambda: len(release.pods()) == 3, "two voters are gone")
@@ -163,7 +163,7 @@ def test_wrong_image_name_stops_at_most_one_node(release, counter):
 
 
 def test_backup_needs_no_writable_root_file_system(release, counter):
-    """So many keys make sqlite use temporary files."""
+    """With this many keys, SQLite uses temporary files."""
     keys = [[f"visitor:{batch}:{n:032}" for n in range(1000)] for batch in range(80)]
     cli = "REDISCLI_AUTH=$(cat /etc/kv-store/password) redis-cli"
     release.execute("kv-0", cli, "".join(f"MSET {' x '.join(each)} x\n" for each in keys))
@@ -205,7 +205,7 @@ def test_uninstallation_ends_and_a_new_installation_has_the_data(release):
     password, count = release.password, release.start_counter().finish()
 
     release.shell("helm uninstall kv")
-    # This time is that of the DNS cache, not of the guests.
+    # This timeout depends on the DNS cache, not on the speed of the guests.
     release.shell("kubectl wait --for=delete pods -l app=kv --timeout=60s")
     release.install()
 
@@ -319,7 +319,7 @@ def test_manifest_upgrades_that_of_0_8_0(new_release):
 
 
 def test_chart_works_as_a_subchart(new_release):
-    """The parent has a service with the release's name. The user is one as OpenShift assigns it."""
+    """The parent chart has a service named like the release. The user id is as on OpenShift."""
     user, parent = 1000650000, new_release.store.home / "shop"
     sidecar = {
         "name": "sidecar",
@@ -355,7 +355,7 @@ def test_chart_works_as_a_subchart(new_release):
 
 
 def test_backups_reach_s3_and_a_new_installation_restores_them(new_release, s3):
-    """The manual's commands as they are, but for the bucket's address and keys, and the interval."""
+    """Runs the manual's commands, with another bucket address, keys and backup interval."""
     release = new_release
     set_up, list_backups, restore = blocks(KUBERNETES, "Back up to S3 and restore")
     settings = re.search(r"(?s)\[s3\]\n.*?\n(?=END)", (ROOT / "docs/PRODUCTION.md").read_text())[0]

@@ -1,4 +1,4 @@
-"""PRODUCTION's cluster under real systemd, and what happens to it later. README.md says how to run this."""
+"""Scenarios for the cluster of PRODUCTION.md under real systemd. See README.md."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SCRIPT = "EVAL 'return 6 * 7' 0"
 
 
 class Operator(Reader):
-    """Follows the guides. What apt prints is not compared, nor are key counts, which the counter raises."""
+    """Follows the guides, ignoring apt's output and key counts, which the counter changes."""
 
     def comparable(self, commands, output):
         words = " ".join(super().comparable(commands, output))
@@ -76,7 +76,7 @@ def empty_machines(site):
 
 @contextmanager
 def production(site):
-    """The client counts from the moment at which there is a proxy."""
+    """Follow PRODUCTION.md, with a counting client from the moment that the proxy runs."""
     with empty_machines(site) as operator:
         operator.follow(*SET_UP[:5])
         counter = operator.start_counter()
@@ -106,7 +106,7 @@ def test_production_guide_works_from_top_to_bottom(operator, counter):
 
 
 def test_sandbox_is_tight_and_allows_scripts_and_saves(operator, counter):
-    """PRODUCTION has made and uploaded a backup in it."""
+    """The setup has already made and uploaded a backup inside the sandbox."""
     rating = operator.on("kv1", "systemd-analyze security kv-store | tail -n 1")
 
     assert float(re.search(r": (\d+\.\d)", rating)[1]) <= 2.5, rating
@@ -150,7 +150,7 @@ def test_status_and_journal_tell_of_a_lost_node(operator, counter):
 
 
 def test_start_may_take_longer_than_any_timeout_of_systemd(operator, counter):
-    """A node with hardly any processor time takes the place of one that loads much data."""
+    """A CPU quota of 1% simulates a node that loads a lot of data."""
     limit = "systemctl set-property --runtime kv-store CPUQuota="
     operator.on("kv3", f"systemctl stop kv-store && {limit}1% && systemctl start kv-store")
     pid = operator.unit("kv3", "MainPID")
@@ -182,7 +182,7 @@ def test_power_cut_of_the_primary_goes_unnoticed(operator, counter):
 
 
 def test_power_cut_of_all_nodes_loses_no_write(operator, counter):
-    """The first machine boots without a majority, and its node waits for longer than systemd would."""
+    """The first node boots alone, and waits for a majority beyond systemd's start timeout."""
     counter.may_see_errors = True
 
     operator.machines.cut_power(*NODES)
@@ -266,7 +266,7 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     assert operator.versions() == [new, new, old] != [old] * 3
 
     operator.on("admin", "scp -q ~/kv-store/deploy/kv-store.service 10.0.0.3:/opt/kv-store/deploy/")
-    for name in NODES:  # All get it, so that the backup's node surely runs in the new sandbox.
+    for name in NODES:  # Any of them may be the one that makes backups.
         operator.on(name, replace_unit)
     operator.on("admin", "cd ~/kv-store; " + re.sub("[0-9a-f]{8}", LAST_COMMIT, roll_back))
 

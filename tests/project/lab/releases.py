@@ -39,7 +39,7 @@ class Namespace:
         """Return the output of commands that must succeed, or with ``fails``, fail."""
         if commands != self._last_commands and not commands.startswith("kubectl get"):
             say(f"$ {commands.strip().splitlines()[0][:150]}")
-        self._last_commands = commands  # A wait repeats them.
+        self._last_commands = commands  # so that polling logs them only once
         defaults = "".join(
             f'{name}() {{ command {name} -n {self.name} "$@"; }}; ' for name in ("helm", "kubectl")
         )
@@ -72,13 +72,13 @@ class Namespace:
         return self.shell(f"kubectl logs {pod} -c {container} || true")
 
     def delete(self):
-        """Keep the events and logs, to explain a failure. Then delete all without waiting."""
+        """Save the events and logs, to explain a failure. Then delete the namespace."""
         report = """kubectl get pods -o wide; kubectl events
             for pod in $(kubectl get pods -o name); do
                 kubectl logs $pod --all-containers --prefix --tail=100 || true
             done"""
         (self.home.parents[1] / f"{self.name}.log").write_text(self.shell(report))
-        # Once a pod's hook runs, a shorter grace period no longer ends it. So the pods go first.
+        # Delete the pods first: once a pod's stop hook runs, a shorter grace period has no effect.
         self.shell(f"""kubectl delete services,statefulsets,jobs --all --cascade=orphan
             kubectl delete pods --all --grace-period=1 {TIMEOUT}
             kubectl delete namespace {self.name} --wait=false""")
@@ -92,7 +92,7 @@ class Release:
         self.shell = store.shell
 
     def install(self, values=None):
-        """Returns the notes."""
+        """Install the chart, and return Helm's output."""
         notes = self.shell(f"helm install {self.name} deploy/helm -f -", json.dumps(values or {}))
         self.await_rollout()
         return notes
@@ -219,7 +219,7 @@ def new_release(shared, kubernetes_site):
 
 @pytest.fixture
 def release(shared, kubernetes_site):
-    """A release with the chart's defaults. The scenario leaves it like that."""
+    """A shared release with the chart's defaults, which the scenario must leave in place."""
     return shared.get(installed, kubernetes_site)
 
 

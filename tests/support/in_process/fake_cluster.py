@@ -154,7 +154,7 @@ class FakeCluster:
         self._lock = threading.Lock()
         self.store = KeyValueStore()
         self._session_ids = counted(1)
-        # Each data request to the primary, except SESSION commands, consumes one item.
+        # Each data request to the primary, except SESSION OPEN and CLOSE, consumes one item.
         self.faults: deque[Fault | KVError | None] = deque()
         # Called after a request is executed and before DONE_AND_DROPPED loses its reply.
         self.before_loss: Callable[[], object] = lambda: None

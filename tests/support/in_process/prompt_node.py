@@ -79,7 +79,7 @@ class PromptNode(RaftNode):
         self.refusals = 0  # this many calls of ``propose_later`` will raise NoLeaderError
         self.read_errors: list[NoLeaderError] = []  # each fails one call of ``read_later``
         self.loses_leadership = False  # if set, proposals are logged but never committed
-        # If set, proposals wait for ``may_go_on`` and then fail with an unknown outcome.
+        # If set, ``propose_later`` reports an unknown outcome once ``may_go_on`` is set.
         self.disk_hangs = False
         self.hangs = threading.Event()  # set once a proposal hangs
         self._applying = threading.Lock()

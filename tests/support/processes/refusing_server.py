@@ -1,4 +1,4 @@
-"""A node whose ``admission.py`` has got one more condition, by the edit that its docstring describes."""
+"""Runs a node with an extra admission condition, which rejects writes that contain "frozen:"."""
 
 import sys
 from importlib.util import find_spec, module_from_spec
