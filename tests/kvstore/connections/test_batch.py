@@ -232,7 +232,6 @@ def test_string_writes_do_not_starve_other_kinds_of_writes(
 def test_value_with_crlf_or_resp_syntax_does_not_corrupt_a_batch_of_writes(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket], odd: bytes
 ) -> None:
-    """The odd value either looks like RESP requests, or is too long for the fast path."""
     values = [odd if number % 5 == 0 else b"%d" % number for number in range(len(clients))]
     for number, (sock, value) in enumerate(zip(clients, values, strict=True)):
         sock.sendall(encode_request([b"SET", b"key %d" % number, value]))

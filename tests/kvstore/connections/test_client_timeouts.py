@@ -194,7 +194,7 @@ def test_idle_timeout_applies_again_after_unsubscribe(
 def test_idle_timeout_applies_again_after_a_blocking_pop(
     server: TCPServer, clock: SteppedClock, crowd: Crowd
 ) -> None:
-    """The client sends nothing after BLPOP returns, so unblocking must restart its idle timer."""
+    """The client sends nothing after BLPOP returns, so unblocking must re-arm its timeout."""
     sock = crowd.connect()
     send(sock, "BLPOP jobs 0")
     eventually(lambda: blocked(server) == 1, "the client waits")

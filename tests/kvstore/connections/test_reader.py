@@ -394,7 +394,7 @@ def test_messages_published_in_one_pipeline_are_sent_to_a_subscriber_together(
 def test_pubsub_messages_are_buffered_briefly_when_sending_is_slow(
     server: TCPServer,
 ) -> None:
-    """A single message is sent at once, because its publisher waits and no other would join it."""
+    """Only a slow flush of several messages delays the next flush."""
     now_s = [0.0]
     node = Mock(boot_id="b", clock=Clock(lambda: now_s[0]))
     node.peers.flush.side_effect = lambda: now_s.append(now_s.pop() + 0.002)

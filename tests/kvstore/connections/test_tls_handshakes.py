@@ -1,4 +1,4 @@
-"""TLS handshakes wake no thread, read no file, and don't delay established clients."""
+"""TLS handshakes wake no thread, read no file, and take turns with established clients."""
 
 from __future__ import annotations
 

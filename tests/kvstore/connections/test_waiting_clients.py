@@ -51,7 +51,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         eventually(lambda: service_of(node).has_caught_up, "it has caught up")
         node.call("ACL", "SETUSER", "worker", "on", ">password", "~jobs", "+blpop", "+multi")
         node.call("RPUSH", "list", *["x"] * LIST_LENGTH)
-        # The limit is so small that one reservation uses up the budget.
+        # The limit is so small that one reservation reaches it.
         service_of(node).request_budget.set_limit(2)
         yield node
 

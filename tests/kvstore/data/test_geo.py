@@ -83,7 +83,7 @@ def test_geosearch_finds_exactly_the_points_inside_the_area(seed: int) -> None:
 
 
 def grid_store() -> KeyValueStore:
-    """Return a store with a grid of a thousand points, about 300 m apart."""
+    """Return a store with a grid of a thousand points, 1/320 of a degree apart."""
     store = new_store()
     points = [(13 + n % 32 / 320, 52 + n // 32 / 320, n) for n in range(1000)]
     write(store, b"GEOADD", b"a", *(b"%r" % each for point in points for each in point))

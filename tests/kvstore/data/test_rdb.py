@@ -108,7 +108,7 @@ def test_rdb_reader_allocates_no_memory_for_a_huge_announced_length(kind: int, l
         "020201610161",  # a set with a duplicate member
         "040201610162016101ff",  # a hash with a duplicate field
         "0501016100000000000" + "0f87f",  # a score that is NaN
-        "00c3050a0461616161",  # a compressed string whose data does not fit its declared length
+        "00c3050a0061e00000",  # a string that decompresses to 10 bytes, over the budget of 9
         "06",  # a module's value
         # Stream counters at their maximum: entries added, entries read by a group, and deliveries.
         "13000000010000000081ffffffffffffffff00",

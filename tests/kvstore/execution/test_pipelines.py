@@ -223,7 +223,7 @@ def test_long_pipeline_of_pings_is_executed_without_quadratic_copying(
 def test_pipeline_waits_only_once_for_a_missing_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
-    """Waiting for a primary again for each of the 50 writes would take minutes."""
+    """Waiting for a primary again for each of the 50 writes would take over a minute."""
     agree_on(node.store, PROGRAM.level)
     clock_s = [0.0]
 

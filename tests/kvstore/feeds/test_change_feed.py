@@ -126,7 +126,7 @@ def test_change_feed_resumes_after_the_given_position(
         assert follower.began is not None
         since = follower.began["revision"]
     requests = [("SET", "k", str(number)) for number in range(9)]
-    for request in requests:  # The writes share a log entry, but each gets its own revision.
+    for request in requests:  # The writes may share a log entry, but not a revision.
         writer.send(*request)
     assert len([*islice(writer.replies(), 9)]) == 9
 

@@ -1,4 +1,4 @@
-"""Every problem code is covered by a test, an alert, and a run of the commands that it advises."""
+"""Each problem code has a test, its advised commands are run, and serious ones have an alert."""
 
 from __future__ import annotations
 

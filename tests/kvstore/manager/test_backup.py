@@ -199,7 +199,7 @@ def test_failed_restore_puts_the_old_clusters_data_back(stream, cluster, monkeyp
 def test_old_data_comes_back_at_the_next_start_if_a_restore_was_killed(
     stream, cluster, monkeypatch
 ):
-    """node1 outlives the killed manager. ``test_killed_manager.py`` covers the other crash points."""
+    """The manager is killed before node1 has bootstrapped the new cluster. node1 keeps running."""
     before = cluster.cluster_id()
     cluster.end()
     monkeypatch.setenv("FAKE_FOUNDLESS", "node1")

@@ -1,8 +1,7 @@
 """Killing the manager between any two disk operations neither loses nor mixes data.
 
-The nodes are fakes without processes. Starting a node from a backup writes the files that a real
-node would write. Any other start raises ``StartedError``. After the simulated kill, every disk
-operation fails.
+The nodes are fakes without processes. Starting a node from a backup writes its identity file. Any
+other start raises ``StartedError``.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ def test_last_remaining_voter_cannot_be_removed(make):
 
 
 def test_rolling_restart_restarts_the_primary_last_after_a_leadership_transfer(cluster: Cluster):
-    """A node that is already down is restarted first, so that the quorum is never at risk."""
+    """A node that is already down is restarted first."""
     before = pids(cluster)
     cluster.kill_node("node3")
 

@@ -331,7 +331,7 @@ def test_status_does_not_report_a_lost_majority_for_one_partitioned_node():
 
 
 def test_status_treats_a_warning_from_an_older_node_as_a_problem():
-    """Newer nodes send ``own_problems``, and their ``trouble`` may only repeat the primary's."""
+    """A newer node's ``trouble`` can come from the primary, so its ``own_problems`` count instead."""
 
     def codes(**fields: object) -> list[str]:
         third = healthy("node3", trouble="it is slow", **fields)

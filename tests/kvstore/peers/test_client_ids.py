@@ -98,7 +98,7 @@ def test_client_ids_fit_into_javascript_numbers_until_2109() -> None:
 
 
 def test_client_ids_are_unique_even_on_nodes_that_have_just_joined() -> None:
-    """New members, and nodes that are unsure of the time, count from a random fallback range."""
+    """New members, and nodes that are unsure of the time, count up from a random number."""
     machine = Machine()
     nodes = [machine.start(None), machine.start(None), machine.start(5, is_sure=False)]
 

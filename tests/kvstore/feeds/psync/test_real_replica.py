@@ -89,7 +89,7 @@ class Writer:
                 self.count += 1
 
     def go_on(self) -> None:
-        """Wait until 20 more writes have been made."""
+        """Wait until 20 more pipelines have run."""
         goal = self.count + 20
         eventually(lambda: self.count >= goal, "writes go on")
 
