@@ -629,7 +629,7 @@ def test_incoming_snapshot_goes_to_the_disk_as_it_arrives(
 def test_saves_stay_durable_after_a_snapshot_is_taken(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Taking a snapshot turns sqlite's syncing off. It must be on again afterwards, even on error."""
+    """sqlite's syncing is turned off only for the snapshot's copy, never for state.db."""
     with closing(StateDb(tmp_path)) as db:
         flush(store, db)
         db.open_snapshot().close()

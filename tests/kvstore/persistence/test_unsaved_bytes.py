@@ -76,7 +76,7 @@ def test_predicted_size_of_the_next_save_is_exact_for_every_write_command():
                 assert_is_exact(store, command)
     writes = {name for name, spec in registry.COMMANDS.items() if "write" in spec.flags}
 
-    assert writes - changing == {"ONCE", "SESSION"}  # these two only wrap other commands
+    assert writes - changing == {"ONCE", "SESSION"}  # these two wrap other commands
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from kvstore.protocol.glob_patterns import (
 
 @functools.lru_cache(maxsize=100_000)
 def reference_glob(pattern: bytes, text: bytes) -> bool:
-    """Match as Redis' ``stringmatchlen`` does. This is a direct port, with no optimization."""
+    """Match as Redis' ``stringmatchlen`` does, with no optimization."""
     if not pattern:
         return not text
     char, rest = pattern[:1], pattern[1:]

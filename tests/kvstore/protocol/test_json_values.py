@@ -181,7 +181,7 @@ def test_too_deeply_nested_json_never_reaches_the_recursive_decoder(
 
 @pytest.mark.parametrize("tail", [(b'"', b'\\"'), (b"[ " * 200, b" "), (b'"\\', b"")])
 def test_json_with_many_brackets_is_read_in_linear_time(tail: tuple[bytes, bytes]) -> None:
-    """The worst case is an unterminated string that is full of escaped quotes."""
+    """An unterminated string full of escaped quotes must be searched only once."""
     begin, more = tail
 
     def read(count: int) -> None:

@@ -1,4 +1,4 @@
-"""Without I/O: when ``kvstore.redis`` gives up on a silent connection, and how it queues logins."""
+"""When ``kvstore.redis`` gives up on a silent connection, and how it queues handshakes."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ def may(argv: Sequence[bytes]) -> Reply:
 
 @pytest.fixture(scope="module")
 def sandbox() -> Sandbox:
-    """Return one sandbox for all tests, so that state leaking between scripts fails a test."""
+    """Return one sandbox that all tests share."""
     return Sandbox(call, may, "7.0.15")
 
 

@@ -345,7 +345,7 @@ def test_script_kill_cannot_kill_a_finished_script_whose_writes_are_in_flight(
 def test_script_that_finishes_during_script_kill_has_no_effect(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The worker has already sent the script's results when SCRIPT KILL replies OK."""
+    """The fake kill lets the script finish, as if its results were already in flight."""
 
     was_killed, on_long_batch = threading.Event(), server.service.scripts._on_long_batch
 
@@ -531,7 +531,7 @@ def test_concurrent_writes_wait_for_a_script_that_deletes_many_keys(
     monkeypatch: pytest.MonkeyPatch,
     code: str,
 ) -> None:
-    """The fake clock makes the script exceed every time limit, but it must run only once."""
+    """The script exceeds the gate's timeout and SHORT_SCRIPT_S, but must run only once."""
     scheduler, client = server.service.scripts, connect()
     fill_cache(client)
     answer_query, batches, others = scheduler._answer_query, set(), []
@@ -546,7 +546,7 @@ def test_concurrent_writes_wait_for_a_script_that_deletes_many_keys(
             others.append(threads.submit(connect().eval, INCREMENT, 1, "limit"))
             eventually(lambda: scheduler._queue and scheduler.gate._deferred, "the others wait")
         if others:
-            # The first deletion follows this report at once, so no time passes.
+            # No time passes at PROGRESS NAMES, because the first deletion follows it at once.
             if query != [b"PROGRESS", b"NAMES"]:
                 clock.skip({b"NAMES": 0.2, b"PROGRESS": 0.06}.get(answer[0][0], 0))
             scheduler._on_long_batch(scheduler._worker, batch, 2 * scripts.SHORT_SCRIPT_S)

@@ -207,7 +207,7 @@ def test_data_cached_for_scripts_stays_correct_after_scripts_write(seed: int) ->
 def test_scripts_see_the_correct_key_sizes_and_key_count_after_each_write(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Keep the server from sending all key names, as if there were very many keys.
+    # Keep the worker from fetching all key names, as if there were very many keys.
     monkeypatch.setattr(worker_store_cache, "_QUERY_COST", -9)
     rng, turns = random.Random(seed), StoreAndWorker()
     for _ in range(100):

@@ -108,7 +108,7 @@ class LeadingNode(PromptNode):
 
     seen = status_of()
     dead: MemberId = ""
-    was_asked = False  # whether the server has asked if a member is dead
+    was_asked = False  # whether the server has asked if ``dead`` is alive
 
     def status(self) -> NodeStatus:
         return self.seen
@@ -193,7 +193,7 @@ def test_sentinel_clients_are_not_told_of_replicas_that_would_refuse_them(tmp_pa
 def test_change_of_master_is_published_as_sentinel_events(
     clock: SteppedClock, tmp_path: Path
 ) -> None:
-    """node-redis ignores +switch-master and listens only for +slave, so both are published."""
+    """node-redis needs a +slave event for each replica after +switch-master."""
     node = LeadingNode()
     with serving(node, tmp_path, clock=clock) as server:
         agree_on(node.store, PROGRAM.level)

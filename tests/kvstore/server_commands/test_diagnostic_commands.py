@@ -250,7 +250,7 @@ def test_slowlog_redacts_the_payload_of_internal_commands() -> None:
 
 
 def test_looking_up_client_addresses_does_not_block_new_slowlog_entries() -> None:
-    """The thread that applies Raft entries writes to the slow log, and must never wait for it."""
+    """The thread that applies Raft entries writes to the slow log."""
     log, long_key = SlowLog(), b"k" * 500
     log.record(1.0, [[b"SET", long_key, b"1"]], index=1)
     log.record(1.0, [[b"SET", b"a", b"1"]], index=2)

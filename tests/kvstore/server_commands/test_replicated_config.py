@@ -1,4 +1,4 @@
-"""CONFIG SET is replicated: it is stored in the state, and every node applies it."""
+"""CONFIG SET of replicated settings: they are stored in the state, and every node applies them."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_keyspace_events_can_be_turned_off_despite_the_startup_flag(
 def test_text_setting_can_be_set_to_the_literal_word_default(
     client: redis.Redis,
 ) -> None:
-    """For every other setting "default" is not a valid value, so there it means "reset"."""
+    """Only text settings take "default" as a value. For the others it means "reset"."""
     texts = {name for name in SETTABLE if _is_text(name)}
     assert texts == {"ignore-warnings", "proc-title-template"}
 

@@ -1,7 +1,6 @@
 """Replicated state other than the data: the cluster level, revisions, the clock and sessions.
 
-These tests use the current cluster level, as a new cluster does. Most other tests of the store use
-level 1, where a key's version is a log index.
+The ``store`` fixture is at the current cluster level. At level 1, a key's version is a log index.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Exactly once: a write with a serial number is executed once, and a retry gets the same reply.
 
-The simulator adds random histories of sessions, with lost replies, failovers and snapshots. Source:
-thesis 6.3.
+The simulator adds random histories of sessions, with lost replies, failovers and snapshots.
+Source: thesis 6.3.
 """
 
 from __future__ import annotations

@@ -369,7 +369,7 @@ def test_total_size_of_watched_key_names_is_limited(
 def test_read_only_transaction_appends_no_log_entry(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
-    """Many libraries wrap every pipeline in MULTI, even one that only reads."""
+    """Many libraries send their reads in a transaction."""
     one = ask()
     one("SET a 1")
     entries = len(node.entries)
