@@ -308,7 +308,7 @@ def test_manifest_upgrades_that_of_0_8_0(new_release):
     old = old.replace("image: kv-store", "image: kv-store:0.8.0")
     release.shell(create.replace("deploy/kubernetes.yaml", "-"), old)
     release.await_rollout()
-    counter = release.start_counter()
+    counter = release.start_counter(first=0)  # That image has no redis-cli to read the count.
 
     release.shell(create.splitlines()[-1])
     release.assert_voters()

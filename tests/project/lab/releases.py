@@ -167,7 +167,7 @@ class Release:
         finally:
             self.shell(f"kubectl uncordon {machine}")
 
-    def start_counter(self, machine=None, authority=None):
+    def start_counter(self, machine=None, authority=None, first=None):
         """Start deploy/sidecar.yaml in the other namespace, with a faster count."""
         files = {"password": self.password, "ca.crt": authority or ""}
         self.shop.apply("Secret", "kv-store", stringData=files)
@@ -180,7 +180,8 @@ class Release:
             proxy["env"].append({"name": "KV_TLS_CA", "value": "/etc/login/ca.crt"})
             proxy["volumeMounts"] = [{"name": "login", "mountPath": "/etc/login"}]
             spec["volumes"] = [{"name": "login", "secret": {"secretName": "kv-store"}}]
-        first = int(self.ask(f"{self.name}-0", "GET counter") or 0)
+        if first is None:
+            first = int(self.ask(f"{self.name}-0", "GET counter") or 0)
         self.shop.apply(
             "Pod", "example", spec=spec | {"nodeName": machine, "restartPolicy": "Never"}
         )
