@@ -3,7 +3,7 @@
 To add a reason to reject commands, add a ``node_condition(...)`` at the end of ``CONDITIONS``. It
 then holds on every request path, because the fast paths are derived from the same list. The node
 that receives a command checks it. A script's calls are checked by the node that runs the script,
-and a script with a rejected call writes nothing.
+and a rejected call undoes the script or its transaction, even under ``redis.pcall``.
 
 These checks stand elsewhere:
 
@@ -93,7 +93,9 @@ def node_condition(
 ) -> Condition:
     """Return a condition whose check needs no client, and so covers the calls of scripts too.
 
-    While ``node_passes`` returns False, each such call costs a round trip to the server process.
+    ``Condition`` explains the arguments. A check of keys needs ``lambda service: False`` as
+    ``node_passes``, which costs each call of a script a round trip to the server process.
+    ``tests/support/processes/refusing_server.py`` has an example.
     """
 
     def check_command(service: Service, argv: Argv) -> KVError | None:

@@ -103,11 +103,14 @@ def main():
     )
     parser.add_argument("--site", type=Path, metavar="FILE", help="a TOML file; see README.md")
     args, flags = parser.parse_known_args()
-    needs = [] if args.site else [*missing_for_the_lab()]
+    only_lists = "--collect-only" in flags
+    needs = [] if args.site or only_lists else [*missing_for_the_lab()]
     if not all(map(find_spec, ("pytest", "yaml", "trustme"))):
         needs.append("more modules: pip install -r requirements-dev.txt")
     if needs:
         parser.exit(EXIT_USAGE, "".join(f"The lab needs {each}.\n" for each in needs))
+    if only_lists:
+        return run_scenarios([], {}, [*flags, "-qq"])
     if not args.site:
         return run_scenarios([*CONFINED, "--net"], {"KV_LAB_CACHE": str(build_cache())}, flags)
     try:

@@ -51,10 +51,14 @@ def read_site(file):
     """Read the file of ``--site``. Its paths are relative to it. Raises OSError or ValueError."""
     values = tomllib.loads(file.read_text(encoding="utf-8-sig"))
     s3 = values.pop("s3", None)
-    if s3 is not None and {*s3} != {"endpoint", "access_key", "secret_key"}:
-        raise ValueError("the table s3 needs the keys endpoint, access_key and secret_key")
-    if "power" not in values or {*values} - {"power", "ssh_config", "kubeconfig"}:
-        raise ValueError("it needs the key power, and may have ssh_config, kubeconfig and s3")
+    if s3 is not None and (
+        type(s3) is not dict or {*s3} != {"endpoint", "access_key", "secret_key"}
+    ):
+        raise ValueError("the table s3 must have just the keys endpoint, access_key and secret_key")
+    if unknown := {*values} - {"power", "ssh_config", "kubeconfig"}:
+        raise ValueError(f"the key {unknown.pop()} is none of power, ssh_config, kubeconfig and s3")
+    if "power" not in values or len(values) == 1:
+        raise ValueError("it needs the key power, and ssh_config or kubeconfig")
     paths = {
         key: (file.parent / Path(str(value)).expanduser()).resolve(strict=True)
         for key, value in values.items()

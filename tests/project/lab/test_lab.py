@@ -24,8 +24,8 @@ def test_write_with_an_unknown_outcome_may_have_happened(last):
 
 def test_site_has_only_what_its_file_names(tmp_path, monkeypatch):
     monkeypatch.setenv("KUBECONFIG", str(file := tmp_path / "site.toml"))
-    file.write_text('power = "site.toml"')
+    file.write_text('power = "site.toml"\nssh_config = "site.toml"')
 
     site = read_site(file)
 
-    assert (site.kubeconfig, site.ssh_config, site.s3) == (None, None, None)
+    assert (site.kubeconfig, site.ssh_config, site.s3) == (None, file, None)
