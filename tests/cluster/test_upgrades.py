@@ -24,7 +24,7 @@ from tests.support.processes.older_server import older_program
 from tests.support.program import copy_program
 
 LONG = "long " * 20_000  # Older versions store a value this long in one piece.
-VOTE_S = 60.0  # A timeout. A new node normally becomes a voter in two seconds.
+VOTE_S = 60.0  # How long to wait for a new node to become a voter.
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

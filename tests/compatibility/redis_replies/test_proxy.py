@@ -1,4 +1,4 @@
-"""Through kv-proxy, the replies are still those of Redis, byte for byte, in RESP2 and RESP3."""
+"""Replies through kv-proxy match those of Redis, apart from what ``comparison.py`` allows."""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ def test_url_option_for_node_discovery_must_be_true_or_false(connect):
 
 
 def test_node_discovery_cannot_be_combined_with_a_custom_way_of_connecting():
-    """The discovery thread would bypass the tunnel, and send the password directly."""
+    """Discovery would send the password outside a custom transport, such as a tunnel."""
 
     class Tunnel(kvstore.redis.Connection):
         def _connect(self):

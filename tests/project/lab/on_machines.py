@@ -274,7 +274,6 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     assert operator.unit("kv1", "Type") == "exec"
     assert operator.ask("kv1", SCRIPT) == "42"
 
-    # The old code sends READY=1 only once it has a cluster, which a restore must not wait for.
     counter.finish()
     operator.on("admin", "kv-cluster backup restore.kv")
     operator.follow(RESTORE, end=3)

@@ -111,7 +111,7 @@ class BatchClient:
 
 
 class BatchClients:
-    """All batch clients, the servers' handling of their batches, and the checks against the log."""
+    """Runs the clients that send ``ONCE`` batches, plays the servers' side, and checks the replies."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster

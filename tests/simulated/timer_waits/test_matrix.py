@@ -24,7 +24,7 @@ from tests.support.simulated_cells import failure_of, report
 
 pytestmark = pytest.mark.proof
 
-# A cell takes over 30 simulated seconds, and a simulation may last only an hour.
+# The most test cases in one simulation, which is limited to an hour. Each takes over 30 seconds.
 SIMULATION_CELLS_MAX: Final = 90
 # When the measured request is made: right after its preparation, or after a long idle time.
 MOMENTS: Final = ("at_once", "long_after")

@@ -57,8 +57,7 @@ _FIRST_WORKLOADS = (
     *(KeyCommands, Questions, Reports, Crowd, Replicas, Counters, Transfers, Copies, Handoffs),
     Locks,
 )
-# Add new workloads at the end of this tuple. Each is picked with its own random generator and
-# numbered last, so the rest of every seed's plan stays the same.
+# Add new workloads at the end, so that existing seeds keep their other workloads and faults.
 _LAST_WORKLOADS = Threads, Workers, Visitors
 WORKLOADS = *_FIRST_WORKLOADS, *_LAST_WORKLOADS
 # Seeds divisible by this number get a full run, and the others a brief one.
