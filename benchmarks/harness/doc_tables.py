@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from benchmarks.harness.cache_tables import cache_medians
 from benchmarks.harness.command_tables import command_capacity, command_costs, cost_ratios_summary
 from benchmarks.harness.latency_tables import round_trips, slow_disk_rates
 from benchmarks.harness.library_tables import (
@@ -926,6 +927,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
     "site": site_table,
     "recovery": recovery_table,
+    "full_cache": lambda figures: markdown_table(*cache_medians(figures), text_columns=2),
     "library_defaults": library_tables,
     "proxy": proxy_table,
     "connections": connections_summary,

@@ -1,0 +1,279 @@
+"""Measures what eviction and expiry cost, beside one Redis with ``appendfsync always``.
+
+    python -m benchmarks.full_cache --record
+    python -m benchmarks.full_cache --only allkeys-lru,expiry --tree . --tree ../before --runs 3
+
+A cache holds about 300,000 keys of 500 bytes. For each policy, 50 connections send ``SET`` of new
+keys, in turn at the memory limit and without one. Under ``allkeys-lru`` they also send a mix of nine
+reads to one write, use pipelines of 16, and talk to a secondary. The client of the mix is written in
+Python, and limits Redis' rate.
+
+In ``expiry``, 100,000 keys expire at once. In ``halving``, the limit is halved. Each happens beside
+a client that writes 100 times a second, and again beside 50 that saturate the primary.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import random
+import selectors
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import redis
+
+from benchmarks.harness.report import (
+    add_record_option,
+    chosen_names,
+    machine_facts,
+    print_progress,
+    report,
+)
+from benchmarks.harness.systems import (
+    HOST,
+    ROOT,
+    KVCluster,
+    Processes,
+    require_programs,
+    run_redis_benchmark,
+    scratch_directory,
+    source_tree,
+    wait_until,
+)
+from benchmarks.harness.workload import LoadError
+from kvstore.manager.ports import find_free_ports
+from kvstore.protocol.resp import encode_request
+
+KEYS: Final = 300_000
+EXPIRING_KEYS: Final = 100_000
+VALUE: Final = "x" * 500
+CONNECTIONS: Final = 50
+REQUESTS: Final = 120_000  # in one run without pipelines, which is long enough to include a save
+REST_S: Final = 1.5  # after a run, for the saves that it has caused
+LIMITS: Final = {"kv": 256 << 20, "redis": 180 << 20}  # Each holds about KEYS keys.
+
+
+class Load(NamedTuple):
+    """What the 50 connections send, and to which node."""
+
+    kind: str = "SET"
+    pipeline: int = 1
+    node: str = "primary"
+
+
+LOADS: Final = {
+    "allkeys-lru": [
+        *itertools.starmap(
+            Load, itertools.product(("mix", "SET"), (1, 16), ("primary", "secondary"))
+        )
+    ],
+    "allkeys-lfu": [Load()],
+    "volatile-lru": [Load()],
+}
+
+
+class Cache:
+    """A running cluster or Redis, and the loads on it."""
+
+    def __init__(self, ports: dict[str, int], limit: int) -> None:
+        self.ports, self._limit = ports, limit
+        self.client: Any = redis.Redis(HOST, ports["primary"], socket_timeout=60)
+        self._options: tuple[str, ...] = ()
+        self._written = 0
+
+    def set_limit(self, share: float) -> None:
+        self.client.config_set("maxmemory", int(share * self._limit))
+
+    def count(self, name: str) -> int:
+        return int(self.client.info("stats")[name])
+
+    def fits(self) -> bool:
+        memory = self.client.info("memory")
+        return bool(memory["used_memory"] <= 1.002 * memory["maxmemory"])
+
+    def fill(self, policy: str) -> None:
+        """Write new keys until the cache evicts."""
+        self._options = ("EX", "3600") if policy.startswith("volatile") else ()
+        self.client.config_set("maxmemory-policy", policy)
+        self.set_limit(1)
+        evicted = self.count("evicted_keys")
+        while self.count("evicted_keys") == evicted:
+            self.send(10_000, 50, self._write)
+
+    def _write(self, *options: str) -> bytes:
+        self._written += 1
+        argv = "SET", f"key:{self._written:012}", VALUE, *(options or self._options)
+        return encode_request([each.encode() for each in argv])
+
+    def _read_or_write(self) -> bytes:
+        if random.random() < 0.1:
+            return self._write()
+        return b"*2\r\n$3\r\nGET\r\n$16\r\nkey:%012d\r\n" % (
+            self._written - random.randrange(KEYS // 2)
+        )
+
+    def send(
+        self, count: int, pipeline: int, make: Callable[[], bytes], node: str = "primary"
+    ) -> float:
+        """Send ``count`` requests from all connections, and return their number per second."""
+        turns = [b"".join(make() for _ in range(pipeline)) for _ in range(count // pipeline)]
+        with ExitStack() as stack, selectors.DefaultSelector() as selector:
+            awaited: dict[Any, int] = {}
+            for _ in range(CONNECTIONS):
+                client = stack.enter_context(socket.create_connection((HOST, self.ports[node])))
+                selector.register(client, selectors.EVENT_READ)
+                awaited[client] = 0
+            began_s, ready = time.monotonic(), [*awaited]
+            while True:
+                for client in ready:
+                    if awaited[client]:
+                        data = client.recv(1 << 16)
+                        awaited[client] -= data.count(b"$") + data.count(b"+")
+                    if turns and not awaited[client]:
+                        client.sendall(turns.pop())
+                        awaited[client] = pipeline
+                if not any(awaited.values()):
+                    break
+                if not (ready := [key.fileobj for key, _ in selector.select(30)]):
+                    raise LoadError("a request was refused, or got no reply")
+            return count / (time.monotonic() - began_s)
+
+    def measure_rate(self, load: Load) -> float:
+        count = REQUESTS * (1 if load.pipeline == 1 else 2)
+        if load.kind == "mix":
+            rate = self.send(count, load.pipeline, self._read_or_write, load.node)
+        else:
+            args = "SET", "new:__rand_int__", VALUE, *self._options
+            port = self.ports[load.node]
+            rate = run_redis_benchmark(
+                port, args, CONNECTIONS, count, 10**9, pipeline=load.pipeline
+            ).rps
+        time.sleep(REST_S)
+        return rate
+
+    def measure_load(self, load: Load) -> dict[str, float]:
+        self.set_limit(0)
+        with_room = self.measure_rate(load)
+        self.set_limit(1)
+        wait_until(self.fits, "the memory limit")
+        time.sleep(REST_S)
+        full = self.measure_rate(load)
+        return {
+            "room_rps": with_room,
+            "full_rps": full,
+            "ratio": full / with_room,
+            "keys": self.client.dbsize(),
+        }
+
+    def begin_expiry(self) -> Callable[[], bool]:
+        """Return when the keys expire, with a function that says whether all of them are freed."""
+        self.fill("allkeys-lru")
+        self.set_limit(0)
+        at_s, total = time.time() + 6, self.count("expired_keys") + EXPIRING_KEYS
+        self.send(EXPIRING_KEYS, 50, lambda: self._write("PXAT", f"{1000 * at_s:.0f}"))
+        if time.time() > at_s:
+            raise LoadError("the keys expired before all were written: the machine is too busy")
+        time.sleep(at_s - time.time())
+        return lambda: self.count("expired_keys") >= total
+
+    def begin_halving(self) -> Callable[[], bool]:
+        self.fill("allkeys-lru")
+        time.sleep(2 * REST_S)
+        self.set_limit(0.5)
+        return self.fits
+
+    def measure_cleanup(self, begin: Callable[[Cache], Callable[[], bool]]) -> dict[str, float]:
+        is_done, longest_s = begin(self), 0.0
+        began_s = time.monotonic()
+        while not is_done():
+            for _ in range(5):
+                sent_s = time.monotonic()
+                self.client.incr("counter")
+                longest_s = max(longest_s, time.monotonic() - sent_s)
+                time.sleep(0.01)
+        took_s = time.monotonic() - began_s
+        is_done = begin(self)
+        args = "SET", "busy:__rand_int__", "1"
+        busy = run_redis_benchmark(self.ports["primary"], args, CONNECTIONS, REQUESTS // 2, 1000)
+        wait_until(is_done, "the end of the cleanup")
+        return {"took_s": took_s, "wait_s": longest_s, "busy_rps": busy.rps}
+
+
+CLEANUPS: Final = {"expiry": Cache.begin_expiry, "halving": Cache.begin_halving}
+
+
+@contextmanager
+def start_cache(tree: Path | None) -> Iterator[Cache]:
+    """Start a cluster with the code of ``tree``, or a Redis if that is None."""
+    with scratch_directory() as directory, ExitStack() as stack:
+        if tree is None:
+            processes, (port,) = Processes(), find_free_ports(1)
+            stack.callback(processes.stop)
+            flags = "--appendonly yes --appendfsync always --auto-aof-rewrite-percentage 0"
+            processes.spawn_redis(directory, port, *flags.split())
+            wait_until(lambda: not socket.create_connection((HOST, port)).close(), "Redis")
+            yield Cache({"primary": port}, LIMITS["redis"])
+        else:
+            cluster = KVCluster(tree=tree)
+            stack.callback(cluster.stop)
+            cluster.start(directory)
+            other = next(node.port for node in cluster.manager.nodes if node.port != cluster.port)
+            yield Cache({"primary": cluster.port, "secondary": other}, LIMITS["kv"])
+
+
+def measure(name: str, trees: list[Path | None], runs: int) -> Iterator[dict[str, Any]]:
+    """Yield the figures of each run of one policy or cleanup. The systems take turns."""
+    with ExitStack() as stack:
+        caches = {tree: stack.enter_context(start_cache(tree)) for tree in trees}
+        for cache in caches.values() if name in LOADS else ():
+            cache.fill(name)
+        for load, _, tree in itertools.product(LOADS.get(name, [Load()]), range(runs), trees):
+            if load.node not in (cache := caches[tree]).ports:
+                continue
+            found = (
+                cache.measure_load(load) if name in LOADS else cache.measure_cleanup(CLEANUPS[name])
+            )
+            system = "Redis" if tree is None else "KV Store" if tree == ROOT else tree.name
+            figures = {figure: round(value, 3) for figure, value in found.items()}
+            print_progress(f"{system}, {name}, {' '.join(map(str, load))}: {figures}")
+            yield {"system": system, "name": name, **load._asdict(), "figures": figures}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.full_cache",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    names = [*LOADS, *CLEANUPS]
+    parser.add_argument("--only", metavar="NAME,...", help=f"which of {','.join(names)}")
+    parser.add_argument("--runs", type=int, default=5, help="of each row (default: %(default)s)")
+    parser.add_argument(
+        "--tree", type=source_tree, action="append", help="a checkout to measure; may be repeated"
+    )
+    add_record_option(parser)
+    args = parser.parse_args()
+    if args.runs < 1:
+        parser.error("--runs must be positive")
+    if args.record and (args.only or args.tree):
+        parser.error("--record is for the whole table: leave out --only and --tree")
+    require_programs("redis-server", "redis-benchmark")
+    with scratch_directory() as directory:
+        machine = machine_facts(directory)
+    trees = args.tree or [ROOT, None]
+    runs = [
+        run
+        for name in chosen_names(parser, args.only, names)
+        for run in measure(name, trees, args.runs)
+    ]
+    note = f"Medians of {args.runs} runs of version {machine['version']}."
+    report("full_cache", machine, {"runs": runs}, is_recorded=args.record, note=note)
+
+
+if __name__ == "__main__":
+    main()
