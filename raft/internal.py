@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from raft.apply.write_latency import WritePhases
 from raft.core.membership import MemberId, Membership
+from raft.core.ready import Role
 from raft.driver.driver import Driver
 from raft.requests.tracker import WritableLeader
 from raft.status import Availability, availability
@@ -142,6 +143,15 @@ class InternalApi:
     def forwarded_bytes(self) -> int:
         """The size of all commands that this node has accepted from followers."""
         return self._driver.tracker.forwarded_bytes
+
+    @property
+    def has_lagging_follower(self) -> bool:
+        """Whether a voter that is up was slow to apply its log, as of the last heartbeat."""
+        with self._driver.lock:
+            core, lagging = self._driver.core, self._driver.lagging_voters_locked()
+            followers = core.leadership.active_members[1:] if core.role is Role.LEADER else []
+            exempt = {core.membership.witness_id, *self._driver.hash_check.differing}
+            return not (lagging - exempt).isdisjoint(followers)
 
     @property
     def has_unsent_messages(self) -> bool:

@@ -111,6 +111,7 @@ IN_CI: Final = {
         kvstore/feeds
     """,
     "G17: load causes no failure, and no client waits without need": """
+        cluster/test_cleanup_pace.py
         kvstore/overload/test_fairness.py
         kvstore/proxy/test_pool_dials.py
         raft/core/test_automatic_transfers.py

@@ -29,6 +29,10 @@ from raft.node import RaftNode
 # A write may evict up to twice its own size, but is always allowed this many bytes. Small writes
 # need this minimum, because a key takes far more memory than the command that sets it.
 EVICTED_BYTES_MIN: Final = 1024 * 1024
+# Eviction frees a thousandth of the limit more than it must, up to this many bytes. The next batches
+# of writes then need none, which saves their fixed cost of choosing and logging evictions.
+_AHEAD_SHARE: Final = 1000
+_AHEAD_BYTES_MAX: Final = 128 * 1024
 # The longest that a memory check waits for the store lock. It is short because the wait may hold up
 # all clients.
 EVICT_WAIT_S: Final = 0.05
@@ -295,29 +299,29 @@ class MemoryLimit:
         finally:
             self._machine.lock.release()
 
-    def due_evictions(self) -> list[Write]:
+    def due_evictions(self, keys_max: int) -> list[Write]:
         """Return the EVICT commands that the primary's cron should propose.
 
         A secondary forwards writes to the primary without evicting keys for them. The returned
-        commands make room for the writes that were forwarded since the last call. They also evict a
-        limited number of further keys if the data is still over the limit. The caller holds the
-        store lock.
+        commands make room for the writes that were forwarded since the last call. They also evict
+        further keys, up to ``keys_max`` in all, if the data is still over the limit. The caller
+        holds the store lock.
         """
         before, self._forwarded_bytes = (
             self._forwarded_bytes,
             self._node.internal.forwarded_bytes,
         )
-        return self._choose_evictions(2 * (self._forwarded_bytes - before), with_backlog=True)
+        return self._choose_evictions(2 * (self._forwarded_bytes - before), keys_max)
 
-    def _choose_evictions(self, bytes_max: int, *, with_backlog: bool = False) -> list[Write]:
+    def _choose_evictions(self, bytes_max: int, keys_max: int = 0) -> list[Write]:
         """Return EVICT commands that free ``overflow_bytes``, if the policy allows any.
 
         ``bytes_max`` caps the amount, so that a write does not wait long. Callers pass twice the
         size of their writes, so that eviction keeps up. The cap is raised for commands such as
         COPY, which create more data than their own size.
 
-        With ``with_backlog``, a limited number of further keys are evicted if the data is still
-        over the limit, for example because the limit was lowered.
+        Further keys are evicted, up to ``keys_max`` in all, if the data is still over the limit,
+        for example because the limit was lowered.
 
         Nothing is evicted during a migration or CLIENT PAUSE. The caller holds the store lock.
         """
@@ -325,8 +329,10 @@ class MemoryLimit:
         guard = store.keys.blocks.memory_guard
         bytes_max, guard.granted_bytes = bytes_max + 2 * guard.granted_bytes, 0
         wanted_bytes = min(self.overflow_bytes, max(bytes_max, EVICTED_BYTES_MIN))
+        if wanted_bytes:
+            wanted_bytes += min(self._bytes_max // _AHEAD_SHARE, _AHEAD_BYTES_MAX)
         is_paused = self._node.cluster_clock.now_ms() < store.pause.ends_ms
         if is_paused or store.migration is not None or not self.may_evict:
             return []
-        backlog_bytes = self._bytes_to_evict - wanted_bytes if with_backlog else 0
-        return list(self.evictor.choose(store.databases, wanted_bytes, backlog_bytes))
+        backlog_bytes = max(0, self._bytes_to_evict - wanted_bytes)
+        return self.evictor.choose(store.databases, wanted_bytes, backlog_bytes, keys_max)

@@ -1,7 +1,7 @@
 """``BackgroundWork``: the share of its time that a node gives to work that no client waits for.
 
-Saves, copies of the state, key expiry and defragmentation all use the same share. It grows with the
-event loop's idle time. It is never below a quarter, as for Redis' expiry, so that the work finishes
+Saves, copies of the state and defragmentation all use the same share. It grows with the event
+loop's idle time. It is never below a quarter, as for Redis' expiry, so that the work finishes
 under any load. Work that is urgent, because memory or disk space is running out, is not slowed
 down.
 

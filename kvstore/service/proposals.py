@@ -22,6 +22,7 @@ from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv, Reply, without_traceback
 from kvstore.service.barriers import Barrier, OnPassed
+from kvstore.service.cleanup_pace import CleanupPace
 from kvstore.service.client_pause import ClientPause
 from kvstore.state.entry_payload import (
     IN_DATABASE,
@@ -35,7 +36,6 @@ from kvstore.state.entry_payload import (
 )
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
 from kvstore.state.system_keys import DATABASE_COUNT
-from kvstore.statistics.stats import Statistics
 from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL, ENTRY_USER_LEVEL
 from raft.core.errors import OutdatedError, RaftError
 from raft.core.membership import MemberId
@@ -54,9 +54,6 @@ CATCH_UP_TIMEOUT_S: Final = 0.1
 # The most expired keys that the primary deletes in one round of its periodic cleanup. This is
 # enough to keep up with clients that create keys at full speed.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
-# How many keys an idle node deletes per round from a backlog of expired keys. A busy node scales
-# this by the share of its time that is allowed for background work.
-EXPIRY_BACKLOG_KEYS_MAX: Final = 800
 # The most attempts at a compare-and-swap of a replicated setting, such as an ACL user. An attempt
 # fails only when another client's succeeds, so this is enough for 1000 concurrent changes.
 CONFLICTS_MAX: Final = 1000
@@ -123,7 +120,6 @@ class Proposer:
         machine: StoreMachine,
         memory: MemoryLimit,
         pause: ClientPause,
-        statistics: Statistics,
         forward_to_leader: Callable[[], bool],
         defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
@@ -137,11 +133,14 @@ class Proposer:
         self._machine = machine
         self._memory = memory
         self._pause = pause
-        self._statistics = statistics
         node.internal.pause_cron_if(self._may_pause_cron)
         # (Raft term, number of TTLs set so far) when expired keys were last purged. Within one
         # term, the number's growth shows how fast clients create expiring keys.
         self._ttls_seen = (-1, 0)
+        # The cron's thread builds the batches of the cleanup, and applies those that are slow.
+        self._cleanup_pace = CleanupPace(
+            node.clock.now_s, lambda: node.loop.busy_s + node.clock.thread_cpu_s()
+        )
         # (Raft term, time) at which ``try_catch_up`` began its last successful check that this node
         # is up to date.
         self._confirmed = (-1, 0.0)
@@ -437,31 +436,36 @@ class Proposer:
 
         Take the next batch only after the previous one is applied. Keys that expire during the
         iteration do not prolong it, which keeps the number of entries low. The iteration also ends
-        early if clients are active, unless memory is over its limit.
+        when ``CleanupPace`` says so, unless writes have pushed the memory over its limit.
 
         ``due_master`` returns the member that Redis clients should now see as the master, or None
         for no change. If it returns a member, the batch includes an entry that records the new
         master.
         """
         began_ms = self._node.cluster_clock.now_ms()
-        has_more = True
-        while has_more:
-            new_master, activity = due_master(), self._client_activity
+        while True:
+            new_master, keys_max = due_master(), self._cleanup_pace.begin_step()
             with self._machine.lock:
                 payloads = due_payloads(
                     self._node,
                     self._machine.store,
-                    self._memory.due_evictions(),
+                    self._memory.due_evictions(keys_max),
                     new_master,
-                    keys_max=self._take_purge_allowance(),
+                    keys_max=self._take_purge_allowance(keys_max),
                 )
             if not payloads:
                 return
+            removed_counts = self._machine.local.removed_counts
+            before = sum(removed_counts.values())
             yield payloads
-            if activity != self._client_activity and not self._memory.overflow_bytes:
-                return
             with self._machine.lock:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
+            may_go_on = self._cleanup_pace.end_step(
+                sum(removed_counts.values()) - before,
+                has_lagging_follower=has_more and self._node.internal.has_lagging_follower,
+            )
+            if not (has_more and (may_go_on or self._memory.overflow_bytes)):
+                return
 
     def _may_pause_cron(self, pause_s: float) -> bool:
         """Whether the cron may sleep for ``pause_s``, because no key is due to expire or be
@@ -471,23 +475,17 @@ class Proposer:
         with self._machine.lock:
             return not (self._machine.store.has_expired_keys(until_ms) or self._memory.may_evict)
 
-    @property
-    def _client_activity(self) -> tuple[int, int]:
-        """Two counters that grow with client traffic: local commands, and forwarded writes."""
-        return self._statistics.commands_count, self._node.internal.forwarded_bytes
-
-    def _take_purge_allowance(self) -> int:
+    def _take_purge_allowance(self, backlog_count: int) -> int:
         """Return how many expired keys to delete next. The caller holds the store lock.
 
         To keep ahead of the clients, allow two deletions for each TTL set since the last call.
-        Allow some more for older expired keys, but fewer of those on a busy node.
+        Allow ``backlog_count`` more for older expired keys.
         """
         term, count = self._node.term, self._machine.local.new_expiries_count
         (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
         if self._pause.pauses_writes:
             return 0  # As in Redis, delete no expired keys during CLIENT PAUSE.
         new_count = count - last_count if term == last_term else 0
-        backlog_count = round(self._machine.background.share * EXPIRY_BACKLOG_KEYS_MAX)
         return min(backlog_count + 2 * new_count, PURGE_BATCH_KEYS_MAX)
 
 

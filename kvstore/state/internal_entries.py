@@ -8,9 +8,9 @@ Ten times a second, the primary checks whether it must propose an entry to:
 - give a new member the small number that makes its client ids unique
 - change which node Redis clients see as the master
 
-One check deletes a limited number of keys. If more are due and no client is active, the next check
-follows as soon as those deletions are applied. An idle primary skips the checks until a key is
-about to expire (``raft/driver/idleness.py``).
+One check deletes a limited number of keys. If more are due, the next check may follow as soon as
+those deletions are applied (``kvstore/service/cleanup_pace.py``). An idle primary skips the checks
+until a key is about to expire (``raft/driver/idleness.py``).
 
 The first entries of a new cluster's log are built here too.
 """

@@ -12,7 +12,7 @@ Any thread may call any method, without a lock.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice
 from typing import Final
@@ -38,6 +38,10 @@ class AccessGeneration:
     def get(self, fingerprint: int) -> int:
         """Return the last access time (LRU) or the access count (LFU); 0 if unknown."""
         return self._shards[fingerprint % SHARDS].get(fingerprint, 0)
+
+    def get_all(self, fingerprints: Iterable[int]) -> list[int]:
+        shards = self._shards
+        return [shards[each % SHARDS].get(each, 0) for each in fingerprints]
 
     def update(self, values: Mapping[int, int]) -> None:
         shards = self._shards

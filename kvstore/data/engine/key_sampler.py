@@ -5,7 +5,8 @@ Each node has its own samplers, so nothing in them may affect how a log entry is
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Collection
+from random import Random
 from typing import Final
 
 from kvstore.data.table.key_table import KeyTable
@@ -17,6 +18,8 @@ _WINDOW_KEYS_MIN: Final = 256
 # for n / _KEYS_PER_DRAW picks, and is then replaced by a list of other keys. That is long enough to
 # pay for building the list, and short enough that the list stays fresh.
 _KEYS_PER_DRAW: Final = 16
+# In a sharded table, a new key waits for its shard's turn anyway, so a list may be used for longer.
+_SHARDED_KEYS_PER_DRAW: Final = 4
 
 
 class KeySampler:
@@ -30,65 +33,40 @@ class KeySampler:
     def __init__(self, table: KeyTable, *, only_expiring: bool) -> None:
         self._table = table
         self._only_expiring = only_expiring
-        self._removed: set[bytes] = set()
-        # The keys to pick from once ``remove`` has excluded most keys. See ``_draw_from_rest``.
-        self._rest: list[bytes] | None = None
         self._window: tuple[bytes, ...] = ()
         self._draws_left = 0  # how many picks are left until ``_window`` is rebuilt
         self._next_shard = 0
 
     @property
     def count(self) -> int:
-        table = self._table
-        return (table.expiries.count if self._only_expiring else table.count) - len(self._removed)
+        return self._table.expiries.count if self._only_expiring else self._table.count
 
-    def remove(self, key: bytes) -> None:
-        """Exclude a key from ``draw``. The caller must ``add`` it back before the data changes."""
-        self._removed.add(key)
+    def draw(self, count: int, random: Random, excluded: Collection[bytes]) -> list[bytes]:
+        """Return about ``count`` random keys that are not in ``excluded``, a subset of the keys.
 
-    def add(self, key: bytes) -> None:
-        """Undo ``remove``."""
-        self._removed.remove(key)
-        self._rest = None
-
-    def draw(self, uniform: Callable[[], float]) -> bytes | None:
-        """Return a random key, or None if there is none. ``uniform`` returns numbers in [0, 1)."""
-        if not self.count:
-            return None
-        if len(self._removed) > self.count:
-            return self._draw_from_rest(uniform)
-        draw = self._table.expiries.draw if self._only_expiring else self._draw_from_window
-        while (key := draw(uniform)) in self._removed:
-            pass
-        return key
-
-    def _draw_from_rest(self, uniform: Callable[[], float]) -> bytes:
-        """Draw a key from an explicit list of the keys that are not excluded.
-
-        This is used when most keys are excluded, because drawing from the whole table would then
-        need many retries. The list starts with all keys, and an excluded key is dropped from it
-        when a draw first hits it.
+        A key may occur twice, and may have been deleted recently.
         """
-        if self._rest is None:
-            self._rest = [*(self._table.expiries if self._only_expiring else self._table)]
-        rest = self._rest
-        while rest[at := int(uniform() * len(rest))] in self._removed:
-            rest[at] = rest[-1]
-            rest.pop()
-        return rest[at]
-
-    def _draw_from_window(self, uniform: Callable[[], float]) -> bytes:
-        while True:
-            if not self._draws_left:
-                self._move_window()
-            self._draws_left -= 1
-            key = self._window[int(uniform() * len(self._window))]
-            if key in self._table:
-                return key
+        if 2 * len(excluded) >= self.count:
+            # Random draws from the whole table would mostly hit excluded keys.
+            keys = self._table.expiries if self._only_expiring else self._table
+            rest = [key for key in keys if key not in excluded]
+            return random.sample(rest, min(count, len(rest)))
+        if self._only_expiring:
+            drawn = self._table.expiries.draw(count, random.random)
+        else:
+            drawn = []
+            while len(drawn) < count:
+                if not self._draws_left:
+                    self._move_window()
+                some = random.choices(self._window, k=min(count - len(drawn), self._draws_left))
+                self._draws_left -= len(some)
+                drawn += some
+        return [key for key in drawn if key not in excluded] if excluded else drawn
 
     def _move_window(self) -> None:
         shards, names = self._table.shards, list[bytes]()
         while len(names) < min(_WINDOW_KEYS_MIN, self._table.count):
             self._next_shard = (self._next_shard + 1) % len(shards)
             names += shards[self._next_shard]
-        self._window, self._draws_left = tuple(names), len(names) // _KEYS_PER_DRAW + 1
+        keys_per_draw = _SHARDED_KEYS_PER_DRAW if self._table.is_sharded else _KEYS_PER_DRAW
+        self._window, self._draws_left = tuple(names), len(names) // keys_per_draw + 1

@@ -132,6 +132,13 @@ class RevisionTimes:
         index = bisect_left(revisions, revision)
         return times_ms[index] if index < len(revisions) else JUST_NOW
 
+    def times_of(self, wanted: Iterable[int], now_ms: int) -> list[int]:
+        """Return ``time_of`` for each of these revisions, but ``now_ms`` at the latest."""
+        revisions, times_ms = self._points
+        count = bisect_left(times_ms, now_ms)
+        indexes = map(bisect_left, repeat(revisions), wanted)
+        return [times_ms[index] if index < count else now_ms for index in indexes]
+
     def points(self) -> list[tuple[int, int]]:
         """Return all (revision, time) pairs. Each says when the store had that revision."""
         return [*zip(*self._points, strict=False)]
@@ -417,18 +424,37 @@ class KeyAccessTracker:
             return JUST_NOW
         return self._flushed_last_access_ms(crc32(key, database))
 
-    def eviction_rank(self, database: int, key: bytes, version: int, now_ms: int) -> int:
-        """Return a key's rank for eviction. The key with the lowest rank is evicted first."""
-        fingerprint = crc32(key, database)
-        archived = 0 if self._archive is None else self._archive.get(fingerprint)
+    def eviction_ranks(
+        self, database: int, versions: Mapping[bytes, int], now_ms: int
+    ) -> list[int]:
+        """Return the rank of each key in ``versions``. The lowest rank is evicted first."""
+        # Take the buffers first, because ``flush`` may move their accesses into ``_recent`` meanwhile.
+        unflushed = [keys for each in (self._pending, self._closed) if (keys := each.get(database))]
+        fingerprints = [*map(crc32, versions, repeat(database))]
+        recent, older = self._recent.get_all(fingerprints), self._older.get_all(fingerprints)
+        archive = self._archive
+        archived = repeat(0) if archive is None else map(archive.get, fingerprints)
         if self.is_lfu:
-            count = self._recent.get(fingerprint) + self._older.get(fingerprint)
-            return archived + count + self._unflushed_access_count(database, key)
+            counts = (
+                map(keys.get, versions, repeat(0))
+                for keys in unflushed
+                if isinstance(keys, Counter)
+            )
+            return [*map(sum, zip(recent, older, archived, *counts, strict=False))]
         # Rank by the time of the last access in whole seconds, like Redis' LRU clock. Within the
         # same second, a read counts as later than a write.
-        read_s = max(min(self._last_read_ms(database, key), now_ms) // 1000, archived)
-        written_s = min(self.revision_times.time_of(version), now_ms) // 1000
-        return max(2 * read_s + 1, 2 * written_s)
+        just_read = {key for keys in unflushed for key in versions if key in keys}
+        written = self.revision_times.times_of(versions.values(), now_ms)
+        ranks = []
+        for key, read_ms, older_ms, archived_s, written_ms in zip(
+            versions, recent, older, archived, written, strict=False
+        ):
+            rank = 2 * (written_ms // 1000)
+            if read_ms or older_ms or archived_s or key in just_read:
+                read_ms = now_ms if key in just_read else min(max(read_ms, older_ms), now_ms)
+                rank = max(rank, 2 * max(read_ms // 1000, archived_s) + 1)
+            ranks.append(rank)
+        return ranks
 
     def idle_s(self, database: int, key: bytes, version: int, now_ms: int) -> int:
         """Return a key's OBJECT IDLETIME in seconds. Raises BadRequestError under LFU."""

@@ -193,15 +193,17 @@ class ExpiryIndex:
         expiries, names = self._expiries[chunk], self._names[chunk]
         return sorted(zip(expiries[start:stop], names[start:stop], strict=True))
 
-    def draw(self, uniform: Callable[[], float]) -> bytes:
-        """Return a random key. The index must not be empty. ``uniform`` yields [0, 1)."""
+    def draw(self, count: int, uniform: Callable[[], float]) -> list[bytes]:
+        """Return ``count`` random keys. The index must not be empty. ``uniform`` yields [0, 1)."""
         # The keys are stored in chunks of different lengths. To make all keys equally likely, pick
         # a random chunk and a random offset, and retry if the offset is past that chunk's end.
-        slots = min(self.count, CHUNK_MAX)
-        while True:
-            chunk, at = divmod(int(uniform() * slots * len(self._names)), slots)
-            if at < len(self._names[chunk]):
-                return self._names[chunk][at]
+        chunks, slots, drawn = self._names, min(self.count, CHUNK_MAX), list[bytes]()
+        all_slots = float(slots * len(chunks))
+        while len(drawn) < count:
+            at = int(uniform() * all_slots)
+            if at % slots < len(names := chunks[at // slots]):
+                drawn.append(names[at % slots])
+        return drawn
 
     def sample_expiries(self, count: int) -> list[int]:
         """Return about ``count`` evenly spaced expiries. Any thread may call this without a lock."""

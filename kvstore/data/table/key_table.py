@@ -143,6 +143,18 @@ class KeyTable:
         record = self.shard_at[crc32(key) >> SHARD_SHIFT].get(key)
         return unpack_expiring_header(record)[1] if record and record[0] & EXPIRES else 0
 
+    def versions(self, names: Iterable[bytes], *, only_expiring: bool) -> dict[bytes, int]:
+        """Return the version of each of these keys that exists, and if required has an expiry."""
+        shard_at = self.shard_at
+        return {
+            key: unpack_expiring_header(record)[2]
+            if record[0] & EXPIRES
+            else unpack_header(record)[1]
+            for key in names
+            if (record := shard_at[crc32(key) >> SHARD_SHIFT].get(key))
+            and (not only_expiring or record[0] & EXPIRES)
+        }
+
     def live_strings(
         self, names: Sequence[bytes], now_ms: int, unix_ms: int
     ) -> tuple[list[bytes | None], int] | None:

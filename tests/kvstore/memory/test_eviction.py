@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import islice
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 import redis
@@ -215,8 +216,8 @@ def test_primary_evicts_enough_for_the_writes_that_other_nodes_forward(
 
     node.driver.tracker.forwarded_bytes = 2_000_000
 
-    assert 950 <= len(server.service.memory.due_evictions()) <= 1050
-    assert 250 <= len(server.service.memory.due_evictions()) <= 275, "what is done without them"
+    assert 950 <= len(server.service.memory.due_evictions(200)) <= 1050
+    assert 250 <= len(server.service.memory.due_evictions(200)) <= 275, "what is done without them"
 
 
 def test_writes_are_refused_at_maxmemory_when_no_key_is_evictable(
@@ -317,3 +318,13 @@ def test_expired_keys_are_not_deleted_while_writes_are_paused(
     assert b"PURGE" not in proposed()
     server.service.pause_clients(None)
     assert b"PURGE" in proposed()
+
+
+def test_many_small_keys_do_not_multiply_the_samples_for_large_ones(monkeypatch):
+    store = filled()
+    write_lines(store, *(f"SET large{number} {'v' * 20_000} EX 100" for number in range(300)))
+    evictor, sampler = evictor_of(store, "volatile-lru"), store.keys.sampler(only_expiring=True)
+    monkeypatch.setattr(sampler, "draw", Mock(wraps=sampler.draw))
+
+    assert len(evictor.choose(store.databases, 200_000)) == 10
+    assert sum(call.args[0] for call in sampler.draw.call_args_list) == 40

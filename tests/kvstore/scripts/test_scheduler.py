@@ -255,7 +255,7 @@ def test_keys_read_by_a_script_count_as_accessed_for_lfu_eviction(
 
     client.eval("for _ = 1, 3 do redis.call('GET', 'hot') end", 0)
 
-    assert server.service.machine.key_access.eviction_rank(0, b"hot", 1, 0) == 3
+    assert server.service.machine.key_access.eviction_ranks(0, {b"hot": 1}, 0) == [3]
 
 
 READ_THEN_WRITE = """

@@ -8,11 +8,10 @@ import pytest
 import redis
 
 from kvstore.connections.listener import TCPServer
-from kvstore.memory.eviction import BACKLOG_KEYS_MAX
 from kvstore.persistence.state_machine import commands_in
-from kvstore.service.proposals import EXPIRY_BACKLOG_KEYS_MAX
+from kvstore.service.cleanup_pace import STEP_KEYS_MIN, STEP_S
 from kvstore.version import PROGRAM
-from tests.raft.support.clock import SteppedClock, step_loop
+from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import write
 
@@ -26,22 +25,21 @@ def client(node: PromptNode, server: TCPServer) -> Iterator[redis.Redis]:
         yield connected
 
 
-def make_backlog(kind: str, client: redis.Redis, clock: SteppedClock) -> int:
-    """Make KEYS keys due for deletion. Returns how many of them one batch may take."""
+def make_backlog(kind: str, client: redis.Redis, clock: SteppedClock) -> None:
+    """Make KEYS keys due for deletion."""
     client.mset(dict.fromkeys(map(str, range(KEYS)), "v"))
     if kind == "eviction":
         client.config_set("maxmemory", 1, "maxmemory-policy", "allkeys-lru")
-        return BACKLOG_KEYS_MAX
+        return
     with client.pipeline(transaction=False) as pipeline:
         for number in range(KEYS):
             pipeline.pexpire(str(number), 1)
         pipeline.execute()
     clock.skip(1)
-    return EXPIRY_BACKLOG_KEYS_MAX
 
 
 def run_cron(
-    node: PromptNode, server: TCPServer, meanwhile: Callable[[], object] = lambda: None
+    node: PromptNode, server: TCPServer, meanwhile: Callable[[int], object] = lambda _: None
 ) -> list[int]:
     """Run the cron once. Returns the number of keys that each batch has deleted."""
     counts = []
@@ -49,46 +47,51 @@ def run_cron(
         before = sum(map(len, node.store.databases))
         node.propose(payloads)
         counts.append(before - sum(map(len, node.store.databases)))
-        meanwhile()
+        meanwhile(counts[-1])
     return counts
 
 
+def work(node: PromptNode, clock: SteppedClock, busy_s: float, idle_s: float = 0) -> None:
+    """Let time pass, of which the node is busy for ``busy_s``."""
+    node.loop.iterations_s += busy_s
+    clock.skip(busy_s + idle_s)
+
+
 @pytest.mark.parametrize("kind", ["expiry", "eviction"])
-@pytest.mark.parametrize("clients", ["none", "here", "elsewhere"])
-@pytest.mark.slow
-def test_expiry_and_eviction_yield_to_active_clients_after_each_batch(
-    node: PromptNode,
-    server: TCPServer,
-    client: redis.Redis,
-    clock: SteppedClock,
-    *,
-    kind: str,
-    clients: str,
-) -> None:
-    batch_keys = make_backlog(kind, client, clock)
-    step_loop(server.service.node.loop)  # requests are counted after their replies
+@pytest.mark.parametrize("step_keys", [300, 1000])
+def test_steps_of_the_cleanup_grow_until_they_take_their_time(
+    node, server, client, clock, kind, step_keys
+):
+    make_backlog(kind, client, clock)
 
-    def meanwhile() -> None:
-        if clients == "here":
-            server.service.statistics.record_success("GET")
-        node.driver.tracker.forwarded_bytes += clients == "elsewhere"
+    counts = run_cron(
+        node, server, lambda count: work(node, clock, count / step_keys * STEP_S, STEP_S)
+    )
 
-    counts = run_cron(node, server, meanwhile)
-
-    assert counts == [batch_keys] * (KEYS // batch_keys if clients == "none" else 1)
+    assert sum(counts) == KEYS
+    assert counts[0] == STEP_KEYS_MIN
+    assert step_keys - 1 <= counts[-2] <= max(counts) <= step_keys
 
 
-def test_expiry_deletes_more_keys_at_a_time_when_background_work_gets_more_cpu(
-    node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
-) -> None:
-    make_backlog("expiry", client, clock)
+@pytest.mark.parametrize("kind", ["expiry", "eviction"])
+def test_cleanup_takes_one_small_step_a_run_beside_busy_clients(node, server, client, clock, kind):
+    make_backlog(kind, client, clock)
+    runs = []
+    for _ in range(8):
+        work(node, clock, 0.07, 0.03)
+        runs.append(run_cron(node, server, lambda _: work(node, clock, 0.02)))
 
-    def meanwhile() -> None:
-        node.driver.tracker.forwarded_bytes += 1
+    assert runs[-4:] == [[STEP_KEYS_MIN]] * 4
 
-    for share in (0.1, 1, 0.5):
-        server.service.machine.background.share = share
-        assert run_cron(node, server, meanwhile) == [share * EXPIRY_BACKLOG_KEYS_MAX]
+
+@pytest.mark.parametrize("kind", ["expiry", "eviction"])
+def test_cleanup_takes_one_small_step_a_run_while_a_follower_lags(
+    node, server, client, clock, monkeypatch, kind
+):
+    make_backlog(kind, client, clock)
+    monkeypatch.setattr(type(node.internal), "has_lagging_follower", True, raising=False)
+
+    assert [run_cron(node, server) for _ in range(3)] == [[STEP_KEYS_MIN]] * 3
 
 
 def test_each_write_evicts_only_a_few_keys_after_maxmemory_is_lowered(
@@ -107,14 +110,12 @@ def test_each_write_evicts_only_a_few_keys_after_maxmemory_is_lowered(
 def test_eviction_keeps_memory_under_maxmemory_despite_ongoing_writes(
     node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
 ) -> None:
+    """The pace is only for a backlog. If it held for writes, a busy cache would refuse them."""
     client.config_set("maxmemory", 100_000, "maxmemory-policy", "allkeys-lru")
     for number in range(800):
         write(node.store, b"SET", b"%d" % number, b"v" * 4000)
 
-    def meanwhile() -> None:
-        node.driver.tracker.forwarded_bytes += 1
-
-    assert len(run_cron(node, server, meanwhile)) > 1
+    assert len(run_cron(node, server, lambda _: work(node, clock, 1))) > 1
     assert node.store.memory_bytes <= 100_000
 
 
@@ -124,12 +125,12 @@ def test_expiry_deletes_a_limited_number_of_keys_at_a_time_across_all_databases(
     with client.pipeline(transaction=False) as pipeline:
         for database in range(4):
             pipeline.execute_command("SELECT", database)
-            for number in range(EXPIRY_BACKLOG_KEYS_MAX // 2):
+            for number in range(STEP_KEYS_MIN // 2):
                 pipeline.set(str(number), "v", px=1)
         pipeline.execute()
     clock.skip(1)
 
-    assert run_cron(node, server) == [EXPIRY_BACKLOG_KEYS_MAX] * 2
+    assert run_cron(node, server) == [STEP_KEYS_MIN] * 2
 
 
 @pytest.mark.slow
@@ -147,4 +148,4 @@ def test_expiry_speeds_up_when_clients_set_many_ttls(
     make_backlog("expiry", client, clock)
     node.driver.core.term += is_new_primary
 
-    assert run_cron(node, server)[0] == (EXPIRY_BACKLOG_KEYS_MAX if is_new_primary else KEYS)
+    assert run_cron(node, server)[0] == (STEP_KEYS_MIN if is_new_primary else KEYS)

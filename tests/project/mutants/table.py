@@ -1655,6 +1655,14 @@ MUTANTS: Final = (
         "{}, self.overheads.key_bytes\n",
         "tests/kvstore/protocol/test_fast_path.py::test_set_commands_have_the_same_effect_batched_or_one_by_one",
     ),
+    Mutant(
+        "cleanup-outruns-a-secondary",
+        "the primary deletes a backlog at full speed while a secondary falls behind",
+        "kvstore/service/proposals.py",
+        "has_more and self._node.internal.has_lagging_follower",
+        "False",
+        "tests/cluster/test_cleanup_pace.py::test_cleanup_waits_for_a_slow_secondary_and_causes_no_election",
+    ),
     # ---- Collections ----
     Mutant(
         "blocks-joined-without-boundary",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from random import Random
-from unittest.mock import Mock
 
 import pytest
 
@@ -23,12 +22,9 @@ LINES = [
 
 
 def contents(sampler: KeySampler, random: Random) -> list[bytes]:
-    found = []
-    while (key := sampler.draw(random.random)) is not None:
-        found.append(key)
-        sampler.remove(key)
-    for key in found:
-        sampler.add(key)
+    found = set()
+    while len(found) < sampler.count:
+        found.update(filter(sampler._table.__contains__, sampler.draw(5, random, found)))
     return sorted(found)
 
 
@@ -60,17 +56,7 @@ def sampler_of(count: int, *, only_expiring: bool) -> KeySampler:
 def test_key_sampler_draws_uniformly_from_a_sharded_table(only_expiring: bool) -> None:
     sampler, random = sampler_of(UNSHARDED_KEYS_MAX + 1, only_expiring=only_expiring), Random(1)
 
-    counts = Counter(sampler.draw(random.random) for _ in range(4 * sampler.count))
+    counts = Counter(sampler.draw(4 * sampler.count, random, ()))
 
     assert len(counts) > 0.97 * sampler.count
     assert max(counts.values()) < 20
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("only_expiring", [False, True])
-def test_sampling_all_keys_takes_fewer_than_three_random_draws_per_key(only_expiring: bool) -> None:
-    sampler = sampler_of(2000, only_expiring=only_expiring)
-    random = Mock(random=Mock(wraps=Random(1).random))
-
-    assert len(contents(sampler, random)) == 2000
-    assert random.random.call_count < 3 * 2000

@@ -319,10 +319,9 @@ def test_key_accesses_at_one_node_are_gossiped_to_the_others(counts: bool) -> No
     there.receive(here.reported)
 
     assert sum(map(len, here.reported)) < 50
-    key_versions = ((0, b"a", 1, DAY_MS), (3, b"b", 1, DAY_MS), (0, b"b", 1, DAY_MS))
-    assert [there.uses.eviction_rank(*key_version) for key_version in key_versions] == [
-        here.uses.eviction_rank(*key_version) for key_version in key_versions
-    ]
+    for database in (0, 3):
+        question = database, {b"a": 1, b"b": 1}, DAY_MS
+        assert there.uses.eviction_ranks(*question) == here.uses.eviction_ranks(*question)
 
 
 @pytest.mark.parametrize("counts", [False, True])
@@ -377,7 +376,9 @@ def test_lru_tracking_stays_within_its_memory_limit(counts: bool) -> None:
         tracemalloc.stop()
 
     assert peak_bytes < 240_000
-    oldest, newest = (node.uses.eviction_rank(0, key, 0, node.now_ms) for key in (b"0", b"20000"))
+    oldest, newest = (
+        node.uses.eviction_ranks(0, {key: 0}, node.now_ms)[0] for key in (b"0", b"20000")
+    )
     assert oldest < newest
 
 
@@ -395,11 +396,13 @@ def test_accesses_to_thousands_of_keys_are_tracked_within_a_small_memory_budget(
     finally:
         tracemalloc.stop()
 
-    unused = node.uses.eviction_rank(0, b"unused", 0, node.now_ms)
+    unused = node.uses.eviction_ranks(0, {b"unused": 0}, node.now_ms)[0]
     archive = node.uses._archive  # The archive is memory-mapped, so tracemalloc does not see it.
     assert archive is not None
     assert peak_bytes + archive.slots_count * archive.slot_bytes(is_lfu=counts) < 480_000
-    assert sum(node.uses.eviction_rank(0, key, 0, node.now_ms) > unused for key in keys) > 4800
+    assert (
+        sum(node.uses.eviction_ranks(0, {key: 0}, node.now_ms)[0] > unused for key in keys) > 4800
+    )
 
 
 def test_lfu_counter_of_an_unused_key_decays_as_other_keys_are_accessed() -> None:
@@ -409,7 +412,7 @@ def test_lfu_counter_of_an_unused_key_decays_as_other_keys_are_accessed() -> Non
     for start in range(0, 4000, 100):
         node.use(*(b"%d" % number for number in range(start, start + 100)))
 
-    assert node.uses.eviction_rank(0, b"once popular", 0, node.now_ms) == 0
+    assert node.uses.eviction_ranks(0, {b"once popular": 0}, node.now_ms)[0] == 0
 
 
 # ---- No step grows with the accesses --------------------------------------------------------------
@@ -443,7 +446,7 @@ def test_lfu_counter_of_a_deleted_key_is_forgotten() -> None:
     node.uses.forget_count(0, b"deleted")
     node.uses.flush(node.now_ms, node.revision, 100)
 
-    ranks = [node.uses.eviction_rank(0, key, 0, node.now_ms) for key in (b"deleted", b"kept")]
+    ranks = [node.uses.eviction_ranks(0, {key: 0}, node.now_ms)[0] for key in (b"deleted", b"kept")]
     assert ranks == [0, 9]
 
 
