@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables manifest test proofs exhaustive races sim whole-system bench costs benchmarks soak mutants fuzz chaos chaos-smoke crash-points power-loss lab kubernetes
+.PHONY: help check check-format check-lint check-types tables manifest tags test proofs exhaustive races sim whole-system bench costs benchmarks soak mutants fuzz chaos chaos-smoke crash-points power-loss lab kubernetes
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -28,6 +28,9 @@ tables:  ## write the tables and charts of the docs, from the code and from what
 
 manifest:  ## write deploy/kubernetes.yaml from the Helm chart; needs helm
 	deploy/helm/manifest.sh > deploy/kubernetes.yaml
+
+tags:  ## give each release in the CHANGELOG a git tag, such as v0.13.0
+	deploy/releases.sh tags
 
 test:  ## the fast tests, without server processes
 	$(PYTHON) -m pytest -m "not (slow or proof or cluster)"

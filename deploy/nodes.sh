@@ -329,6 +329,7 @@ keep_newer() {  # FILE BUCKET
 for argument; do
     case $argument in
         -h | --help) usage; exit ;;
+        --version) sed -n 's/^VERSION: .*"\(.*\)"$/nodes.sh \1/p' "$CLONE/kvstore/version.py"; exit ;;
         -*) fail_with_usage ;;
     esac
 done
