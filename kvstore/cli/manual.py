@@ -85,6 +85,9 @@ def _read_redirect(path: Path) -> str:
 
 
 def _page_name(path: str) -> str:
+    # The name "readme" belongs to the README in the root.
+    if path.lower().removesuffix(".md") == "docs/readme":
+        return "index"
     return path.lower().removeprefix("../").removeprefix("docs/").removesuffix(".md")
 
 

@@ -122,6 +122,18 @@ def test_manual_page_names_of_earlier_releases_still_resolve(capsys, name: str, 
     assert heading in capsys.readouterr().out.splitlines()[:3]
 
 
+def test_index_links_to_every_page_of_the_manual():
+    linked = re.findall(r"\]\((\w+\.md)\)", pages()["index"].read_text())
+    files = {path.name for path in pages().values() if path.parent == ROOT / "docs"}
+
+    assert {*linked} == files - {"README.md"}
+
+
+def test_index_does_not_take_the_name_of_the_readme():
+    assert pages()["readme"] == ROOT / "README.md"
+    assert pages()["index"] == ROOT / "docs/README.md"
+
+
 # Typical search queries, each with a phrase from the section that answers it.
 ANSWERS: Final = {
     "how much data can it hold": "largest size that was measured",
