@@ -30,6 +30,7 @@ NOT_RUN_TODAY: Final = {
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"\npip install ": "tests/project/test_packaging.py installs",
     r"\ndeploy\b": "test_rollback.py runs them",
+    r"releases\.sh": "tests/project/test_releases.py runs it",
     r"rclone": "needs rclone and an S3 server",
     r"^(deploy/|docs/KUBERNETES|docs/IN_PLACE_OF_REDIS.md yaml)|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
 }
