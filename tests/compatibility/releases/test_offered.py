@@ -124,7 +124,10 @@ def can_be_called(what: str) -> bool:
 
 
 def is_understood(command_line: str) -> bool:
-    """Return whether the program's parser accepts these arguments. Nothing is started."""
+    """Return whether the program's parser accepts these arguments.
+
+    No server is started. A shell script is really run, so list only arguments that change nothing.
+    """
     program, *arguments = shlex.split(command_line)
     try:
         match program:
@@ -136,7 +139,9 @@ def is_understood(command_line: str) -> bool:
                 example_client._parse_args(arguments)
             case "kv-proxy":
                 proxy_command_line._parser().parse_args(arguments)
-    except (SystemExit, ConfigError):
+            case "deploy/nodes.sh" | "deploy/releases.sh":
+                subprocess.run([ROOT / program, *arguments], capture_output=True, check=True)
+    except (SystemExit, ConfigError, subprocess.CalledProcessError):
         return False
     return True
 
