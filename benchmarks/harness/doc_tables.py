@@ -383,6 +383,22 @@ def command_costs_table(figures: Figures) -> str:
     return markdown_table(*command_costs(figures))
 
 
+# The manual shows one or two commands of each kind.
+TYPICAL_COMMANDS: Final = (
+    *("GET", "HGET", "INFO", "SET", "SET EX", "INCR", "LPUSH", "ZADD", "XADD", "MSET 100"),
+    *("wide: HGETALL 20", "wide: HGETALL 1,000", "wide: MGET 100", "wide: ZRANGE 100 WITHSCORES"),
+    *("script: return", "script: rate limit"),
+)
+
+
+def typical_costs_table(figures: Figures) -> str:
+    """Format the typical commands, and the best and the worst, whose ratios the README states."""
+    rows = figures["rows"]
+    best, *_, worst = sorted(rows, key=lambda title: rows[title]["kv"] / rows[title]["redis"])
+    shown = {title: row for title, row in rows.items() if title in (*TYPICAL_COMMANDS, best, worst)}
+    return command_costs_table({"rows": shown})
+
+
 def command_capacity_table(figures: Figures) -> str:
     return markdown_table(*command_capacity(figures))
 
@@ -397,6 +413,12 @@ def zones_table(figures: Figures) -> str:
 
 def slow_disk_table(figures: Figures) -> str:
     return markdown_table(*slow_disk_rates(figures))
+
+
+def slow_disk_page_table(figures: Figures) -> str:
+    """Leave out the ratios on a fast disk, because the manual has them from ``applications``."""
+    heads, rows = slow_disk_rates(figures)
+    return markdown_table(heads[:-1], [row[:-1] for row in rows])
 
 
 def collection_costs_tables(figures: Figures) -> str:
@@ -527,6 +549,22 @@ def site_summary(figures: Figures) -> str:
     return f"{textwrap.fill(text, PAGE_COLUMNS)}\n\n{site_table(figures, has_moves=False)}"
 
 
+def site_headline(figures: Figures) -> str:
+    """Say for the README the worst that the site saw of a kill or a hang, with any TLS group."""
+
+    def worst(client: str) -> str:
+        runs = [r for r in figures["runs"] if r["client"] == client and r["fault"] != "restart"]
+        wait_s = max(max(run["waits_s"].values()) for run in runs)
+        return f"{_format_duration(wait_s)}, with {max(run['errors'] for run in runs):,} errors"
+
+    connections = figures["load"]["processes"] * figures["load"]["threads"]
+    return (
+        f"For [a site with TLS](docs/BENCHMARKS.md#a-site) and {connections} connections, the longest "
+        f"wait in a kill or a hang was {worst('kv-proxy')}, behind `kv-proxy`.\n"
+        f"For Redis with Sentinel it was {worst('redis')}."
+    )
+
+
 # ---- kv-proxy ------------------------------------------------------------------------------------
 
 
@@ -654,15 +692,20 @@ def recovery_summary(figures: Figures) -> str:
 def size_summary(connections: Figures, large_data: Figures) -> str:
     """Say for the README what holds with the most connections, and with the largest data."""
     runs = {run["title"]: run for run in connections["runs"]}
-    pooled, with_tls, unpooled = (
+    pooled, with_tls, unpooled, redis = (
         _format_duration(max(runs[title][fault]["wait_s"] for fault in ("kill", "hang")))
-        for title in ("`kv-proxy --pool`", "the same with TLS and a password", "`kv-proxy`")
+        for title in (
+            "`kv-proxy --pool`",
+            "the same with TLS and a password",
+            "`kv-proxy`",
+            "Redis with Sentinel",
+        )
     )
     ours = {row["operation"]: row for row in large_data["rows"] if row["system"] == "kv"}
     return (
         f"- With [{connections['connections']:,} connections](docs/BENCHMARKS.md#many-connections), the "
         f"longest wait in a failover was {pooled} behind `kv-proxy --pool` ({with_tls} with TLS), "
-        f"and {unpooled} without the pool.\n"
+        f"{unpooled} without the pool, and {redis} for Redis with Sentinel.\n"
         f"- The largest data measured is [{ours['start']['keys']:,} keys]"
         f"(docs/MACHINES.md#how-much-data-can-it-hold), in {ours['start']['memory_mib'] / 1024:.1f} GiB "
         f"of memory on each node. A new node copied them in {ours['full-sync']['took_s'] / 60:.0f} minutes."
@@ -781,11 +824,16 @@ def _time_cell(seconds: Mapping[str, Sequence[float | None]], system: str) -> st
 
 
 def application_ratios_table(figures: Figures) -> str:
-    """Format the time relative to Redis of each application's best and worst job at any node."""
+    """Format the time relative to Redis of each application's best and worst job at any node.
+
+    This divides the median times, so that it agrees with the README's ``job_rates_table``.
+    """
     ratios: dict[str, dict[str, list[float]]] = {}
     for run in figures["runs"]:
-        at_nodes = [_ratio(run["seconds"], node) for node in ("primary", "secondary")]
-        ratios.setdefault(run["application"], {})[run["job"]] = [*filter(None, at_nodes)]
+        redis_s, *nodes_s = (
+            statistics.median(run["seconds"][name]) for name in ("redis", "primary", "secondary")
+        )
+        ratios.setdefault(run["application"], {})[run["job"]] = [s / redis_s for s in nodes_s]
     rows = []
     for jobs in ratios.values():
         best = min(jobs.items(), key=lambda job: min(job[1]))
@@ -956,9 +1004,9 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "overload": ("overload", overload_table),
     "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
-    "command_costs": ("command_costs", command_costs_table),
+    "command_costs": ("command_costs", typical_costs_table),
     "zones": ("zones", zones_table),
-    "slow_disk": ("slow_disk", slow_disk_table),
+    "slow_disk": ("slow_disk", slow_disk_page_table),
     "library_defaults": ("library_defaults", library_defaults_table),
     "proxy": ("proxy", proxy_ratios_table),
     "operations": ("operations", operation_waits_table),
@@ -986,6 +1034,7 @@ def render_tables() -> dict[str, str]:
         "failures": failovers_table(
             load_results("redis_clients"), COMPARED, ("kill -9", "SIGSTOP")
         ),
+        "site_headline": site_headline(load_results("site")),
         "other_nodes": ratios_table(compare),
         "largest_data": largest_data_table(load_results("large_data")),
         "memory": memory_summary(load_results("large_data")),

@@ -5,10 +5,14 @@ from __future__ import annotations
 from benchmarks.harness.doc_tables import (
     PAGE_TABLES,
     README_JOBS,
+    TYPICAL_COMMANDS,
+    application_ratios_table,
     job_rates_table,
     load_results,
     recovery_summary,
+    site_headline,
     site_summary,
+    typical_costs_table,
 )
 
 
@@ -42,6 +46,38 @@ def test_website_benchmark_shows_the_worst_wait_for_each_tls_key_exchange() -> N
     assert "so 60 connections, and sends 90 requests a second" in " ".join(summary.split())
     assert "X25519 / P-384" in summary
     assert _cells(summary, "is killed")[1:] == ["1.5 s / 3.0 s", "1,200 / 7", "2 / 2", "3 / 3"]
+
+
+def test_readme_shows_the_sites_worst_kill_or_hang_beside_that_of_redis() -> None:
+    runs = [
+        {"client": client, "fault": fault, "waits_s": {"0": wait_s}, "errors": errors}
+        for client, fault, wait_s, errors in (
+            ("kv-proxy", "kill", 2, 0),
+            ("kv-proxy", "freeze", 1, 0),
+            ("redis", "kill", 7, 900),
+            ("redis", "freeze", 20, 300),
+            ("redis", "restart", 30, 1000),
+        )
+    ]
+
+    text = site_headline({"load": {"processes": 3, "threads": 20}, "runs": runs})
+
+    assert "2.0 s, with 0 errors, behind `kv-proxy`" in text and "20.0 s, with 900 errors" in text
+
+
+def test_applications_are_compared_by_their_median_times_as_in_the_readme() -> None:
+    seconds = {"redis": [1, 2, 4], "primary": [9, 4, 8], "secondary": [6, 6, 6]}
+    runs = [{"application": "Celery", "job": "a chord", "seconds": seconds}]
+
+    assert _cells(application_ratios_table({"runs": runs}), "a chord") == ["4.0", "3.0"]
+
+
+def test_table_of_typical_commands_also_has_the_best_and_the_worst() -> None:
+    costs = {"best": 1, "GET": 5, "middle": 6, "worst": 9}
+    table = typical_costs_table({"rows": {t: {"kv": us, "redis": 1} for t, us in costs.items()}})
+
+    assert [title for title in costs if f"| {title} " in table] == ["best", "GET", "worst"]
+    assert {*TYPICAL_COMMANDS} <= load_results("command_costs")["rows"].keys()
 
 
 def _recovery_runs(load: str, way: str, *figures: dict[str, float]) -> list[dict[str, object]]:
