@@ -177,7 +177,7 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
         )
         yield (
             f"--max-memory {_mib(memory_bytes_max)} limits {covers}: the process needs about "
-            f"{_mib(more_bytes)} more"
+            f"{_mib(more_bytes)} more, for Python and for buffers that fill under load"
         )
     if (needed := peak_bytes(memory_bytes_max)) > host_bytes > 0:
         yield Mistake(
