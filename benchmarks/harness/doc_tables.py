@@ -285,6 +285,8 @@ OPERATION_TITLES: Final = {
     "clients": "3,000 clients connect, close, or are killed",
     "invalidations": "10,000 keys that 20 clients cache are rewritten",
 }
+# The manual shows these operations only in the table of the largest data, where they take longest.
+ONLY_WITH_LARGE_DATA: Final = ("expiry", "backup", "scheduled-backup", "replica")
 
 
 def operations_table(figures: Figures) -> str:
@@ -300,15 +302,14 @@ def operation_waits_table(figures: Figures) -> str:
     found = {(row["operation"], row["system"]): row for row in figures["rows"]}
     rows = []
     for operation, title in OPERATION_TITLES.items():
+        if operation in ONLY_WITH_LARGE_DATA:
+            continue
         ours, theirs = (found.get((operation, system)) for system in ("kv", "redis"))
         waits = (f"{row['longest_ms']:,.0f}" if row else "" for row in (ours, theirs))
         rows.append([title, *waits, _operation_remarks(ours)])
     table = markdown_table(["longest wait, ms", "KV Store", "Redis", "KV Store takes"], rows)
-    start, redis_start = found["start", "kv"], found["start", "redis"]
-    text = (
-        f"The nodes have {start['keys']:,} keys, and get {start['rate']:,} requests a second. A node's start "
-        f"with these keys takes {start['cpu_s']:.1f} s of processor time, and that of Redis {redis_start['cpu_s']:.1f} s."
-    )
+    start = found["start", "kv"]
+    text = f"The nodes have {start['keys']:,} keys, and get {start['rate']:,} requests a second."
     return f"{table}\n\n{textwrap.fill(text, PAGE_COLUMNS)}"
 
 
@@ -416,9 +417,10 @@ def slow_disk_table(figures: Figures) -> str:
 
 
 def slow_disk_page_table(figures: Figures) -> str:
-    """Leave out the ratios on a fast disk, because the manual has them from ``applications``."""
+    """Format the README's jobs, without their ratios on a fast disk, which the README has."""
     heads, rows = slow_disk_rates(figures)
-    return markdown_table(heads[:-1], [row[:-1] for row in rows])
+    jobs = {job for _, job in README_JOBS}
+    return markdown_table(heads[:-1], [row[:-1] for row in rows if row[0] in jobs])
 
 
 def collection_costs_tables(figures: Figures) -> str:
@@ -573,6 +575,17 @@ def library_defaults_table(figures: Figures) -> str:
     return markdown_table(DEFAULTS_HEADS, defaults_rows(figures["runs"]), len(DEFAULTS_HEADS))
 
 
+def library_cures_summary(figures: Figures) -> str:
+    """Format the libraries that need a cure, and only name the others."""
+    rows = defaults_rows(figures["runs"])
+    safe = [row for row in rows if row[2:] == ["no harm", "no harm", "none is needed"]]
+    others = [row for row in rows if row not in safe]
+    names = ", ".join(re.sub(r", (.+)", r" (\1)", row[0]) for row in safe)
+    text = f"These libraries need no setting: {names}." if safe else ""
+    table = markdown_table(DEFAULTS_HEADS, others, len(DEFAULTS_HEADS))
+    return f"{table}\n\n{textwrap.fill(text, PAGE_COLUMNS)}".rstrip()
+
+
 def library_faults_table(figures: Figures) -> str:
     """Format what each fault costs all libraries together."""
     return markdown_table(FAULTS_HEADS, faults_rows(figures["runs"]), len(FAULTS_HEADS))
@@ -611,7 +624,7 @@ def _proxy_memory(figures: Figures) -> str:
     )
 
 
-def connections_summary(figures: Figures) -> str:
+def connections_summary(figures: Figures, *, has_idle: bool = True) -> str:
     """Say what the crowd's load was, and format its waits and its cost while it is idle."""
     rows = []
     for run in figures["runs"]:
@@ -620,6 +633,8 @@ def connections_summary(figures: Figures) -> str:
         errors = run["kill"]["errors"] + run["hang"]["errors"]
         rows.append([run["title"], *waits, f"{errors:,}", primary, "".join(proxy)])
     heads = ["longest wait", "a kill", "a hang", "errors", "idle primary", "idle proxy"]
+    if not has_idle:
+        heads, rows = heads[:-2], [row[:-2] for row in rows]
     load = (
         f"{figures['connections']:,} connections send {figures['rate']} requests a second in all, and "
         f"the primary fails. Each figure is from one run of version {figures['machine']['version']}."
@@ -1007,11 +1022,12 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "command_costs": ("command_costs", typical_costs_table),
     "zones": ("zones", zones_table),
     "slow_disk": ("slow_disk", slow_disk_page_table),
-    "library_defaults": ("library_defaults", library_defaults_table),
+    "library_defaults": ("library_defaults", library_cures_summary),
     "proxy": ("proxy", proxy_ratios_table),
     "operations": ("operations", operation_waits_table),
     "site": ("site", site_summary),
-    "handover": ("redis_clients", partial(failovers_table, clients=COMPARED, faults=["FAILOVER"])),
+    # The README has the table of this run, so the manual shows only its method.
+    "failures_method": ("redis_clients", lambda _: ""),
 }
 
 
@@ -1038,7 +1054,7 @@ def render_tables() -> dict[str, str]:
         "other_nodes": ratios_table(compare),
         "largest_data": largest_data_table(load_results("large_data")),
         "memory": memory_summary(load_results("large_data")),
-        "connections": connections_summary(load_results("connections")),
+        "connections": connections_summary(load_results("connections"), has_idle=False),
         "recovery": recovery_summary(load_results("recovery")),
         "size": size_summary(load_results("connections"), load_results("large_data")),
         "machine": describe_machine(compare),
@@ -1046,7 +1062,7 @@ def render_tables() -> dict[str, str]:
     for marker, (name, table) in PAGE_TABLES.items():
         figures = load_results(name)
         method = textwrap.fill(figures["note"], PAGE_COLUMNS)
-        found[marker] = f"{table(figures)}\n\n{method}".rstrip()
+        found[marker] = f"{table(figures)}\n\n{method}".strip()
     return found
 
 

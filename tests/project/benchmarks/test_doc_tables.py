@@ -8,12 +8,14 @@ from benchmarks.harness.doc_tables import (
     TYPICAL_COMMANDS,
     application_ratios_table,
     job_rates_table,
+    library_cures_summary,
     load_results,
     recovery_summary,
     site_headline,
     site_summary,
     typical_costs_table,
 )
+from benchmarks.harness.library_tables import defaults_rows
 
 
 def _cells(table: str, title: str) -> list[str]:
@@ -78,6 +80,14 @@ def test_table_of_typical_commands_also_has_the_best_and_the_worst() -> None:
 
     assert [title for title in costs if f"| {title} " in table] == ["best", "GET", "worst"]
     assert {*TYPICAL_COMMANDS} <= load_results("command_costs")["rows"].keys()
+
+
+def test_manual_names_every_measured_library_in_the_table_of_cures_or_below_it() -> None:
+    figures = load_results("library_defaults")
+    table, _, below = library_cures_summary(figures).partition("\n\n")
+
+    for title, *_, cure in defaults_rows(figures["runs"]):
+        assert title.split()[0] in (table + below if cure == "none is needed" else table)
 
 
 def _recovery_runs(load: str, way: str, *figures: dict[str, float]) -> list[dict[str, object]]:
