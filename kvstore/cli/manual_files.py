@@ -15,7 +15,7 @@ _DEPLOY_SUFFIXES: Final = (
 )
 _PATTERNS: Final = (
     *("README.md", "docs/*.md", "CHANGELOG.md", "docs/adr/*.md"),
-    *("deploy/Dockerfile", "deploy/nodes.sh"),
+    *("deploy/Dockerfile", "deploy/nodes.sh", "deploy/releases.sh"),
     "tests/raft/README.md",
     *(f"deploy/*.{suffix}" for suffix in _DEPLOY_SUFFIXES),
     *(f"examples/*/*.{suffix}" for suffix in ("py", "mjs", "rb", "php", "go")),
