@@ -98,7 +98,7 @@ HEURISTICS: Final = (
     Heuristic(
         "preadmitted calls of scripts",
         "kvstore/scripts/runner.py",
-        {"preadmitted_commands(*map(_applies_to_of, self._conditions))": "{}"},
+        {"preadmitted_commands(*checked)": "{}"},
         [loads.script_calls(20, 50), loads.script_calls(500, 4)],
     ),
     Heuristic(

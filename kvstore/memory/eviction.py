@@ -114,7 +114,9 @@ class Evictor:
             if sampler.count > len(chosen[number]):
                 has_more = True
                 names = [key for _, its_number, key, _ in self._pool if its_number == number]
-                names += sampler.draw(count * SAMPLES[self._kind], self._random, chosen[number])
+                names += sampler.draw(
+                    count * SAMPLES[self._kind], self._random.random, chosen[number]
+                )
                 versions = keys.versions(names, only_expiring=self._is_volatile)
                 ranks = self._rank(keys, versions)
                 if keys.may_have_expired_keys():  # An expired key is about to go in any case.

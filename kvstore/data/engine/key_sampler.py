@@ -5,8 +5,7 @@ Each node has its own samplers, so nothing in them may affect how a log entry is
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from random import Random
+from collections.abc import Callable, Collection
 from typing import Final
 
 from kvstore.data.table.key_table import KeyTable
@@ -41,26 +40,29 @@ class KeySampler:
     def count(self) -> int:
         return self._table.expiries.count if self._only_expiring else self._table.count
 
-    def draw(self, count: int, random: Random, excluded: Collection[bytes]) -> list[bytes]:
+    def draw(
+        self, count: int, uniform: Callable[[], float], excluded: Collection[bytes]
+    ) -> list[bytes]:
         """Return about ``count`` random keys that are not in ``excluded``, a subset of the keys.
 
-        A key may occur twice, and may have been deleted recently.
+        A key may occur twice, and may have been deleted recently. ``uniform`` yields [0, 1).
         """
         if 2 * len(excluded) >= self.count:
             # Random draws from the whole table would mostly hit excluded keys.
             keys = self._table.expiries if self._only_expiring else self._table
             rest = [key for key in keys if key not in excluded]
-            return random.sample(rest, min(count, len(rest)))
+            return sorted(rest, key=lambda _: uniform())[:count]
         if self._only_expiring:
-            drawn = self._table.expiries.draw(count, random.random)
+            drawn = self._table.expiries.draw(count, uniform)
         else:
             drawn = []
             while len(drawn) < count:
                 if not self._draws_left:
                     self._move_window()
-                some = random.choices(self._window, k=min(count - len(drawn), self._draws_left))
-                self._draws_left -= len(some)
-                drawn += some
+                window, size = self._window, len(self._window)
+                draws = min(count - len(drawn), self._draws_left)
+                drawn += [window[int(uniform() * size)] for _ in range(draws)]
+                self._draws_left -= draws
         return [key for key in drawn if key not in excluded] if excluded else drawn
 
     def _move_window(self) -> None:

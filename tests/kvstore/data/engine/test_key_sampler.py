@@ -24,7 +24,7 @@ LINES = [
 def contents(sampler: KeySampler, random: Random) -> list[bytes]:
     found = set()
     while len(found) < sampler.count:
-        found.update(filter(sampler._table.__contains__, sampler.draw(5, random, found)))
+        found.update(filter(sampler._table.__contains__, sampler.draw(5, random.random, found)))
     return sorted(found)
 
 
@@ -56,7 +56,7 @@ def sampler_of(count: int, *, only_expiring: bool) -> KeySampler:
 def test_key_sampler_draws_uniformly_from_a_sharded_table(only_expiring: bool) -> None:
     sampler, random = sampler_of(UNSHARDED_KEYS_MAX + 1, only_expiring=only_expiring), Random(1)
 
-    counts = Counter(sampler.draw(4 * sampler.count, random, ()))
+    counts = Counter(sampler.draw(4 * sampler.count, random.random, ()))
 
     assert len(counts) > 0.97 * sampler.count
     assert max(counts.values()) < 20
