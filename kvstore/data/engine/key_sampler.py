@@ -47,11 +47,11 @@ class KeySampler:
 
         A key may occur twice, and may have been deleted recently. ``uniform`` yields [0, 1).
         """
-        if 2 * len(excluded) >= self.count:
-            # Random draws from the whole table would mostly hit excluded keys.
+        left_count = self.count - len(excluded)
+        if left_count <= count:
             keys = self._table.expiries if self._only_expiring else self._table
-            rest = [key for key in keys if key not in excluded]
-            return sorted(rest, key=lambda _: uniform())[:count]
+            return sorted((key for key in keys if key not in excluded), key=lambda _: uniform())
+        count = count * self.count // left_count  # Some draws will hit excluded keys.
         if self._only_expiring:
             drawn = self._table.expiries.draw(count, uniform)
         else:

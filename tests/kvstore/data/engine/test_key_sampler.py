@@ -56,7 +56,9 @@ def sampler_of(count: int, *, only_expiring: bool) -> KeySampler:
 def test_key_sampler_draws_uniformly_from_a_sharded_table(only_expiring: bool) -> None:
     sampler, random = sampler_of(UNSHARDED_KEYS_MAX + 1, only_expiring=only_expiring), Random(1)
 
-    counts = Counter(sampler.draw(4 * sampler.count, random.random, ()))
+    counts = Counter(
+        key for _ in range(sampler.count) for key in sampler.draw(4, random.random, ())
+    )
 
     assert len(counts) > 0.97 * sampler.count
     assert max(counts.values()) < 20
