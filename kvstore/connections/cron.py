@@ -6,7 +6,7 @@ event loop instead.
 
 A task must not block, and must not visit every client (``kvstore/service/active_clients.py``).
 Tasks that use the disk are in ``kvstore/watchdog/watchdog.py``, and Raft's own are in
-``raft/driver/cron.py``. The pace of expiry and eviction is set in ``kvstore/service/proposals.py``.
+``raft/driver/cron.py``. ``kvstore/service/cleanup_pace.py`` paces expiry and eviction.
 """
 
 from __future__ import annotations
