@@ -4,9 +4,9 @@
     python -m benchmarks.full_cache --only allkeys-lru,expiry --tree . --tree ../before --runs 3
 
 A cache holds about 300,000 keys of 500 bytes. For each policy, 50 connections send ``SET`` of new
-keys, in turn at the memory limit and without one. Under ``allkeys-lru`` they also send a mix of nine
-reads to one write, use pipelines of 16, and talk to a secondary. The client of the mix is written in
-Python, and limits Redis' rate.
+keys, in turn to a cache at its memory limit and to one without a limit. Under ``allkeys-lru`` they
+also send a mix of nine reads to one write, use pipelines of 16, and talk to a secondary. The client
+of the mix is written in Python, and limits Redis' rate.
 
 In ``expiry``, 100,000 keys expire at once. In ``halving``, the limit is halved. Each happens beside
 a client that writes 100 times a second, and again beside 50 that saturate the primary.
@@ -53,7 +53,7 @@ KEYS: Final = 300_000
 EXPIRING_KEYS: Final = 100_000
 VALUE: Final = "x" * 500
 CONNECTIONS: Final = 50
-REQUESTS: Final = 120_000  # in one run without pipelines, which is long enough to include a save
+REQUESTS: Final = 60_000  # in one run without pipelines, so that five runs replace the whole cache
 REST_S: Final = 1.5  # after a run, for the saves that it has caused
 LIMITS: Final = {"kv": 256 << 20, "redis": 180 << 20}  # Each holds about KEYS keys.
 
@@ -96,10 +96,17 @@ class Cache:
         memory = self.client.info("memory")
         return bool(memory["used_memory"] <= 1.002 * memory["maxmemory"])
 
-    def fill(self, policy: str) -> None:
-        """Write new keys until the cache evicts."""
+    def _set_policy(self, policy: str) -> None:
         self._options = ("EX", "3600") if policy.startswith("volatile") else ()
         self.client.config_set("maxmemory-policy", policy)
+
+    def load_without_limit(self, policy: str) -> None:
+        self._set_policy(policy)
+        self.send(KEYS, 50, self._write)
+
+    def fill(self, policy: str) -> None:
+        """Write new keys until the cache evicts."""
+        self._set_policy(policy)
         self.set_limit(1)
         evicted = self.count("evicted_keys")
         while self.count("evicted_keys") == evicted:
@@ -144,7 +151,7 @@ class Cache:
             return count / (time.monotonic() - began_s)
 
     def measure_rate(self, load: Load) -> float:
-        count = REQUESTS * (1 if load.pipeline == 1 else 2)
+        count = REQUESTS * (1 if load.pipeline == 1 else 4)
         if load.kind == "mix":
             rate = self.send(count, load.pipeline, self._read_or_write, load.node)
         else:
@@ -155,20 +162,6 @@ class Cache:
             ).rps
         time.sleep(REST_S)
         return rate
-
-    def measure_load(self, load: Load) -> dict[str, float]:
-        self.set_limit(0)
-        with_room = self.measure_rate(load)
-        self.set_limit(1)
-        wait_until(self.fits, "the memory limit")
-        time.sleep(REST_S)
-        full = self.measure_rate(load)
-        return {
-            "room_rps": with_room,
-            "full_rps": full,
-            "ratio": full / with_room,
-            "keys": self.client.dbsize(),
-        }
 
     def begin_expiry(self) -> Callable[[], bool]:
         """Return when the keys expire, with a function that says whether all of them are freed."""
@@ -199,7 +192,7 @@ class Cache:
         took_s = time.monotonic() - began_s
         is_done = begin(self)
         args = "SET", "busy:__rand_int__", "1"
-        busy = run_redis_benchmark(self.ports["primary"], args, CONNECTIONS, REQUESTS // 2, 1000)
+        busy = run_redis_benchmark(self.ports["primary"], args, CONNECTIONS, REQUESTS, 1000)
         wait_until(is_done, "the end of the cleanup")
         return {"took_s": took_s, "wait_s": longest_s, "busy_rps": busy.rps}
 
@@ -226,22 +219,44 @@ def start_cache(tree: Path | None) -> Iterator[Cache]:
             yield Cache({"primary": cluster.port, "secondary": other}, LIMITS["kv"])
 
 
-def measure(name: str, trees: list[Path | None], runs: int) -> Iterator[dict[str, Any]]:
-    """Yield the figures of each run of one policy or cleanup. The systems take turns."""
+Run = tuple[Path | None, Load, dict[str, float]]  # a tree, its load, and the figures of one run
+
+
+def measure_load(policy: str, load: Load, trees: list[Path | None], runs: int) -> Iterator[Run]:
+    """Yield the rates of a full cache and of one with room. All caches take turns."""
+    with ExitStack() as stack:
+        # Lifting one cache's limit would not do: the cleanup after that would slow its next run.
+        pairs = {tree: [stack.enter_context(start_cache(tree)) for _ in range(2)] for tree in trees}
+        for full, roomy in pairs.values():
+            full.fill(policy)
+            roomy.load_without_limit(policy)
+        time.sleep(2 * REST_S)
+        for _, tree in itertools.product(range(runs), trees):
+            full_rps, room_rps = (cache.measure_rate(load) for cache in pairs[tree])
+            rates = {"room_rps": room_rps, "full_rps": full_rps, "ratio": full_rps / room_rps}
+            yield tree, load, {**rates, "keys": pairs[tree][0].client.dbsize()}
+
+
+def measure(name: str, trees: list[Path | None], runs: int) -> Iterator[Run]:
+    """Yield each run of one policy or cleanup."""
+    if name in LOADS:
+        for load in LOADS[name]:
+            able = [tree for tree in trees if tree or load.node == "primary"]
+            yield from measure_load(name, load, able, runs)
+        return
     with ExitStack() as stack:
         caches = {tree: stack.enter_context(start_cache(tree)) for tree in trees}
-        for cache in caches.values() if name in LOADS else ():
-            cache.fill(name)
-        for load, _, tree in itertools.product(LOADS.get(name, [Load()]), range(runs), trees):
-            if load.node not in (cache := caches[tree]).ports:
-                continue
-            found = (
-                cache.measure_load(load) if name in LOADS else cache.measure_cleanup(CLEANUPS[name])
-            )
-            system = "Redis" if tree is None else "KV Store" if tree == ROOT else tree.name
-            figures = {figure: round(value, 3) for figure, value in found.items()}
-            print_progress(f"{system}, {name}, {' '.join(map(str, load))}: {figures}")
-            yield {"system": system, "name": name, **load._asdict(), "figures": figures}
+        for _, tree in itertools.product(range(runs), trees):
+            yield tree, Load(), caches[tree].measure_cleanup(CLEANUPS[name])
+
+
+def describe_run(name: str, run: Run) -> dict[str, Any]:
+    """Print a run as progress, and return it as it is recorded."""
+    tree, load, found = run
+    system = "Redis" if tree is None else "KV Store" if tree == ROOT else tree.name
+    figures = {figure: round(value, 3) for figure, value in found.items()}
+    print_progress(f"{system}, {name}, {' '.join(map(str, load))}: {figures}")
+    return {"system": system, "name": name, **load._asdict(), "figures": figures}
 
 
 def main() -> None:
@@ -267,7 +282,7 @@ def main() -> None:
         machine = machine_facts(directory)
     trees = args.tree or [ROOT, None]
     runs = [
-        run
+        describe_run(name, run)
         for name in chosen_names(parser, args.only, names)
         for run in measure(name, trees, args.runs)
     ]
