@@ -22,7 +22,7 @@ fail() {
 }
 
 # Prints "VERSION COMMIT" for each release, newest first. A commit can't contain its own hash, so the newest release
-# names none until the next section begins. Until then, it is the commit that is checked out.
+# names none until the next section begins. Until then, it is its tag, or else the commit that is checked out.
 list_releases() {
     git show HEAD:./CHANGELOG.md | awk '
         /^## / { version = $2; sections++ }
@@ -34,6 +34,7 @@ list_releases() {
 }
 
 resolve() {  # VERSION COMMIT
+    [[ $2 == HEAD ]] && git rev-parse --quiet --verify "refs/tags/v$1^{commit}" && return
     git rev-parse --quiet --verify "$2^{commit}" ||
         fail "this clone lacks $2, the commit of $1. If it is shallow, run 'git fetch --unshallow'."
 }
@@ -45,11 +46,15 @@ check_out() {  # VERSION
             commit=$(resolve "$version" "$commit")
             git checkout --quiet --detach "$commit"
             echo "Checked out $version, commit ${commit:0:8}."
+            git diff --quiet HEAD || echo "releases.sh: your uncommitted changes are still in the files. 'git stash' puts them aside." >&2
             return
         fi
     done <<<"$RELEASES"
-    fail "$1 is not a release. The CHANGELOG here has: $(cut -d ' ' -f 1 <<<"$RELEASES" | xargs)." \
-        "For a newer one, first run 'git checkout main && git pull'."
+    local advice="For a newer one, first run 'git checkout main && git pull'."
+    if git grep -qF "## ${1#v}" HEAD -- CHANGELOG.md; then
+        advice="If ${1#v} is not released yet, the branch main has what there is of it."
+    fi
+    fail "$1 is not a release. The CHANGELOG here has: $(cut -d ' ' -f 1 <<<"$RELEASES" | xargs). $advice"
 }
 
 create_tags() {

@@ -90,6 +90,7 @@ def test_release_keeps_its_commit_once_the_next_version_has_begun(tmp_path, comm
 
     assert refused.returncode == 1
     assert "0.11.0 is not a release. The CHANGELOG here has: 0.10.0 0.1.0." in refused.stderr
+    assert "not released yet" in refused.stderr
     assert output_of(clone, "git rev-parse HEAD") == commits["0.10.0"]
 
 
@@ -104,6 +105,24 @@ def test_make_tags_tags_every_release_and_moves_no_tag(tmp_path, commits):
 
     assert "were not moved: v0.1.0." in refused.stderr
     assert output_of(clone, "git rev-parse v0.1.0") == commits["0.10.0"]
+
+
+@pytest.mark.slow
+def test_tag_of_the_newest_release_wins_over_later_commits(tmp_path, commits):
+    clone = tmp_path / "clone"
+    output_of(clone, "deploy/releases.sh tags && git commit -q --allow-empty -m later")
+
+    output_of(clone, "deploy/releases.sh tags && deploy/releases.sh checkout 0.10.0")
+
+    assert output_of(clone, "git rev-parse HEAD") == commits["0.10.0"]
+
+
+@pytest.mark.slow
+def test_checkout_warns_of_uncommitted_changes(tmp_path, commits):
+    command = "deploy/releases.sh checkout 0.10.0"
+
+    assert not run(tmp_path / "clone", command).stderr
+    assert "uncommitted" in run(tmp_path / "clone", f"echo >> Makefile && {command}").stderr
 
 
 def test_changelog_names_the_commit_of_every_earlier_release():
