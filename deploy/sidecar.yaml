@@ -10,7 +10,7 @@ spec:
       image: kv-store
       imagePullPolicy: IfNotPresent
       restartPolicy: Always  # this makes it a sidecar: it starts before the application, and stops after it
-      # For PHP, or for over a thousand connections, add --pool to this list.
+      # For many threads or PHP, add --pool to this list.
       command: [kv-proxy, --http-port=8378, --http-host=$(POD_IP)]
       env:
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}

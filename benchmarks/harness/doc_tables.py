@@ -334,7 +334,7 @@ LARGE_DATA_TITLES: Final = {
     "hang": "the primary hangs, and is replaced",
     "full-sync": "a wiped node copies the data",
     **{name: OPERATION_TITLES[name] for name in ("backup", "scheduled-backup", "replica")},
-    **{name: OPERATION_TITLES[name] for name in ("restart", "expiry", "flush")},
+    **{name: OPERATION_TITLES[name] for name in ("restart", "flush")},
 }
 
 
@@ -562,7 +562,7 @@ def site_headline(figures: Figures) -> str:
     connections = figures["load"]["processes"] * figures["load"]["threads"]
     return (
         f"For [a site with TLS](docs/BENCHMARKS.md#a-site) and {connections} connections, the longest "
-        f"wait in a kill or a hang was {worst('kv-proxy')}, behind `kv-proxy`.\n"
+        f"wait in any kill or hang was {worst('kv-proxy')}, behind `kv-proxy`.\n"
         f"For Redis with Sentinel it was {worst('redis')}."
     )
 
@@ -841,10 +841,12 @@ def _time_cell(seconds: Mapping[str, Sequence[float | None]], system: str) -> st
 def application_ratios_table(figures: Figures) -> str:
     """Format the time relative to Redis of each application's best and worst job at any node.
 
-    This divides the median times, so that it agrees with the README's ``job_rates_table``.
+    The jobs that the README shows are left out.
     """
     ratios: dict[str, dict[str, list[float]]] = {}
     for run in figures["runs"]:
+        if (run["application"], run["job"].partition(": ")[2]) in README_JOBS:
+            continue
         redis_s, *nodes_s = (
             statistics.median(run["seconds"][name]) for name in ("redis", "primary", "secondary")
         )

@@ -47,7 +47,7 @@ _EPILOG: Final = """\
 examples:
   kv-proxy --endpoints a:6379,b:6379,c:6379      the application uses redis://127.0.0.1
   kv-proxy --endpoints 127.0.0.1 --port 7379     beside a cluster on this machine
-  kv-proxy --endpoints a,b,c --pool              for TLS, many threads, or PHP
+  kv-proxy --endpoints a,b,c --pool              for many threads, or PHP
   kv-proxy --endpoints a,b,c --tls-ca ca.pem --port 0 --unix-socket /run/kv/proxy.sock
 
 The proxy has no password: the application logs in as it would at a node.
