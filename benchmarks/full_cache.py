@@ -6,7 +6,8 @@
 A cache holds about 300,000 keys of 500 bytes. For each policy, 50 connections send ``SET`` of new
 keys, in turn to a cache at its memory limit and to one without a limit. Under ``allkeys-lru`` they
 also send a mix of nine reads to one write, use pipelines of 16, and talk to a secondary. The client
-of the mix is written in Python, and limits Redis' rate.
+of the mix is written in Python, and limits Redis' rate. Each run begins on an idle machine, so the
+background work that outlasts a run is not timed.
 
 In ``expiry``, 100,000 keys expire at once. In ``halving``, the limit is halved. Each happens beside
 a client that writes 100 times a second, and again beside 50 that saturate the primary.
@@ -25,6 +26,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import psutil
 import redis
 
 from benchmarks.harness.report import (
@@ -54,7 +56,7 @@ EXPIRING_KEYS: Final = 100_000
 VALUE: Final = "x" * 500
 CONNECTIONS: Final = 50
 REQUESTS: Final = 60_000  # in one run without pipelines, so that five runs replace the whole cache
-REST_S: Final = 1.5  # after a run, for the saves that it has caused
+EXPIRY_LEAD_S: Final = 12  # The expiring keys must all be written in this time.
 LIMITS: Final = {"kv": 256 << 20, "redis": 180 << 20}  # Each holds about KEYS keys.
 
 
@@ -75,6 +77,11 @@ LOADS: Final = {
     "allkeys-lfu": [Load()],
     "volatile-lru": [Load()],
 }
+
+
+def wait_until_idle() -> None:
+    """Let saves, compactions and defragmentations end, so that they slow no other cache's run."""
+    wait_until(lambda: psutil.cpu_percent(interval=1) < 15, "an idle machine")
 
 
 class Cache:
@@ -160,14 +167,14 @@ class Cache:
             rate = run_redis_benchmark(
                 port, args, CONNECTIONS, count, 10**9, pipeline=load.pipeline
             ).rps
-        time.sleep(REST_S)
+        wait_until_idle()
         return rate
 
     def begin_expiry(self) -> Callable[[], bool]:
         """Return when the keys expire, with a function that says whether all of them are freed."""
         self.fill("allkeys-lru")
         self.set_limit(0)
-        at_s, total = time.time() + 6, self.count("expired_keys") + EXPIRING_KEYS
+        at_s, total = time.time() + EXPIRY_LEAD_S, self.count("expired_keys") + EXPIRING_KEYS
         self.send(EXPIRING_KEYS, 50, lambda: self._write("PXAT", f"{1000 * at_s:.0f}"))
         if time.time() > at_s:
             raise LoadError("the keys expired before all were written: the machine is too busy")
@@ -176,7 +183,7 @@ class Cache:
 
     def begin_halving(self) -> Callable[[], bool]:
         self.fill("allkeys-lru")
-        time.sleep(2 * REST_S)
+        wait_until_idle()
         self.set_limit(0.5)
         return self.fits
 
@@ -230,7 +237,7 @@ def measure_load(policy: str, load: Load, trees: list[Path | None], runs: int) -
         for full, roomy in pairs.values():
             full.fill(policy)
             roomy.load_without_limit(policy)
-        time.sleep(2 * REST_S)
+        wait_until_idle()
         for _, tree in itertools.product(range(runs), trees):
             full_rps, room_rps = (cache.measure_rate(load) for cache in pairs[tree])
             rates = {"room_rps": room_rps, "full_rps": full_rps, "ratio": full_rps / room_rps}
@@ -247,6 +254,7 @@ def measure(name: str, trees: list[Path | None], runs: int) -> Iterator[Run]:
     with ExitStack() as stack:
         caches = {tree: stack.enter_context(start_cache(tree)) for tree in trees}
         for _, tree in itertools.product(range(runs), trees):
+            wait_until_idle()
             yield tree, Load(), caches[tree].measure_cleanup(CLEANUPS[name])
 
 
