@@ -320,9 +320,11 @@ class KeyTable:
 
     def count_new_keys(self, names: Sequence[bytes]) -> None:
         """Call ``count_new_key`` for each of these keys, or do its work faster."""
-        unusual = names if self._scan_order is not None else names[-1:]
-        self.count += len(names) - len(unusual)
-        for key in unusual:
+        # Only the SCAN cache needs to see each key. Without it, one call for the last key is enough
+        # to split a table that has grown too large.
+        counted_singly = names if self._scan_order is not None else names[-1:]
+        self.count += len(names) - len(counted_singly)
+        for key in counted_singly:
             self.count_new_key(key)
 
     def pop(self, key: bytes) -> Row:
