@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Mapping
+from statistics import median
 from typing import Final
 
 from benchmarks.harness.command_tables import Figures, Table
@@ -27,19 +27,40 @@ def _title(run: Mapping[str, object]) -> str:
     return f"{run['name']}: {run['kind']}{', pipelined' * (run['pipeline'] != 1)}{where}"
 
 
-def cache_medians(figures: Figures, shown: tuple[str, ...] = tuple(_FIGURES)) -> Table:
-    """Return the medians of the figures ``shown``, with a column for each system."""
+def _group_runs(figures: Figures) -> dict[tuple[str, str], dict[str, list[float]]]:
+    """Return each system's values, by the title of the load and the name of the figure."""
     values: dict[tuple[str, str], dict[str, list[float]]] = {}
     for run in figures["runs"]:
-        for name in (name for name in shown if name in run["figures"]):
-            row = values.setdefault((_title(run), name), {})
-            row.setdefault(run["system"], []).append(run["figures"][name])
-    systems = [*dict.fromkeys(run["system"] for run in figures["runs"])]
-    rows = []
-    for (load, name), row in values.items():
+        for name, value in run["figures"].items():
+            values.setdefault((_title(run), name), {}).setdefault(run["system"], []).append(value)
+    return values
+
+
+def _systems(figures: Figures) -> list[str]:
+    return [*dict.fromkeys(run["system"] for run in figures["runs"])]
+
+
+def cache_medians(figures: Figures) -> Table:
+    """Return the median of every figure, with a column for each system."""
+    systems, rows = _systems(figures), []
+    for (load, name), row in _group_runs(figures).items():
         title, spec = _FIGURES[name]
-        cells = (
-            format(statistics.median(row[each]), spec) if each in row else "" for each in systems
-        )
+        cells = (format(median(row[each]), spec) if each in row else "" for each in systems)
         rows.append([load, title, *cells])
     return ["load", "figure", *systems], rows
+
+
+def cache_summary(figures: Figures) -> Table:
+    """Return the manual's table: the rates at the primary, and the times of the cleanups."""
+    values, systems, rows = _group_runs(figures), _systems(figures), []
+    for (load, name), row in values.items():
+        if name == "full_rps" and "secondary" not in load:
+            ratios = values[load, "ratio"]
+            cells = (
+                f"{median(row[each]):,.0f}/s ({median(ratios[each]):.2f}, {min(ratios[each]):.2f})"
+                for each in systems
+            )
+            rows.append([load, *cells])
+        elif name == "took_s":
+            rows.append([load, *(f"{median(row[each]):.1f} s" for each in systems)])
+    return ["", *systems], rows

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.harness.cache_tables import cache_medians
+from benchmarks.harness.cache_tables import cache_medians, cache_summary
 from benchmarks.harness.command_tables import command_capacity, command_costs, cost_ratios_summary
 from benchmarks.harness.latency_tables import round_trips, slow_disk_rates
 from benchmarks.harness.library_tables import (
@@ -562,7 +562,7 @@ def site_headline(figures: Figures) -> str:
     connections = figures["load"]["processes"] * figures["load"]["threads"]
     return (
         f"For [a site with TLS](docs/BENCHMARKS.md#a-site) and {connections} connections, the longest "
-        f"wait in any kill or hang was {worst('kv-proxy')}, behind `kv-proxy`.\n"
+        f"wait in a kill or a hang was {worst('kv-proxy')}, behind `kv-proxy`.\n"
         f"For Redis with Sentinel it was {worst('redis')}."
     )
 
@@ -1028,6 +1028,7 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "proxy": ("proxy", proxy_ratios_table),
     "operations": ("operations", operation_waits_table),
     "site": ("site", site_summary),
+    "full_cache": ("full_cache", lambda figures: markdown_table(*cache_summary(figures))),
     # The README has the table of this run, so the manual shows only its method.
     "failures_method": ("redis_clients", lambda _: ""),
 }

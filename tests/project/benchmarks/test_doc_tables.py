@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from benchmarks.harness.cache_tables import cache_summary
 from benchmarks.harness.doc_tables import (
     PAGE_TABLES,
     README_JOBS,
@@ -67,11 +68,28 @@ def test_readme_shows_the_sites_worst_kill_or_hang_beside_that_of_redis() -> Non
     assert "2.0 s, with 0 errors, behind `kv-proxy`" in text and "20.0 s, with 900 errors" in text
 
 
-def test_applications_are_compared_by_their_median_times_as_in_the_readme() -> None:
+def test_applications_are_compared_by_their_median_times() -> None:
     seconds = {"redis": [1, 2, 4], "primary": [9, 4, 8], "secondary": [6, 6, 6]}
     runs = [{"application": "Celery", "job": "a chord", "seconds": seconds}]
 
     assert _cells(application_ratios_table({"runs": runs}), "a chord") == ["4.0", "3.0"]
+
+
+def test_table_of_applications_does_not_repeat_the_jobs_of_the_readme() -> None:
+    table = application_ratios_table(load_results("applications"))
+
+    assert not [job for _, job in README_JOBS if job in table]
+
+
+def test_summary_of_a_full_cache_has_the_median_rate_ratio_and_time() -> None:
+    run = {"system": "A", "name": "lru", "kind": "SET", "pipeline": 1, "node": "primary"}
+    runs = [run | {"figures": {"full_rps": n, "ratio": n / 1e4}} for n in (1000, 9000, 2000)]
+    runs.append(run | {"name": "expiry", "figures": {"took_s": 3}})
+
+    assert cache_summary({"runs": runs})[1] == [
+        ["lru: SET", "2,000/s (0.20, 0.10)"],
+        ["expiry", "3.0 s"],
+    ]
 
 
 def test_table_of_typical_commands_also_has_the_best_and_the_worst() -> None:
