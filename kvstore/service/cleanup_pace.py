@@ -4,12 +4,11 @@ The cron deletes a backlog in *steps*, each of which is one batch of log entries
 at each of its ten runs a second, so that the backlog ends beside any load.
 
 Rule 1: a step keeps the node busy for about STEP_S, and so a client waits no longer for it. Its
-number of keys follows from the time that the last step took. The clients' work during that step
-counts too, so steps shrink beside busy clients.
-Rule 2: the next step follows at once only while the node has lately been idle for as long as it was
-busy. So the cleanup gets no extra time once clients take half of it.
-Rule 3: while a voter lags, steps are as small as they can be, and none follows at once. The primary
-learns of that lag at its next heartbeat.
+number of keys follows from the time that the last step took.
+Rule 2: a step has that size, and the next follows at once, only while the node has lately been idle
+for as long as it was busy. Once clients take half of its time, steps are as small as they can be.
+Rule 3: while a voter lags, steps are as small too, and none follows at once. The primary learns of
+that lag at its next heartbeat.
 
 Keys that clients keep adding are not backlog, and are deleted on top of each step. While writes
 hold the memory over its limit, steps follow at once, despite rules 2 and 3
@@ -41,7 +40,7 @@ class CleanupPace:
     def begin_step(self) -> int:
         """Return how many keys of the backlog this step may delete."""
         self._take_busy_s()
-        return self._keys_count
+        return self._keys_count if self._credit_s > 0 else STEP_KEYS_MIN
 
     def end_step(self, keys_count: int, *, has_lagging_follower: bool) -> bool:
         """Record that a step of this many keys is applied. Return whether the next may follow now."""

@@ -85,6 +85,20 @@ def test_cleanup_takes_one_small_step_a_run_beside_busy_clients(node, server, cl
 
 
 @pytest.mark.parametrize("kind", ["expiry", "eviction"])
+def test_cleanup_takes_the_smallest_steps_beside_clients_that_wait_during_a_step(
+    node, server, client, clock, kind
+):
+    make_backlog(kind, client, clock)
+    run_cron(node, server, lambda _: work(node, clock, 60))
+    counts = []
+    for _ in range(4):
+        work(node, clock, busy_s=0.07, idle_s=0.03)
+        counts += run_cron(node, server)
+
+    assert counts == [STEP_KEYS_MIN] * 4
+
+
+@pytest.mark.parametrize("kind", ["expiry", "eviction"])
 def test_cleanup_takes_one_small_step_a_run_while_a_follower_lags(
     node, server, client, clock, monkeypatch, kind
 ):
