@@ -1028,7 +1028,6 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "proxy": ("proxy", proxy_ratios_table),
     "operations": ("operations", operation_waits_table),
     "site": ("site", site_summary),
-    "full_cache": ("full_cache", lambda figures: markdown_table(*cache_summary(figures))),
     # The README has the table of this run, so the manual shows only its method.
     "failures_method": ("redis_clients", lambda _: ""),
 }
@@ -1048,6 +1047,7 @@ def describe_machine(figures: Figures) -> str:
 def render_tables() -> dict[str, str]:
     """Return the text of each table, by the name of its marker in the pages."""
     compare, costs = load_results("compare"), load_results("command_costs")
+    cache = load_results("full_cache")
     found = {
         "speed": f"{job_rates_table(load_results('applications'))}\n\n{commands_summary(compare, costs)}",
         "failures": failovers_table(
@@ -1059,6 +1059,7 @@ def render_tables() -> dict[str, str]:
         "memory": memory_summary(load_results("large_data")),
         "connections": connections_summary(load_results("connections"), has_idle=False),
         "recovery": recovery_summary(load_results("recovery")),
+        "full_cache": f"{markdown_table(*cache_summary(cache))}\n\n{cache['note']}",
         "size": size_summary(load_results("connections"), load_results("large_data")),
         "machine": describe_machine(compare),
     }
