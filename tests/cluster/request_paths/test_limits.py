@@ -64,6 +64,10 @@ def test_batched_setrange_commands_are_refused_once_maxmemory_is_reached(
         request_path.execute_all([("SETRANGE", key, "10000000", "x") for key in keys])
 
     assert nodes.ask("DEL", *keys) == 2
+    # For ten seconds after a refusal, a cache evicts extra keys so that a retry will fit. A
+    # successful retry ends that, or else it would empty the cache of a later test.
+    assert nodes.ask("SETRANGE", keys[0], "10000000", "x") == 10_000_001
+    nodes.ask("DEL", keys[0])
 
 
 def test_key_that_is_too_long_is_refused(nodes: Nodes, request_path: BasicPath) -> None:
