@@ -309,7 +309,10 @@ def operation_waits_table(figures: Figures) -> str:
         rows.append([title, *waits, _operation_remarks(ours)])
     table = markdown_table(["longest wait, ms", "KV Store", "Redis", "KV Store takes"], rows)
     start = found["start", "kv"]
-    text = f"The nodes have {start['keys']:,} keys, and get {start['rate']:,} requests a second."
+    text = (
+        f"The nodes have {start['keys']:,} keys, and get {start['rate']:,} requests a second. "
+        f"Each figure is from one run of version {figures['machine']['version']}."
+    )
     return f"{table}\n\n{textwrap.fill(text, PAGE_COLUMNS)}"
 
 
@@ -546,7 +549,7 @@ def site_summary(figures: Figures) -> str:
     text = (
         f"A small site increments counters at the primary, over TLS and with a password. It has {processes} "
         f"processes with {threads} threads each, so {processes * threads} connections, and sends {rate} "
-        "requests a second in all."
+        f"requests a second in all. Each figure is from one run of version {figures['machine']['version']}."
     )
     return f"{textwrap.fill(text, PAGE_COLUMNS)}\n\n{site_table(figures, has_moves=False)}"
 
@@ -1012,7 +1015,7 @@ def load_results(name: str) -> Figures:
     return figures
 
 
-# The tables that the manual shows with their method, by marker: the results, and their format.
+# The tables that name no version of their own, by marker: their results, and their format.
 PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "compare": ("compare", results_table),
     "traffic": ("traffic", traffic_ratios_table),
@@ -1026,8 +1029,6 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "slow_disk": ("slow_disk", slow_disk_page_table),
     "library_defaults": ("library_defaults", library_cures_summary),
     "proxy": ("proxy", proxy_ratios_table),
-    "operations": ("operations", operation_waits_table),
-    "site": ("site", site_summary),
     # The README has the table of this run, so the manual shows only its method.
     "failures_method": ("redis_clients", lambda _: ""),
 }
@@ -1058,7 +1059,9 @@ def render_tables() -> dict[str, str]:
         "largest_data": largest_data_table(load_results("large_data")),
         "memory": memory_summary(load_results("large_data")),
         "connections": connections_summary(load_results("connections"), has_idle=False),
+        "site": site_summary(load_results("site")),
         "recovery": recovery_summary(load_results("recovery")),
+        "operations": operation_waits_table(load_results("operations")),
         "full_cache": f"{markdown_table(*cache_summary(cache))}\n\n{cache['note']}",
         "size": size_summary(load_results("connections"), load_results("large_data")),
         "machine": describe_machine(compare),

@@ -37,6 +37,7 @@ def test_benchmark_table_computes_jobs_per_second_from_the_median_run() -> None:
 def test_website_benchmark_shows_the_worst_wait_for_each_tls_key_exchange() -> None:
     run = {"client": "kv-proxy", "fault": "kill", "tree": "", "errors": 1200, "lost": 2, "twice": 3}
     figures = {
+        "machine": {"version": "1.2.3"},
         "load": {"processes": 3, "threads": 20, "rate": 90},
         "runs": [
             run | {"tls_group": "X25519", "waits_s": {"0": 0.4, "1": 1.5}},
@@ -47,7 +48,7 @@ def test_website_benchmark_shows_the_worst_wait_for_each_tls_key_exchange() -> N
     summary = site_summary(figures)
 
     assert "so 60 connections, and sends 90 requests a second" in " ".join(summary.split())
-    assert "X25519 / P-384" in summary
+    assert "1.2.3" in summary and "X25519 / P-384" in summary
     assert _cells(summary, "is killed")[1:] == ["1.5 s / 3.0 s", "1,200 / 7", "2 / 2", "3 / 3"]
 
 
@@ -130,7 +131,7 @@ def test_recovery_benchmark_relates_the_processor_time_with_the_pool_to_that_wit
     assert _cells(summary, "visits")[1:] == ["3.00 (1.50 times)", "2.00"]
 
 
-def test_all_published_benchmarks_come_from_one_version_and_machine() -> None:
+def test_tables_that_name_no_version_come_from_one_version_and_machine() -> None:
     names = {name for name, _ in PAGE_TABLES.values()}
     machines = (load_results(name)["machine"] for name in names)
 
