@@ -70,6 +70,21 @@ def connect(server: TCPServer, node: PromptNode) -> Iterator[Connect]:
         client.close()
 
 
+def hold_next_results(server: TCPServer, action: Callable[[Any, Any], object]) -> None:
+    """Call ``action(worker, batch)`` once, just before the scheduler takes a script's results.
+
+    For the scheduler, the script still runs during that call, however fast the machine is.
+    """
+    scheduler = server.service.scripts
+
+    def on_results(worker: Any, batch: Any, results: Any) -> None:
+        del scheduler._on_results
+        action(worker, batch)
+        scheduler._on_results(worker, batch, results)
+
+    scheduler._on_results = on_results
+
+
 def test_error_for_a_module_command_in_a_script_refers_to_the_manual(connect: Connect) -> None:
     with pytest.raises(redis.exceptions.ResponseError, match=r"Unknown Redis .*What is missing"):
         connect().eval("return redis.call('JSON.GET', 'k')", 0)
@@ -292,13 +307,15 @@ def test_queued_scripts_share_a_log_entry(
     client = connect()
     client.eval(INCREMENT, 1, "n")
     entries = len(node.entries)
-    slow = connect()
+    others = []
 
-    with ThreadPoolExecutor(9) as threads:
-        first = threads.submit(slow.eval, "for i = 1, 2e7 do end " + INCREMENT, 1, "n")
-        eventually(lambda: server.service.scripts.gate.is_closed, "the slow script runs")
-        others = [threads.submit(connect().eval, INCREMENT, 1, "n") for _ in range(8)]
-        replies = [future.result() for future in (first, *others)]
+    def queue_others(*_: object) -> None:
+        others.extend(threads.submit(connect().eval, INCREMENT, 1, "n") for _ in range(8))
+        eventually(lambda: len(server.service.scripts._queue) == 8, "the others wait")
+
+    hold_next_results(server, queue_others)
+    with ThreadPoolExecutor(8) as threads:
+        replies = [client.eval(INCREMENT, 1, "n"), *(future.result() for future in others)]
 
     assert sorted(replies) == list(range(2, 11))
     assert len(node.entries) - entries < 9
@@ -347,21 +364,21 @@ def test_script_that_finishes_during_script_kill_has_no_effect(
 ) -> None:
     """The fake kill lets the script finish, as if its results were already in flight."""
 
-    was_killed, on_long_batch = threading.Event(), server.service.scripts._on_long_batch
+    was_killed = threading.Event()
 
     def kill_too_late(process: script_process.ScriptWorker, why: str) -> None:
         process._kill_reason = why
         was_killed.set()
 
-    def stay_busy(*args: Any) -> None:
-        on_long_batch(*args)
+    def stay_busy(worker: Any, batch: Any) -> None:
+        server.service.scripts._on_long_batch(worker, batch, 0.1)
         was_killed.wait(WAIT_TIMEOUT_S)
 
     client = connect()
     monkeypatch.setattr(script_process.ScriptWorker, "kill", kill_too_late)
-    monkeypatch.setattr(server.service.scripts, "_on_long_batch", stay_busy)
+    hold_next_results(server, stay_busy)
     with ThreadPoolExecutor(1) as threads:
-        slow = threads.submit(connect().eval, "for i = 1, 4e7 do end " + INCREMENT, 1, "n")
+        slow = threads.submit(connect().eval, INCREMENT, 1, "n")
         eventually(lambda: server.service.scripts._is_busy, "it takes long")
         assert client.script_kill()
         with pytest.raises(redis.ResponseError, match=r"killed by user .* Nothing of it was done"):
@@ -1097,15 +1114,17 @@ def test_script_reruns_after_a_conflicting_concurrent_write(
     """The script runs twice, but its calls must count only once in the statistics."""
     client, other = connect(), connect()
     client.set("n", 0)
-    code = READ_THEN_WRITE.replace("redis.call('SET'", "for i = 1, 3e7 do end redis.call('SET'")
+    counts = []
 
-    with ThreadPoolExecutor(1) as threads:
-        slow = threads.submit(client.eval, code, 1, "n")
-        eventually(lambda: server.service.scripts._is_busy, "it has read, and takes long")
+    def write_meanwhile(worker: Any, batch: Any) -> None:
         clock.advance(1)  # writes wait for a running script only until a timeout
-        assert other.incr("n") == 1
-        assert slow.result() == 2
+        server.service.scripts._on_long_batch(worker, batch, 0.1)
+        counts.append(other.incr("n"))
 
+    hold_next_results(server, write_meanwhile)
+
+    assert client.eval(READ_THEN_WRITE, 1, "n") == 2
+    assert counts == [1]
     assert client.info("commandstats")["cmdstat_get"]["calls"] == 1
     assert client.get("n") == b"2"
 
