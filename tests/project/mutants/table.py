@@ -87,7 +87,7 @@ MUTANTS: Final = (
         "kvstore/connections/connection.py",
         "following\n            self._mark_active()\n",
         "following\n",
-        "tests/kvstore/connections/test_client_timeouts.py::test_idle_timeout_applies_again_after_a_blocking_pop",
+        "tests/kvstore/connections/test_client_timeouts.py::test_activity_report_shows_the_new_name_of_a_renamed_client",
     ),
     Mutant(
         "idle-client-is-not-queued",
