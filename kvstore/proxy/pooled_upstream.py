@@ -33,11 +33,10 @@ from typing import Final, cast
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import BLOCKING, Request, pack, waits_for_data
-from kvstore.failover.errors import DeadConnectionError, GaveUpError, LinkError, ReplyError
+from kvstore.failover.errors import GaveUpError, LinkError, ReplyError
 from kvstore.failover.nodes import member_id_of
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import ACK, Pop
-from kvstore.failover.silence import Silence
 from kvstore.protocol.limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.proxy.greeting import greeting_request, parse_greeting
 from kvstore.proxy.pool_group import Borrower, Group
@@ -610,14 +609,6 @@ class PooledUpstream(Upstream):
         if self._holder_in is not None:
             self._holder_in.offers.pop(self, None)
         super().on_link_lost(failure)
-
-    def _on_closed_on_purpose(self, answer: Silence) -> None:
-        # The node has found the connection idle just as this client began to use it. The idle time
-        # was not this client's, so it goes on with another connection.
-        if answer.is_closed_as_idle and self.session.awaits_reply:
-            self._on_failure(DeadConnectionError("the borrowed connection had timed out"))
-        else:
-            super()._on_closed_on_purpose(answer)
 
     def close(self) -> list[Pop]:
         self._stop_waiting()

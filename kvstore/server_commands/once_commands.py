@@ -53,7 +53,7 @@ PROXY returns a list with these items. Nodes before version 0.13.0 leave out the
 
 On a connection that has sent ONCE PROXY, the node describes itself as a standalone master. If the
 node later closes that connection on purpose, PROBE returns CLOSED for it, or IDLE if the reason was
-the setting ``timeout``. A proxy's pool may have just lent such a connection to a new client.
+the setting ``timeout``. The proxy then keeps a client that is waiting for a reply.
 
 If PROXY gives the client's address, the node shows that address in place of the proxy's. The
 connection then counts as remote and without a certificate, even if the proxy is local or has one.

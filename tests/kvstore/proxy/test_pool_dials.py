@@ -466,6 +466,27 @@ def test_idle_timeout_does_not_count_the_wait_for_a_reply(site):
     assert app.ask("INCR n") == 2
 
 
+@pytest.mark.parametrize("has_pool", [False, True])
+@simulated
+def test_idle_timeout_never_closes_a_client_whose_request_the_proxy_holds(stack, has_pool):
+    """One client cancels an abandoned write for all, and must wait for the old primary's lease.
+
+    Meanwhile the new primary sees nothing on the connections of the other clients.
+    """
+    site = Site(stack, "--read-mode=lease", has_pool=has_pool)
+    leaver = site.connect("CONFIG SET timeout 1")
+
+    with site.primary.frozen():
+        leaver.send("INCR abandoned")
+        time.sleep(1.5)
+        leaver.sock.close()
+        apps = [site.connect("SELECT 1") for _ in range(3)]
+        for app in apps:
+            app.send("INCR n")
+
+        assert {app.read() for app in apps} == {1, 2, 3}
+
+
 @simulated
 def test_node_tells_a_proxy_whether_it_has_closed_a_connection_for_being_idle(site):
     idle, killed = site.connect_to(site.primary), site.connect_to(site.primary)

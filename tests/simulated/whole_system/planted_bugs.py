@@ -15,7 +15,7 @@ PLANTED_BUGS = (
     Mutant(
         "borrower-is-closed-as-idle",
         "a new client is closed because the connection that it has borrowed had been idle",
-        "kvstore/proxy/pooled_upstream.py",
+        "kvstore/proxy/upstream.py",
         "        if answer.is_closed_as_idle and self.session.awaits_reply:\n",
         "        if False:\n",
     ),
