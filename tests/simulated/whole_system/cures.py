@@ -43,6 +43,7 @@ class Operator:
         self._site, self._cluster = site, site.cluster
         self._problems: list[dict] = []
         self._acted_s = 0.0
+        self._enlarged: set[Node] = set()
         # For each problem code: words that its printed advice must have, and the action to take.
         self._cures: dict[str, tuple[str, Callable[[dict], None]]] = {
             "NODE_DOWN": ("start it", self._start_named_nodes),
@@ -64,6 +65,7 @@ class Operator:
     def recover(self, name_unserved: Callable[[], str], ignored: tuple[str, ...]) -> None:
         """Follow the printed advice until all workloads are served and only ``ignored`` remain."""
         began_s = self._acted_s = history.now_s
+        self._enlarged.clear()
         while True:
             self._follow_cures(ignored)
             unserved = name_unserved()
@@ -143,6 +145,10 @@ class Operator:
         if node.is_running:
             node.stop(may_fail=True)
         shutil.rmtree(node.data_dir, ignore_errors=True)
+        if self._site.founding_release == "0.9.0":
+            # The id of a cluster that 0.9.0 has restored does not name its backup. So a node that
+            # still has this flag waits, and asks to be started without it.
+            node.flags = [flag for flag in node.flags if not flag.startswith("--restore-from")]
         node.start()
 
     def _rebuild_named_nodes(self, problem: dict) -> None:
@@ -179,8 +185,10 @@ class Operator:
         self._double_disks([each for each in self._cluster.nodes if each.name in problem["nodes"]])
 
     def _double_disks(self, nodes: list[Node]) -> None:
+        """Double these nodes' disks, each at most once in a recovery."""
         for node in nodes:
-            if node.disk.size_bytes == self._cluster.disk_bytes:
+            if node not in self._enlarged:
+                self._enlarged.add(node)
                 self._act(f"doubles the disk of {node}")
                 node.disk.resize(2 * node.disk.size_bytes)
 

@@ -100,7 +100,7 @@ class StatusMonitor:
             return [each for each in times_s if since_s < each <= history.now_s]
 
         times_s = poll_until(list_times_s, since_s + age_s_max - history.now_s, 1) or []
-        codes = {each["code"] for node in cluster.data_nodes for each in node.status()["problems"]}
+        codes = self._list_problem_codes()
         if history.now_s - max(times_s, default=-math.inf) > age_s_max:
             history.fail("backups", f"those of {times_s} s are old; the problems: {sorted(codes)}")
         elif "LOG_ARCHIVE_SHORT" not in codes:
@@ -109,6 +109,10 @@ class StatusMonitor:
             time.sleep(max(0.0, moment_s + 1 - history.now_s))
             self._write_clock(cluster.primary())
             self._check_restore(moment_s)
+
+    def _list_problem_codes(self) -> set[str]:
+        nodes = self._site.cluster.data_nodes
+        return {each["code"] for node in nodes for each in node.status()["problems"]}
 
     def _check_restore(self, moment_s: float) -> None:
         """Restore ``CLOCK_KEY`` to ``moment_s``, and check that it has just the earlier writes."""
@@ -122,6 +126,11 @@ class StatusMonitor:
         directories = ",".join(str(path) for path in sources if path.exists())
         result = cluster.run_tool("restore", "--at", at, "--keys", CLOCK_KEY, "--from", directories)
         if result.status:
+            # The nodes may have deleted that part of the log only a moment ago.
+            if poll_until(
+                lambda: "LOG_ARCHIVE_SHORT" in self._list_problem_codes(), UNNOTICED_S_MAX, 0.5
+            ):
+                return
             text = (
                 " ".join(result.output.split())
                 + f" (disks of {self._site.setup.disk_bytes >> 20} MiB)"

@@ -21,7 +21,6 @@ from tests.simulated.whole_system.faults.strike import Strike
 from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.kernel.network import network
 from tests.simulated.whole_system.kernel.processes import Program
-from tests.simulated.whole_system.limits import SILENT_FAILOVER_S, Limit
 from tests.simulated.whole_system.setups import MIB, MODEST_DISK_BYTES
 from tests.simulated.whole_system.site import Site
 
@@ -262,11 +261,10 @@ def briefly_filled_disk(strike: Strike):
 
 @harmless_event(2, lasts_s=(1.0,), needs=has_peers)
 def network_blip(strike: Strike):
-    """Drop a node's packets briefly. Requests may be delayed, but none may fail."""
+    """Drop a node's packets briefly. That may cause a failover, but no other harm."""
     node = strike.pick_victim()
     strike.site.hurry_clients()
     strike.tell(f"the link of {node} drops all packets for {BLIP_S:g} s")
-    excuse = strike.excuse(Limit.FAILOVER, strike.reach_users_of(node), wait_s=SILENT_FAILOVER_S)
-    excuse.end(after_s=BLIP_S + SILENT_FAILOVER_S)
+    strike.excuse_blip(node, BLIP_S)
     network.cut_briefly(node.machine, BLIP_S)
     yield

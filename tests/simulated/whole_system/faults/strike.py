@@ -134,6 +134,11 @@ class Strike:
                 self.incident.has_repeated_silence |= node is self.primary
         self.incident.silent_since_s[node] = history.now_s
 
+    def excuse_blip(self, node: Node, lasts_s: float) -> None:
+        """Allow only the effects of the failover that a node's brief silence may cause."""
+        for excuse in self._excuse_failover(self.reach_users_of(node), SILENT_FAILOVER_S):
+            excuse.end(after_s=lasts_s + SILENT_FAILOVER_S)
+
     def excuse_bad_disk(self, node: Node) -> None:
         self.excuse_silence(node)
         self._excuse_sickness(self.reach_users_of(node), SICK_NODE_FOUND_S)
@@ -203,17 +208,20 @@ class Strike:
             self.excuse(Limit.MOVE, can_move, Harm.CLOSE)
         self._count_failure(node)
 
-    def _excuse_failover(self, reaches: Reach, wait_s: float) -> None:
-        self.excuse(Limit.FAILOVER, reaches, wait_s=wait_s)
+    def _excuse_failover(self, reaches: Reach, wait_s: float) -> list[Excuse]:
+        excuses = [self.excuse(Limit.FAILOVER, reaches, wait_s=wait_s)]
         # With ``--secondaries refuse``, a primary that steps down closes its connections.
         if self.site.setup.has("--secondaries"):
-            self.excuse(Limit.REDIRECT, reaches, Harm.CLOSE)
-            self.excuse(
-                Limit.REDIRECT,
-                lambda c: is_plain(c) and reaches(c),
-                Harm.ERROR,
-                errors=_LOST_PRIMARY_ERRORS,
+            excuses += (
+                self.excuse(Limit.REDIRECT, reaches, Harm.CLOSE),
+                self.excuse(
+                    Limit.REDIRECT,
+                    lambda c: is_plain(c) and reaches(c),
+                    Harm.ERROR,
+                    errors=_LOST_PRIMARY_ERRORS,
+                ),
             )
+        return excuses
 
     def _excuse_sickness(self, reaches: Reach, found_s: float) -> None:
         is_never_found = self.site.setup.has("--early-failover=no")
