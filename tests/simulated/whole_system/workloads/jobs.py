@@ -101,8 +101,9 @@ class Jobs(Workload):
         setup = self.site.setup
         commit_s = setup.sync_s + 3 * setup.delay_s + 0.0005 * setup.slowdown
         while self.think():
-            began_s = history.now_s
             with suppress(OSError), client.connect_bare() as connection:
+                # The wait begins only now, because TCP's backoff can delay a connect for seconds.
+                began_s = history.now_s
                 connection.send(self._command, *args)
                 connection.sock.settimeout(
                     self.rng.uniform(0, self.rng.choice((3 * commit_s, 0.05)))
