@@ -46,11 +46,22 @@ class _MemoryListener:
         self._address = address
         # The incoming sockets, each with the host that dialled. None means that the listener is
         # closed.
-        self.backlog: SimpleQueue[tuple[socket.socket, tuple[str]] | None] = SimpleQueue()
+        self._backlog: SimpleQueue[tuple[socket.socket, tuple[str]] | None] = SimpleQueue()
         self.is_open = True
+        # Held to change ``is_open`` or to add to the backlog. Nobody would ever serve or close a
+        # connection that was queued after the listener had closed.
+        self._lock = threading.Lock()
+
+    def enqueue(self, sock: socket.socket, host: str) -> None:
+        """Queue a connection from ``host``. If the listener has shut down, close it, as TCP does."""
+        with self._lock:
+            if self.is_open:
+                self._backlog.put((sock, (host,)))
+            else:
+                sock.close()
 
     def accept(self) -> tuple[socket.socket, tuple[str]]:
-        if (caller := self.backlog.get()) is None:
+        if (caller := self._backlog.get()) is None:
             raise OSError(errno.EBADF, "the port is closed")
         return caller
 
@@ -58,12 +69,13 @@ class _MemoryListener:
         return self._address
 
     def shutdown(self, how: int, /) -> None:
-        self.is_open = False
-        self.backlog.put(None)
+        with self._lock:
+            self.is_open = False
+            self._backlog.put(None)
 
     def close(self) -> None:
-        while not self.backlog.empty():
-            if caller := self.backlog.get():
+        while not self._backlog.empty():
+            if caller := self._backlog.get():
                 caller[0].close()
 
 
@@ -112,7 +124,7 @@ class Network:
                 raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
             near, far = socket.socketpair()
             self._connections.setdefault(pair, WeakSet()).update((near, far))
-            port.backlog.put((far, (host,)))
+            port.enqueue(far, host)
             return near
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,7 +15,8 @@ from raft.core.consensus import RaftCore
 from raft.core.entries import EntryKind
 from raft.core.membership import Membership
 from raft.core.messages import AppendEntries, Message
-from raft.testing import QUICK, Cluster
+from raft.testing import QUICK, Cluster, Network
+from raft.transport.sockets import is_at_eof
 from tests.raft.support.waits import eventually
 
 
@@ -180,3 +182,21 @@ def test_isolating_a_node_that_never_ran_raises_an_error(cluster: Cluster[Counte
     """If a wrong node number were ignored, a user's test would pass without any partition."""
     with pytest.raises(ValueError, match="no node 3"):
         cluster.isolate(3)
+
+
+def test_connection_ends_if_its_port_closes_during_the_dial(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If it stayed open, the caller would miss the node's restart until its handshake timed out."""
+    network, make_pair = Network(), socket.socketpair
+    port = network.listen(("b", 1))
+
+    def close_port_and_make_pair() -> tuple[socket.socket, socket.socket]:
+        port.shutdown(socket.SHUT_RDWR)
+        port.close()
+        return make_pair()
+
+    monkeypatch.setattr(socket, "socketpair", close_port_and_make_pair)
+
+    with network.dial("a", ("b", 1)) as sock:
+        assert is_at_eof(sock)
