@@ -80,6 +80,7 @@ class Outage:
         self._failures: Counter[KnownNode] = Counter()
         # How often each node refused the connection, or was declared failed by the detector.
         self._refusals: Counter[KnownNode] = Counter()
+        self._skipped_rounds: Counter[KnownNode] = Counter()
         self._elapsed_s = self._wait_s = 0.0
         self._wait_began_s = now_s()
 
@@ -103,17 +104,23 @@ class Outage:
         self._failures[node] += 1
         if is_refusal or isinstance(failure, VerdictError):
             self._refusals[node] += 1
+        # A silent node is skipped, and must not save up its turns. Otherwise, once it answers, it
+        # would get all attempts until its count had caught up, even if only ``node`` can serve.
+        rounds_min = self.rounds(node) - 1
+        for other in self._cluster.nodes:
+            self._skipped_rounds[other] += max(0, rounds_min - self.rounds(other))
 
     def rounds(self, node: KnownNode) -> int:
         """Return a weighted count of the failures at this node. The lowest count is tried next.
 
         A refusal adds 1. Two broken connections add 1, because a single break says nothing about
         the node. Four handshake timeouts add 1, because the node may just be busy with other
-        handshakes.
+        handshakes. A round in which the node was skipped adds 1 too.
         """
         refusals, timeouts = self._refusals[node], self.timeouts[node]
         breaks = self._failures[node] - refusals - timeouts
-        return refusals + breaks // _BREAKS_PER_ROUND + timeouts // _TIMEOUTS_PER_ROUND
+        failed = refusals + breaks // _BREAKS_PER_ROUND + timeouts // _TIMEOUTS_PER_ROUND
+        return failed + self._skipped_rounds[node]
 
     def is_move_to(self, node: KnownNode) -> bool:
         """Whether connecting to ``node`` is a failover from another node.

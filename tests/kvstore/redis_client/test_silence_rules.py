@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from kvstore.failover import handshakes, nodes, outage, silence
+from kvstore.failover.errors import LinkError
 from kvstore.failover.handshakes import HANDSHAKES_MAX, HANDSHAKES_MIN
 from kvstore.failover.outage import Outage
 from kvstore.failover.silence import Silence
@@ -68,6 +69,25 @@ def test_time_that_the_client_was_suspended_does_not_count_as_an_outage(clock):
         clock.time_s += took_s
 
     assert 3 <= outage.elapsed_s < 3.5
+
+
+@pytest.mark.parametrize("silent_count", [1, 2])
+def test_nodes_take_turns_again_once_the_silent_ones_answer(clock, monkeypatch, silent_count):
+    """The node that got all attempts meanwhile may be the only one that can serve now."""
+    cluster = nodes.KnownCluster([nodes.KnownNode("host", port) for port in range(3)])
+    outage, silent = Outage(cluster), cluster.nodes[:silent_count]
+    is_silent = property(lambda detector: any(detector is each.detector for each in silent))
+    monkeypatch.setattr(nodes.Detector, "is_silent", is_silent)
+
+    def try_next_node():
+        node = cluster.best_node(outage.rounds)
+        outage.add(node, LinkError("refused"), is_refusal=True)
+        return node.port
+
+    assert {try_next_node() for _ in range(100)} == {*range(silent_count, 3)}
+    silent.clear()
+
+    assert {try_next_node() for _ in range(5)} == {0, 1, 2}
 
 
 def begun(turns):
