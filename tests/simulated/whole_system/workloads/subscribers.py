@@ -84,7 +84,8 @@ class Subscribers(Workload):
 
         def may_outrun_backlog(other: Client) -> bool:
             limits = {each.limit for each in trouble.list_excuses(burst.began_s, burst.ended_s)}
-            return Limit.MOVE in limits and other in self._newest and can_move(other)
+            # All channels share one backlog, so the burst also hits other workloads' subscribers.
+            return Limit.MOVE in limits and other is not client and can_move(other)
 
         is_too_much = 0 < BACKLOG_SHARE * setup.memory_bytes_max < size_bytes
         harms = Harm.MISSED_MESSAGE | Harm.CLOSED_SUBSCRIPTION if is_too_much else Harm.NONE
