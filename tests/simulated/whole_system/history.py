@@ -30,6 +30,7 @@ class Event(NamedTuple):
     # 0: an action of the test. 1: a client's error or an important log line. 2: anything else.
     rank: int
     is_logged: bool = False
+    pid: int = 0  # A node keeps its name when it restarts, but gets a new pid.
 
     def __str__(self) -> str:
         return f"{self.time_s:8.3f} {self.source:10} {self.text}"
@@ -74,13 +75,12 @@ class History(logging.Handler):
         self.lock = None
 
     def handle(self, record: logging.LogRecord) -> None:
-        text, source = self.format(record), _name_running_process()
-        pid = kernel.task.process.pid if kernel.task else 0
+        text, source, pid = self.format(record), _name_running_process(), _get_running_pid()
         if (match := _NEW_PRIMARY.match(text)) and self._led_terms.get(pid) != match[2]:
             self._led_terms[pid] = match[2]
             self.on_new_primary(source, match[1] == "LEADER")
         if not self._limits[pid].filter(record):
-            self.omitted_lines.append(Event(self.now_s, source, text, 2, is_logged=True))
+            self.omitted_lines.append(Event(self.now_s, source, text, 2, is_logged=True, pid=pid))
             return
         # The rate limit may have added a count of omitted lines.
         text = self.format(record)
@@ -98,7 +98,8 @@ class History(logging.Handler):
 
     def note(self, text: str, rank: int = 0, *, is_logged: bool = False) -> None:
         """Record an event of the running process."""
-        event = Event(self.now_s, _name_running_process(), short_path(text), rank, is_logged)
+        source, pid = _name_running_process(), _get_running_pid()
+        event = Event(self.now_s, source, short_path(text), rank, is_logged, pid)
         self.events.append(event)
         if self.is_printed:
             os.write(1, f"{event}\n".encode(errors="backslashreplace"))
@@ -139,6 +140,10 @@ class History(logging.Handler):
         del others[SCREEN_LINES - len(steps) :]
         lines = (str(each).partition("\n")[0] for each in sorted(steps + others))
         return [re.sub(r"\d+(\.\d+){3}", _name_machine, line)[:LINE_CHARS] for line in lines]
+
+
+def _get_running_pid() -> int:
+    return kernel.task.process.pid if kernel.task else 0
 
 
 def _name_running_process() -> str:

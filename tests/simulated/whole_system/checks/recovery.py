@@ -125,11 +125,12 @@ def check_log_rates() -> None:
     Lines that the rate limit has suppressed count too, unless a client has caused them.
     """
     unprovoked = [each for each in history.omitted_lines if " from=" not in each.text]
-    times_s: dict[tuple[str, str], list[float]] = defaultdict(list)
+    times_s: dict[tuple[str, int, str], list[float]] = defaultdict(list)
     for event in sorted([*history.events, *unprovoked]):
         if event.is_logged:
-            times_s[event.source, re.sub(r"=\S+|\d+", "", event.text)].append(event.time_s)
-    for (source, kind), its_times_s in times_s.items():
+            kind = re.sub(r"=\S+|\d+", "", event.text)
+            times_s[event.source, event.pid, kind].append(event.time_s)
+    for (source, _, kind), its_times_s in times_s.items():
         for first_s, last_s in zip(its_times_s, its_times_s[LINES_MAX:], strict=False):
             if last_s - first_s < LINES_WINDOW_S:
                 history.fail(
