@@ -85,9 +85,8 @@ class Jobs(Workload):
             self.site.active.wait()
             began_s = history.now_s
             answer = client.call(self._command, *args, may_block=True)
-            if answer.outcome is Outcome.UNKNOWN and client.route.hides_failures:
-                restores = [i for i in self.site.trouble.between(began_s) if i.name == RESTORE]
-                self._restored_pops += [(queue, i.began_s) for i in restores if began_s < i.began_s]
+            if answer.outcome is Outcome.UNKNOWN:
+                self._record_unanswered_pop(queue, client, began_s)
             if not answer.is_done:
                 time.sleep(0.5)
             elif answer.value:
@@ -108,8 +107,17 @@ class Jobs(Workload):
                 connection.sock.settimeout(
                     self.rng.uniform(0, self.rng.choice((3 * commit_s, 0.05)))
                 )
-                if not isinstance(reply := connection.read(), Error | None):
-                    self._on_job(client, reply, began_s)
+                try:
+                    if not isinstance(reply := connection.read(), Error | None):
+                        self._on_job(client, reply, began_s)
+                except TimeoutError:
+                    self._record_unanswered_pop(self._slow_queue, client, began_s)
+
+    def _record_unanswered_pop(self, queue: str, client: Client, began_s: float) -> None:
+        """Remember the pop if a restore has interrupted it, because it may have taken a job."""
+        if client.route.hides_failures:
+            restores = [i for i in self.site.trouble.between(began_s) if i.name == RESTORE]
+            self._restored_pops += [(queue, i.began_s) for i in restores if began_s < i.began_s]
 
     def _on_job(self, client: Client, reply: list | bytes, asked_s: float) -> None:
         job = reply if self._command == "BLMOVE" else reply[1]
@@ -198,7 +206,10 @@ class Jobs(Workload):
         """
         queue = job.decode().partition("/")[0]
         for own, restored_s in self._restored_pops:
-            if queue in (own, self.name) and restored_s - 1 < sent_s < restored_s:
+            # A blocked worker takes a job at once, but a job in the slow queue may be old.
+            is_slow = own == self._slow_queue
+            queues, since_s = ([own], 0.0) if is_slow else ([own, self.name], restored_s - 1)
+            if queue in queues and since_s < sent_s < restored_s:
                 self._restored_pops.remove((own, restored_s))
                 return True
         return False
