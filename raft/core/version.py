@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from typing import Final
 
-VERSION: Final = "0.14.0"
+VERSION: Final = "0.15.0"
 PROTOCOL: Final = 9
 
 FORWARDING_PROTOCOL: Final = 6
