@@ -86,7 +86,7 @@ def test_manual_explains_the_fix_for_every_problem_code(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.11.0", "0.12.0", "0.13.0"])
+@pytest.mark.parametrize("version", ["0.11.0", "0.12.0", "0.13.0", "0.14.0"])
 def test_manual_links_printed_by_earlier_releases_still_resolve(capsys, version):
     """To rename a linked heading, put ``<a id="its-old-anchor"></a>`` before it."""
     source = git("show", f"{RELEASED[version].commit}:kvstore/text/manual_links.py")

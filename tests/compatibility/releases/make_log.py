@@ -55,6 +55,28 @@ BULK_LOADED: Final = (
     *("ZUNIONSTORE d 2 ranks many", "ZINTERSTORE d 2 ranks many", "ZDIFFSTORE d 2 ranks few"),
     *("ZRANGESTORE d ranks 0 -1", "SORT many ALPHA STORE d", "RESTORE d 0 ranks"),
 )
+# What other clients may do between the WATCH and the EXEC of the key w. Semicolons separate the log
+# entries. Many of these leave the key missing, or bring its value back.
+INTERFERENCES: Final = (
+    *("SET other 1", "SET other 1; DEL other", "SET w 1", "DEL w", "SET w 1; DEL w"),
+    *("SET w 1; UNLINK w", "SET w 1; GETDEL w", "DEL w; RPUSH w a; LPOP w", "DEL w; SET w old"),
+    *("SET w 1; RENAME w other", "SET other 1; RENAME other w", "SET w 1; MOVE w 1"),
+    *("SET w 1; PEXPIREAT w 1", "SET w 1 PX 1", "SET w 1 PX 1; PURGE w", "SET w 1; EVICT w"),
+    *("DEL w; HSET w f 1; HPEXPIRE w 1 FIELDS 1 f", "DEL w; HSET w f 1; HDEL w f"),
+    *("FLUSHDB", "FLUSHALL", "SET w 1; FLUSHDB", "SET w 1; FLUSHALL", "IN 1 FLUSHDB"),
+    *("SWAPDB 0 1", "SWAPDB 0 1; SWAPDB 0 1", "SWAPDB 0 0", "SWAPDB 1 2", "SET w 1; SWAPDB 0 2"),
+)
+# Each blocking pop, with the command that fills its key.
+BLOCKING_POPS: Final = {
+    **dict.fromkeys(("BLPOP q 0", "BRPOP q 0", "BLMPOP 0 1 q LEFT COUNT 2"), "RPUSH q"),
+    **dict.fromkeys(("BLMOVE q taken LEFT RIGHT 0", "BRPOPLPUSH q taken 0"), "RPUSH q"),
+    **dict.fromkeys(("BZPOPMIN q 0", "BZMPOP 0 1 q MAX COUNT 2"), "ZADD q 1"),
+}
+# What may happen to the key q, which has a TTL of 10 ms, before its popped element is put back.
+AFTER_POP: Final = (
+    *("SET other 1", "DEL q", "FLUSHDB", "FLUSHALL", "SWAPDB 0 1", "RENAME q other", "SET q text"),
+    *("PERSIST q", "PEXPIRE q 5000", "DEL q; RPUSH q new", "; ".join(["INCR n"] * 10)),
+)
 
 
 def recorded(path: Path) -> Iterator[tuple[bytes, int]]:
@@ -262,6 +284,117 @@ def record_replies(store: Any, propose: Propose) -> None:
         propose(line.split(), envelope=Envelope(batch_tag=tag))
 
 
+def run_lines(store: Any, propose: Propose, lines: str) -> None:
+    """Apply each command as one entry. PURGE and EVICT get their key's expiry or version added."""
+    from kvstore.state.entry_payload import split_envelope
+
+    for line in lines.encode().split(b";"):
+        envelope, argv = split_envelope(line.split())
+        if argv[0] == b"PURGE":
+            argv = [*argv, b"%d" % (store.keys.expiry_of(argv[1]) or 0)]
+        elif argv[0] == b"EVICT":
+            argv = [*argv, b"%d" % version_of(store, argv[1])]
+        propose(argv, envelope=envelope)
+
+
+def version_of(store: Any, key: bytes) -> int:
+    """Return the version of a key in database 0, or 0 if the key is missing."""
+    results: list[Any] = []
+    store.read_commands([[b"VERSION", key]], store.last_stamp_ms, results, stale=True)
+    return int(results[0][0])
+
+
+def record_watches(store: Any, propose: Propose) -> None:
+    """Record a transaction after each of ``INTERFERENCES``, for a missing and an existing key."""
+    from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, BatchTag, Envelope
+    from kvstore.state.transactions import encode_exec
+
+    for lines, exists in itertools.product(INTERFERENCES, (False, True)):
+        propose([b"FLUSHALL"])
+        if exists:  # One transaction gives the key the same version in two databases.
+            sets = [(IN_DATABASE[number], [b"SET", b"w", b"old"]) for number in (0, 1)]
+            propose(encode_exec(sets))
+        watched = {(0, b"w"): version_of(store, b"w"), (3, b"never written"): 0}
+        run_lines(store, propose, lines)
+        transaction = encode_exec([(NO_ENVELOPE, [b"INCR", b"committed"])], watched)
+        propose(transaction)
+        tag = BatchTag(96, store.last_stamp_ms * 10**6, 0, 0, 0)
+        propose(transaction, envelope=Envelope(batch_tag=tag))
+        propose([b"SET", b"w", b"1"], [b"DEL", b"w"], transaction)  # All are in one entry.
+
+
+def record_script_pipelines(store: Any, propose: Propose) -> None:
+    """Record pipelines of scripts and plain writes, in which one key is written several times."""
+    from kvstore.state.entry_payload import NO_ENVELOPE
+    from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
+    from kvstore.state.transactions import ReadVersion, encode_exec
+
+    lines = b"SET p first", b"INCR n", b"SET p second", b"DEL p", b"SADD s a b c d", b"SET p last"
+    writes = [(NO_ENVELOPE, line.split()) for line in lines]
+    pipeline = NO_ENVELOPE, encode_exec(writes)
+    reply = NO_ENVELOPE, encode_script_reply(b"name", [b":1"], b"", has_written=True)
+    answer = NO_ENVELOPE, encode_script_result(b"name", [b":1"], writes)
+    forwarded = NO_ENVELOPE, encode_exec([*writes, reply])
+    for requests in ([pipeline], [pipeline, pipeline], [forwarded, pipeline], [answer, pipeline]):
+        for missed_writes in (0, 1):  # The entry is void if the scripts have missed a write.
+            propose([b"JOB", b"name", b"text"])
+            read_version = ReadVersion(store.revision - missed_writes, store.last_stamp_ms + 1)
+            propose(encode_exec(requests, read_version=read_version))
+            propose([b"SPOP", b"s"], [b"SET", b"p", b"plain"], [b"APPEND", b"p", b"!"])
+
+
+def record_undone_pops(store: Any, propose: Propose) -> None:
+    """Record blocking pops from a key with a TTL, and each way of putting their elements back."""
+    from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name
+
+    undoings = itertools.cycle(("REQUEUE", "NACK", "ACK NACK", "ACK", "UNACK"))
+    cases = itertools.product(BLOCKING_POPS.items(), AFTER_POP, ("a", "a b c"))
+    for number, ((pop, push), lines, elements) in enumerate(cases):
+        pushes = "; ".join(f"{push} {element}" for element in elements.split())
+        run_lines(store, propose, f"DEL q taken; {pushes}; PEXPIRE q 10")
+        batch = store.last_stamp_ms * 10**6
+        name = delivery_name(DeliveryOwner("member", "boot"), number) + batch_suffix(95, batch)
+        (reply,) = propose([b"DELIVER", name, *pop.encode().split()])
+        run_lines(store, propose, lines)
+        for step in next(undoings).encode().split():
+            propose(_undoing_command(step, name, batch, pop, reply))
+
+
+def _undoing_command(step: bytes, name: bytes, batch: int, pop: str, reply: Any) -> Args:
+    """Return the log command REQUEUE, UNACK, ONCE ACK or ONCE NACK for a pop of session 95."""
+    from kvstore.commands.undo_blocking_pop import undo_pop_command
+
+    if step == b"REQUEUE":
+        return [step, name]
+    if step == b"UNACK":
+        undo = undo_pop_command(pop.encode().split(), reply)
+        return [step, b"95", b"%d" % (batch + 1), b"0", b"%d" % batch, *undo]
+    return [b"ONCE", step, b"95", b"%d" % batch]
+
+
+def record_expiring_fields(store: Any, propose: Propose) -> None:
+    """Record commands on a hash of which one field, or every field, has just expired."""
+    for line, fields in itertools.product(
+        (
+            *("PURGE h", "HSET h f 3", "HSETNX h f 3", "HINCRBY h f 1", "HDEL h f", "HDEL h g"),
+            *("HPERSIST h FIELDS 1 f", "HPEXPIRE h 5000 FIELDS 2 f g", "COPY h other REPLACE"),
+            *("RENAME h other", "PEXPIRE h 5000", "DEL h"),
+        ),
+        ("1 f", "2 f g"),
+    ):
+        run_lines(store, propose, f"DEL h; HSET h f 1 g 2; HPEXPIRE h 1 FIELDS {fields}; {line}")
+        propose([b"HGETALL", b"h"], [b"INCR", b"n"], in_exec=True)
+        run_lines(store, propose, "PURGE h")
+
+
+def record_races(store: Any, propose: Propose) -> None:
+    """Record entries whose effect depends on what other clients or the clock did just before."""
+    record_watches(store, propose)
+    record_script_pipelines(store, propose)
+    record_undone_pops(store, propose)
+    record_expiring_fields(store, propose)
+
+
 def record_refusals(store: Any, propose: Propose) -> None:
     """Record entries that are refused when they are applied."""
     fill(propose)
@@ -346,6 +479,7 @@ def main(program: str, commit: str) -> None:
     apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"LEVEL", b"10", b"0.9.0"])], 1))
     propose = proposer(store, apply)
     record_upgrade(store, propose)
+    record_races(store, propose)
     record_refusals(store, propose)
     record_replies(store, propose)
     now_ms = store.last_stamp_ms

@@ -50,9 +50,9 @@ from tests.support.processes.cluster import (
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-# CI skips 0.9.0 to 0.12.0, because the data of 0.13.0 covers all that theirs does.
+# CI skips 0.9.0 to 0.13.0, because the data of 0.14.0 covers all that theirs does.
 SAMPLED_COMMITS: Final = sampled(
-    COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7", "57ca4047", "5a85b32a"}
+    COMMITS, in_ci={*COMMITS} - {"87558be4", "83ae68c7", "57ca4047", "5a85b32a", "db7e256b"}
 )
 
 

@@ -24,10 +24,11 @@ from tests.compatibility.releases.make_log import GUARDED, recorded
 
 HERE: Final = Path(__file__).parent
 LOGS: Final = sorted(HERE.glob("*.log.xz"))
-# CI skips 0.9.0 to 0.12.0, because the log of 0.13.0 has all their kinds of entries.
-REPEATED: Final = ("87558be4.log.xz", "83ae68c7.log.xz", "57ca4047.log.xz", "5a85b32a.log.xz")
+# CI skips 0.9.0 to 0.13.0, because the log of 0.14.0 has all their kinds of entries.
+REPEATED: Final = ("87558be4", "83ae68c7", "57ca4047", "5a85b32a", "db7e256b")
 SAMPLED_LOGS: Final = [
-    pytest.param(log, marks=pytest.mark.exhaustive if log.name in REPEATED else ()) for log in LOGS
+    pytest.param(log, marks=pytest.mark.exhaustive if log.name.startswith(REPEATED) else ())
+    for log in LOGS
 ]
 # The test doubles most constants, but a fill factor above 1 would change nothing.
 OTHERS: Final = {"FILL_FACTOR": 0.9, "MAP_FILL_FACTOR": 0.9}

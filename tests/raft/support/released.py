@@ -41,6 +41,7 @@ RELEASED: Final = {
     "0.11.0": Release("57ca4047", 11),
     "0.12.0": Release("5a85b32a", 11),
     "0.13.0": Release("db7e256b", 11),
+    "0.14.0": Release("879f700c", 11),
 }
 LAST_RELEASE: Final = [*RELEASED][-1]
 # The newest release whose feature level is lower than that of the last release. An upgrade from it

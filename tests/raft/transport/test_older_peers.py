@@ -107,7 +107,8 @@ def test_every_message_type_is_assigned_the_protocol_version_that_introduced_it(
 
 @pytest.mark.proof
 @pytest.mark.parametrize(
-    "version", sampled(RELEASED, in_ci={*RELEASED} - {"0.9.0", "0.10.0", "0.11.0", "0.12.0"})
+    "version",
+    sampled(RELEASED, in_ci={*RELEASED} - {"0.9.0", "0.10.0", "0.11.0", "0.12.0", "0.13.0"}),
 )
 def test_each_old_release_can_decode_the_messages_that_would_be_sent_to_it(
     tmp_path: Path, version: str
