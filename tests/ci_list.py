@@ -75,6 +75,7 @@ IN_CI: Final = {
     """,
     "G9: upgrades, restores and other routine operations lose no data": """
         cluster/test_upgrades.py
+        cluster/test_upgrade_under_transactions.py
         kvstore/manager
         project/guides/test_guides.py::test_each_step_of_the_operations_guides_prints_the_documented_output[five_machines]
         compatibility/releases
