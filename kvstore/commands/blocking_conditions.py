@@ -25,6 +25,7 @@ from kvstore.data.engine.value_types import (
     STREAM,
     ValueType,
     WrongTypeError,
+    type_name_of,
     type_of,
 )
 from kvstore.data.stream.consumer_groups import ConsumerGroup, find_group
@@ -72,7 +73,9 @@ def would_block(keys: Keyspace, argv: Argv) -> bool:
     A request that would fail does not block, so that the client gets its error at once.
     """
     if lookup(argv).group != "stream":
-        return not any(map(keys.is_alive, _source_keys(argv)))
+        # A key that has expired by this node's clock counts as data. The pop then deletes it through
+        # the log, so that it can't reappear under a primary with a slower clock.
+        return not any(key in keys for key in _source_keys(argv))
     try:
         options = parse_xread(argv)
         if options.group is not None and any(text != _NEW for _, text in options.streams):
@@ -94,6 +97,13 @@ def _source_keys(argv: Argv) -> list[bytes]:
 def destination_of(argv: Argv) -> bytes | None:
     """Return the destination list of BLMOVE or BRPOPLPUSH, and None for any other command."""
     return argv[2] if lookup(argv).name in ("BLMOVE", "BRPOPLPUSH") else None
+
+
+def has_wrong_destination(keys: Keyspace, argv: Argv) -> bool:
+    """Return whether a BLMOVE or BRPOPLPUSH would fail because its destination is not a list."""
+    destination = destination_of(argv)
+    value = None if destination is None else keys.get(destination)
+    return value is not None and type_name_of(value) != LIST.name
 
 
 def list_pop_side(argv: Argv) -> bytes:

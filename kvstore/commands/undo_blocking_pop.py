@@ -9,6 +9,7 @@ from typing import Final, cast
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
 from kvstore.commands.registry import command_name
+from kvstore.data.engine.execution_context import ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LIST, WrongTypeError
 from kvstore.protocol.replies import Argv, Double, Reply
@@ -40,23 +41,42 @@ def undo_pop_command(argv: Argv, reply: Reply) -> Argv:
     return [b"ZADD", key, b"NX", *chain(*((score.digits(), member) for member, score in pairs))]
 
 
-def requeue(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
+def keys_of_undo(undo: Argv) -> Sequence[bytes]:
+    """Return the keys of a command that ``undo_pop_command`` has built.
+
+    The last one gets the elements back. For a move, the first is the list that holds the element.
+    """
+    return undo[1:3] if undo[0] == b"LMOVE" else undo[1:2]
+
+
+def requeue(
+    undo: Argv, holder: Keyspace, target: Keyspace, expires_at: ExpiryTime | None
+) -> Iterator[tuple[int, Argv, Reply]]:
     """Put popped elements back, by executing a command that ``undo_pop_command`` has built.
 
-    Yield (command, reply) for each command that is executed. Undoing a BLMOVE or BRPOPLPUSH
-    executes two commands: an LREM and a push. Do nothing if the key has changed its type since the
-    pop.
+    ``target`` is the database of the key that gets the elements. If that key has to be created, it
+    gets the expiry ``expires_at``. For a move, ``holder`` is the database of the other list.
+
+    Yield (database, command, reply) for each command that is executed. Undoing a BLMOVE or
+    BRPOPLPUSH begins with an LREM. Do nothing if a key has changed its type since the pop.
     """
+    key = keys_of_undo(undo)[-1]
     with suppress(WrongTypeError):
-        if argv[0] == b"LMOVE":
-            _, source, key, source_end, end, value = argv
-            keys.parts(key, LIST)  # raises WrongTypeError before anything is removed
+        if undo[0] == b"LMOVE":
+            _, source, _, source_end, end, value = undo
+            target.parts(key, LIST)  # raises WrongTypeError before anything is removed
             # Undo the move with LREM rather than with a pop. Since the move, other clients may have
             # pushed onto the same end of the list, or removed the element.
             count = b"1" if source_end == b"LEFT" else b"-1"
             removal = [b"LREM", source, count, value]
-            if not (removed := COMMAND_FUNCTIONS["LREM"](keys, removal)):
+            if not (removed := COMMAND_FUNCTIONS["LREM"](holder, removal)):
                 return
-            yield removal, removed
-            argv = [_PUSHES[end], key, value]
-        yield argv, COMMAND_FUNCTIONS[argv[0].decode()](keys, argv)
+            yield holder.number, removal, removed
+            undo = [_PUSHES[end], key, value]
+        is_new = key not in target
+        yield target.number, undo, COMMAND_FUNCTIONS[undo[0].decode()](target, undo)
+        if is_new and expires_at is not None:
+            context = target.context
+            target.put(key, target.peek(key), expires_at, "expire")
+            unix_ms = context.to_cluster_ms(expires_at) + context.clock_offset_ms
+            yield target.number, [b"PEXPIREAT", key, b"%d" % unix_ms], 1

@@ -292,4 +292,6 @@ def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) ->
         # The given expiry has already passed, so this ``put`` only deletes the old key. Without an
         # old key, ``put`` must not be called: it would trigger a WATCH although nothing changed.
         keys.put(key, b"", expires_at)
+    if options.replace:
+        keys.popped.discard(keys.number, key)
     return OK

@@ -240,6 +240,8 @@ def memory(keys: Keyspace, argv: Argv) -> Reply:
 @commands.write("RENAME key new-key", "1.0.0 allow_oom: RW access delete, OW update", level=4)
 def rename(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
     """Renames a key. Replaces the new name if it exists."""
+    if new_key != key and keys.get(key) is not None:
+        keys.popped.discard(keys.number, new_key)
     _rename(keys, key, new_key)
     return OK
 
@@ -262,6 +264,7 @@ def _rename(keys: Keyspace, key: bytes, new_key: bytes) -> None:
     if new_key != key:
         keys.delete(key, "rename_from", keeps_blocks=True)
         keys.put(new_key, value, expires_at, "rename_to")
+        keys.popped.move(keys.number, key, keys.number, new_key)
 
 
 class CopyOptions(NamedTuple):
@@ -327,6 +330,7 @@ def move(keys: Keyspace, key: bytes, number: int) -> Reply:
     if not _copy(keys, key, target, key, "move_to"):
         return 0
     keys.delete(key, "move_from", keeps_blocks=True)
+    keys.popped.move(keys.number, key, target.number, key)
     return 1
 
 
@@ -345,6 +349,8 @@ def _copy(
         replaced_bytes = target.memory_usage(new_key) if new_key in target else 0
         keys.require_memory(keys.memory_usage(key) - replaced_bytes)
         value = keys.copy_value(value)
+    if replace:
+        keys.popped.discard(target.number, new_key)
     target.put(new_key, value, expires_at, event)
     return 1
 
@@ -370,8 +376,10 @@ def parse_swapdb(argv: Argv) -> tuple[int, int]:
 def swapdb(keys: Keyspace, numbers: tuple[int, int]) -> Reply:
     """Swaps two databases."""
     one, another = (_parse_database_index(keys, number) for number in numbers)
-    if one is not another and (len(one) or len(another)):
-        one.swap(another)
+    if one is not another:
+        keys.popped.swap(one.number, another.number)
+        if len(one) or len(another):
+            one.swap(another)
     return OK
 
 
@@ -409,6 +417,7 @@ def flushall(keys: Keyspace, _: None) -> Reply:
     The client sessions, which detect retried writes, are kept. Otherwise a retry of this FLUSHALL
     would be applied a second time.
     """
+    keys.popped.flush(None)
     for database in keys.databases:
         if len(database):
             database.clear()
@@ -425,6 +434,7 @@ def flushall(keys: Keyspace, _: None) -> Reply:
 )
 def flushdb(keys: Keyspace, _: None) -> Reply:
     """Deletes every key of this database."""
+    keys.popped.flush(keys.number)
     keys.clear()
     return OK
 
@@ -557,6 +567,9 @@ def expire(keys: Keyspace, key: bytes, options: ExpireOptions) -> Reply:
     PEXPIREAT: Like EXPIREAT, in milliseconds.
     """
     value = keys.get(key)
+    if key in keys.popped.names:
+        new_expiry = keys.resolve_expiry(options.expiry)
+        keys.popped.set_expiry(keys.context, keys.number, key, new_expiry, options)
     if value is None:
         return 0
     expires_at = keys.resolve_expiry(options.expiry)
@@ -572,6 +585,8 @@ def expire(keys: Keyspace, key: bytes, options: ExpireOptions) -> Reply:
 def persist(keys: Keyspace, key: bytes) -> Reply:
     """Removes a key's expiry. Returns 1, or 0 if it has none."""
     value = keys.get(key)
+    if key in keys.popped.names:
+        keys.popped.set_expiry(keys.context, keys.number, key, None)
     if value is None or keys.expiry_of(key) is None:
         return 0
     keys.put(key, value, event="persist")

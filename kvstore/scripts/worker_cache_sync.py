@@ -188,12 +188,14 @@ class SentRows:
         self._store_blocks: Blocks = store.keys.blocks
         self._libraries_version = 0
         self._store_blocks.dirty.cached_rows = self._blocks
+        self._popped = store.databases.popped
+        self._popped.toggled_names = set(self._popped.names)
 
     def close(self) -> None:
         """Stop tracking changes, because the worker is gone or must drop its whole cache."""
         for number in self._keys:
             self.store.databases[number].dirty.cached_rows = None
-        self._store_blocks.dirty.cached_rows = None
+        self._store_blocks.dirty.cached_rows = self._popped.toggled_names = None
 
     def is_valid_for(self, store: KeyValueStore) -> bool:
         """Whether the script worker's cache can be updated to match ``store`` without a reset."""
@@ -232,6 +234,9 @@ class SentRows:
         if databases != self._databases:
             self._databases = databases
             yield (b"DATABASES", *(b"%d" % number for number in databases))
+        if toggled := self._popped.toggled_names:
+            self._popped.toggled_names = set()
+            yield (b"POPPED", *sorted(toggled))
 
     def _tracker_for(self, number: int) -> ScriptWorkerRowTracker:
         """Return a database's change tracker, creating it if needed."""

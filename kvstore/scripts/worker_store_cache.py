@@ -45,6 +45,7 @@ from kvstore.data.table.scan_order import POSITIONS
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.scripts.prefetch import AccessPattern, Prefetcher
+from kvstore.scripts.worker_popped_keys import WorkerPoppedKeys
 from kvstore.version import BLOCKS_LEVEL, COMPACT_KEYS_LEVEL
 
 # Sends a query to the server and returns the answer.
@@ -85,6 +86,7 @@ class WorkerState:
     def __init__(self, context: ExecutionContext, query_server: QueryServer, level: int) -> None:
         """``level`` is the feature version that all members support."""
         self.databases = _WorkerDatabases(self._new_database)
+        self.popped = self.databases.popped = WorkerPoppedKeys()
         self.prefetcher = Prefetcher()
         self.libraries = b""  # function libraries: see ``kvstore/state/function_libraries.py``
         self._context = context
@@ -142,6 +144,7 @@ class WorkerState:
         resent: defaultdict[bytes, set[bytes]] = defaultdict(set)
         for row in rows:
             resent[row[0]].add(row[1])
+        self.popped.discard_changes()
         self.databases.discard_changes(resent)
         self._blocks.discard_changes(resent[b"BLOCK"])
 
@@ -153,6 +156,8 @@ class WorkerState:
                 self.databases[int(table)].load_row(row[1], row[2:])
             elif table == b"LIBRARIES":
                 self.libraries = row[1]
+            elif table == b"POPPED":
+                self.popped.load_names(row[1:])
             elif table == b"DATABASES":
                 self.databases.count, *self.databases.numbers = map(int, row[1:])
             else:
@@ -807,6 +812,7 @@ class WorkerKeyspace(Keyspace):
                 self._delete_without_row(key)
                 self._count_deletion()
             elif self.get(key) is None:
+                self.popped.discard(self.number, key)
                 continue
             else:
                 is_older = self.version(key) < self.context.next_revision

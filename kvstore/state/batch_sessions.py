@@ -243,6 +243,8 @@ class BatchSessions:
         # first.
         self._with_undo_record: OrderedDict[int, BatchSession] = OrderedDict()
         self._undo_records_bytes = 0
+        # Called with each undo record that a session stops keeping.
+        self.release_undo_record: Callable[[bytes], None] = lambda _: None
         # The sessions that have cached replies, oldest replies first. Each node discards replies by
         # itself, so the contents differ between nodes.
         self._with_replies: OrderedDict[int, BatchSession] = OrderedDict()
@@ -415,10 +417,11 @@ class BatchSessions:
 
         Other clients' oldest copies are discarded to stay within UNDO_RECORDS_BYTES_MAX and
         ``bytes_max``. All nodes must pass the same ``bytes_max``, because the copies are replicated
-        state.
+        state. A record that does not fit is released at once.
         """
         session = self._sessions.get(session_id)
         if session is None or (bytes_max is not None and len(record) > bytes_max):
+            self.release_undo_record(record)
             return
         others_bytes_max = min(UNDO_RECORDS_BYTES_MAX, bytes_max or math.inf) - len(record)
         while self._with_undo_record and self._undo_records_bytes > others_bytes_max:
@@ -440,8 +443,13 @@ class BatchSessions:
         session = self._sessions.get(session_id)
         return session.undo_record if session and session.settled_pop == batch else b""
 
+    def list_undo_records(self) -> list[bytes]:
+        return [session.undo_record for session in self._with_undo_record.values()]
+
     def _discard_undo_record(self, session: BatchSession) -> None:
         self._touch(session.id)
+        if session.undo_record:
+            self.release_undo_record(session.undo_record)
         self._with_undo_record.pop(session.id, None)
         self._undo_records_bytes -= len(session.undo_record)
         session.undo_record = b""

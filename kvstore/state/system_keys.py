@@ -17,6 +17,7 @@ from kvstore.data.engine.databases import SYSTEM_TABLE, Databases
 from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.popped_keys import PoppedKeys
 from kvstore.data.engine.value_types import Value
 
 # The prefix of a user's ACL rules (``kvstore/access/users.py``).
@@ -59,6 +60,9 @@ SCRIPT_REQUEST: Final = b"job "
 # Each key with this prefix says how to put back an element that BLPOP or a similar command has
 # popped. The key is deleted once the client confirms receipt (``kvstore/state/unacked_pops.py``).
 DELIVERY: Final = b"delivery "
+# Each key with this prefix says what has happened to a key since such a pop, for example that it
+# was deleted or renamed (``kvstore/state/undo_records.py``).
+POPPED_KEY: Final = b"popped key "
 
 
 class SystemKeyspace(Keyspace):
@@ -72,6 +76,8 @@ class SystemKeyspace(Keyspace):
     ) -> None:
         super().__init__(context, SYSTEM_TABLE, databases, blocks)
         self.dirty.table_number = SYSTEM_TABLE
+        # SYSTEM_TABLE is also the number of a database, whose popped keys are not ours.
+        self.popped = PoppedKeys()
         # A copy of each key's version and value, for readers without the store lock. Reading a long
         # value from the keyspace takes two lookups, and a write could come between them.
         self._current: dict[bytes, tuple[int, Value | None]] = {}

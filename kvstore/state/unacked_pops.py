@@ -2,7 +2,7 @@
 
 A *delivery* is a blocking pop whose client has not yet confirmed that it got the element. Each
 delivery has a unique *name*. Under that name the state keeps an *undo record*: the command that
-puts the element back if the client is lost.
+puts the element back if the client is lost (``kvstore/state/undo_records.py``).
 
 Nodes write these commands to the log:
 
@@ -28,7 +28,7 @@ and batch:
 
 UNACK comes from the node, when a client disconnects before it has the reply to its ACK. ``batch``
 and ``attempt`` identify the ACK, and ``pop-batch`` identifies the pop. ``undo`` is the command that
-puts the element back.
+puts the element back, in case the state no longer has the pop's undo record.
 
 A delivery's name starts with the member and the process to which the client is connected. If that
 process is gone, the primary requeues its deliveries. ``kvstore/feeds/blocking/pop_acks.py``
@@ -41,21 +41,21 @@ from typing import NamedTuple, Protocol
 from weakref import proxy
 
 from kvstore.commands.dispatch import find_handler, validate
-from kvstore.commands.undo_blocking_pop import requeue, undo_pop_command
+from kvstore.commands.registry import keys_of, lookup
+from kvstore.commands.undo_blocking_pop import undo_pop_command
 from kvstore.data.engine.command_declaration import CommandFunction
-from kvstore.data.engine.databases import Databases
 from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.memory_guard import MemoryGuard
 from kvstore.errors import BadRequestError
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import OK, Argv, Reply
-from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.local.local_state import LocalState
 from kvstore.state.memory_budget import kept_replies_bytes_max
 from kvstore.state.sessions import ClientSessions
 from kvstore.state.system_keys import DELIVERY, SystemKeyspace
-from kvstore.version import NACK_LEVEL
+from kvstore.state.undo_records import VOID_RECORD, UndoRecords, encode_bare_record
+from kvstore.version import NACK_LEVEL, POPPED_KEYS_LEVEL
 
 
 class DeliveryOwner(NamedTuple):
@@ -89,23 +89,11 @@ def delivery_owner(name: bytes) -> DeliveryOwner:
     return DeliveryOwner(*name.decode().rsplit(" ", 2)[:2])
 
 
-def encode_pop_undo_record(database: int, undo: Argv) -> bytes:
-    """Encode how to put a popped element back: its database number, and the command ``undo``."""
-    return encode_argvs(0, [[b"%d" % database, *undo]])
-
-
-def decode_pop_undo_record(text: bytes) -> tuple[int, Argv]:
-    """The inverse of ``encode_pop_undo_record``."""
-    _, [(database, *undo)] = decode_argvs(text)
-    return int(database), undo
-
-
 class _Store(Protocol):
     """The attributes of ``KeyValueStore`` that ``UnackedPopTable`` uses."""
 
     applied_index: int
     context: ExecutionContext
-    databases: Databases[Keyspace]
     local: LocalState
     sessions: ClientSessions
 
@@ -123,8 +111,10 @@ class UnackedPopTable:
         self._batches = store.sessions.batches
         self._system = system
         self._memory_guard = memory_guard
-        # The names of all unacknowledged pops. The store holds a reference to this dict, so never
-        # replace it.
+        self._records = UndoRecords(system)
+        self._batches.release_undo_record = self._records.release
+        # The names of all unacknowledged pops, oldest first. The store holds a reference to this
+        # dict, so never replace it.
         self.names: dict[bytes, None] = {}
         # An index into ``names``. It maps (session id, batch number) to the names of the pops that
         # the client made in that batch.
@@ -142,8 +132,13 @@ class UnackedPopTable:
 
     def load(self) -> None:
         """Rebuild the in-memory lookup tables of unacknowledged pops, after the state is loaded."""
-        for name in self._system.suffixes(DELIVERY):
+        system = self._system
+        names = system.suffixes(DELIVERY)
+        for name in sorted(names, key=lambda name: system.version_of(DELIVERY + name)):
             self._add_delivery(name)
+            self._records.load(self._record_of(name))
+        for record in self._batches.list_undo_records():
+            self._records.load(record)
 
     # ---- Log commands ----------------------------------------------------------------------------
 
@@ -152,9 +147,12 @@ class UnackedPopTable:
         name, request = argv[1], argv[2:]
         function = find_handler(request)
         assert function is not None
+        # Note the expiries first, because a pop that empties its key also deletes the expiry.
+        named = keys_of(lookup(request), request) if keys.expiring_count else ()
+        expiries = {key: keys.expiry_of(key) for key in named}
         reply = function(keys, request)
         if reply is not None and (undo := undo_pop_command(request, reply)):
-            self._apply_unread(keys, [b"UNREAD", name, *undo])
+            self._keep_record(name, self._records.create(keys, undo, expiries))
         return reply
 
     def _apply_unread(self, keys: Keyspace, argv: Argv) -> Reply:
@@ -162,23 +160,14 @@ class UnackedPopTable:
 
         The command is kept until the client confirms that it has received the element.
         """
-        name, undo = argv[1], argv[2:]
-        self._system.set_keeping_revision(
-            DELIVERY + name, encode_pop_undo_record(keys.number, undo)
-        )
-        self._add_delivery(name)
+        self._keep_record(argv[1], encode_bare_record(keys.number, argv[2:]))
         return OK
 
     def _apply_delivered(self, keys: Keyspace, argv: Argv) -> Reply:
         """Apply ``DELIVERED name...``: stop tracking pops that have reached their clients."""
         for name in argv[1:]:
             if name in self.names:
-                del self.names[name]
-                if batch := batch_of_delivery(name):
-                    self._by_batch[batch].remove(name)
-                    if not self._by_batch[batch]:
-                        del self._by_batch[batch]
-                self._system.set_keeping_revision(DELIVERY + name, b"")
+                self._records.release(self._take_record(name))
         return OK
 
     def _apply_once(self, keys: Keyspace, argv: Argv) -> Reply:
@@ -188,9 +177,9 @@ class UnackedPopTable:
         """
         validate(argv)
         if argv[1].upper() == b"ACK":
-            return self._settle_pop(keys, int(argv[2]), int(argv[3]))
+            return self._settle_pop(int(argv[2]), int(argv[3]))
         if argv[1].upper() == b"NACK":
-            return self._nack_pop(keys, int(argv[2]), int(argv[3]))
+            return self._nack_pop(int(argv[2]), int(argv[3]))
         raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
 
     def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
@@ -212,8 +201,14 @@ class UnackedPopTable:
             return 0
         # Put the element back now, not in a later log entry. The client may reconnect and pop again
         # at once, and must then get this element and not the next one.
-        if self._settle_pop(keys, session, pop_batch):
-            self._undo_settled_pop(session, pop_batch, keys.number, argv[5:])
+        has_record = self._deliveries_of(session, pop_batch) or batches.undo_record(
+            session, pop_batch
+        )
+        if has_record and self._context.level >= POPPED_KEYS_LEVEL:
+            # Unlike the command in the UNACK, the record knows what has happened to the key since.
+            self._nack_pop(session, pop_batch)
+        elif self._settle_pop(session, pop_batch):
+            self._undo_settled_pop(session, pop_batch, encode_bare_record(keys.number, argv[5:]))
         reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
         tag = BatchTag(session, batch, attempt, 0, 0)
         bytes_max = self._store.local.kept_replies_bytes_max
@@ -228,7 +223,7 @@ class UnackedPopTable:
         """
         if argv[1] not in self.names:
             return 0
-        self._requeue_delivery(keys, argv[1])
+        self._requeue_delivery(argv[1])
         return 1
 
     # ---- Deliveries ------------------------------------------------------------------------------
@@ -238,10 +233,30 @@ class UnackedPopTable:
             self._by_batch.setdefault(batch, []).append(name)
         self.names[name] = None
 
+    def _record_of(self, name: bytes) -> bytes:
+        record = self._system.text_of(DELIVERY + name)
+        assert record is not None
+        return record
+
+    def _keep_record(self, name: bytes, record: bytes) -> None:
+        self._system.set_keeping_revision(DELIVERY + name, record)
+        self._add_delivery(name)
+
+    def _take_record(self, name: bytes) -> bytes:
+        """Stop tracking a pop, and return its undo record. The caller must keep or release it."""
+        record = self._record_of(name)
+        del self.names[name]
+        if batch := batch_of_delivery(name):
+            self._by_batch[batch].remove(name)
+            if not self._by_batch[batch]:
+                del self._by_batch[batch]
+        self._system.set_keeping_revision(DELIVERY + name, b"")
+        return record
+
     def _deliveries_of(self, session: int, batch: int) -> list[bytes]:
         return [*self._by_batch.get((session, batch), ())]
 
-    def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
+    def _settle_pop(self, session: int, batch: int) -> int:
         """Record that a client has received the element that it popped.
 
         ``session`` and ``batch`` identify the client's pop request. Returns 1, or 0 if the element
@@ -250,10 +265,11 @@ class UnackedPopTable:
         batches, names = self._batches, self._deliveries_of(session, batch)
         if not names:
             return int(batches.is_pop_settled(session, batch))
-        record = self._system.text_of(DELIVERY + names[-1])
-        self._apply_delivered(keys, [b"DELIVERED", *names])
+        *earlier, record = map(self._take_record, names)
+        for each in earlier:
+            self._records.release(each)
         batches.set_settled_pop(session, batch)
-        if record and self._context.level >= NACK_LEVEL:
+        if self._context.level >= NACK_LEVEL:
             # Keep ``record``, which says how to put the element back, in case the client returns
             # the element later. All nodes must evict the same records. So derive the size limit
             # from the memory limit in the log entry, and not from this node's own --max-memory.
@@ -262,51 +278,64 @@ class UnackedPopTable:
             batches.keep_undo_record(session, record, self._context.now_ms, bytes_max=bytes_max)
         return 1
 
-    def _nack_pop(self, keys: Keyspace, session: int, batch: int) -> int:
+    def _nack_pop(self, session: int, batch: int) -> int:
         """Apply ONCE NACK, with which a client returns a popped element that it can't use.
 
         This works even after the client has confirmed receipt. ``session`` and ``batch`` identify
         the client's pop request. Returns 1 if the element was put back, and 0 otherwise.
         """
         if names := self._deliveries_of(session, batch):
-            return int(self._requeue_delivery(keys, names[-1]))
+            return int(self._requeue_delivery(names[-1]))
         record = self._batches.undo_record(session, batch)
-        return int(
-            bool(record) and self._undo_settled_pop(session, batch, *decode_pop_undo_record(record))
-        )
+        return int(bool(record) and self._undo_settled_pop(session, batch, record))
 
-    def _undo_settled_pop(self, session: int, batch: int, database: int, undo: Argv) -> bool:
+    def _undo_settled_pop(self, session: int, batch: int, record: bytes) -> bool:
         """Put back a popped element that the client confirmed but did not use. True on success.
 
         Each pop gets only one attempt, so that an element can't be put back twice.
         """
-        is_undone = self._undo_pop(database, undo)
-        self._batches.set_settled_pop(session, 0 if is_undone else batch)
+        is_undone = self._undo_pop(record)
+        if is_undone:
+            self._batches.set_settled_pop(session, 0)
+        else:
+            self._leave_with_client(session, batch)
         return is_undone
 
-    def _requeue_delivery(self, keys: Keyspace, name: bytes) -> bool:
+    def _requeue_delivery(self, name: bytes) -> bool:
         """Put back the element of an unacknowledged pop, and stop tracking that pop.
 
         Returns whether the element could be put back.
         """
-        text = self._system.text_of(DELIVERY + name)
-        assert text is not None
-        self._apply_delivered(keys, [b"DELIVERED", name])
-        is_undone = self._undo_pop(*decode_pop_undo_record(text))
+        record = self._take_record(name)
+        is_undone = self._undo_pop(record)
+        self._records.release(record)
         if not is_undone and (batch := batch_of_delivery(name)):
-            # The element could not be put back, so it would be lost unless the client keeps it.
-            # Mark the pop as confirmed. If the client asks later (ONCE ACK), it is then told to use
-            # the element.
-            self._batches.set_settled_pop(*batch)
+            self._leave_with_client(*batch)
         return is_undone
 
-    def _undo_pop(self, database: int, undo: Argv) -> bool:
+    def _leave_with_client(self, session: int, batch: int) -> None:
+        """Mark a pop as confirmed, because its element could not be put back.
+
+        If the client asks later (ONCE ACK), it is then told to use the element.
+        """
+        batches, found = self._batches, self._batches.get(session)
+        if self._context.level < POPPED_KEYS_LEVEL:
+            batches.set_settled_pop(session, batch)
+        # A client that has confirmed a later pop will not ask about this one, and the session must
+        # keep what it knows of the later pop.
+        elif found and found.settled_pop <= batch:
+            batches.set_settled_pop(session, batch)
+            # Without a record, an UNACK would put back the copy of the element that it carries.
+            batches.keep_undo_record(session, VOID_RECORD, self._context.now_ms, bytes_max=None)
+
+    def _undo_pop(self, record: bytes) -> bool:
         """Put a popped element back. Returns False if that is no longer possible.
 
-        For example, another client may have taken it from the list to which BLMOVE moved it.
+        For example, its key may have been deleted, or another client may have taken the element
+        from the list to which BLMOVE moved it.
         """
         store, is_undone = self._store, False
-        for command, reply in requeue(store.databases[database], undo):
+        for database, command, reply in self._records.execute(record):
             is_undone = True
             if store.local.touched:
                 store.local.notify_command(store.applied_index + 1, database, command, reply)

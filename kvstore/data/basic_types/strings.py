@@ -491,6 +491,8 @@ def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
     """Deletes a key if the condition holds. Returns 1 or 0."""
     value = keys.get(key)
     if value is None:
+        if condition is None:
+            keys.popped.discard(keys.number, key)
         return 0
     is_string = isinstance(value, bytes) or type_of(value) is LONG_STRING
     # For IFEQ on a key that is not a string, Redis replies "Key should be of string type". Older

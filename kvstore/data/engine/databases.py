@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 from weakref import WeakMethod
 
+from kvstore.data.engine.popped_keys import PoppedKeys
 from kvstore.protocol.arguments import DATABASES, NoDatabaseError
 
 K = TypeVar("K", covariant=True)
@@ -49,6 +50,7 @@ class Databases(Generic[K]):
         whenever a new database is looked up.
         """
         self.count = DATABASES  # the number of databases that the cluster has agreed on
+        self.popped = PoppedKeys()
         # ``make`` is a method of our owner. A strong reference to it would form a cycle, and keep
         # all the data in memory until the garbage collector runs.
         self._make = WeakMethod(make)

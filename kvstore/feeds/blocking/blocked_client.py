@@ -51,6 +51,8 @@ class BlockedClient:
         # How often an ACL change or CLIENT PAUSE has made the store refuse this client's pop. The
         # pop is retried up to a limit.
         self.stale_pops_count = 0
+        # Whether the destination of the client's BLMOVE was not a list when its keys were checked.
+        self.has_wrong_destination = False
         self.on_read = on_read
         self.on_done = on_done
         # The client's tracking state is needed only with CLIENT TRACKING NOLOOP, to keep it from

@@ -42,10 +42,17 @@ from functools import partial
 from typing import Final, Protocol
 from weakref import ref
 
-from kvstore.commands.blocking_conditions import ms_until_claimable, wait_targets, would_block
+from kvstore.commands.blocking_conditions import (
+    has_wrong_destination,
+    ms_until_claimable,
+    wait_targets,
+    would_block,
+)
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.local_key_state import LocalKeyState
+from kvstore.data.engine.value_types import WrongTypeError
+from kvstore.data.stream.group_commands import NoGroupError
 from kvstore.errors import KVError, NoPrimaryError, StaleAdmissionError, from_raft
 from kvstore.feeds.blocking.blocked_client import BlockedClient
 from kvstore.feeds.blocking.blocked_states import (
@@ -457,6 +464,9 @@ class BlockedClients(ApplyObserver):
                 found: dict[BlockedClient, Argv | KVError | None] = {
                     **clients_to_serve(self._queues, databases, ready_keys)
                 }
+                for client in found:
+                    keys = databases[client.database]
+                    client.has_wrong_destination = has_wrong_destination(keys, client.argv)
                 for client in clients:
                     # After a timeout or CLIENT UNBLOCK, a client may get one last check of its keys
                     # while it is still in the wait queues. Skip that check if the queues have just
@@ -724,7 +734,7 @@ class BlockedClients(ApplyObserver):
                 client.stale_pops_count += 1
                 is_final = client.stale_pops_count >= STALE_ATTEMPTS_MAX
             elif is_error:
-                is_final = not batch.is_early
+                is_final = not (batch.is_early or _was_overtaken(client, result))
             else:
                 is_final = delivery is None or (is_sure and self._pop_acks.is_pending(delivery))
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:
@@ -803,3 +813,13 @@ class BlockedClients(ApplyObserver):
             self._mark_keys_ready(client)
         else:
             self._unchecked.append(client)
+
+
+def _was_overtaken(client: BlockedClient, result: Result) -> bool:
+    """Whether a waiting client's pop failed because another write replaced its key just before.
+
+    Redis never gives a waiting client that error. So the client's keys are checked again: it goes
+    on waiting for a list, or is told that its stream or consumer group is gone.
+    """
+    is_replaced = isinstance(result[0], WrongTypeError | NoGroupError)
+    return is_replaced and bool(client.wait_entries) and not client.has_wrong_destination

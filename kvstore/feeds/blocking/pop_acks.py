@@ -431,8 +431,9 @@ class PopAcks:
         self._orphans = set(lost)
         if overdue and self._node.is_leader:
             lost += self._of_silent_nodes(overdue)
-        if due := [name for name in dict.fromkeys(lost) if name not in self._requeuing]:
-            self._propose_requeues(due)
+        if due := set(lost) - self._requeuing:
+            # Undo the latest pop first, so that the elements of a list return to their old order.
+            self._propose_requeues([name for name in reversed(names) if name in due])
 
     def _propose_requeues(self, names: Sequence[bytes]) -> None:
         """Propose to undo the pops with these ids. If that fails, the next ``cron`` tries again."""

@@ -79,6 +79,7 @@ def fill(store):
     write(store, b"RPUSH", b"blocks", *[b"%d" % n for n in range(5000)])
     delivery = delivery_name(DeliveryOwner("m", "b"), 1) + batch_suffix(9, 1)
     write(store, b"DELIVER", delivery, b"BLPOP", b"q", b"0")
+    write_lines(store, "PEXPIRE q 9000", "RENAME q renamed")
     write_lines(store, "SESSION OPEN 7", "SESSION DO 7 1 1 INCR n", "JOB name text")
     tagged = Envelope(batch_tag=BatchTag(9, 1, 0, 0, 0)), [b"INCR", b"n"]
     apply_one(store, encode_batch(NOW, [tagged], PROGRAM.level))

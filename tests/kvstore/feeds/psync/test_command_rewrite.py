@@ -54,6 +54,11 @@ def _spelled(commands: list[Argv]) -> str:
         ("ZADD z 1 a 2 b", "BZMPOP 0 2 k z MAX COUNT 2", "ZMPOP 2 k z MAX COUNT 2"),
         ("RPUSH l a b\nDELIVER me BLPOP l 0", "REQUEUE me", "LPUSH l a"),
         (
+            "RPUSH l a\nPEXPIRE l 100\nDELIVER me BLPOP l 0",
+            "REQUEUE me",
+            f"LPUSH l a\nPEXPIREAT l {NOW + 5100}",
+        ),
+        (
             "RPUSH l a b\nDELIVER me BLMOVE l k LEFT RIGHT 0",
             "REQUEUE me",
             "LREM k -1 a\nLPUSH l a",
