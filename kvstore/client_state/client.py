@@ -138,6 +138,7 @@ class Client:
         # Set once the client has asked for safe retries, with ONCE HELLO.
         self.session_mode: BatchSessionMode | None = None
         self.state = OPEN
+        self.is_killed = False  # set by another client's CLIENT KILL
         self.command_state = ON_THREAD
         self._state_lock = threading.Lock()  # guards changes to state and command_state
         # Set while the event loop resumes a command that had to wait for this node to catch up with
@@ -184,6 +185,12 @@ class Client:
         """Close the connection after the reply to the current command."""
         with self._state_lock:
             self.state = CLOSING
+
+    def kill(self, reason: str) -> None:
+        """Disconnect the client, and start no more of its commands. Any thread may call this."""
+        self.is_killed = True
+        self.socket.disconnect(reason)
+        self.close_after_reply()
 
     @property
     def is_closing(self) -> bool:

@@ -285,12 +285,14 @@ class ClientConnection:
             if client.is_proxied and client.socket.is_closed_on_purpose:
                 is_idle = client.socket.is_closed_as_idle
                 service.closed_tokens.add(self._activity.token, is_idle=is_idle)
+            # CLIENT KILL answers once the client is removed, so end its subscriptions first.
+            if client.output_buffer is not None:
+                client.cancel_push_feeds()
             service.remove_client(client)
             service.blocked.pop(client.id, None)
             # Break the reference cycles.
             client.wake_for_pushes, self._activity.is_executing = lambda: None, lambda: False
             if client.output_buffer is not None:
-                client.cancel_push_feeds()
                 client.output_buffer.close()
             service.feeds.tracking.on_target_closed(client)
             self._reply_socket.close()

@@ -55,9 +55,9 @@ from kvstore.state.function_libraries import find_function, split_shebang
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.version import PROGRAM, USERS_LEVEL
 
-# After the data has been migrated to another cluster, a command is redirected there if its spec has
-# any of these flags.
-_REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
+# A command whose spec has any of these flags uses keys or channels. After the data has been migrated
+# to another cluster, such a command is redirected there.
+DATA_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
 
 _Check = Callable[[Client, CommandSpec, Argv], KVError | None]
 _ClientTest = Callable[[Client], bool]
@@ -226,7 +226,7 @@ CONDITIONS: Final = (
         lambda service: service.machine.store.migration is None,
     ),
     Condition(
-        lambda spec: "write" not in spec.flags and not spec.flags.isdisjoint(_REDIRECTED_FLAGS),
+        lambda spec: "write" not in spec.flags and not spec.flags.isdisjoint(DATA_FLAGS),
         _check_migrated,
         lambda service: service.machine.store.migrated_error is None,
     ),

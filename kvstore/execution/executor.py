@@ -13,7 +13,7 @@ import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, groupby, islice, repeat
+from itertools import chain, groupby, islice, repeat, takewhile
 from typing import Final, cast
 
 from kvstore.access.users import default_user
@@ -51,7 +51,7 @@ from kvstore.server_commands import (
 )
 from kvstore.server_commands.handler_table import FUNCTIONS
 from kvstore.service.barriers import BarrierNeededError
-from kvstore.service.proposals import RECHECK_ADMISSION
+from kvstore.service.proposals import BEFORE_CHANGE
 from kvstore.service.service import Service
 from kvstore.state.store import Result
 from kvstore.text.manual_links import cluster_command
@@ -62,6 +62,8 @@ _MULTI: Final = registry.COMMANDS["MULTI"]
 # These commands never appear in the slow log. EXEC is left out because its commands are logged one
 # by one. The others are sent so often by monitoring that they would push out the useful entries.
 _UNLOGGED: Final = frozenset(("EXEC", "TOP", "MEMORY|SCAN", "ONCE|PROBE"))
+# Up to this many ACL commands in a row share one wait for the other nodes.
+ACL_GROUP_MAX: Final = 100
 
 
 class Executor:
@@ -73,6 +75,9 @@ class Executor:
         self._node = client.service.node
         self.runner = RequestRunner(client)
         self._transactions = TransactionHandler(client, self.runner)
+        # Whether a command has made an administrative change that the other nodes may still lack.
+        self._must_announce = False
+        self._is_in_acl_group = False  # See ``_execute_acl_group``.
 
     def execute(self, items: Sequence[ParsedRequest]) -> Iterator[Encoded]:
         """Execute the commands in ``items`` lazily, and yield their encoded replies.
@@ -129,6 +134,8 @@ class Executor:
                 yield from self._reject([items[position]], NoPrimaryError())
                 position += 1
                 continue
+            is_behind = self._service.admin_changes.is_behind
+            refusal = self.runner.catch_up_before(items[position]) if is_behind else None
             if self._service.pause.is_active and admission.is_paused(self._client, items[position]):
                 yield b""
                 writes = admission.paused_kind(self._client, items[position]) == "write"
@@ -141,10 +148,10 @@ class Executor:
             # dropped, but the next command's reply may have to be sent, so they must not be encoded
             # together.
             if self._client.replies_to_skip:
-                count, replies = self._execute_next([items[position]], 0)
+                count, replies = self._execute_next([items[position]], 0, refusal)
                 position += count
             else:
-                position, replies = self._execute_next(items, position)
+                position, replies = self._execute_next(items, position, refusal)
             if self._client.replies_to_skip:
                 self._client.replies_to_skip -= 1
                 # ``replies`` is a generator that runs the command, so consume it although the reply
@@ -163,13 +170,15 @@ class Executor:
         return self._reject([item], self._transactions.on_rejected(item, error))
 
     def _execute_next(
-        self, items: Sequence[ParsedRequest], start: int
+        self, items: Sequence[ParsedRequest], start: int, refusal: KVError | None
     ) -> tuple[int, Iterable[Encoded]]:
         """Execute the next request, which begins at ``start``. Returns its end index and its
         replies.
+
+        If ``refusal`` is set, the first command is rejected with that error instead.
         """
         self._client.refresh_user()
-        return self._execute_admitted(items, start, self._admit(items[start]))
+        return self._execute_admitted(items, start, refusal or self._admit(items[start]))
 
     def _execute_admitted(
         self, items: Sequence[ParsedRequest], start: int, spec: CommandSpec | KVError
@@ -205,13 +214,24 @@ class Executor:
         request, end = next_request(client, items, start, spec)
         if request is not None:
             return self._execute_request(request, start)
+        if has_ticket or "subscribes" in spec.flags:
+            handler = pubsub_commands.redeem_ticket if has_ticket else FUNCTIONS[spec.name]
+            return end, self._subscribe(handler, first)
+        return self._execute_on_thread(items, start, spec)
+
+    def _execute_on_thread(
+        self, items: Sequence[ParsedRequest], start: int, spec: CommandSpec
+    ) -> tuple[int, Iterable[Encoded]]:
+        """Finish ``_execute_admitted`` for a command that neither uses the store nor subscribes."""
+        client, first, end = self._client, items[start], start + 1
+        assert not isinstance(first, KVError)
         if spec.name in _FINAL_COMMANDS:
             return end, _FINAL_COMMANDS[spec.name](self, first)
         if type(first) is ResumeRequest:
             return self._resume(first, items, start)
-        if has_ticket or "subscribes" in spec.flags:
-            handler = pubsub_commands.redeem_ticket if has_ticket else FUNCTIONS[spec.name]
-            return end, self._subscribe(handler, first)
+        if spec.name == "ACL" and client.output_buffer is None and not self._is_in_acl_group:
+            group = [*takewhile(_is_acl_command, items[start : start + ACL_GROUP_MAX])]
+            return start + len(group), self._execute_acl_group(group)
         return end, self._execute_local(spec, first)
 
     def _admit(self, item: ParsedRequest) -> CommandSpec | KVError:
@@ -353,6 +373,22 @@ class Executor:
         reply, busy_s = self.call_handler(spec.name, argv)
         return self._yield_local_command_reply(argv, reply, busy_s)
 
+    def _execute_acl_group(self, items: Sequence[ParsedRequest]) -> Iterator[Encoded]:
+        """Execute consecutive ACL commands, and announce their changes together before replying."""
+        self._is_in_acl_group = True
+        try:
+            replies = [*self._execute_all(items)]
+        finally:
+            self._is_in_acl_group = False
+        self._announce_changes()
+        yield from replies
+
+    def _announce_changes(self) -> None:
+        """Wait until this client's administrative changes hold at all nodes."""
+        if self._must_announce and not self._is_in_acl_group:
+            self._must_announce = False
+            self._service.admin_changes.announce()
+
     def _yield_local_command_reply(
         self, argv: Argv, reply: Reply, busy_s: float
     ) -> Iterator[Encoded]:
@@ -381,6 +417,7 @@ class Executor:
             lambda: replies.append(self._dispatch(name, argv)),
             needs_primary="primary" in registry.COMMANDS[name].flags,
         )
+        self._announce_changes()
         busy_s = read_s() - began_s
         slow_log = self._service.machine.slow_log
         if busy_s >= slow_log.slower_than_s and registry.full_command_name(argv) not in _UNLOGGED:
@@ -392,15 +429,20 @@ class Executor:
     def _dispatch(self, name: str, argv: Argv) -> Reply:
         if name in TRANSACTION_COMMANDS:
             return self._transactions.execute(name, argv, self)
-        # The ACL may change while a handler waits for Raft, so give the handler a way to check its
-        # permissions again. On the event loop, handlers never wait.
+        # On the event loop, handlers never wait, so they can't change the replicated state.
         if self._client.is_on_loop:
             return FUNCTIONS[name](self._client, argv)
-        token = RECHECK_ADMISSION.set(partial(admission.recheck_local_command, self._client, argv))
+        token = BEFORE_CHANGE.set(partial(self._before_change, argv))
         try:
             return FUNCTIONS[name](self._client, argv)
         finally:
-            RECHECK_ADMISSION.reset(token)
+            BEFORE_CHANGE.reset(token)
+
+    def _before_change(self, argv: Argv) -> None:
+        """Prepare for a handler to change users, settings or the like. Raises KVError."""
+        # The ACL may have changed while the handler waited for Raft.
+        admission.recheck_local_command(self._client, argv)
+        self._must_announce = True
 
     def _require_known_primary(self) -> None:
         """Raise NoLeaderError unless a primary is known for certain, so that the caller waits.
@@ -515,6 +557,10 @@ def _has_flag(item: ParsedRequest, flag: str) -> bool:
     """Whether the command has this flag, even if its arguments are invalid."""
     spec = None if isinstance(item, KVError) else registry.SPECS_BY_NAME.get(item[0].upper())
     return spec is not None and flag in spec.flags
+
+
+def _is_acl_command(item: ParsedRequest) -> bool:
+    return not isinstance(item, KVError) and item[0].upper() == b"ACL"
 
 
 def answer_admin_request(service: Service, line: bytes) -> bytes:

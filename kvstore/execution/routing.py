@@ -81,6 +81,10 @@ def choose_route(
     """
     client = connection.client
     client.refresh_user()
+    if client.service.admin_changes.is_behind:
+        # The command may have to wait for this node to catch up, and the event loop can't wait.
+        connection.items += parse_commands([*received])
+        return THREAD, None
 
     # The client's commands can't execute together with other clients' commands in three cases:
     #

@@ -86,11 +86,6 @@ class QueryAnswers(NamedTuple):
     found: Sequence[Sequence[bytes]]  # each node's answer, with this node's first
     missing: Sequence[str]  # the nodes that have not answered
 
-    @property
-    def total(self) -> int:
-        """The sum of the answers, if each is a number."""
-        return sum(int(args[0]) for args in self.found)
-
 
 def unanswered_error(names: Iterable[str]) -> OutcomeUnknownError:
     """Return the error for a search that found nothing, but got no answer from ``names``."""
@@ -155,8 +150,9 @@ class ClusterQueries(Generic[ContextT]):
         # node's restart could be taken for the answer to a new one.
         self._numbers = itertools.count(secrets.randbits(48))
         self._pending: dict[bytes, _PendingQuery] = {}
-        # Members that timed out and have not answered since. Queries don't wait for them.
-        self._silent: set[MemberId] = set()
+        # Members that timed out and have not answered since. Queries don't wait for them. Each has
+        # its count in ``Peers.message_gaps`` at the time of the timeout.
+        self._silent: dict[MemberId, int | None] = {}
         # Partly received queries. Owned by the event loop.
         self._partial_queries: dict[tuple[MemberId, bytes], tuple[int, _ChunkAssembler]] = {}
         self._queries: SimpleQueue[tuple[_Chunk, bytes] | None] = SimpleQueue()  # None stops it
@@ -184,10 +180,12 @@ class ClusterQueries(Generic[ContextT]):
         found += self._receive_answers(pending)
         return QueryAnswers(found, [*pending.others.values()])
 
-    def query_one(self, to: MemberId, query: ClusterQuery[ContextT]) -> Sequence[bytes] | None:
+    def query_one(
+        self, to: MemberId, query: ClusterQuery[ContextT], *args: bytes
+    ) -> Sequence[bytes] | None:
         """Query one other node, and return its answer, or None if it gives none."""
         others = {each: name for each, name in self._node.peers.other_nodes().items() if each == to}
-        answers = [*self._receive_answers(self._send_query(query, (), others))]
+        answers = [*self._receive_answers(self._send_query(query, args, others))]
         return answers[0] if answers else None
 
     def absent_nodes(self, answers: QueryAnswers) -> dict[str, str]:
@@ -205,22 +203,23 @@ class ClusterQueries(Generic[ContextT]):
                 absent[name] = "runs an older version" if is_older else "does not answer"
         return dict(sorted(absent.items()))
 
-    def query_until_found(self, query: ClusterQuery[ContextT], *args: bytes) -> int:
-        """Ask all nodes, and return the first nonzero answer, or else 0.
+    def query_until_found(self, query: ClusterQuery[ContextT], *args: bytes) -> Sequence[bytes]:
+        """Ask all nodes, and return the first answer that does not begin with 0, or else [b"0"].
 
-        Each node answers with one integer, such as the number of clients that it has killed. At
-        most one node may have a nonzero answer. Raises OutcomeUnknownError if all answers were 0
+        Each answer begins with an integer, such as the number of clients that the node has killed.
+        It may be nonzero on at most one node. Raises OutcomeUnknownError if it was 0 in all answers
         and some node did not answer.
         """
-        if count := int(next(iter(query.answer(self._context, args)))):
-            return count
+        own = [*query.answer(self._context, args)]
+        if int(own[0]):
+            return own
         pending = self._send_query(query, args, self._node.peers.other_nodes())
         for answer in self._receive_answers(pending):
-            if count := int(answer[0]):
-                return count
+            if int(answer[0]):
+                return answer
         if pending.others:
             raise unanswered_error(pending.others.values())
-        return 0
+        return [b"0"]
 
     def _send_query(
         self, query: ClusterQuery[ContextT], args: Argv, others: dict[MemberId, str]
@@ -228,6 +227,7 @@ class ClusterQueries(Generic[ContextT]):
         assert threading.current_thread() is not self._thread, (
             "a query handler must not send queries"
         )
+        self._forget_reconnected()
         text = _encode_args([query.name, *args])
         timeout_s = TIMEOUT_S + len(text) / SLOW_BYTES_S
         pending = _PendingQuery(b"%d" % next(self._numbers), timeout_s, others)
@@ -240,6 +240,17 @@ class ClusterQueries(Generic[ContextT]):
         }
         return pending
 
+    def _forget_reconnected(self) -> None:
+        """Wait again for silent members that have a new connection, as after a restart.
+
+        Such a member has lost the query that it did not answer, so it would never end its silence.
+        """
+        peers = self._node.peers
+        for each, gaps_count in self._silent.copy().items():
+            # The count also grows while a hung member's queue overflows.
+            if peers.message_gaps.get(each) != gaps_count and not peers.has_backlog(each):
+                self._silent.pop(each, None)
+
     def _receive_answers(self, pending: _PendingQuery) -> Iterator[Sequence[bytes]]:
         """Yield the peers' answers as they arrive.
 
@@ -248,14 +259,15 @@ class ClusterQueries(Generic[ContextT]):
         assembler = {each: _ChunkAssembler() for each in pending.awaited}
         deadline = RealDeadline(pending.timeout_s)
         try:
-            while pending.awaited - self._silent:
+            while pending.awaited.difference(self._silent):
                 try:
                     chunk = pending.chunks.get(timeout=deadline.left_s)
                 except Empty:
-                    late = pending.awaited - self._silent
+                    late = pending.awaited.difference(self._silent)
                     names = ",".join(sorted(pending.others[each] for each in late))
                     log.warning("cluster query timed out nodes=%s", names)
-                    self._silent |= late
+                    gaps = self._node.peers.message_gaps
+                    self._silent.update({each: gaps.get(each) for each in late})
                     break
                 deadline = RealDeadline(TIMEOUT_S)
                 text = assembler[chunk.sender].add(chunk)
@@ -294,7 +306,7 @@ class ClusterQueries(Generic[ContextT]):
     def on_answer(self, *args: bytes) -> None:
         """Pass a chunk of a peer's answer to the waiting client thread."""
         chunk = _Chunk.decode(args)
-        self._silent.discard(chunk.sender)
+        self._silent.pop(chunk.sender, None)
         pending = self._pending.get(chunk.number)
         if pending is not None:
             pending.chunks.put(chunk)

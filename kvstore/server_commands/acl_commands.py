@@ -148,18 +148,15 @@ def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
     return {*map(decode_arg if sign == b"!" else hash_password, rests)}
 
 
-def _finish_change(client: Client, what: str, name: bytes) -> None:
+def _log_change(client: Client, what: str, name: bytes) -> None:
     by = client.user.name if client.user else ""
     log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.origin)
-    # Before replying, wait until the change is applied, so that later commands are checked against
-    # the new permissions.
-    client.service.proposer.catch_up()
 
 
 @handles("ACL SETUSER")
 def _set_user(client: Client, argv: Argv) -> Reply:
     if _apply_rules(client.service, argv[2], argv[3:]):
-        _finish_change(client, "set", argv[2])
+        _log_change(client, "set", argv[2])
     return OK
 
 
@@ -175,7 +172,7 @@ def repair_user(service: Service, argv: Argv, host: str) -> None:
     # raise.
     log.warning("user repair by the cluster secret user=%s from=%s", printable(argv[2]), host)
     _apply_rules(service, argv[2], argv[3:])
-    service.proposer.catch_up()
+    service.admin_changes.announce()
 
 
 @handles("ACL DELUSER")
@@ -187,7 +184,7 @@ def _delete_users(client: Client, argv: Argv) -> Reply:
     count = 0
     for name in argv[2:]:
         if _update_user(client.service, name, lambda _: None):
-            _finish_change(client, "deleted", name)
+            _log_change(client, "deleted", name)
             count += 1
     return count
 

@@ -3,24 +3,31 @@
 The node that gets the command validates the arguments, and then passes the request on to the other
 nodes (``kvstore/peers/cluster_query.py``). The handlers follow the conventions of
 ``kvstore/server_commands/server_commands.py``.
+
+In Redis, nothing of a client happens after KILL has answered. Here a request of the client may be on
+its way through the log, and can't be called back. So KILL closes the client at once, but answers
+only when that request has ended. UNBLOCK waits for the end of the blocking command likewise.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, repeat
 from typing import Final
 
 from kvstore.client_state.client import Client, local_clients
 from kvstore.commands.blocking_conditions import UNBLOCKED, UnblockedError
-from kvstore.errors import BadRequestError
+from kvstore.errors import BadRequestError, OutcomeUnknownError
 from kvstore.peers.cluster_query import ClusterQuery, unanswered_error
 from kvstore.protocol.arguments import decode_arg, parse_int, printable, syntax_error
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, Verbatim
 from kvstore.server_commands.registration import handles
 from kvstore.server_commands.subcommands import check_max_args
 from kvstore.service.service import Service
+from kvstore.state.store import Result
+from raft.core.membership import MemberId
+from raft.util.clock import RealDeadline
 
 Filter = Callable[[Client], bool]
 
@@ -95,6 +102,9 @@ def _format_lines(clients: Sequence[Client], requests: Mapping[Client, Argv]) ->
 
 # ---- KILL ----------------------------------------------------------------------------------------
 
+# CLIENT KILL gives up waiting if none of the killed clients has finished for this long.
+KILL_WAIT_S: Final = 5.0
+
 
 @handles("CLIENT KILL")
 def client_kill(client: Client, argv: Argv) -> Reply:
@@ -104,9 +114,9 @@ def client_kill(client: Client, argv: Argv) -> Reply:
         # Clients of different nodes can have the same ip:port. Kill every match: a client that was
         # hit by mistake just reconnects.
         args: Argv = (b"ADDR", argv[2])
-        own = _disconnect_clients(_clients_matching_filters(service, args), caller=client)
-        answers = service.cluster_queries.query_all(_KILL_QUERY, *args, own=[b"%d" % own])
-        if answers.total:
+        own = _kill_clients(service, _clients_matching_filters(service, args), caller=client)
+        answers = service.cluster_queries.query_all(_KILL_QUERY, *args, own=own)
+        if _await_victims(client, answers.found):
             return OK
         raise (
             unanswered_error(answers.missing)
@@ -115,15 +125,16 @@ def client_kill(client: Client, argv: Argv) -> Reply:
         )
     args, spares_itself = _parse_filters(service, argv[2:])
     victims = _clients_matching_filters(service, args)
-    own = _disconnect_clients(
-        [c for c in victims if c is not client or not spares_itself], caller=client
+    own = _kill_clients(
+        service, [c for c in victims if c is not client or not spares_itself], caller=client
     )
     ids = {int(value) for arg, value in _pairs(args) if arg == b"ID"}
-    if ids and (own or any(_is_local_id(service, each) for each in ids)):
-        return own
-    if ids:
-        return service.cluster_queries.query_until_found(_KILL_QUERY, *args)
-    return service.cluster_queries.query_all(_KILL_QUERY, *args, own=[b"%d" % own]).total
+    queries = service.cluster_queries
+    if not ids:
+        return _await_victims(client, queries.query_all(_KILL_QUERY, *args, own=own).found)
+    if victims or any(_is_local_id(service, each) for each in ids):
+        return _await_victims(client, [own])
+    return _await_victims(client, [queries.query_until_found(_KILL_QUERY, *args)])
 
 
 def _is_local_id(service: Service, client_id: int) -> bool:
@@ -132,22 +143,82 @@ def _is_local_id(service: Service, client_id: int) -> bool:
 
 
 def _local_kill(service: Service, args: Argv) -> Sequence[bytes]:
-    return [b"%d" % _disconnect_clients(_clients_matching_filters(service, args))]
+    return _kill_clients(service, _clients_matching_filters(service, args))
 
 
 _KILLED: Final = "CLIENT KILL has named it"
 _KILL_QUERY: Final = ClusterQuery("KILL", _local_kill)
 
 
-def _disconnect_clients(victims: Sequence[Client], caller: Client | None = None) -> int:
-    """Disconnect the clients, and return their number."""
+def _kill_clients(
+    service: Service, victims: Sequence[Client], caller: Client | None = None
+) -> Sequence[bytes]:
+    """Close the clients. Return their number, this node's member id, and the ids to wait for."""
     for each in victims:
         if each is caller:
             each.socket.record_close(_KILLED)
             each.close_after_reply()
         else:
-            each.socket.disconnect(_KILLED)
-    return len(victims)
+            each.kill(_KILLED)
+    service.pause.wake()
+    ids = (b"%d" % each.id for each in victims if each is not caller)
+    return [b"%d" % len(victims), service.node.identity.member_id.encode(), *ids]
+
+
+def _await_victims(client: Client, answers: Sequence[Sequence[bytes]]) -> int:
+    """Wait until the killed clients can change nothing any more, and return their number.
+
+    ``answers`` has each node's result of ``_kill_clients``. A node before 0.15.0 gives only the
+    number, and is not waited for. Raises OutcomeUnknownError.
+    """
+    for answer in answers:
+        if names := answer[2:]:
+            _await_node(client, answer[1].decode(), names)
+    return sum(int(answer[0]) for answer in answers)
+
+
+def _await_node(client: Client, member_id: MemberId, names: Sequence[bytes]) -> None:
+    """Poll one node until ``_list_unfinished`` has nothing left of ``names``."""
+    service = client.service
+    deadline, pauses_s = RealDeadline(KILL_WAIT_S), _poll_pauses_s()
+    # Stop if this client is killed too. Its killer waits for it, and may be among its victims.
+    while not client.is_killed:
+        left: Sequence[bytes] | None
+        if member_id == service.node.identity.member_id:
+            left = _list_unfinished(service, names)
+        else:
+            left = service.cluster_queries.query_one(member_id, _UNFINISHED_QUERY, *names)
+        if left is None or (left == names and not deadline.left_s):
+            raise OutcomeUnknownError(
+                "the clients are disconnected, but a request of theirs may still take effect: "
+                "repeat CLIENT KILL until it succeeds"
+            )
+        if not left:
+            return
+        if left != names:
+            names, deadline = left, RealDeadline(KILL_WAIT_S)
+        time.sleep(next(pauses_s))
+
+
+def _list_unfinished(service: Service, names: Argv) -> Sequence[bytes]:
+    """Return those of ``names`` that can still change data. Each names a client or a pop.
+
+    A client is finished once its connection is closed, which follows its last request. But an
+    element that it has popped and not received is put back later. So when a client has finished,
+    the result names the pops that this node has yet to undo.
+    """
+    ids = [name for name in names if name.isdigit()]
+    connected = [name for name in ids if int(name) in service.clients]
+    pops = service.pop_acks.list_abandoned()
+    return connected + (pops if connected != ids else [name for name in pops if name in names])
+
+
+_UNFINISHED_QUERY: Final = ClusterQuery("UNFINISHED", _list_unfinished, reads=True)
+
+
+def _poll_pauses_s() -> Iterator[float]:
+    """Yield the pauses between the checks for something that usually takes a millisecond."""
+    return chain((0.0002, 0.0005, 0.001, 0.001, 0.002, 0.005, 0.01), repeat(0.02))
 
 
 def _parse_filters(service: Service, argv: Argv) -> tuple[Argv, bool]:
@@ -231,6 +302,9 @@ _FILTERS: Final[Mapping[bytes, Callable[[bytes], Filter]]] = {
 # The results of CLIENT UNBLOCK on one node. _ELSEWHERE means that the client is not connected to
 # it.
 _ELSEWHERE, _UNBLOCKED, _NOT_BLOCKED = range(3)
+# How long CLIENT UNBLOCK waits for the blocking command to end. This must be shorter than the
+# timeout of a cluster query.
+UNBLOCK_WAIT_S: Final = 0.5
 
 
 @handles("CLIENT UNBLOCK")
@@ -243,9 +317,8 @@ def client_unblock(client: Client, argv: Argv) -> Reply:
     number, service = parse_int(argv[2]), client.service
     if _is_local_id(service, number):
         return int(_unblock(service, number, how) == _UNBLOCKED)
-    return int(
-        service.cluster_queries.query_until_found(_UNBLOCK_QUERY, argv[2], how) == _UNBLOCKED
-    )
+    (found,) = service.cluster_queries.query_until_found(_UNBLOCK_QUERY, argv[2], how)
+    return int(int(found) == _UNBLOCKED)
 
 
 def _answer_unblock(service: Service, args: Argv) -> Sequence[bytes]:
@@ -262,7 +335,16 @@ def _unblock(service: Service, number: int, how: bytes) -> int:
         return _ELSEWHERE
     if (blocked := target.blocked) is not None:
         reply = UnblockedError(UNBLOCKED) if how == b"ERROR" else NULL_ARRAY
-        service.blocked_clients.unblock(blocked, (reply, 0))
-        return _UNBLOCKED
+        result: Result = reply, 0
+        service.blocked_clients.unblock(blocked, result)
+        deadline, pauses_s = RealDeadline(UNBLOCK_WAIT_S), _poll_pauses_s()
+        while target.blocked is blocked:
+            if not deadline.left_s:
+                raise OutcomeUnknownError(
+                    "the client's command waits for the primary, and may still get an element"
+                )
+            time.sleep(next(pauses_s))
+        # A pop that was in flight may have ended the command with an element instead.
+        return _UNBLOCKED if blocked.result is result else _NOT_BLOCKED
     event = "fail_wait" if how == b"ERROR" else "time_out_wait"
     return _UNBLOCKED if target.transition(event) else _NOT_BLOCKED

@@ -57,10 +57,11 @@ PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
 # The most attempts at a compare-and-swap of a replicated setting, such as an ACL user. An attempt
 # fails only when another client's succeeds, so this is enough for 1000 concurrent changes.
 CONFLICTS_MAX: Final = 1000
-# A function that checks the running command against the ACL again, and raises KVError if it is
-# denied. It is called after the node has caught up with the log, because the first check may have
-# used an outdated ACL. It is set only while a client's thread runs a command.
-RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
+# A function to call before the running command changes the cluster's metadata, once the node has
+# caught up with the log. It raises KVError if the current ACL denies the command, and otherwise
+# makes the reply wait for the other nodes (``admin_changes.py``). It is set only while a client's
+# thread runs a command.
+BEFORE_CHANGE: Final = ContextVar[Callable[[], None] | None]("before_change", default=None)
 
 # The fate of a write that was acknowledged before its commit. It is "in doubt" if its term has
 # ended and no later term has committed an entry yet, because the new leader may still keep or drop
@@ -380,12 +381,12 @@ class Proposer:
         allowed, or a RaftError, such as a redirect to the leader.
         """
         self.catch_up(forward_to_leader)
-        if recheck := RECHECK_ADMISSION.get():
+        if before_change := BEFORE_CHANGE.get():
             # A command that makes several changes calls this method several times. Check its
             # permissions only in the first call, or an ACL command could revoke its own permission
             # and stop halfway.
-            RECHECK_ADMISSION.set(None)
-            recheck()
+            BEFORE_CHANGE.set(None)
+            before_change()
 
     def _catch_up_later(self, on_passed: OnPassed, forward_to_leader: bool | None = None) -> None:
         if forward_to_leader is None:

@@ -43,6 +43,11 @@ EVENTS_MAX: Final = 256  # the most events per iteration, not counting the peers
 # What is written to wake the loop: the number 1 in the 8 bytes that an eventfd requires.
 WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)
 SLEEP_S_MAX: Final = 86_400.0  # epoll rejects timeouts as long as a month
+# After a gap of LONG_GAP_S between two polls, the process may have hung. The loop then reads
+# what its peers have sent before it serves other sockets, but for at most PEERS_FIRST_S. So the node
+# does not answer clients in ignorance of news that has already arrived.
+LONG_GAP_S: Final = 0.5
+PEERS_FIRST_S: Final = 0.1
 _is_due: Final = attrgetter("is_due")
 
 
@@ -95,6 +100,8 @@ class EventLoop:
         self._is_due = True
         self._is_sleeping = False
         self._polled_s = math.inf  # when this iteration began; infinite while the loop sleeps
+        # When sockets were last served, and until when the peers' sockets go first (LONG_GAP_S).
+        self._dispatched_s, self._peers_first_until_s = math.inf, 0.0
         self.iterations_s = 0.0  # the total duration of finished iterations
         # Held while the wakeup fd is written or closed: a closed fd's number may be reused.
         self._wakeup_lock = threading.Lock()
@@ -332,11 +339,21 @@ class EventLoop:
     def _dispatch(self, events: Sequence[tuple[int, int]]) -> None:
         with self._dispatch_lock:
             began_s = self.clock.now_s()
+            gap_s, self._dispatched_s = began_s - self._dispatched_s, began_s
+            if gap_s > LONG_GAP_S:
+                self._peers_first_until_s = began_s + PEERS_FIRST_S
+                events = self._epoll.poll(0, EVENTS_MAX)  # The hang may have followed the poll.
             if len(events) >= EVENTS_MAX:
                 # Not all ready sockets fit into ``events``. Always try the peers' sockets first:
                 # they could be queued behind thousands of clients, and a peer that seems silent is
                 # presumed dead.
                 events = [*(dict.fromkeys(self._peers, READABLE) | dict(events)).items()]
+            if began_s < self._peers_first_until_s:
+                # The next poll reports the other sockets again.
+                if of_peers := [each for each in events if each[0] in self._peers]:
+                    events = of_peers
+                else:
+                    self._peers_first_until_s = 0.0
             for fd, _ in events:
                 if fd == self._wakeup_read_fd:
                     os.read(fd, len(WAKEUP_BYTES))

@@ -71,6 +71,7 @@ class BlockedClient:
         # The reply to send after a timeout or CLIENT UNBLOCK, unless the client gets an element at
         # the last moment. None after a disconnect.
         self.last_result: Result | None = None
+        self.result: Result | None = None  # what the command has ended with
 
     def transition(self, event: str) -> None:
         """Move to the state that TRANSITIONS gives for this event."""

@@ -432,6 +432,7 @@ class BlockedClients(ApplyObserver):
 
     def _finish(self, client: BlockedClient, result: Result | None, index: int = 0) -> None:
         client.transition("finish")
+        client.result = result
         self._unconfirmed.pop(client, None)
         self._silent.discard(client)
         self._queues[client.database].remove(client, client.wait_entries)

@@ -270,6 +270,11 @@ class PopAcks:
         """Whether the popped element is neither delivered nor put back, as far as we know."""
         return delivery.name in self._machine.store.deliveries
 
+    def list_abandoned(self) -> list[bytes]:
+        """Return the ids of this process's pops whose elements ``cron`` has yet to put back."""
+        names = self._machine.store.deliveries.copy()
+        return [n for n in names if n not in self._known and delivery_owner(n) == self._owner]
+
     def on_popped(self, delivery: Delivery, reply: Reply) -> None:
         """Record a successful pop.
 

@@ -47,6 +47,7 @@ class Wire:
                     each: each for each in NAMES if each not in {name, *self.dead}
                 },
                 send=self._send,
+                message_gaps={},
             ),
         )
         service: Any = self.services[name]
@@ -183,11 +184,11 @@ def test_query_that_needs_only_one_answer_ignores_a_hung_node(
 ) -> None:
     count = question("COUNT", _count)
 
-    assert wire.nodes["node1"].query_until_found(count, b"node2") == 1
-    assert wire.nodes["node1"].query_until_found(count, b"nobody") == 0
+    assert wire.nodes["node1"].query_until_found(count, b"node2") == [b"1"]
+    assert wire.nodes["node1"].query_until_found(count, b"nobody") == [b"0"]
     wire.hung.add("node3")
-    assert wire.nodes["node1"].query_until_found(count, b"node1") == 1
-    assert wire.nodes["node1"].query_until_found(count, b"node2") == 1
+    assert wire.nodes["node1"].query_until_found(count, b"node1") == [b"1"]
+    assert wire.nodes["node1"].query_until_found(count, b"node2") == [b"1"]
 
 
 def test_broadcast_request_skips_nodes_that_run_an_older_version(
@@ -206,7 +207,7 @@ def test_query_to_all_nodes_succeeds_despite_a_dead_node(
 ) -> None:
     wire.dead.add("node2")
 
-    assert wire.nodes["node1"].query_until_found(question("COUNT", _count), b"node2") == 0
+    assert wire.nodes["node1"].query_until_found(question("COUNT", _count), b"node2") == [b"0"]
 
 
 def test_broadcast_request_reports_which_nodes_failed_to_answer(
