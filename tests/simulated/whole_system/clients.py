@@ -194,7 +194,7 @@ class Client:
         except redis.RedisError as error:
             replies = [error] * len(commands)
         is_whole = len(commands) == 1 or is_transaction
-        answers = [Answer(_outcome_of(reply, is_whole=is_whole), reply) for reply in replies]
+        answers = [Answer(outcome_of(reply, is_whole=is_whole), reply) for reply in replies]
         errors = [answer.value for answer in answers if not answer.is_done]
         self.count_call(began_s)
         for error in {str(each): each for each in errors}.values():
@@ -297,7 +297,7 @@ class Client:
         history.fail(check, f"{text} (during: {faults}; limits: {limits or 'none'})")
 
 
-def _outcome_of(reply: object, *, is_whole: bool) -> Outcome:
+def outcome_of(reply: object, *, is_whole: bool) -> Outcome:
     """Classify a reply or an exception as done, refused or unknown.
 
     ``is_whole`` is true for one command or a transaction. A pipeline may raise after some of its

@@ -18,6 +18,7 @@ EPILOG = f"""\
 examples:
   {COMMAND} --seed 1 --count 8           eight seeds, on all cores
   {COMMAND} --count 8 --only jobs,kill   workers, while nodes are killed
+  {COMMAND} --count 8 --races 100        clients that race, while nothing fails
   {COMMAND} --seed 5 --log               all that happens in one run
 
 A brief seed takes about 15 s, and a full one up to a minute. docs/TESTING_GUIDE.md says more.
@@ -68,6 +69,13 @@ def parse_options() -> argparse.Namespace:
         default="",
         help="a brief run has short faults, and no checks of recovery (default: every fourth seed is full)",
     )
+    add(
+        "--races",
+        type=int,
+        default=0,
+        metavar="N",
+        help="play N rounds of racing clients for each seed, in place of its workloads and faults",
+    )
     add("--log", action="store_true", help="print every event and log line")
     add(
         "--mutant",
@@ -86,6 +94,8 @@ def parse_options() -> argparse.Namespace:
     options = parser.parse_args()
     if options.count < 1 or options.jobs < 1:
         parser.error("--count and --jobs must be at least 1")
+    if options.races < 0 or (options.races and (options.only or options.parts)):
+        parser.error("--races needs a positive number, and goes with neither --only nor --parts")
     if options.log and options.count > 1:
         parser.error("--log is for one seed: leave out --count")
     if options.mutant not in (None, *MUTANTS_BY_NAME):

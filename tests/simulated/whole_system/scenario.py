@@ -48,6 +48,7 @@ from tests.simulated.whole_system.workloads.locks import Locks
 from tests.simulated.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders, Watchers
 from tests.simulated.whole_system.workloads.orders import Orders
 from tests.simulated.whole_system.workloads.pools import Threads, Visitors
+from tests.simulated.whole_system.workloads.races import Races
 from tests.simulated.whole_system.workloads.registers import Registers
 from tests.simulated.whole_system.workloads.subscribers import Replies, Subscribers
 from tests.simulated.whole_system.workloads.tenants import Tenants
@@ -145,6 +146,18 @@ def play(plan: Plan) -> None:
             history.abort("silence", f"a request of {workload.name} has waited {SILENCE_S_MAX:g} s")
     monitor.is_running = False
     _check(site, workloads, monitor)
+
+
+def play_races(plan: Plan, round_count: int) -> None:
+    """Play rounds of the workload ``Races`` on a plan's setup, without its workloads and faults."""
+    site = Site(plan.setup, plan.random_of(0))
+    for app in site.apps:
+        site.start_proxy(app)
+    races = Races(site, plan.random_of(1), name_of(Races))
+    races.start_players()
+    for _ in range(round_count):
+        races.play_round()
+    recovery.check_equal_hashes(site.cluster)
 
 
 def _check(site: Site, workloads: list[Workload], monitor: StatusMonitor) -> None:

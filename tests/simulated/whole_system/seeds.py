@@ -12,7 +12,7 @@ from tests.simulated.whole_system.kernel.disks import NamespaceError
 from tests.simulated.whole_system.options import COMMAND
 from tests.simulated.whole_system.reach import describe_reach
 from tests.simulated.whole_system.runs import Job, Result, run_jobs
-from tests.simulated.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of, play
+from tests.simulated.whole_system.scenario import FAULTS, WORKLOADS, Plan, name_of, play, play_races
 
 SHRINK_RUNS_MAX = 24
 
@@ -24,10 +24,14 @@ class Run(NamedTuple):
     only: Sequence[str] = ()
     length: str = ""
     interleaving: int = 0
+    race_count: int = 0
 
     def to_job(self, name: int) -> Job:
         def main() -> str:
-            play(self.plan)
+            if self.race_count:
+                play_races(self.plan, self.race_count)
+            else:
+                play(self.plan)
             return "played to its end"
 
         return Job(main, self.plan.seed + (self.interleaving << 32), name)
@@ -36,7 +40,9 @@ class Run(NamedTuple):
         text = f"--seed {self.plan.seed}"
         text += f" --only {','.join(self.only)}" if self.only else ""
         text += f" --length {self.length}" if self.length else ""
-        if self.plan.parts != Plan.pick(self.plan.seed, self.only, self.length).parts:
+        if self.race_count:
+            text += f" --races {self.race_count}"
+        elif self.plan.parts != Plan.pick(self.plan.seed, self.only, self.length).parts:
             text += f" --parts {','.join(map(str, self.plan.parts)) or 0}"
         return f"{text} --interleaving {self.interleaving}" if self.interleaving else text
 
@@ -69,7 +75,8 @@ def _run_seeds(options: argparse.Namespace) -> int:
     def pick_run(seed: int) -> Run:
         plan = Plan.pick(seed, options.only, options.length)
         plan = plan if options.parts is None else plan.with_parts(options.parts)
-        return Run(plan, options.only, options.length, options.interleaving)
+        plan = plan.with_parts(()) if options.races else plan
+        return Run(plan, options.only, options.length, options.interleaving, options.races)
 
     seeds = range(options.seed, options.seed + options.count)
     if options.log:
@@ -90,7 +97,7 @@ def _run_seeds(options: argparse.Namespace) -> int:
     if failed:
         history.is_printed = False
         run, result = min(failed, key=lambda each: each[1].cpu_s)
-        if not (options.no_shrink or options.log or options.parts):
+        if not (options.no_shrink or options.log or options.parts or options.races):
             run, result = _shrink(run, result, options.jobs)
             print("This is the smallest run that has failed in the same way:")
         flags = f" --mutant {options.mutant}" if options.mutant else ""

@@ -84,6 +84,7 @@ class Disk:
         self.sync_s = sync_s  # The average duration of a sync.
         self.has_durable_writes = False  # Whether the file system honors RWF_DSYNC.
         self.is_stuck = False  # While this is true, no sync ends.
+        self.held_until_s = 0.0  # A sync that begins before this time waits for it.
         self.failing_sync_count = 0  # This many of the next syncs fail with EIO.
         # For each inode: the offset and the previous bytes of each unsynced write.
         self.unsynced: dict[int, list[tuple[int, bytes]]] = {}
@@ -195,7 +196,7 @@ def sync(fd: int) -> None:
     writes = disk.unsynced.setdefault(status.st_ino, [])
     covered_count = len(writes)
     take_step()
-    sleep(disk.sync_s * (0.5 + kernel.random.random()))
+    sleep(max(0, disk.held_until_s - kernel.now_s) + disk.sync_s * (0.5 + kernel.random.random()))
     while disk.is_stuck:
         sleep(0.05)
     if disk.failing_sync_count:

@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from tests.simulated.whole_system.kernel.scheduler import Machine, Process, kernel
 
@@ -13,6 +14,12 @@ Address = tuple[str, int]
 
 LOOPBACK = "127.0.0.1"
 LOCAL_DELAY_S = 10e-6
+
+
+@dataclass
+class _Hold:
+    until_s: float
+    passing_count: int
 
 
 class Network:
@@ -36,6 +43,7 @@ class Network:
         # Data that was sent to a closed socket because that socket's FIN was lost. The sender gets
         # only a reset, and can't tell whether the data was read.
         self.bounced: list[bytes] = []
+        self._holds: dict[tuple[Machine, Machine], _Hold] = {}
         self._bytes_per_s: dict[Machine, float] = {}
         # None stands for all other machines.
         self._cuts: Counter[tuple[Machine, Machine | None]] = Counter()
@@ -60,6 +68,20 @@ class Network:
         """Cut a machine off from all others for ``duration_s``, and return at once."""
         self._cuts[machine, None] += 1
         kernel.call_later(duration_s, self._cuts.__isub__, Counter([(machine, None)]))
+
+    def hold(self, source: Machine, target: Machine, duration_s: float, passing_count: int) -> None:
+        """Let some packets pass on a link, and delay the others until ``duration_s`` has passed."""
+        if (old := self._holds.get((source, target))) is None or old.until_s <= kernel.now_s:
+            self._holds[source, target] = _Hold(kernel.now_s + duration_s, passing_count)
+
+    def take_hold_s(self, source: Machine, target: Machine) -> float:
+        """Count a packet, and return how long a hold delays it."""
+        if (hold := self._holds.get((source, target))) is None or hold.until_s <= kernel.now_s:
+            return 0.0
+        hold.passing_count -= 1
+        if hold.passing_count >= 0:
+            return 0.0
+        return hold.until_s - kernel.now_s + self.pick_delay_s(source, target)
 
     @contextmanager
     def throttle(self, machine: Machine, bytes_per_s: float) -> Iterator[None]:

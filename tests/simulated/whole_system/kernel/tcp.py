@@ -265,6 +265,9 @@ class TcpSocket(File):
         if timer_number != self._timer_number or self.state is State.CLOSED:
             return
         peer, is_progress, drops = self._peer, False, network.drops_connection
+        if hold_s := network.take_hold_s(self.machine, peer.machine):
+            self._set_timer(hold_s)
+            return
         new_bytes, self._waited_bytes = len(self.outbox) - self._waited_bytes, len(self.outbox)
         if transfer_s := network.transfer_s(self.machine, peer.machine, new_bytes):
             self._set_timer(transfer_s)
