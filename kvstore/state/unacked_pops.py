@@ -80,6 +80,8 @@ def batch_suffix(session: int, batch: int) -> bytes:
 
 def batch_of_delivery(name: bytes) -> tuple[int, int] | None:
     """Return the session id and batch number that end a pop's name, or None if it has none."""
+    if b":" not in name:
+        return None
     _, *numbers = name.rpartition(b" ")[2].split(b":")
     return (int(numbers[0]), int(numbers[1])) if numbers else None
 
@@ -148,8 +150,9 @@ class UnackedPopTable:
         function = find_handler(request)
         assert function is not None
         # Note the expiries first, because a pop that empties its key also deletes the expiry.
-        named = keys_of(lookup(request), request) if keys.expiring_count else ()
-        expiries = {key: keys.expiry_of(key) for key in named}
+        expiries = {}
+        if keys.expiring_count:
+            expiries = {key: keys.expiry_of(key) for key in keys_of(lookup(request), request)}
         reply = function(keys, request)
         if reply is not None and (undo := undo_pop_command(request, reply)):
             self._keep_record(name, self._records.create(keys, undo, expiries))

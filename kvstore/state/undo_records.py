@@ -48,20 +48,14 @@ def _decode_command(record: bytes) -> tuple[int, Argv]:
     return int(database), undo
 
 
-def _decode_header(record: bytes) -> Sequence[int]:
+def _decode_header(record: bytes) -> Sequence[bytes]:
     """Return an id and an expiry (0 for none) for each key of a record, as a flat list."""
-    if not record.startswith(_HEADER_MARK):
-        return ()
-    return [*map(int, record[1 : record.index(b"\n")].split())]
-
-
-def _system_key(popped_id: int) -> bytes:
-    return b"%s%d" % (POPPED_KEY, popped_id)
+    return record[1 : record.index(b"\n")].split() if record[:1] == _HEADER_MARK else ()
 
 
 def _save_change(system: SystemKeyspace, popped: PoppedKey) -> None:
     text = b"%d %d %s" % (popped.database, popped.expires_at or 0, popped.key)
-    system.set_keeping_revision(_system_key(popped.id), _DISCARDED if popped.is_discarded else text)
+    system.set_keeping_revision(POPPED_KEY + popped.id, _DISCARDED if popped.is_discarded else text)
 
 
 class UndoRecords:
@@ -74,31 +68,35 @@ class UndoRecords:
         self._popped_keys = system.databases.popped
         # The reference is weak, because ``system`` refers to the popped keys too.
         self._popped_keys.on_change = partial(_save_change, proxy(system))
-        self._by_id: dict[int, PoppedKey] = {}
+        self._by_id: dict[bytes, PoppedKey] = {}
 
     def create(
         self, keys: Keyspace, undo: Argv, expiries: Mapping[bytes, ExpiryTime | None]
     ) -> bytes:
         """Return the record for the pop that has just run. It must later be passed to ``release``.
 
-        ``expiries`` has the expiries from before the pop, for the keys that the pop has emptied.
+        ``expiries`` has the expiries of the request's keys from before the pop, which may have
+        emptied a key. It may be empty if no key has an expiry.
         """
         record = encode_bare_record(keys.number, undo)
         if self._context.level < POPPED_KEYS_LEVEL:
             return record
         fields = []
         for position, key in enumerate(keys_of_undo(undo)):
-            expires_at = keys.expiry_of(key) if key in keys else expiries.get(key)
-            # Earlier pops may have emptied the key, which was then created again. Their elements
-            # would now return to the new key, so they take its expiry.
-            self._popped_keys.set_expiry(self._context, keys.number, key, expires_at)
+            expires_at = None
+            if expiries:
+                expires_at = keys.expiry_of(key) if key in keys else expiries.get(key)
             popped = self._popped_keys.find(keys.number, key)
-            if popped is None:
+            if popped is not None and popped.expires_at != expires_at:
+                # Earlier pops have emptied the key, which was then created again. Their elements
+                # would now return to the new key, so they take its expiry, unless they have expired.
+                self._popped_keys.set_expiry(self._context, keys.number, key, expires_at)
+            if popped is None or popped.is_discarded:
                 # The id is unique, because each pop has its own revision and at most two keys.
-                popped_id = 2 * self._context.revision + position
+                popped_id = b"%d" % (2 * self._context.revision + position)
                 popped = self._add(PoppedKey(popped_id, keys.number, key, expires_at))
             popped.records_count += 1
-            fields.append(b"%d %d" % (popped.id, expires_at or 0))
+            fields.append(b"%s %d" % (popped.id, expires_at or 0))
         return b"%s%s\n%s" % (_HEADER_MARK, b" ".join(fields), record)
 
     def load(self, record: bytes) -> None:
@@ -112,13 +110,13 @@ class UndoRecords:
         ):
             popped = self._by_id.get(popped_id)
             if popped is None:
-                popped = PoppedKey(popped_id, database, key, ExpiryTime(expiry) if expiry else None)
+                popped = PoppedKey(popped_id, database, key, ExpiryTime(int(expiry)) or None)
                 self._load_change(popped)
                 self._add(popped)
             popped.records_count += 1
 
     def _load_change(self, popped: PoppedKey) -> None:
-        text = self._system.text_of(_system_key(popped.id))
+        text = self._system.text_of(POPPED_KEY + popped.id)
         if text == _DISCARDED:
             popped.is_discarded = True
         elif text:
@@ -142,7 +140,7 @@ class UndoRecords:
             del self._by_id[popped_id]
             if not popped.is_discarded:
                 self._popped_keys.remove(popped)
-            if self._system.version_of(name := _system_key(popped_id)):
+            if self._system.version_of(name := POPPED_KEY + popped_id):
                 self._system.set_keeping_revision(name, b"")
 
     def execute(self, record: bytes) -> Iterator[tuple[int, Argv, Reply]]:

@@ -27,7 +27,7 @@ from kvstore.data.engine.expire_options import ExpireOptions
 class PoppedKey:
     """The current name and expiry of a key from which elements were popped."""
 
-    id: int
+    id: bytes
     database: int
     key: bytes
     expires_at: ExpiryTime | None
