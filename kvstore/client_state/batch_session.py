@@ -6,7 +6,8 @@ The client groups its requests into numbered batches. This module gives each com
     ONCE HELLO
         Begins session mode. Returns the lowest batch number to use, which is normally the
         cluster's current time in ns. From then on every write must be in a batch, and WATCH answers
-        ``OK token``.
+        ``OK versions position``: its keys' versions, and a position in the creation log
+        (``kvstore/data/engine/creation_log.py``). Below level 12 there is no position.
     ONCE BATCH session batch count
         Has no reply. ``count`` ordinary requests follow, within the limits of
         ``kvstore/protocol/limits.py``. The session is a random number below 2^62. Batch numbers
@@ -16,9 +17,11 @@ The client groups its requests into numbered batches. This module gives each com
         requests follow. Positions count from 0, and attempts from 1. The client first restores its
         login, watches, database and any open MULTI. Returns OK, or EXPIRED if the outcome is
         unknown.
-    ONCE FAILWATCH
+    ONCE FAILWATCH [position key...]
         Makes the next EXEC fail as if a watched key had changed. A client sends this if it has
-        repeated a WATCH after reconnecting, and got a different token.
+        repeated a WATCH after reconnecting, and got other versions. If only the position differs,
+        it adds the first position and the keys. EXEC then fails only if one of these keys may have
+        been created or swapped since.
     ONCE ACK session batch
         Acknowledges a blocking pop from a list or sorted set. The ACK must be the client's next
         batch, and the client uses the element only afterwards. Returns 1, or 0 if the element was

@@ -51,7 +51,7 @@ _SESSION: Final = SubcommandTable(
 _ONCE: Final = SubcommandTable(
     Subcommand("ACK <session> <batch>"),
     Subcommand("BATCH <session> <batch> <count>", flags="node", arity=-2),
-    Subcommand("FAILWATCH", flags="node"),
+    Subcommand("FAILWATCH [<position> <key> ...]", flags="node"),
     Subcommand("FENCE <session> <batch> [<session> <batch> ...]", flags="node blocking"),
     Subcommand("FROM <token>|<ticket>", flags="node"),
     Subcommand("HELLO", flags="node"),
@@ -292,7 +292,8 @@ TABLE: Final = (
     _session("ONCE subcommand [argument ...]", -2, "write allow_oom resp immediate unpaused", NO_KEYS,
              "kv-0.7",
              "Makes a connection's requests safe to repeat: HELLO; "
-             "BATCH session batch count; RESUME session batch attempt position count; FAILWATCH; ACK session batch; "
+             "BATCH session batch count; RESUME session batch attempt position count; "
+             "FAILWATCH [position key...]; ACK session batch; "
              "NACK session batch; FENCE session batch...; SCRIPTS sha...; SCRIPT text; "
              "ID; PROBE READ|LOCAL|STATE token...; NODES; FROM token|ticket; PROXY [address].",
              subcommands=_ONCE,

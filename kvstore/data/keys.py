@@ -91,7 +91,7 @@ def dbsize(keys: Keyspace) -> Reply:
     return len(keys)
 
 
-@commands.read("SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", "2.8.0 brief sorted")
+@commands.read("SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", "2.8.0 brief")
 def scan(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the next cursor, and some keys. Begin with cursor 0, and repeat until it is 0 again.
 
@@ -120,7 +120,7 @@ def _of_type(keys: Keyspace, names: list[bytes], type_name: str | None) -> list[
     return [key for key in names if type_name_of(keys.peek(key)) == type_name]
 
 
-@commands.read("RANDOMKEY", "1.0.0 sorted")
+@commands.read("RANDOMKEY", "1.0.0")
 def randomkey(keys: Keyspace) -> Reply:
     """Returns a random key, or null."""
     rng = DeterministicRng.for_read(keys.context)
@@ -467,8 +467,8 @@ def purge(keys: Keyspace, args: Argv) -> Reply:
 
 @internal.read("VERSION key", "kv-0.1")
 def version(keys: Keyspace, key: bytes) -> Reply:
-    """Returns the version of a key of any type, or 0 if there is no such key."""
-    return 0 if keys.get(key) is None else keys.version(key)
+    """Returns the number by which WATCH knows a key's value, or 0 if there is no such key."""
+    return keys.watched_version(key)
 
 
 @internal.write("EVICT key version", "kv-0.1", level=4)

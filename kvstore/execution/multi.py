@@ -1,6 +1,12 @@
 """MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
 ``kvstore/state/transactions.py`` defines how a transaction is stored in the log and applied.
+
+The check of the watched keys has two halves, which meet at a position in the creation log
+(``kvstore/data/engine/creation_log.py``). This node has seen each change up to the last entry that
+it has applied. The transaction names that position, and the store checks the rest when it executes
+the transaction. The store may refuse without being sure. But by then this node has applied the
+entries in between, so it knows, and tries again if no watched key has changed.
 """
 
 from __future__ import annotations
@@ -10,11 +16,19 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvstore.client_state.client import Client
-from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
+from kvstore.errors import (
+    BadRequestError,
+    ForbiddenError,
+    KVError,
+    NoPrimaryError,
+    NotPrimaryError,
+    TooLargeError,
+)
 from kvstore.execution import admission, request_stats
 from kvstore.execution.reply_encoding import is_resumable
 from kvstore.execution.request import QueuedTransaction
 from kvstore.execution.retrying_runner import RequestRunner
+from kvstore.persistence.state_machine import LOADING_TEXT
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
@@ -35,14 +49,20 @@ from kvstore.state.transactions import (
     CommandQueue,
     ExecAbortError,
     QueuedCommand,
+    Watched,
     watched_key_size_bound,
 )
 from kvstore.version import USERS_LEVEL
+from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
 
 TRANSACTION_COMMANDS: Final = frozenset(("MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"))
 _NEVER_QUEUED: Final = frozenset(("BACKUP", "SAVE", "PSYNC", "SYNC"))
 _QUEUED: Final = SimpleString("QUEUED")
 _DISCARDED: Final = "Transaction discarded because of previous errors."
+# EXEC gives up, as if a watched key had changed, when the store has refused it this many times.
+# Each refusal takes another client's SWAPDB of a large database, or tens of thousands of new keys,
+# within the time of one commit.
+WATCH_ATTEMPTS_MAX: Final = 100
 
 
 class TransactionExecutor(Protocol):
@@ -148,7 +168,7 @@ class TransactionHandler:
     # ---- EXEC ----
 
     def _exec(self, argv: Argv, caller: TransactionExecutor) -> Reply:
-        client, watched = self._client, self._client.watched
+        client = self._client
         if client.queue is None:
             raise BadRequestError("EXEC without MULTI")
         # The event loop can't execute the transaction here, so one of two exceptions is raised.
@@ -158,15 +178,10 @@ class TransactionHandler:
             self._catch_up()
             raise WouldBlockError
         try:
-            request = self._build_request(client.queue, argv, caller)
-            if request.watched and request.kind != "read":
-                if error := self._runner.run_with_retry(self._catch_up):
-                    raise error
-                request.watch_failed = watched.is_touched
-            if (request.argvs or request.watched) and not request.watch_failed:
-                self._preload_scripts(client.queue)
-                with self._runner.turn(request):
-                    self._runner.execute(request)
+            for _ in range(WATCH_ATTEMPTS_MAX):
+                request = self._attempt(client.queue, argv, caller)
+                if not request.watch_failed or client.watched.is_touched:
+                    break
             return self._finish(caller, request)
         except ForbiddenError as error:
             self._service.access.record_denial(client, error)
@@ -174,11 +189,34 @@ class TransactionHandler:
         finally:
             client.end_transaction()
 
-    def _catch_up(self) -> None:
-        """If keys are watched, wait until this node has applied every write that the client may
-        have seen.
-        """
+    def _attempt(
+        self, queue: CommandQueue, argv: Argv, caller: TransactionExecutor
+    ) -> QueuedTransaction:
+        """Execute the queued commands for the store, unless a watched key has changed."""
+        watched = None
         if self._client.watched.versions:
+            if error := self._runner.run_with_retry(self._catch_up):
+                raise error
+            if self._service.machine.is_loading:
+                raise NoPrimaryError(LOADING_TEXT)
+            with self._service.machine.lock:
+                watched = self._service.machine.check_watches_locked(self._client.watched)
+        request = self._build_request(queue, watched, argv, caller)
+        request.watch_failed = self._client.watched.is_touched
+        if (request.argvs or watched) and not request.watch_failed:
+            self._preload_scripts(queue)
+            with self._runner.turn(request):
+                self._runner.execute(request)
+        return request
+
+    @property
+    def _must_catch_up(self) -> bool:
+        """Whether keys are watched while a member is too old to keep the creation log."""
+        return bool(self._client.watched.versions) and self._service.store.watch_position is None
+
+    def _catch_up(self) -> None:
+        """If need be, wait until this node has applied every write that the client may have seen."""
+        if self._must_catch_up:
             self._client.pass_barrier(self._service.proposer.barrier)
 
     def exec_request(self, argv: Argv, caller: TransactionExecutor) -> QueuedTransaction | None:
@@ -190,23 +228,37 @@ class TransactionHandler:
         """
         client, queue = self._client, self._client.queue
         assert queue is not None
-        must_catch_up = client.watched.versions and (
+        must_catch_up = self._must_catch_up and (
             client.passed_barrier is not self._service.proposer.barrier
         )
-        if must_catch_up or client.watched.is_touched or client.cache is not None:
+        if must_catch_up or client.cache is not None:
             return None
         specs = (each.command for each in queue.commands if not isinstance(each, KVError))
         if not all(spec.is_for_store or "in_batch" in spec.flags for spec in specs):
             return None
+        watched, machine = None, self._service.machine
+        if client.watched.versions:
+            if client.watched.size_bytes > STEP_ITEM_BYTES_MAX or not machine.try_lock(STEP_S_MAX):
+                return None
+            try:
+                watched = machine.check_watches_locked(client.watched)
+            finally:
+                machine.lock.release()
+            if client.watched.is_touched:
+                return None
         try:
-            request = self._build_request(queue, argv, caller)
+            request = self._build_request(queue, watched, argv, caller)
         except KVError:
             return None
         is_known = self._service.store.cluster_level.level >= USERS_LEVEL
         return request if is_known and request.argvs else None
 
     def _build_request(
-        self, queue: CommandQueue, exec_argv: Argv, caller: TransactionExecutor
+        self,
+        queue: CommandQueue,
+        watched: Watched | None,
+        exec_argv: Argv,
+        caller: TransactionExecutor,
     ) -> QueuedTransaction:
         """Build one request from the queued reads, writes and scripts.
 
@@ -223,7 +275,7 @@ class TransactionHandler:
             text = "the rules of this user have changed since MULTI: nothing was done"
             raise ForbiddenError(text, *denied)
         request = QueuedTransaction(
-            client, queue.store_commands(), exec_argv, partial(self._reply, caller)
+            client, queue.store_commands(), watched, exec_argv, partial(self._reply, caller)
         )
         # Memory or disk space may have run out since the commands were queued.
         error = admission.check_queued(client, [*request.commands_with_specs()])
@@ -247,14 +299,11 @@ class TransactionHandler:
 
         The queued commands that do not touch the store, such as PUBLISH, run now.
         """
-        client = self._client
-        # For a transaction that writes, the store checks the watched keys when it applies the
-        # entry. A transaction that only reads is not logged, so it is checked here.
-        watch_failed = request.watch_failed or (
-            request.kind == "read" and client.watched.is_touched
-        )
+        # Without a creation log, the store misses a key that came and went just before the reads.
+        if request.kind == "read" and request.watched and request.watched.position is None:
+            request.watch_failed |= self._client.watched.is_touched
         queue = self._end_transaction()
-        if request.error is not None or watch_failed:
+        if request.error is not None or request.watch_failed:
             return request.error or NULL_ARRAY
         return self._run_queue(queue, (reply for reply, _ in request.results), caller)
 

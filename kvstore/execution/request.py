@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, compress, groupby, islice, repeat
-from types import MappingProxyType
 from typing import Final, Literal, Protocol
 
 from kvstore.client_state.batch_session import precedes_write, tags_of
@@ -70,7 +69,7 @@ class Request:
         *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags", "acl_revision"),
         *("ack_before_apply", "has_expired_key", "is_local", "cost_s"),
     )
-    watched: Watched = MappingProxyType({})  # The WATCHed keys, with their expected versions.
+    watched: Watched | None = None  # The keys that a transaction watches.
     # For a ``MixedPipeline``: how many of its commands are reads, and how many don't touch the
     # store, such as PING.
     reads_count = calls_count = 0
@@ -432,7 +431,11 @@ class Transaction(Request):
     __slots__ = ("_exec_argv", "_is_single", "queued", "watch_failed", "watched")
 
     def __init__(
-        self, client: Client, queued: Sequence[QueuedCommand], watched: Watched, exec_argv: Argv
+        self,
+        client: Client,
+        queued: Sequence[QueuedCommand],
+        watched: Watched | None,
+        exec_argv: Argv,
     ) -> None:
         """Build the request from the queued commands.
 
@@ -453,7 +456,7 @@ class Transaction(Request):
         self.watched = watched
         self._is_single = kind == "write" and len(queued) == 1 and not (watched or self.tags)
         self.size = 1
-        self.watch_failed = False  # A watched key has changed, so nothing ran.
+        self.watch_failed = False  # A watched key may have changed, so nothing ran.
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
         return tags_of([self._exec_argv], self.client.protocol)
@@ -530,7 +533,7 @@ class PipelinedTransaction(Transaction):
         self, client: Client, queued: Sequence[QueuedCommand], sent_argvs: Sequence[Argv]
     ) -> None:
         """``sent_argvs`` are the commands from MULTI to EXEC, as the client sent them."""
-        super().__init__(client, queued, {}, sent_argvs[-1])
+        super().__init__(client, queued, None, sent_argvs[-1])
         self._sent_argvs = sent_argvs
 
     def sent_commands(self) -> Sequence[Argv]:
@@ -562,10 +565,11 @@ class QueuedTransaction(Transaction):
         self,
         client: Client,
         queued: Sequence[QueuedCommand],
+        watched: Watched | None,
         exec_argv: Argv,
         finish: Callable[[QueuedTransaction], Reply],
     ) -> None:
-        super().__init__(client, queued, client.watched.versions, exec_argv)
+        super().__init__(client, queued, watched, exec_argv)
         self._finish = finish
         # Skip the usual report to MONITOR, because ``finish`` reports the commands itself, in
         # order.
@@ -578,8 +582,10 @@ class QueuedTransaction(Transaction):
         return [_EXEC]
 
     def replies(self) -> Sequence[Result]:
-        if not (self.results or self.error or self.watch_failed):
-            return ()  # There is no reply yet, because the transaction has not run.
+        if not (self.results or self.error):
+            # The transaction has not run, perhaps because of its watched keys. The client's thread
+            # will check them, and try again unless one has changed.
+            return ()
         return [(self._finish(self), 0)]
 
 
@@ -624,12 +630,21 @@ class Watch(Request):
             for key, version in zip(self.argvs[0][1:], versions, strict=True):
                 assert isinstance(version, int)
                 machine.watch_locked(watched, self.database, key, version)
-            reply = OK
-            # Tell a failover client the keys' versions. It can then repeat the WATCH at another
-            # node, and compare the versions to see whether the keys have changed.
-            if self.client.session_mode is not None:
-                reply = SimpleString("OK " + ",".join(map(str, versions)))
-            self.results = [(reply, 0)]
+            is_failover_client = self.client.session_mode is not None
+            self.results = [(self._build_token(versions) if is_failover_client else OK, 0)]
+
+    def _build_token(self, versions: Sequence[Reply]) -> SimpleString:
+        """Return the reply with which a failover client can continue its WATCH at another node.
+
+        It has the keys' versions, and a position in the creation log. If all keys exist, only a
+        later swap matters. So the position of the last swap is enough, and it rarely changes.
+        """
+        store, text = self.client.service.store, "OK " + ",".join(map(str, versions))
+        if (position := store.watch_position) is None:
+            return SimpleString(text)
+        if all(versions):
+            position = store.creations.swap_position(self.database)
+        return SimpleString(f"{text} {position}")
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         return ()

@@ -19,7 +19,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar, Final
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.commands import pack
+from kvstore.failover.commands import pack, unpack
+from kvstore.failover.connection_state import WatchToken
 from kvstore.failover.discovery import NODES, DiscoveringCluster
 from kvstore.failover.errors import (
     ConnectTimeoutError,
@@ -393,12 +394,27 @@ class FailoverConnection(Link):
             if watched_database != database:
                 database = watched_database
                 await self._require(pack(b"SELECT", b"%d" % database), deadline)
-            is_unchanged = await self._require(request, deadline) == reply
-            state.watch_failed |= not (is_unchanged and self._options.keeps_watches)
+            await self._repeat_watch(request, reply, deadline)
         if state.watch_failed:
             await self._require(FAILWATCH, deadline)
         if state.database != database:
             await self._require(pack(b"SELECT", b"%d" % state.database), deadline)
+
+    async def _repeat_watch(
+        self, request: bytes, first_reply: str | bytes, deadline: Deadline
+    ) -> None:
+        """Send a WATCH again, and find out whether its keys have changed since its first reply."""
+        first = WatchToken.parse(first_reply)
+        current = WatchToken.parse(await self._require(request, deadline))
+        if first.versions != current.versions or not self._options.keeps_watches:
+            self._session.state.watch_failed = True
+        elif current.position is None:
+            self._session.state.watch_failed |= first.position is not None
+        elif first.position != current.position:
+            # Equal versions do not rule out that a key was created and deleted again, so have the
+            # node look. A WATCH from before the upgrade to level 12 counts from the log's start.
+            since, keys = b"%d" % (first.position or 0), unpack(request)[1:]
+            await self._require(pack(b"ONCE", b"FAILWATCH", since, *keys), deadline)
 
     # ---- From the driver ----
 

@@ -6,7 +6,7 @@ unanswered request, which is where the next node has to continue.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.failover.commands import STATEFUL, Request, pack, unpack
 
@@ -16,6 +16,20 @@ _RESET: Final = pack(b"RESET")
 # A command that every node refuses: GET without a key. When a MULTI is replayed after a failover,
 # this stands in for any command that the old node refused. That ensures that EXEC still fails.
 ABORTS_TRANSACTION: Final[Request] = (b"GET", pack(b"GET"))
+
+
+class WatchToken(NamedTuple):
+    """A node's reply to WATCH, which any other node can check (``kvstore/execution/request.py``)."""
+
+    versions: str  # of the watched keys
+    position: int | None  # in the cluster's list of created keys; None below level 12
+
+    @classmethod
+    def parse(cls, reply: str | bytes) -> WatchToken:
+        """Split the reply ``OK [versions [position]]``."""
+        text = reply if isinstance(reply, str) else reply.decode()
+        versions, _, position = text.removeprefix("OK ").partition(" ")
+        return cls(versions, int(position) if position else None)
 
 
 class ConnectionState:
@@ -29,9 +43,8 @@ class ConnectionState:
         # The requests that set the protocol, the client name and other options, in replay order.
         self._others: dict[tuple[bytes, ...], bytes] = {}
         self._was_reset = False
-        # Maps (database, encoded WATCH command) to the first reply that the command got. The reply
-        # is "OK" followed by the keys' versions, which are the same on every node. So repeating the
-        # WATCH after a failover shows whether the keys have changed.
+        # Maps (database, encoded WATCH command) to the first reply that the command got. That is a
+        # ``WatchToken``, which shows after a failover whether the keys have changed.
         self.watches: dict[tuple[int, bytes], Any] = {}
         self.watch_failed = False  # a watched key was found changed during a failover
         self.transaction: list[Request] = []  # MULTI and the queued requests
@@ -71,8 +84,8 @@ class ConnectionState:
     def record(self, request: Request, reply: Any) -> Any:
         """Update the state after a command such as SELECT, WATCH or MULTI has been answered.
 
-        Returns the reply to pass on to the application. The node answers WATCH with "OK" and the
-        keys' versions, but the application gets only "OK".
+        Returns the reply to pass on to the application. The node answers WATCH with "OK" and a
+        token, but the application gets only "OK".
         """
         name, has_failed = request[0], isinstance(reply, Exception)
         if self.transaction and name != b"RESET":

@@ -183,12 +183,12 @@ class ChangeFeed(ApplyObserver):
                 raise ChangesGoneError
             return since
 
-    def initial_snapshot(self, watcher: Watcher, revision: int, now_ms: int) -> Iterator[bytes]:
+    def initial_snapshot(self, watcher: Watcher, revision: int) -> Iterator[bytes]:
         """Yield messages with the current values of the watched keys.
 
         ``revision`` is the point in the store's history from which the watcher will get changes. A
         key that was written after that point is left out here, because the watcher gets it as a
-        change.
+        change. Expiry is judged by the log's time, so a key that is left out can't come back.
         """
         machine, number = self._machine, watcher.database
         names = [*watcher.patterns]
@@ -197,7 +197,7 @@ class ChangeFeed(ApplyObserver):
                 names = [*machine.store.databases[number]]
         names = [*filter(watcher.watches, names)]
         for at in range(0, len(names), PAGE_ITEMS):
-            with machine.lock, machine.store.viewed_at(now_ms):
+            with machine.lock, machine.store.viewed_at(machine.store.last_stamp_ms):
                 keys = machine.store.databases[number]
                 found: list[Change] = [
                     (number, name, keys.version(name), *_type_and_value(keys, keys.peek(name)))
@@ -337,6 +337,10 @@ class ChangeFeed(ApplyObserver):
             size_bytes += len(key) + CHANGE_OVERHEAD_BYTES
         if not changes:
             return
+        # Each command of a transaction has its own revision. The last line must have the highest,
+        # because a reader of lines may continue from that line's version. A swapped key keeps an
+        # older version, and counts as changed at the end.
+        changes.sort(key=lambda change: change[2] if change[2] > before else revision)
         with self._lock:
             item = tuple(changes)
             self._recent.add(revision, item, size_bytes)

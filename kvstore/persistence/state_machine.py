@@ -48,7 +48,7 @@ from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY
 from kvstore.state.store import Flush, KeyValueStore, Result
 from kvstore.state.system_keys import SETTINGS, USER
-from kvstore.state.transactions import watched_key_size_bound
+from kvstore.state.transactions import Watched, watched_key_size_bound
 from kvstore.version import CHUNKS_LEVEL
 from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry, EntryKind
@@ -273,6 +273,7 @@ class StoreMachine(StateMachine):
         with self._loading_lock:
             self.lock.acquire()
             self.is_loading = True
+            position = self.store.watch_position
             free_keys = self.store.unload()
         free_keys()
         release_freed_memory_to_os()
@@ -281,7 +282,11 @@ class StoreMachine(StateMachine):
             store.attach(self.local)
             self.store = store
             self.saves.on_ended()
-            self.local.touch_all_watches()
+            for watched in self.local.all_watches():
+                # This node has not seen the writes that the snapshot stands for.
+                watched.is_touched |= position is None or self.has_watched_key_changed_locked(
+                    Watched(watched.versions, position)
+                )
             store.restart_observers()
             self.is_loading = False
             self.lock.release()
@@ -388,6 +393,17 @@ class StoreMachine(StateMachine):
             watched.versions[database, key] = version
             watched.size_bytes += watched_key_size_bound(key)
         self.local.watches[database].setdefault(key, set()).add(watched)
+
+    def check_watches_locked(self, local: WatchedKeys) -> Watched:
+        """Set ``local.is_touched`` if a key has changed so far, and return the keys for an EXEC."""
+        watched = Watched(local.versions, self.store.watch_position)
+        local.is_touched |= self.has_watched_key_changed_locked(watched)
+        return watched
+
+    def has_watched_key_changed_locked(self, watched: Watched) -> bool:
+        """Check watched keys against the entries that are applied. The caller holds the lock."""
+        with self.store.viewed_at(self.store.last_stamp_ms):
+            return self.store.has_watched_key_changed(watched)
 
     def unwatch(self, watched: WatchedKeys) -> None:
         """Unregister a client's WATCH, now or once the lock is free. Never blocks."""

@@ -24,14 +24,27 @@ from typing import Any, Final, NamedTuple
 from kvstore.state.replica_stream import SavedStream, StreamOffsetChecksum
 from kvstore.state.store import LEVEL_1, ClusterLevel, Flush
 from kvstore.text import manual_links
-from kvstore.version import BATCH_SESSIONS_LEVEL, BLOCKS_LEVEL, CHUNKS_LEVEL, PROGRAM
+from kvstore.version import (
+    BATCH_SESSIONS_LEVEL,
+    BLOCKS_LEVEL,
+    CHUNKS_LEVEL,
+    EXACT_WATCH_LEVEL,
+    PROGRAM,
+)
 from raft.core.chunks import CHUNK_KEY_BYTES
 from raft.core.errors import StateError
 
 # Maps each format version of the state file to the cluster level from which nodes write it. The
 # cluster level is a feature version that rises only once all members support it. So no node writes
 # a format that another can't read.
-_FIRST_LEVELS: Final = {1: 1, 4: 2, 5: BLOCKS_LEVEL, 6: CHUNKS_LEVEL, 7: BATCH_SESSIONS_LEVEL}
+_FIRST_LEVELS: Final = {
+    1: 1,
+    4: 2,
+    5: BLOCKS_LEVEL,
+    6: CHUNKS_LEVEL,
+    7: BATCH_SESSIONS_LEVEL,
+    8: EXACT_WATCH_LEVEL,
+}
 FORMATS: Final = tuple(_FIRST_LEVELS)
 APPLICATION_ID: Final = 0x4B565354  # "KVST" in sqlite's file header, where file(1) can show it
 FILE_HEADER_BYTES: Final = 72  # how much of a sqlite file to read to get its application id
@@ -100,6 +113,8 @@ CREATE TABLE stream(
     # Format 7 needs no SQL. It only allows a new kind of row in the table ``session``, for the
     # command ``ONCE BATCH``. Older versions would report such a row as damaged.
     7: "",
+    # Format 8 needs no SQL either. It allows the row of ``kvstore/data/engine/creation_log.py``.
+    8: "",
 }
 # A row of the table ``change`` with this version marks its key as deleted. No real key has version
 # 0.

@@ -163,7 +163,7 @@ def decode_request(
         transaction.commands,
         find_user(user_name.decode("utf-8", "surrogateescape")),
         int(protocol),
-        {(database, key): version for database, key, version in transaction.watched},
+        transaction.watched,
         on_done,
         address.decode("utf-8", "surrogateescape"),
         client_name,

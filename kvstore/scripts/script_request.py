@@ -56,7 +56,7 @@ class ScriptRequest:
         commands: Sequence[Write],
         user: User | None,
         protocol: int,
-        watched: Watched,
+        watched: Watched | None,
         on_done: OnDone,
         address: str,
         client_name: bytes,

@@ -516,7 +516,7 @@ class WorkerKeyspace(Keyspace):
         self._alive: dict[bytes, AccessPattern | None] = {}
         # The keys that KEYS or SCAN has returned, and that are in line to be prefetched.
         self._listed: deque[bytes] = deque()
-        # Whether a script in this batch has deleted a key that existed before the script's request
+        # Whether a script in this batch has deleted a key that existed before the batch
         # began. Only then does SCAN count as progress. The server lets a script that makes progress
         # run longer (see ``_count_progress``).
         self._has_deleted = False
@@ -767,10 +767,10 @@ class WorkerKeyspace(Keyspace):
         return super().random_key(below) if answer is None else next(iter(answer), None)
 
     def report_expired(self, keys: Iterable[bytes], *, needs_values: bool = True) -> None:
-        """Fetch all keys of a multi-key read in one round trip, and delete the expired ones.
+        """Fetch all keys of a multi-key read in one round trip, and note those that have expired.
 
-        Unlike the base class, this deletes the keys instead of only reporting them. ``get`` would
-        delete them too, but some commands never call it.
+        This deletes none of them, because it would not on the nodes either. SCAN and RANDOMKEY
+        visit other keys there.
         """
         keys = list(keys)
         # If all key names are cached and the command needs no values, fetch only the keys that may
@@ -782,8 +782,12 @@ class WorkerKeyspace(Keyspace):
         else:
             self._ensure_cached(keys, needs_values=needs_values)
         if self.expiring_count or self.expiring_hashes_count:
-            for key in keys:
-                super().get(key)
+            self.context.if_expired = "hide"
+            try:
+                for key in keys:
+                    super().get(key)
+            finally:
+                self.context.if_expired = "delete"
 
     def put(
         self,
@@ -815,7 +819,7 @@ class WorkerKeyspace(Keyspace):
                 self.popped.discard(self.number, key)
                 continue
             else:
-                is_older = self.version(key) < self.context.next_revision
+                is_older = key not in self.dirty.touched_keys
                 self.delete(key)
                 # Deleting keys earns a script extra time. Newly written keys don't count, or a
                 # script could create and delete keys forever.

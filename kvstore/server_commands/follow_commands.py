@@ -73,9 +73,7 @@ def start_watching(client: Client, watcher: Watcher, since: int) -> None:
     changes = client.service.feeds.changes
     if since == 0:
         since = changes.start_revision(None)
-        for message in changes.initial_snapshot(
-            watcher, since, client.service.node.cluster_clock.now_ms()
-        ):
+        for message in changes.initial_snapshot(watcher, since):
             watcher.output_buffer.send(message)
     changes.add_watcher(watcher, since)
     client.service.commit_waiters.renew()

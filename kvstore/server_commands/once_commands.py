@@ -59,8 +59,8 @@ If PROXY gives the client's address, the node shows that address in place of the
 connection then counts as remote and without a certificate, even if the proxy is local or has one.
 The address itself grants no access, because anybody can claim one.
 
-These subcommands run on the event loop unless they have to wait. They never take the store lock,
-because a busy node must answer them too.
+These subcommands run on the event loop unless they have to wait. There they never take the store
+lock, because a busy node must answer them too.
 """
 
 from __future__ import annotations
@@ -76,6 +76,7 @@ from kvstore.client_state.client import Client, local_clients
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError, NotYetKnownError, TooLargeError
 from kvstore.persistence.state_machine import write_results
+from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.limits import SESSION_BATCH_ATTEMPTS_MAX
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 from kvstore.server_commands.registration import SUBCOMMAND_HANDLERS, handles
@@ -83,6 +84,7 @@ from kvstore.server_commands.subcommands import check_max_args
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.state.entry_payload import NO_ENVELOPE
+from kvstore.state.transactions import Watched
 from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.status import Availability
 
@@ -169,7 +171,19 @@ def _require_batch_sessions(client: Client) -> None:
 
 @handles("ONCE FAILWATCH")
 def _fail_watch(client: Client, argv: Argv) -> Reply:
-    client.fail_watch()
+    """ONCE FAILWATCH [position key...]: fail the next EXEC, or only if one of the keys has changed."""
+    if len(argv) == 2:
+        client.fail_watch()
+        return OK
+    client.require_thread()
+    machine, versions = client.service.machine, client.watched.versions
+    names = ((client.database, key) for key in argv[3:])
+    watched = Watched(
+        {name: versions[name] for name in names if name in versions}, parse_int(argv[2])
+    )
+    with machine.lock:
+        if machine.has_watched_key_changed_locked(watched):
+            client.fail_watch()
     return OK
 
 

@@ -50,7 +50,7 @@ def run_in_worker(
         writes,
         client.user,
         client.protocol,
-        {},
+        None,
         lambda *end: done.put(end),
         *who,
         began_s=client.service.clock.now_s(),

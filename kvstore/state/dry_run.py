@@ -33,6 +33,7 @@ from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import Write
 from kvstore.state.transactions import queued_commands_size_bound
+from kvstore.version import COMMAND_REVISIONS_LEVEL
 
 # A write is assumed to add at most this many times its own size to the data. The exceptions are
 # commands such as COPY, which have the flag ``amplifies``.
@@ -130,6 +131,8 @@ class DryRun:
             guard.bytes_max += queued_commands_size_bound(admitted) + SMALL_KEPT_BYTES_MAX
         for number, (envelope, argv) in enumerate(writes, 1):
             name, keys = argv[0].upper(), databases[envelope.database]
+            if context.level >= COMMAND_REVISIONS_LEVEL:
+                context.next_revision = context.revision + 1
             try:
                 if name in _WRITES:
                     _WRITES[name](keys, argv)

@@ -2,13 +2,14 @@
 
 A transaction is a single command in the log, which makes it atomic:
 
-    EXEC read_version  count (database key version)*  (argc command)*
+    EXEC read_version  "count [position]" (database key version)*  (argc command)*
 
 - ``read_version`` is empty for a client's transaction. A script's writes are logged as an EXEC too,
   and there it is the version of the whole store that the script ran on. If the store has changed
   since, the EXEC does nothing.
 - ``count`` is the number of watched keys. Each must still have the given version, where 0 means
-  that the key must not exist.
+  that the key must not exist. Nor may it have been created or swapped since ``position``, a
+  position in ``kvstore/data/engine/creation_log.py``. Entries below level 12 have no position.
 - Each queued command is preceded by its argument count. A command may have a prefix that names its
   database or its client's session. For example, ``IN 3 SET k v`` runs in database 3
   (``kvstore/state/entry_payload.py``).
@@ -47,8 +48,15 @@ COMMANDS_BYTES_MAX: Final = DATA_BYTES_MAX - 2 * WATCHED_BYTES_MAX
 # Looking up an argument count here is five times as fast as parsing it with ``int``.
 _ARGCS: Final = {b"%d" % argc: argc for argc in range(100)}
 
-# The version of each watched key by its database and name; 0: there was no such key.
-Watched = Mapping[tuple[int, bytes], int]
+
+class Watched(NamedTuple):
+    """The keys that a transaction watches. ``KeyValueStore.has_watched_key_changed`` checks them."""
+
+    # The version of each key, by its database and name. 0 means that there was no such key.
+    versions: Mapping[tuple[int, bytes], int]
+    # A position in the creation log, up to which none of the keys was created or swapped. It is
+    # None below EXACT_WATCH_LEVEL.
+    position: int | None
 
 
 class ExecAbortError(BadRequestError):
@@ -141,7 +149,7 @@ class LoggedExec(NamedTuple):
     """A decoded EXEC from the log."""
 
     read_version: ReadVersion | None  # for a script's writes: the state it ran on; otherwise None
-    watched: Sequence[tuple[int, bytes, int]]  # database, key, version
+    watched: Watched | None
     commands: Sequence[Write]
 
 
@@ -176,21 +184,30 @@ def encode_exec(
     """Encode an EXEC that runs ``commands`` atomically unless a watched key has changed."""
     argv = _EncodedExec([b"EXEC"])
     argv.commands = [*commands]
-    argv += (b"%d %d" % read_version if read_version else b"", b"%d" % len(watched or ()))
-    for (database, key), version in (watched or {}).items():
-        argv += (b"%d" % database, key, b"%d" % version)
+    argv += (b"%d %d" % read_version if read_version else b"",)
+    argv += _encode_watched(watched) if watched else (b"0",)
     for command in map(inline_envelope, argv.commands):
         argv += (b"%d" % len(command), *command)
     return argv
 
 
+def _encode_watched(watched: Watched) -> list[bytes]:
+    count, position = len(watched.versions), watched.position
+    args = [b"%d" % count if position is None else b"%d %d" % (count, position)]
+    for (database, key), version in watched.versions.items():
+        args += (b"%d" % database, key, b"%d" % version)
+    return args
+
+
 def decode_exec(argv: Argv) -> LoggedExec:
     """The inverse of ``encode_exec``."""
     read_version = ReadVersion(*map(int, argv[1].split())) if argv[1] else None
-    at, watched = 3, []
+    at, watched = 3, None
     if argv[2] != b"0":
-        at += 3 * int(argv[2])
-        watched = [(int(argv[i]), argv[i + 1], int(argv[i + 2])) for i in range(3, at, 3)]
+        count, _, position = argv[2].partition(b" ")
+        at += 3 * int(count)
+        versions = {(int(argv[i]), argv[i + 1]): int(argv[i + 2]) for i in range(3, at, 3)}
+        watched = Watched(versions, int(position) if position else None)
     # Shortcut: an EXEC that this node encoded still has its list of commands, so skip decoding.
     # Don't take the shortcut if a command starts with one of the ENVELOPE_PREFIXES. The other nodes
     # strip that prefix when they decode, and all nodes must get the same commands.

@@ -44,7 +44,7 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.command import options_of
 from kvstore.protocol.replies import OK, Argv, Reply, reply_size_bytes
-from kvstore.version import CONDITIONS_LEVEL, REDIS_8_8_LEVEL
+from kvstore.version import CONDITIONS_LEVEL, EXACT_WATCH_LEVEL, REDIS_8_8_LEVEL
 
 commands: Final = CommandGroup("string")
 
@@ -372,6 +372,9 @@ def cas(keys: Keyspace, key: bytes, value: bytes, expected: int) -> Reply:
 
     Drops the key's expiry, as SET does.
     """
+    if keys.get(key) is not None and keys.context.level >= EXACT_WATCH_LEVEL:
+        # The expiry of a field changes a hash, but only its purge gives the hash a new version.
+        keys.purge_fields(key, 1)
     version = 0 if keys.get(key) is None else keys.version(key)
     if version != expected:
         present = f"at version {version}" if version else "missing"

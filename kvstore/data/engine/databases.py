@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 from weakref import WeakMethod
 
 from kvstore.data.engine.popped_keys import PoppedKeys
-from kvstore.protocol.arguments import DATABASES, NoDatabaseError
+from kvstore.protocol.arguments import DATABASES, DATABASES_MAX, NoDatabaseError
 
 K = TypeVar("K", covariant=True)
 
@@ -20,6 +20,7 @@ K = TypeVar("K", covariant=True)
 # SYSTEM_TABLE holds what belongs to no database, such as ACL users and settings.
 SYSTEM_TABLE: Final = DATABASES
 BLOCK_TABLE: Final = DATABASES + 1  # the blocks of all values
+CREATIONS_TABLE: Final = DATABASES_MAX + 2  # one row, with the ``CreationLog``
 
 
 def table_number(database: int) -> int:
@@ -30,9 +31,9 @@ def table_number(database: int) -> int:
 def database_of(number: int) -> int | None:
     """Return which database is saved in table ``number`` of the state file.
 
-    Returns None for SYSTEM_TABLE and BLOCK_TABLE, which hold no database.
+    Returns None for the tables that hold no database.
     """
-    if number in (SYSTEM_TABLE, BLOCK_TABLE):
+    if number in (SYSTEM_TABLE, BLOCK_TABLE, CREATIONS_TABLE):
         return None
     return number if number < DATABASES else number - 2
 

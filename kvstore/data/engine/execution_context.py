@@ -40,7 +40,9 @@ class ExecutionContext:
 
     def __init__(self) -> None:
         self.now_ms = 0
-        self.log_timestamp_ms = 0  # for a read: the timestamp of the latest log entry
+        self.log_timestamp_ms = 0  # for a read or script: the timestamp of the latest log entry
+        # Set by ``note_unlogged_expiry``. Whoever needs this flag clears it first.
+        self.has_met_unlogged_expiry = False
         self.next_revision = 1  # the revision that this command gets if it changes anything
         # What the command does when it meets an expired key:
         #
@@ -65,8 +67,8 @@ class ExecutionContext:
         # ---- Maintained by the keyspaces ----
         self.revision = 0  # a counter that each write increments if it changes something
         # (revision, number of SPOPs so far that removed members at that revision). SPOP seeds its
-        # random choice from both. The revision alone is not enough, because all commands of a
-        # transaction share it.
+        # random choice from both. The revision alone is not enough below
+        # COMMAND_REVISIONS_LEVEL, where all commands of a transaction share it.
         self.draws = 0, 0
         # ---- Not replicated ----
         self.events: list[KeyspaceEvent] | None = None  # None: keyspace notifications are off
@@ -94,14 +96,20 @@ class ExecutionContext:
         return expires_at <= self.now_ms and self.to_cluster_ms(expires_at) <= self.now_ms
 
     def check_expired(self, expires_at: ExpiryTime) -> bool:
-        """Return whether an expiry has passed.
-
-        An expiry may have passed by this node's clock, but not by the timestamp of the last log
-        entry. A new primary with a slower clock could then revive the key. So a normal read raises
-        ExpiredKeysError in that case, which makes the server log the current time and read again.
-        """
+        """Return whether an expiry has passed. May raise ExpiredKeysError."""
         if expires_at > self.now_ms or not self.has_passed(expires_at):
             return False
-        if self.if_expired == "report" and self.to_cluster_ms(expires_at) > self.log_timestamp_ms:
-            raise ExpiredKeysError
+        if self.to_cluster_ms(expires_at) > self.log_timestamp_ms:
+            self.note_unlogged_expiry()
         return True
+
+    def note_unlogged_expiry(self) -> None:
+        """Note that the command has met an expiry that is later than the last log entry.
+
+        No client may learn of that expiry before a later time is in the log, or a write with an
+        earlier timestamp could revive the key or field. So a normal read raises ExpiredKeysError,
+        which makes the server log the current time and read again.
+        """
+        if self.if_expired == "report":
+            raise ExpiredKeysError
+        self.has_met_unlogged_expiry = True

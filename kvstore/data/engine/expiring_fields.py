@@ -15,7 +15,8 @@ creates a new field. So no command has to remove a million fields at once.
 Rule 2: an expired field never comes back, even if the next primary's clock is behind. So a read may
 hide a field only if its expiry is no later than the last log entry's timestamp. For a more recent
 expiry, the read raises ExpiredKeysError. The server then appends the current time to the Raft log,
-and reads again. Keys work the same way: see rule 2 of ``kvstore/data/engine/keyspace.py``.
+and reads again. A script's command goes into the log instead, which logs its time too. Keys work
+the same way: see rule 2 of ``kvstore/data/engine/keyspace.py``.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from typing import Final
 
 from kvstore.data.engine.block_map import BlockMap, Pair
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks
-from kvstore.data.engine.execution_context import ExecutionContext, ExpiredKeysError, ExpiryTime
+from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.value_types import EXPIRING_HASH, HASH, Value, ValueType, unpack
 
 _EXPIRY: Final = struct.Struct(">?Q")  # (whether the time is Unix time, the time in ms)
@@ -114,24 +115,20 @@ class ExpiringFields:
             range(rank(_KINDS[1]), rank(_encode_expiry(-unix_ms - 1))),
         )
 
-    def _count_expired(self) -> int:
+    def count_expired(self) -> int:
         """Return the number of expired fields.
 
-        A normal read raises ExpiredKeysError if a field has expired by this node's clock, but not
-        by the timestamp of the last log entry. A new primary with a slower clock could still bring
-        that field back.
+        May raise ExpiredKeysError: see ``ExecutionContext.note_unlogged_expiry``.
         """
         context = self._context
         count = sum(map(len, self._expired_ranks(context.now_ms)))
-        if context.if_expired == "report" and count > sum(
-            map(len, self._expired_ranks(context.log_timestamp_ms))
-        ):
-            raise ExpiredKeysError
+        if count and count > sum(map(len, self._expired_ranks(context.log_timestamp_ms))):
+            context.note_unlogged_expiry()
         return count
 
     def _expired_names(self) -> list[bytes]:
         """The names of the expired fields. May raise ExpiredKeysError."""
-        if not self._count_expired():
+        if not self.count_expired():
             return []
         ranks = self._expired_ranks(self._context.now_ms)
         return [name for part in ranks for name in self._names(part.start, part.stop)]
@@ -143,7 +140,7 @@ class ExpiringFields:
     def has_live_fields(self) -> bool:
         """Return whether at least one field has not expired.
 
-        If all fields have expired, this may raise ExpiredKeysError, as ``_count_expired`` does.
+        If all fields have expired, this may raise ExpiredKeysError, as ``count_expired`` does.
         """
         # Turn off ``read_budget``, which aborts a long read so that it can be retried on a snapshot
         # of its keys. KEYS and SCAN call this method, and can't be retried that way because they
@@ -172,7 +169,7 @@ class ExpiringFields:
     # ---- What commands see ----
 
     def __len__(self) -> int:
-        return len(self.values) - self._count_expired()
+        return len(self.values) - self.count_expired()
 
     def __contains__(self, name: bytes) -> bool:
         return name in self.values and not self._is_expired(name)

@@ -24,9 +24,8 @@ class WatchedKeys:
         # An upper bound on the bytes that the watched keys and versions will add to EXEC's log
         # entry.
         self.size_bytes = 0
-        # Set when a watched key is written or its database is swapped. Comparing versions at EXEC
-        # would miss some such changes: a key that was created and deleted again has the version 0
-        # both times.
+        # Set when this node writes a watched key, or swaps it into or out of its database. While
+        # this is False, EXEC need ask the creation log only about entries that are not applied yet.
         self.is_touched = False
 
 
@@ -57,8 +56,7 @@ class LocalKeyState:
         # Copy the dict's values first, because another thread may add a database to the dict.
         return any([*self.awaited.values()])
 
-    def touch_all_watches(self) -> None:
-        """Invalidate every WATCH, because the whole state was replaced, as by a snapshot install."""
-        for watches in self.watches.values():
-            for watched in chain.from_iterable(watches.values()):
-                watched.is_touched = True
+    def all_watches(self) -> set[WatchedKeys]:
+        """Return the watched keys of each client that has any."""
+        by_key = chain.from_iterable(each.values() for each in self.watches.values())
+        return {*chain.from_iterable(by_key)}

@@ -5,8 +5,8 @@
 
 Nodes compare these hashes even during an upgrade, so every later version must reproduce them.
 
-This script works for 0.10.0 and later. For 0.9.0, use the script from commit 83ae68c7; for 0.8.0,
-from 87558be4; for 0.7.0, from b0c9e748; and for older releases, from 0b26ef2a.
+This script works for 0.15.0 and later. To record an earlier release again, use the script from the
+commit that added its log.
 """
 
 from __future__ import annotations
@@ -307,14 +307,15 @@ def version_of(store: Any, key: bytes) -> int:
 def record_watches(store: Any, propose: Propose) -> None:
     """Record a transaction after each of ``INTERFERENCES``, for a missing and an existing key."""
     from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, BatchTag, Envelope
-    from kvstore.state.transactions import encode_exec
+    from kvstore.state.transactions import Watched, encode_exec
 
     for lines, exists in itertools.product(INTERFERENCES, (False, True)):
         propose([b"FLUSHALL"])
-        if exists:  # One transaction gives the key the same version in two databases.
+        if exists:
             sets = [(IN_DATABASE[number], [b"SET", b"w", b"old"]) for number in (0, 1)]
             propose(encode_exec(sets))
-        watched = {(0, b"w"): version_of(store, b"w"), (3, b"never written"): 0}
+        versions = {(0, b"w"): version_of(store, b"w"), (3, b"never written"): 0}
+        watched = Watched(versions, store.watch_position)
         run_lines(store, propose, lines)
         transaction = encode_exec([(NO_ENVELOPE, [b"INCR", b"committed"])], watched)
         propose(transaction)

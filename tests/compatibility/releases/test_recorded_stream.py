@@ -15,7 +15,7 @@ from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload
 from kvstore.state.forwarded_script_entries import encode_script_result
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import encode_exec
+from kvstore.state.transactions import Watched, encode_exec
 from tests.compatibility.releases.make_log import recorded
 
 # The stream offset and checksum that 0.7.0 (commit 71388c47) reaches after ``payloads``.
@@ -39,7 +39,7 @@ def payloads():
     ):
         yield encode_payload(0, argv)
     # The watched key has expired, so this transaction only deletes that key.
-    yield encode_payload(2**42, encode_exec(two, {(0, b"gone"): 1}))
+    yield encode_payload(2**42, encode_exec(two, Watched({(0, b"gone"): 1}, None)))
 
 
 @pytest.mark.slow

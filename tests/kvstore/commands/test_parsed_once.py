@@ -17,7 +17,7 @@ from kvstore.data.basic_types import strings
 from kvstore.errors import KVError
 from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.state.entry_payload import NO_ENVELOPE, Envelope, encode_batch, with_timestamp
-from kvstore.state.transactions import decode_exec, encode_exec
+from kvstore.state.transactions import Watched, decode_exec, encode_exec
 from kvstore.version import PROGRAM
 from tests.compatibility.redis_replies.histories import HistoryGenerator
 from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
@@ -99,7 +99,7 @@ def test_secondary_applies_its_forwarded_write_without_parsing_it_again(parses: 
 def test_leader_and_followers_decode_a_transaction_identically(
     envelope: Envelope, line: str
 ) -> None:
-    argv = encode_exec([(envelope, line.encode().split())], {(0, b"k"): 4})
+    argv = encode_exec([(envelope, line.encode().split())], Watched({(0, b"k"): 4}, None))
 
     assert decode_exec(argv) == decode_exec([*argv])
 
@@ -114,7 +114,7 @@ def test_reusing_a_parsed_command_gives_the_same_result_as_parsing_it_again(coun
     options = [repr(command.options) for command in commands]
     for now_ms, command in enumerate(2 * commands, NOW):
         assert registry.required_cluster_level(command) <= registry.COMMANDS_LEVEL
-        if "sorted" in command.spec.flags or "RAND" in command.spec.name:
+        if command.spec.name == "SCAN" or "RAND" in command.spec.name:
             continue  # such a read differs between nodes
         writes = [(NO_ENVELOPE, encode_exec([(NO_ENVELOPE, command)]))]
         data = encode_batch(now_ms, writes, PROGRAM.level)

@@ -22,7 +22,7 @@ from kvstore.feeds.feeds import Feeds
 from kvstore.overload.thread_starter import ThreadStarter
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
-from kvstore.state.store import READ_MAX
+from kvstore.state.store import READ_MAX, KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError, NotLeaderError, RaftError
 from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
@@ -313,7 +313,8 @@ def test_exec_aborts_if_a_watched_key_changes_while_the_node_catches_up(
     monkeypatch: pytest.MonkeyPatch,
     change: list[str],
 ) -> None:
-    """A key that is created and deleted again ends with the same version that WATCH saw."""
+    """During an upgrade, only the client's node can see a key that is created and deleted again."""
+    monkeypatch.setattr(KeyValueStore, "watch_position", None)
     waiting: list[Callable[[PendingRequest], None]] = []
     ask(sock, "WATCH k", "MULTI", "SET other v")
     with monkeypatch.context() as patch, connect(server) as other:

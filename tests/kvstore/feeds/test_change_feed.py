@@ -94,11 +94,10 @@ def test_change_feed_reports_the_final_values_of_a_transaction_in_one_message(
 
         message = next(follower.replies())
         assert isinstance(began, int)
-        revision = began + 1
         assert message == [
-            *(b"changes", revision),
-            *(b"a", b"string", revision, b"2"),
-            *(b"b", b"string", revision, b"2"),
+            *(b"changes", began + 3),
+            *(b"b", b"string", began + 2, b"2"),
+            *(b"a", b"string", began + 3, b"2"),
         ]
 
 

@@ -98,6 +98,16 @@ def test_exec_fails_if_a_watched_key_changed_while_the_proxy_reconnected(app, li
 
 
 @simulated
+def test_proxy_notices_a_watched_key_that_came_and_went_while_it_reconnected(app, link, direct):
+    for key, reply in (("n", None), ("other", [1])):
+        app.ask("WATCH n")
+        link.break_connections()
+        direct.ask_all(f"SET {key} 5", f"DEL {key}")
+
+        assert app.ask_all("MULTI", "INCR n", "EXEC")[2] == reply
+
+
+@simulated
 def test_client_id_stays_valid_after_a_proxy_reconnect(app, link, direct, proxy, connect):
     own_id = app.ask("CLIENT ID")
     link.lose_reply(b"INCR")

@@ -269,6 +269,25 @@ def test_keys_stay_watched_across_a_failover(r, proxy, direct, is_changed):
     assert direct.get("n") == (b"5" if is_changed else b"6")
 
 
+@pytest.mark.parametrize("key", ["n", "other"])
+def test_failover_does_not_hide_a_watched_key_that_came_and_went(r, proxy, direct, key):
+    direct.pipeline(False).set("n", 1).delete("n").execute()  # before WATCH, so it does not count
+    proxy.hold_request(b"EXEC", meanwhile=direct.pipeline(False).set(key, 1).delete(key).execute)
+
+    with pytest.raises(redis.WatchError) if key == "n" else nullcontext():
+        assert increment_if_unchanged(r) == [1]
+    proxy.deliver_late()
+    assert direct.get("n") == (None if key == "n" else b"1")
+
+
+def test_failover_does_not_hide_a_watched_key_that_was_swapped_out_and_in(r, proxy, direct):
+    direct.set("n", 5)
+    proxy.hold_request(b"EXEC", meanwhile=direct.pipeline(False).swapdb(0, 1).swapdb(0, 1).execute)
+
+    with pytest.raises(redis.WatchError):
+        increment_if_unchanged(r)
+
+
 def test_client_can_be_configured_to_abort_watched_transactions_on_failover(
     connect, url, proxy, direct
 ):

@@ -112,7 +112,7 @@ def test_restoring_a_backup_drops_pending_forwarded_scripts(
 
 def encode_script_request(deadline_ms: int, *request: bytes) -> bytes:
     run = [(NO_ENVELOPE, request or [b"EVAL", b"return 1", b"0"])]
-    args = [b"%d" % deadline_ms, b"2", b"default", b"", b"", *encode_exec(run, {})]
+    args = [b"%d" % deadline_ms, b"2", b"default", b"", b"", *encode_exec(run)]
     return encode_argvs(0, [args])
 
 

@@ -25,7 +25,7 @@ from kvstore.scripts.speculative_reads import TRIES_MAX, SpeculativeRun, Specula
 from kvstore.state.entry_payload import IN_DATABASE, Write
 from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import ReadVersion
+from kvstore.state.transactions import ReadVersion, Watched
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from raft.requests.pending import PendingRequest
@@ -103,7 +103,7 @@ class SpeculativeRuns:
                     [(IN_DATABASE[0], argv) for argv in run],
                     default_user(),
                     2,
-                    {(0, b"k"): 1} if watched else {},
+                    Watched({(0, b"k"): 1}, 0) if watched else None,
                     lambda outcome, _: self.answered.append(outcome),
                     "a test",
                     b"",

@@ -398,7 +398,7 @@ def test_snapshot_keeps_the_old_file_format_until_the_cluster_is_upgraded(tmp_pa
 
     # Byte 60 has sqlite's user_version. In our trailer, the version follows the magic "KVSS".
     versions = [(data[60:64][-1], data[data.rindex(b"KVSS") + 4 :][3]) for data in (first, second)]
-    assert versions == [(1, 1), (7, 7)]
+    assert versions == [(1, 1), (8, 8)]
     assert LEVEL_1.hash == 0
 
 
@@ -407,9 +407,9 @@ def test_snapshot_of_a_newer_release_is_rejected_naming_its_format_version(
 ) -> None:
     with open_db(tmp_path) as db:
         flush(store, db)
-    monkeypatch.setattr(state_schema, "FORMATS", (1, 4, 5, 6))
+    monkeypatch.setattr(state_schema, "FORMATS", (1, 4, 5, 6, 7))
 
-    with pytest.raises(state_schema.StateDbError, match=r"format version 7.*Start the version"):
+    with pytest.raises(state_schema.StateDbError, match=r"format version 8.*Start the version"):
         load(tmp_path)
 
 

@@ -11,17 +11,17 @@ from hypothesis import strategies as st
 
 from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.local_key_state import WatchedKeys
-from kvstore.errors import KVError
+from kvstore.errors import KVError, MismatchError
 from kvstore.protocol.replies import Reply, SimpleString
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, split_envelope
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import LoggedExec, ReadVersion, decode_exec, encode_exec
-from kvstore.version import PROGRAM
+from kvstore.state.transactions import LoggedExec, ReadVersion, Watched, decode_exec, encode_exec
+from kvstore.version import EXACT_WATCH_LEVEL, PROGRAM
 from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, connect
 from tests.support.processes.cluster import eventually
-from tests.support.states import NOW, read_one, write
+from tests.support.states import NOW, read_one, write, write_lines
 
 ARGS = st.binary(max_size=20)
 KEYS = st.tuples(st.integers(0, 15), ARGS)
@@ -30,18 +30,21 @@ KEYS = st.tuples(st.integers(0, 15), ARGS)
 @pytest.mark.slow
 @given(
     st.lists(st.lists(ARGS, min_size=1, max_size=5), max_size=5),
-    st.dictionaries(KEYS, st.integers(0, 2**60), max_size=4),
+    st.none()
+    | st.builds(
+        Watched,
+        st.dictionaries(KEYS, st.integers(0, 2**70), min_size=1, max_size=4),
+        st.none() | st.integers(0, 2**60),
+    ),
     st.none() | st.builds(ReadVersion, st.integers(0, 2**60), st.integers(0, 2**60)),
 )
 def test_transaction_round_trips_through_its_log_encoding(
-    run: list[list[bytes]], watched: dict[tuple[int, bytes], int], read_version: ReadVersion | None
+    run: list[list[bytes]], watched: Watched | None, read_version: ReadVersion | None
 ) -> None:
-    conditions = [(database, key, version) for (database, key), version in watched.items()]
-
     writes = [(IN_DATABASE[number % 16], argv) for number, argv in enumerate(run)]
 
     assert decode_exec(encode_exec(writes, watched, read_version)) == LoggedExec(
-        read_version, conditions, writes
+        read_version, watched, writes
     )
 
 
@@ -69,10 +72,28 @@ def test_failing_command_does_not_roll_back_its_transaction(store: KeyValueStore
     assert replies == ["OK", "OK", 2, b"x", 0]
 
 
-def test_all_keys_written_by_a_transaction_get_the_same_version(store: KeyValueStore) -> None:
-    write(store, *encode_exec(to_writes("SET a 1", "SET b 2")))
+def test_each_write_of_a_transaction_gets_its_own_revision(store: KeyValueStore) -> None:
+    before = store.revision
 
-    assert store.keys.version(b"a") == store.keys.version(b"b") == store.revision
+    replies = write(store, *encode_exec(to_writes("SET a 1", "GETS a", "SET a 2", "MSET b 1 c 1")))
+
+    assert replies == ["OK", [b"1", before + 1], "OK", "OK"]
+    assert [*map(store.keys.version, (b"a", b"b", b"c"))] == [before + 2, before + 3, before + 3]
+
+
+def test_cas_fails_after_a_swap_with_a_key_of_the_same_transaction(store: KeyValueStore) -> None:
+    write(store, *encode_exec(to_writes("SET k mine", "IN 1 SET k other")))
+    version = store.keys.version(b"k")
+    write(store, b"SWAPDB", b"0", b"1")
+
+    assert isinstance(write(store, b"CAS", b"k", b"%d" % version, b"new"), MismatchError)
+
+
+def test_cas_fails_if_a_field_has_expired_that_is_not_purged_yet(store: KeyValueStore) -> None:
+    write_lines(store, "HSET h lease 1 other 1", "HPEXPIRE h 100 FIELDS 1 lease")
+    cas = b"CAS", b"h", b"%d" % store.keys.version(b"h"), b"new"
+
+    assert isinstance(write(store, *cas, stamp_ms=NOW + 100), MismatchError)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +113,7 @@ def test_exec_aborts_if_a_watched_key_has_changed(
     store: KeyValueStore, between: str, is_done: bool
 ) -> None:
     write(store, b"SET", b"a", b"1")
-    watched = {(0, b"a"): store.keys.version(b"a"), (0, b"missing"): 0}
+    watched = Watched({(0, b"a"): store.keys.version(b"a"), (0, b"missing"): 0}, None)
     write(store, *between.encode().split())
 
     reply = write(store, *encode_exec(to_writes("SET done 1"), watched))
@@ -104,7 +125,7 @@ def test_exec_aborts_if_a_watched_key_has_changed(
 def test_exec_aborts_if_a_watched_key_has_expired(store: KeyValueStore) -> None:
     """The timestamp of the transaction's own log entry decides whether the key has expired."""
     write(store, b"SET", b"a", b"1", b"PX", b"100")
-    watched = {(0, b"a"): store.keys.version(b"a")}
+    watched = Watched({(0, b"a"): store.keys.version(b"a")}, store.watch_position)
     transaction = encode_exec(to_writes("INCR n"), watched)
 
     assert write(store, *transaction, stamp_ms=NOW + 99) == [1]
@@ -290,16 +311,20 @@ def test_watching_an_already_expired_key_does_not_abort_the_transaction(
     assert one("EXEC") == []
 
 
-def test_snapshot_install_aborts_a_transaction_with_watched_keys(
-    ask: Callable[[], Ask], node: PromptNode
+def test_snapshot_install_aborts_watched_transactions_while_the_cluster_has_no_creation_log(
+    server: TCPServer, node: PromptNode
 ) -> None:
-    """The node cannot know which keys changed in the entries that the snapshot replaces."""
-    one = ask()
-    one("WATCH a")
-    node.machine.replace_store(KeyValueStore)
-    one("MULTI")
+    agree_on(node.store, EXACT_WATCH_LEVEL - 1)
+    client = RawClient(server)
+    client.send_lines("WATCH a")
+    client.expect("+OK")
+    snapshot = KeyValueStore()
+    agree_on(snapshot, EXACT_WATCH_LEVEL)
 
-    assert one("EXEC") is None
+    node.machine.replace_store(lambda: snapshot)
+
+    client.send_lines("MULTI", "EXEC")
+    client.expect("+OK *-1")
 
 
 def test_unwatch_and_disconnect_release_all_watched_keys(

@@ -10,7 +10,7 @@ from kvstore.data.rdb.serialization import ExpiringHashValue, HashValue, ListVal
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch
 from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import encode_exec
+from kvstore.state.transactions import Watched, encode_exec
 from kvstore.version import PROGRAM
 from tests.support.effects import RecordedEffects
 from tests.support.states import NOW, apply_one, write, write_lines
@@ -101,7 +101,7 @@ def test_replica_is_sent_a_del_for_a_watched_key_that_has_expired() -> None:
     store = new_store()
     write_lines(store, "SET a 1", "SET k 1 PX 10")
     heard = RecordedEffects(store)
-    transaction = encode_exec([(NO_ENVELOPE, [b"FLUSHDB"])], {(0, b"k"): 0})
+    transaction = encode_exec([(NO_ENVELOPE, [b"FLUSHDB"])], Watched({(0, b"k"): 0}, None))
 
     apply_one(store, encode_batch(NOW + 10, [(NO_ENVELOPE, transaction)], PROGRAM.level))
 

@@ -1,0 +1,158 @@
+"""``CreationLog``: which keys were created lately, so that WATCH can tell what versions can't.
+
+A key's version shows every change but two. A key that was created and deleted again is missing
+both before and after. And SWAPDB can take a key away and bring it back with its version. So the
+replicated state lists the latest creations, and knows each database's last swap.
+
+Creations and swaps are numbered in order. A *position* is their count at some moment, and is the
+same on all nodes. WATCH asks what has happened since a position.
+
+The log records creations, and not deletions, because that makes FLUSHDB exact without visiting
+its keys, and costs expiry and eviction nothing.
+
+Rule 1: an answer may be a false "yes", but never a false "no". The log keeps only a 32-bit
+fingerprint of each key, and forgets old creations. ``kvstore/execution/multi.py`` tries a
+transaction again if a false "yes" has failed it.
+
+Rule 2: the log is saved and hashed, so all nodes must record the same creations in the same order.
+
+The caller holds the store lock.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from array import array
+from collections.abc import Collection, Iterable
+from typing import Final
+from zlib import crc32
+
+# The log always has this many of the latest creations, in four bytes each. It is trimmed when it
+# has grown by a further eighth.
+CREATIONS_KEPT: Final = 65_536
+_CREATIONS_MAX: Final = CREATIONS_KEPT + CREATIONS_KEPT // 8
+# SWAPDB records the keys of a database up to this size one by one, which takes 0.2 ms. A larger
+# database makes the log forget everything instead.
+SWAPPED_KEYS_MAX: Final = 1000
+
+# The saved form is this header, then each swap, then the fingerprints. All are little-endian.
+_HEADER: Final = struct.Struct("<QI")  # the position of the first fingerprint, the number of swaps
+_SWAP: Final = struct.Struct("<IQ")  # a database, and the position just after its last swap
+
+
+def fingerprint(database: int, key: bytes) -> int:
+    """Return the number by which the log knows a key."""
+    return crc32(key) ^ database
+
+
+class CreationLog:
+    """The fingerprints of the keys that were created last, and each database's last swap."""
+
+    def __init__(self) -> None:
+        self._first_position = 0  # how many creations and swaps precede ``_fingerprints``
+        self._fingerprints = array("I")
+        self._swap_positions: dict[int, int] = {}  # by database
+        # The hash of the log when it had ``_hashed_count`` fingerprints.
+        self._hash = self._hashed_count = 0
+        # Records a creation, given the key's ``fingerprint``. Every write of a new key calls this,
+        # so it is the array's own method, and the array must never be replaced.
+        self.record = self._fingerprints.append
+
+    @property
+    def position(self) -> int:
+        """The number of creations and swaps so far."""
+        return self._first_position + len(self._fingerprints)
+
+    def swap_position(self, database: int) -> int:
+        """Return the position just after a database's last swap, or 0 if it had none."""
+        return self._swap_positions.get(database, 0)
+
+    def may_have_created(self, keys: Collection[tuple[int, bytes]], since: int) -> bool:
+        """Return whether one of these (database, key) pairs may have been created since a position."""
+        if not keys or since == self.position:
+            return False
+        if not self._first_position <= since <= self.position:
+            return True
+        later = self._fingerprints[since - self._first_position :]
+        return not {fingerprint(*each) for each in keys}.isdisjoint(later)
+
+    # ---- Changes ----
+
+    def record_swap(self, database: int, new_keys: Collection[bytes]) -> None:
+        """Record that SWAPDB has replaced the keys of a database, and so has created ``new_keys``."""
+        if len(new_keys) > SWAPPED_KEYS_MAX:
+            self.restart(self.position + 1)
+        else:
+            # The swap takes a position even if it brings no key. The keys are sorted because each
+            # node stores them in its own order.
+            self._fingerprints.append(0)
+            self._fingerprints.extend(sorted(fingerprint(database, key) for key in new_keys))
+        self._hash += _hash_swap(database, self.position)
+        self._hash -= _hash_swap(database, self.swap_position(database))
+        self._swap_positions[database] = self.position
+
+    def restart(self, position: int) -> None:
+        """Forget all creations, and go on from ``position``, which is past the current one."""
+        self._first_position = position
+        del self._fingerprints[:]
+        self._hash, self._hashed_count = self.recompute_hash(), 0
+
+    def trim(self) -> None:
+        """Forget the oldest creations if there are too many. Call this after each log entry."""
+        fingerprints = self._fingerprints
+        if (count := len(fingerprints)) == self._hashed_count:
+            return
+        self._hash += sum(fingerprints[self._hashed_count :]) + count - self._hashed_count
+        if count > _CREATIONS_MAX:
+            self._hash -= sum(fingerprints[:-CREATIONS_KEPT])
+            self._first_position += count - CREATIONS_KEPT
+            del fingerprints[:-CREATIONS_KEPT]
+        self._hashed_count = len(fingerprints)
+
+    # ---- The state's hash and the state file ----
+
+    @property
+    def hash(self) -> int:
+        """The log's part of the state hash. It is 0 for a log that was never used."""
+        if len(self._fingerprints) == self._hashed_count:
+            return self._hash
+        latest = self._fingerprints[self._hashed_count :]
+        return self._hash + sum(latest) + len(latest)
+
+    def recompute_hash(self) -> int:
+        """Compute ``hash`` from scratch."""
+        swaps = sum(_hash_swap(*each) for each in self._swap_positions.items())
+        return self.position + sum(self._fingerprints) + swaps
+
+    @property
+    def size_bytes(self) -> int:
+        """The length of ``encode``'s result. Needs no lock."""
+        fingerprints_bytes = self._fingerprints.itemsize * len(self._fingerprints)
+        return _HEADER.size + _SWAP.size * len(self._swap_positions) + fingerprints_bytes
+
+    def encode(self) -> bytes:
+        """Return the log as it is saved."""
+        header = _HEADER.pack(self._first_position, len(self._swap_positions))
+        swaps = (_SWAP.pack(*each) for each in sorted(self._swap_positions.items()))
+        return b"".join((header, *swaps, _swap_if_big_endian(self._fingerprints)))
+
+    def load(self, data: bytes) -> None:
+        """Fill an empty log from the result of ``encode``. Raises ValueError or struct.error."""
+        self._first_position, swaps_count = _HEADER.unpack_from(data)
+        end = _HEADER.size + _SWAP.size * swaps_count
+        self._swap_positions = dict(_SWAP.iter_unpack(data[_HEADER.size : end]))
+        self._fingerprints.extend(_swap_if_big_endian(array("I", data[end:])))
+        self._hash, self._hashed_count = self.recompute_hash(), len(self._fingerprints)
+
+
+def _hash_swap(database: int, position: int) -> int:
+    return position and crc32(_SWAP.pack(database, position))
+
+
+def _swap_if_big_endian(numbers: Iterable[int]) -> array[int]:
+    """Return a copy of ``numbers``, converted between this machine's byte order and the file's."""
+    copy = array("I", numbers)
+    if sys.byteorder == "big":
+        copy.byteswap()
+    return copy
