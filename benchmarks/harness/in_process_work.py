@@ -85,6 +85,7 @@ COLLECTION_COMMANDS: Final = {
 COMMANDS: Final = COLLECTION_COMMANDS | {
     "INCR": Command("INCR id"),
     "SET-EX": Command("SET lock:{n} 0123456789abcdef EX 30"),
+    "DEL": Command("DEL lock:{n}", ("SET lock:{n} 0123456789abcdef",)),
 }
 
 

@@ -35,10 +35,10 @@ def versions_digest(context: ExecutionContext, keys: Keyspace, argv: Argv) -> by
     # node, so a deletion here would make the nodes' states differ.
     if_expired, context.if_expired = context.if_expired, "hide"
     try:
-        versions = [keys.get(key) is not None and keys.version(key) for key in keys_of(spec, argv)]
+        versions = [*map(keys.watched_version, keys_of(spec, argv))]
     finally:
         context.if_expired = if_expired
-    # Include the number of SWAPDBs so far, because versions alone can miss a swap. For example, if
-    # one transaction sets ``k`` in databases 0 and 1, both keys get the same version.
+    # Include the number of SWAPDBs so far, because versions alone can miss a swap. A key that a
+    # transaction set in two databases below level 12 has the same version in both.
     text = repr((versions, context.swap_count))
     return blake2b(text.encode(), digest_size=16).digest() if versions else None

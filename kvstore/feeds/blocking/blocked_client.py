@@ -53,6 +53,8 @@ class BlockedClient:
         self.stale_pops_count = 0
         # Whether the destination of the client's BLMOVE was not a list when its keys were checked.
         self.has_wrong_destination = False
+        # Whether the client's XREAD has met a stream that expired after the last log entry.
+        self.needs_timestamp = False
         self.on_read = on_read
         self.on_done = on_done
         # The client's tracking state is needed only with CLIENT TRACKING NOLOOP, to keep it from

@@ -496,7 +496,7 @@ class BlockedClients(ApplyObserver):
         A client that would block is added to its keys' wait queues, unless this node has to catch
         up with the log first.
         """
-        if not would_block(keys, client.argv):
+        if not self._would_block(client, keys):
             return client.argv
         # A lagging node could block the client although an element exists. So a secondary must
         # first complete a read barrier (the state CAUGHT_UP). A primary has every write as long as
@@ -509,6 +509,23 @@ class BlockedClients(ApplyObserver):
             self._queues[client.database].enqueue(client, client.wait_entries)
         return None
 
+    def _would_block(self, client: BlockedClient, keys: Keyspace) -> bool:
+        """Return whether the client's keys have nothing for it.
+
+        An XREAD may take a stream for expired only by the time of the log. If this node's clock is
+        further, the client's read barrier logs the current time first.
+        """
+        context = keys.context
+        context.has_met_unlogged_expiry = False
+        is_blocked = would_block(keys, client.argv)
+        if not (context.has_met_unlogged_expiry and client.is_reading):
+            return is_blocked
+        client.needs_timestamp = True
+        now_ms, context.now_ms = context.now_ms, context.log_timestamp_ms
+        is_blocked = would_block(keys, client.argv)
+        context.now_ms = now_ms
+        return is_blocked
+
     def _execute_read(self, client: BlockedClient, request: Argv, shared: _SharedReads) -> Result:
         """Execute a blocked XREAD, and return its result.
 
@@ -520,9 +537,8 @@ class BlockedClients(ApplyObserver):
         if result := shared.get(key := (client.database, tuple(request))):
             return result
         results: list[Result] = []
-        now_ms = self._node.cluster_clock.now_ms()
-        database = client.database
-        self._machine.store.read_commands([request], now_ms, results, database=database, stale=True)
+        store = self._machine.store
+        store.read_commands([request], store.last_stamp_ms, results, database=client.database)
         # A LazyReply is a long reply that is built only as it is sent, by the client's own thread.
         # So it can't be shared between clients.
         if not isinstance(results[0][0], LazyReply):
@@ -633,6 +649,7 @@ class BlockedClients(ApplyObserver):
             self._node.read_later(
                 lambda end: self._call_on_loop(partial(self._on_barrier, clients, end.error)),
                 forward_to_leader=forward_to_leader,
+                needs_timestamp=any(client.needs_timestamp for client in clients),
             )
         except RaftError as error:
             self._call_on_loop(partial(self._on_barrier, clients, error))

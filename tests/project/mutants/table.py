@@ -2099,6 +2099,14 @@ MUTANTS: Final = (
         "tests/kvstore/scripts/test_revisions_and_expiry.py::test_script_logs_its_time_if_it_has_seen_something_expired",
     ),
     Mutant(
+        "xread-sees-an-unlogged-expiry",
+        "a blocking XREAD takes a stream for expired, although no later time is in the log",
+        "kvstore/feeds/blocking/blocked_clients.py",
+        "        client.needs_timestamp = True\n",
+        "",
+        "tests/kvstore/feeds/blocking/test_racing_writes.py::test_blocking_xread_logs_the_time_before_it_takes_a_stream_for_expired",
+    ),
+    Mutant(
         "script-on-another-state",
         "what a script wrote is done though something has come between",
         "kvstore/state/store.py",

@@ -64,7 +64,7 @@ class Node:
             raise NoLeaderError
         self.requests.append((writes, on_done))
 
-    def read_later(self, on_done: OnDone, *, forward_to_leader: bool) -> None:
+    def read_later(self, on_done: OnDone, **options: bool) -> None:
         self.propose((), on_done)
 
     def end_request(self, error: RaftError | None = None, *, is_stale: bool = False) -> None:

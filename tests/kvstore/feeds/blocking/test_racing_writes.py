@@ -177,3 +177,15 @@ def test_key_that_a_blocking_pop_saw_expired_is_deleted_through_the_log(
     eventually(lambda: blocked(server), "the client waits")
 
     assert b"q" not in node.store.keys
+
+
+def test_blocking_xread_logs_the_time_before_it_takes_a_stream_for_expired(r, node, clock):
+    for stream in ("expiring", "lasting"):
+        r.xadd(stream, {"f": "v"})
+    r.pexpire("expiring", 100)
+    clock.skip(1)
+
+    found = r.execute_command("XREAD", "BLOCK", 0, "STREAMS", "expiring", "lasting", 0, 0)
+
+    assert "expiring" not in str(found)
+    assert node.store.last_stamp_ms == node.stamp_ms()
