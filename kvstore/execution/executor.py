@@ -134,7 +134,9 @@ class Executor:
                 yield from self._reject([items[position]], NoPrimaryError())
                 position += 1
                 continue
-            is_behind = self._service.admin_changes.is_behind
+            is_behind = self._service.admin_changes.is_behind or (
+                self._may_lack_changes and _has_flag(items[position], "primary")
+            )
             refusal = self.runner.catch_up_before(items[position]) if is_behind else None
             if self._service.pause.is_active and admission.is_paused(self._client, items[position]):
                 yield b""
@@ -161,6 +163,14 @@ class Executor:
                 yield from replies
             if self._client.cache is not None or self._client.delivery is not None:
                 yield from self._finish(items[position - 1])
+
+    @property
+    def _may_lack_changes(self) -> bool:
+        """Whether this node may have missed administrative changes while it was down or cut off.
+
+        PUBLISH must then catch up before it is admitted, because the log does not check it again.
+        """
+        return not (self._node.has_leader and self._service.has_caught_up)
 
     def _reject_paused(self, item: ParsedRequest, error: KVError) -> list[bytes]:
         """Reject a command that CLIENT PAUSE was holding when this node began to close its
@@ -469,6 +479,8 @@ class Executor:
         sends the message to another node. A plain client may not, so this check skips it.
         """
         client = self._client
+        if not self._service.has_caught_up:
+            client.require_thread()  # See ``_may_lack_changes``.
         if not (client.is_served_by_any_node and self._node.has_leader):
             self._node.check_leading()
         if client.session_mode and not client.is_on_loop and client.disconnected_while_waiting:

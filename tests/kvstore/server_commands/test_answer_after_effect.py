@@ -155,6 +155,23 @@ def test_pause_holds_publishers_and_stale_readers_at_a_secondary(site: Site) -> 
 
 
 @simulated
+def test_script_that_reaches_the_primary_during_a_pause_publishes_after_it(site: Site) -> None:
+    script = ("EVAL", "return redis.call('PUBLISH', 'news', 'late')", 0)
+    client = site.far.connect()
+    client.call(*script)
+    subscriber = site.subscribe(site.primary)
+    began_s = time.monotonic()
+
+    with network.cut((site.far.machine, site.primary.machine)):
+        client.send(*script)
+        time.sleep(0.01)
+        assert site.near.call("CLIENT", "PAUSE", 3000, "WRITE") == "OK"
+
+    assert subscriber.read()[2] == b"late"
+    assert time.monotonic() > began_s + 2.9
+
+
+@simulated
 def test_setting_and_script_flush_hold_at_a_secondary(site: Site) -> None:
     admin, client = site.primary.connect(), site.far.connect()
     sha = client.call("SCRIPT", "LOAD", "return 1")
@@ -208,9 +225,24 @@ def test_node_that_was_silent_is_waited_for_again_after_its_restart(site: Site) 
     site.far.start()
     site.cluster.await_ready()
     subscriber = site.subscribe(site.far)
+    network.extra_delay_s[site.far.machine] = 0.02  # Its answer is the last to arrive.
 
     assert admin.call("CLIENT", "KILL", "USER", "u") == 1
     assert_is_closed(subscriber)
+
+
+@simulated
+def test_restarted_node_catches_up_before_it_publishes(site: Site) -> None:
+    site.far.stop()
+    site.primary.call(*NO_CHANNELS)
+    with site.primary.frozen():
+        site.far.start()
+        site.far.await_log("Ready to accept connections")
+        publisher = site.log_in(site.far)
+        publisher.send(*PUBLISH)
+        time.sleep(0.05)
+
+    assert code_of(publisher.read()) == "NOPERM"
 
 
 @simulated

@@ -48,6 +48,22 @@ MUTANTS: Final = (
     READS_WITHOUT_A_LEASE,
     # ---- An answer comes after its effect ----
     Mutant(
+        "restarted-node-publishes-by-old-rules",
+        "a restarted node admits PUBLISH before it has caught up",
+        "kvstore/execution/executor.py",
+        "self._may_lack_changes and _has_flag",
+        "False and _has_flag",
+        "tests/kvstore/server_commands/test_answer_after_effect.py::test_restarted_node_catches_up_before_it_publishes",
+    ),
+    Mutant(
+        "script-publishes-during-pause",
+        "a script that was in flight publishes during CLIENT PAUSE",
+        "kvstore/scripts/script_batch.py",
+        "map(any, zip(self.have_written(), self.messages, strict=True))",
+        "self.have_written()",
+        "tests/kvstore/server_commands/test_answer_after_effect.py::test_script_that_reaches_the_primary_during_a_pause_publishes_after_it",
+    ),
+    Mutant(
         "change-answered-before-its-effect",
         "ACL SETUSER answers before the other nodes have applied it",
         "kvstore/service/admin_changes.py",
