@@ -129,6 +129,7 @@ class Replay:
         Raises ReplayError or OSError.
         """
         self._set_time(self._now_ms, unix_ms=self._now_ms)
+        self.store.creations.settle()
         for keys in self.store.databases:
             keys.purge_unix_expiries()
         if self._libraries:
@@ -171,6 +172,8 @@ class Replay:
 
     def _report(self, offset: int) -> None:
         if offset >= self._reported_at + _STEP_BYTES:
+            # The writes bypass the log, so no end of an entry keeps the list of new keys short.
+            self.store.creations.settle()
             self._reported_at = offset
             self._on_progress(offset)
 

@@ -25,6 +25,7 @@ import struct
 import sys
 from array import array
 from collections.abc import Collection, Iterable
+from itertools import chain
 from typing import Final
 from zlib import crc32
 
@@ -52,17 +53,16 @@ class CreationLog:
     def __init__(self) -> None:
         self._first_position = 0  # how many creations and swaps precede ``_fingerprints``
         self._fingerprints = array("I")
+        # The fingerprints that the running log entry has added. The databases append to this list
+        # directly, so it must never be replaced. They are hashed and saved only after ``settle``.
+        self.latest: list[int] = []
         self._swap_positions: dict[int, int] = {}  # by database
-        # The hash of the log when it had ``_hashed_count`` fingerprints.
-        self._hash = self._hashed_count = 0
-        # Records a creation, given the key's ``fingerprint``. Every write of a new key calls this,
-        # so it is the array's own method, and the array must never be replaced.
-        self.record = self._fingerprints.append
+        self.hash = 0  # the log's part of the state hash
 
     @property
     def position(self) -> int:
         """The number of creations and swaps so far."""
-        return self._first_position + len(self._fingerprints)
+        return self._first_position + len(self._fingerprints) + len(self.latest)
 
     def swap_position(self, database: int) -> int:
         """Return the position just after a database's last swap, or 0 if it had none."""
@@ -74,7 +74,8 @@ class CreationLog:
             return False
         if not self._first_position <= since <= self.position:
             return True
-        later = self._fingerprints[since - self._first_position :]
+        start, count = since - self._first_position, len(self._fingerprints)
+        later = chain(self._fingerprints[start:], self.latest[max(0, start - count) :])
         return not {fingerprint(*each) for each in keys}.isdisjoint(later)
 
     # ---- Changes ----
@@ -86,44 +87,38 @@ class CreationLog:
         else:
             # The swap takes a position even if it brings no key. The keys are sorted because each
             # node stores them in its own order.
-            self._fingerprints.append(0)
-            self._fingerprints.extend(sorted(fingerprint(database, key) for key in new_keys))
-        self._hash += _hash_swap(database, self.position)
-        self._hash -= _hash_swap(database, self.swap_position(database))
+            self.latest.append(0)
+            self.latest.extend(sorted(fingerprint(database, key) for key in new_keys))
+        self.hash += _hash_swap(database, self.position)
+        self.hash -= _hash_swap(database, self.swap_position(database))
         self._swap_positions[database] = self.position
 
     def restart(self, position: int) -> None:
         """Forget all creations, and go on from ``position``, which is past the current one."""
         self._first_position = position
-        del self._fingerprints[:]
-        self._hash, self._hashed_count = self.recompute_hash(), 0
+        del self._fingerprints[:], self.latest[:]
+        self.hash = self.recompute_hash()
 
-    def trim(self) -> None:
-        """Forget the oldest creations if there are too many. Call this after each log entry."""
-        fingerprints = self._fingerprints
-        if (count := len(fingerprints)) == self._hashed_count:
-            return
-        self._hash += sum(fingerprints[self._hashed_count :]) + count - self._hashed_count
-        if count > _CREATIONS_MAX:
-            self._hash -= sum(fingerprints[:-CREATIONS_KEPT])
+    def settle(self) -> None:
+        """Take over ``latest``, and forget old creations if there are too many.
+
+        Call this at the end of each log entry, so that all nodes forget at the same point.
+        """
+        fingerprints, latest = self._fingerprints, self.latest
+        self.hash += sum(latest, len(latest))
+        fingerprints.fromlist(latest)
+        latest.clear()
+        if (count := len(fingerprints)) > _CREATIONS_MAX:
+            self.hash -= sum(fingerprints[:-CREATIONS_KEPT])
             self._first_position += count - CREATIONS_KEPT
             del fingerprints[:-CREATIONS_KEPT]
-        self._hashed_count = len(fingerprints)
 
     # ---- The state's hash and the state file ----
-
-    @property
-    def hash(self) -> int:
-        """The log's part of the state hash. It is 0 for a log that was never used."""
-        if len(self._fingerprints) == self._hashed_count:
-            return self._hash
-        latest = self._fingerprints[self._hashed_count :]
-        return self._hash + sum(latest) + len(latest)
 
     def recompute_hash(self) -> int:
         """Compute ``hash`` from scratch."""
         swaps = sum(_hash_swap(*each) for each in self._swap_positions.items())
-        return self.position + sum(self._fingerprints) + swaps
+        return self._first_position + len(self._fingerprints) + sum(self._fingerprints) + swaps
 
     @property
     def size_bytes(self) -> int:
@@ -142,8 +137,8 @@ class CreationLog:
         self._first_position, swaps_count = _HEADER.unpack_from(data)
         end = _HEADER.size + _SWAP.size * swaps_count
         self._swap_positions = dict(_SWAP.iter_unpack(data[_HEADER.size : end]))
-        self._fingerprints.extend(_swap_if_big_endian(array("I", data[end:])))
-        self._hash, self._hashed_count = self.recompute_hash(), len(self._fingerprints)
+        self._fingerprints = _swap_if_big_endian(array("I", data[end:]))
+        self.hash = self.recompute_hash()
 
 
 def _hash_swap(database: int, position: int) -> int:

@@ -273,7 +273,7 @@ class KeyTable:
                 del shard[key]
             if expiry:
                 self.expiries.add(expiry, key)
-        if isinstance(value, str):
+        if not isinstance(value, bytes):
             kind, value = TEXT, value.encode("latin-1")
             self.text_count += 1
         elif len(value) > EMBEDDED_BYTES_MAX:

@@ -2030,8 +2030,8 @@ MUTANTS: Final = (
         "watch-misses-an-overwritten-expired-key",
         "a write over a key that has expired, but is still stored, does not count as a creation",
         "kvstore/data/engine/keyspace.py",
-        "(old is None or self._may_have_expired(old))",
-        "old is None",
+        "            self._record_if_expired(old)\n",
+        "            pass\n",
         "tests/kvstore/execution/test_watch_races.py::test_exec_fails_if_an_expired_key_is_overwritten_and_deleted",
     ),
     Mutant(
