@@ -59,7 +59,7 @@ _FIRST_WORKLOADS = (
     Locks,
 )
 # Add new workloads at the end, so that existing seeds keep their other workloads and faults.
-_LAST_WORKLOADS = Threads, Workers, Visitors
+_LAST_WORKLOADS = Threads, Workers, Visitors, Races
 WORKLOADS = *_FIRST_WORKLOADS, *_LAST_WORKLOADS
 # Seeds divisible by this number get a full run, and the others a brief one.
 FULL_EVERY = 4
@@ -93,6 +93,8 @@ class Plan(NamedTuple):
         drawn += [w for w in _LAST_WORKLOADS if Random(f"{name_of(w)} {seed}").random() < w.chance]
         fitting = [w for w in WORKLOADS if w.fits(setup)]
         workloads = [w for w in fitting if name_of(w) in only] or [w for w in fitting if w in drawn]
+        if Visitors in workloads and Races in workloads:
+            workloads.remove(Races)  # It would flush the visitors' databases.
         possible = sorted((each for each in FAULTS if each.needs(setup)), key=name_of)
         named = [each for name in only for each in possible if each.name == name]
         kinds = rng.choices(possible, [each.weight for each in possible], k=rng.randint(1, 5))

@@ -66,6 +66,7 @@ CI_SEEDS = {
     # The proxies have a pool, and round trips are the longest.
     202: "visitors,hang,kill,hang,hang,partition,hang",
     35: "threads,workers,visitors,kill,hang",  # The proxies have no pool.
+    103: "races,kill,hang,lag-beyond-the-log",
 }
 # For each planted bug: the CI seed that catches it, and the check that fails.
 CATCHES = {

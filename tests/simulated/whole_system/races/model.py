@@ -6,6 +6,8 @@ Rule 2: the model has no version numbers. It remembers which write made each val
 numbers from the replies. For each key, a number names one write, and a write has one number.
 Rule 3: EXEC fails if, and only if, a watched key was written or has expired since WATCH. Where
 versions of Redis differ, either reply is right.
+Rule 4: an expired hash field is *purged* some time later, which is a write, as in Redis. Only the
+purge gives the hash a new version, but EXEC and CAS fail from the expiry on (ADR 70).
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ class Entry(NamedTuple):
     value: str | tuple[str, ...] | tuple[Field, ...] | Stream
     expiry: Window | None = None
     write: tuple = ()  # Identifies the write that has made this value.
+    unpurged: tuple[str, ...] = ()  # The fields that have expired, but are not purged yet.
 
 
 class Watch(IntEnum):
@@ -77,13 +80,12 @@ class Model:
         self._entries: dict[Place, Entry] = {}
         self._watches: dict[tuple[str, Place], Watch] = {}  # Keyed by connection and place.
         self._numbers: dict[Version, int] = {}
-        # Redis removes an expired hash field some time later, which counts as another write.
-        self._unpurged_count = 0
+        self._unpurged_hash_count = 0  # Of hashes whose fields have all expired.
 
     def freeze(self) -> tuple:
         """Return a hashable value that is equal for equal states."""
         tables = self._entries, self._watches, self._numbers
-        return *(frozenset(table.items()) for table in tables), self._unpurged_count
+        return *(frozenset(table.items()) for table in tables), self._unpurged_hash_count
 
     def _copy(self) -> Self:
         other = copy(self)
@@ -109,22 +111,31 @@ class Model:
         """Yield each event that can happen by this time, as a description and the next state."""
         for place, field, window in self._list_expiries():
             if window.earliest_s <= until_s:
-                after, entry = self._copy(), self._entries[place]
-                if field:
-                    rest = tuple(each for each in entry.value if each != field)
-                    write = *entry.write, field.name
-                    after._store(place, entry._replace(value=rest, write=write) if rest else None)
-                    after._unpurged_count += 1
-                else:
-                    after._store(place, None)
+                after = self._copy()
+                after._expire(place, field)
                 yield f"db{place[0]}: {place[1]}{f' {field.name}' if field else ''} expires", after
-        if self._unpurged_count:
-            for place in dict.fromkeys([*self._entries, *(place for _, place in self._watches)]):
-                if (entry := self._entries.get(place)) is None or entry.type == "hash":
-                    after = self._copy()
-                    after._store(place, entry and entry._replace(write=(*entry.write, "purge")))
-                    after._unpurged_count -= 1
-                    yield f"db{place[0]}: an expired field of {place[1]} is removed", after
+        for place in dict.fromkeys([*self._entries, *(place for _, place in self._watches)]):
+            entry = self._entries.get(place)
+            if entry.unpurged if entry else self._unpurged_hash_count:
+                after = self._copy()
+                after._purge(place)
+                yield f"db{place[0]}: {place[1]} is purged", after
+
+    def _expire(self, place: Place, field: Field | None) -> None:
+        entry = self._entries[place]
+        if field and (rest := tuple(each for each in entry.value if each != field)):
+            self._store(place, entry._replace(value=rest, unpurged=(*entry.unpurged, field.name)))
+        else:
+            self._store(place, None)
+            self._unpurged_hash_count += field is not None
+
+    def _purge(self, place: Place) -> None:
+        if entry := self._entries.get(place):
+            write = *entry.write, "purge"
+            self._store(place, entry._replace(write=write, unpurged=entry.unpurged[1:]))
+        else:
+            self._touch(place, Watch.PERHAPS_CHANGED)
+            self._unpurged_hash_count -= 1
 
     # ---- Requests ----
 
@@ -208,8 +219,8 @@ class Model:
 
     def _update(self, key: str, type_: str, value: object) -> None:
         """Change a key's value, but not its expiry. An empty list or hash is deleted."""
-        old = self._find(key)
-        self._put(key, Entry(type_, value, old and old.expiry) if value else None)
+        old = self._find(key) or Entry(type_, value)
+        self._put(key, old._replace(value=value) if value else None)
 
     def _window_after(self, ttl_ms: int) -> Window:
         request, error_s = self._request, self._clock_error_s
@@ -311,6 +322,9 @@ class Model:
     def _run_cas(self, key: str, expected: int, value: str) -> Version:
         """``expected`` must be 0, or a version that an earlier reply has given for this key."""
         place, entry = (self._database, key), self._find(key)
+        if entry and entry.unpurged:
+            self._purge(place)
+            raise _CommandError("MISMATCH")
         if expected != (self._numbers.get(Version(place, entry.write)) if entry else 0):
             raise _CommandError("MISMATCH")
         self._put(key, Entry("string", value))
@@ -393,6 +407,8 @@ class Model:
     def _run_hset(self, key: str, name: str, value: str) -> int:
         is_new = self._find_field(key, name) is None
         self._put_field(key, name, Field(name, value))
+        entry = self._find(key)
+        self._put(key, entry._replace(unpurged=tuple(n for n in entry.unpurged if n != name)))
         return int(is_new)
 
     def _run_hsetnx(self, key: str, name: str, value: str) -> int:

@@ -73,6 +73,10 @@ CASES = {
     "CAS succeeds on an unchanged key": (
         [("A", 0, 1, "SET k a", "OK"), ("A", 0, 1, "GETS k", ["a", 7])],
         ("A", 4, 5, "CAS k 7 b"), 9, MISMATCH),
+    "CAS fails after a field has expired": (
+        [("A", 0, 1, "HSET h f a", 1), ("A", 0, 1, "HSET h g b", 1),
+         ("A", 0, 1, "HPEXPIRE h 10 FIELDS 1 f", [1]), ("A", 0, 1, "GETS h", [["f", "a", "g", "b"], 7])],
+        ("A", 20, 21, "CAS h 7 b"), MISMATCH, 9),
     "a key does not expire early": (
         [("A", 0, 1, "SET k a PX 10", "OK")],
         ("B", 5, 6, "GET k"), "a", None),
