@@ -347,6 +347,20 @@ class Model:
             self._touch((self._database, key), Watch.PERHAPS_CHANGED)
         return "OK"
 
+    def _run_mget(self, *keys: str) -> list[str | None]:
+        entries = map(self._find, keys)
+        return [each.value if each and each.type == "string" else None for each in entries]
+
+    def _run_mset(self, *pairs: str) -> str:
+        for key, value in zip(pairs[::2], pairs[1::2], strict=True):
+            self._run_set(key, value)
+        return "OK"
+
+    def _run_getex(self, key: str, _persist: str) -> str | None:
+        value = self._run_get(key)
+        self._run_persist(key)
+        return value
+
     def _run_getdel(self, key: str) -> str | None:
         value = self._run_get(key)
         self._run_del(key)
@@ -385,6 +399,8 @@ class Model:
         self._find(destination, "list")
         self._run_rpush(destination, element := self._run_lpop(key))
         return element
+
+    _run_blmove = _run_lmove
 
     # ---- Hashes ----
 
@@ -433,12 +449,20 @@ class Model:
         self._put_field(key, name, field._replace(expiry=None))
         return [1]
 
+    def _run_hgetex(self, key: str, _persist: str, *fields: object) -> list[str | None]:
+        self._run_hpersist(key, *fields)
+        return [self._run_hget(key, fields[-1])]
+
     # ---- Streams ----
 
     def _run_xrange(self, key: str, *_all: str) -> list:
         return [
             [f"1-{n}", ["f", value]] for n, value in self._read(key, "stream", Stream()).entries
         ]
+
+    def _run_xread(self, *args: object) -> list | None:
+        entries = self._run_xrange(key := args[-2])
+        return [[key, entries]] if entries else None
 
     def _run_xadd(self, key: str, _next_id: str, _field: str, value: str) -> str:
         stream = self._read(key, "stream", Stream())

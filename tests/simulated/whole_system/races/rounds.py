@@ -129,10 +129,8 @@ class Round:
             commands = [("INCR", self._counter), *commands, ("INCR", self._counter)]
         elif self._counter:
             commands.append(("GET", self._counter))
-        if form == "plain":
+        if form == "plain" or "timeout" in phrase:  # A script can't block.
             return commands
-        # A script can't block.
-        commands = [("LPOP", each[1]) if each[0] == "BLPOP" else each for each in commands]
         name = "EVAL_RO" if not is_write and rng.random() < 0.5 else "EVAL"
         keys = (*self._keys, *filter(None, [self._counter])) if rng.random() < 0.8 else ()
         return [Script(tuple(commands), name, keys)]
@@ -145,7 +143,8 @@ class Round:
         (there,), (other,) = {*self._databases} - {home}, {*self._keys} - {key}
         words = {"key": key, "other": other, "here": home, "there": there}
         words |= {"field": self._pick(("f", "g")), "pattern": f"{self._prefix}*"}
-        words |= {"ttl": rng.choice((8, 12, 20)), "timeout": "0.02", "version": LAST_VERSION}
+        words |= {"ttl": rng.choice((8, 12, 20)), "version": LAST_VERSION}
+        words |= {"timeout_s": "0.02", "timeout_ms": 20}
 
         def replace_word(word: str) -> str | int:
             if word == "value":

@@ -23,22 +23,24 @@ class Topic(NamedTuple):
 TYPES = (
     Topic(
         ("SET key value",),
-        ("GET key",),
+        ("GET key", "MGET key other"),
         ("SET key value", "SET key value NX", "SET key value XX", "APPEND key value", "GETDEL key",
-         "SET key value; DEL key", "DEL key; SET key value", "SET key value PXAT 1"),
+         "SET key value; DEL key", "DEL key; SET key value", "SET key value PXAT 1",
+         "MSET key value other value"),
     ),
     Topic(
         ("SET key value PX ttl",),
-        ("GET key", "PTTL key"),
+        ("GET key", "MGET key other", "PTTL key"),
         ("SET key value PX ttl", "SET key value NX", "SET key value KEEPTTL", "APPEND key value",
-         "PEXPIRE key ttl", "PEXPIRE key 60000", "PERSIST key"),
+         "PEXPIRE key ttl", "PEXPIRE key 60000", "PERSIST key", "GETEX key PERSIST"),
         weight=1.5,
     ),
     Topic(
         ("RPUSH key value",),
         ("LRANGE key 0 -1",),
-        ("RPUSH key value", "LPOP key", "RPUSH key value; LPOP key", "BLPOP key timeout",
-         "LMOVE key other LEFT RIGHT", "LMOVE key other LEFT RIGHT; LMOVE other key LEFT RIGHT"),
+        ("RPUSH key value", "LPOP key", "RPUSH key value; LPOP key", "BLPOP key timeout_s",
+         "LMOVE key other LEFT RIGHT", "LMOVE key other LEFT RIGHT; LMOVE other key LEFT RIGHT",
+         "BLMOVE key other LEFT RIGHT timeout_s", "RPUSH key value; PEXPIRE key ttl"),
     ),
     Topic(
         ("HSET key field value",),
@@ -51,15 +53,16 @@ TYPES = (
          "HSET key kept value; HSET key field value; HPEXPIRE key ttl FIELDS 1 field"),
         ("HGET key field", "HGETALL key", "HLEN key"),
         ("HSETNX key field value", "HPEXPIRE key ttl FIELDS 1 field",
-         "HPEXPIRE key 60000 FIELDS 1 field", "HPERSIST key FIELDS 1 field"),
+         "HPEXPIRE key 60000 FIELDS 1 field", "HPERSIST key FIELDS 1 field",
+         "HGETEX key PERSIST FIELDS 1 field"),
         weight=2.5,
     ),
     Topic(
         ("XADD key 1-* f value", "XADD key 1-* f value; XGROUP CREATE key g 0"),
-        ("XRANGE key - +",),
+        ("XRANGE key - +", "XREAD BLOCK timeout_ms STREAMS key 0"),
         ("XADD key 1-* f value", "XTRIM key MAXLEN 0", "XADD key 1-* f value; XTRIM key MAXLEN 0",
          "XREADGROUP GROUP g c COUNT 1 STREAMS key >", "XGROUP CREATE key g 0",
-         "XGROUP DESTROY key g"),
+         "XGROUP DESTROY key g", "XREADGROUP GROUP g c COUNT 1 BLOCK timeout_ms STREAMS key >"),
     ),
 )
 

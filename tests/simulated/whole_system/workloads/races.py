@@ -112,7 +112,7 @@ class Races(Workload):
     def _check_round(self, record: Record, began_s: float, prefix: str) -> None:
         has_fault = bool(self.site.trouble.between(began_s))
         # After a fault, the element of a blocking pop may be put back, which Redis never does.
-        may_put_back = has_fault and _has_command(record.requests, ["BLPOP"])
+        may_put_back = has_fault and _has_command(record.requests, ["BLPOP", "BLMOVE"])
         if self._has_old_level or record.is_garbled or may_put_back:
             return
         events = takewhile(lambda each: each.time_s >= began_s, reversed(history.events))
