@@ -107,6 +107,14 @@ class Model:
             if entry.type == "hash":
                 yield from ((place, each, each.expiry) for each in entry.value if each.expiry)
 
+    def expire_overdue(self, now_s: float) -> Self:
+        """Return the state after all expiries that must have happened by this time."""
+        after = self._copy()
+        for place, field, window in self._list_expiries():
+            if window.latest_s < now_s and place in after._entries:
+                after._expire(place, field)
+        return after
+
     def list_events(self, until_s: float) -> Iterator[tuple[str, Self]]:
         """Yield each event that can happen by this time, as a description and the next state."""
         for place, field, window in self._list_expiries():

@@ -76,13 +76,26 @@ def _list_next(prefix: _Prefix, requests: Sequence[Request]) -> list[int]:
 
 def _extend(prefix: _Prefix, requests: Sequence[Request]) -> Iterator[_Prefix]:
     model, remaining, steps = prefix
-    deadline_s = model.next_deadline_s
     for number in _list_next(prefix, requests):
-        request = requests[number]
-        if request.began_s <= deadline_s and (after := model.apply(request, number)[0]):
+        after, _ = model.apply(requests[number], number)
+        if after and not _is_too_late(prefix, requests, number):
             yield _Prefix(after, remaining - {number}, (*steps, f"#{number}"))
     for text, after in model.list_events(min(requests[number].ended_s for number in remaining)):
         yield _Prefix(after, remaining, (*steps, f"({text})"))
+
+
+def _is_too_late(prefix: _Prefix, requests: Sequence[Request], number: int) -> bool:
+    """Return whether a request was sent so late that an expiry must come first.
+
+    A write is judged by the time at which it was proposed. So an expiry can wait for a write that
+    was sent in time, but only while no reply depends on it.
+    """
+    request, deadline_s = requests[number], prefix.model.next_deadline_s
+    if request.began_s <= deadline_s:
+        return False
+    if all(requests[each].began_s > deadline_s for each in prefix.remaining):
+        return True
+    return prefix.model.expire_overdue(request.began_s).apply(request, number)[0] is None
 
 
 def _list_requests(requests: Sequence[Request]) -> str:

@@ -83,6 +83,12 @@ CASES = {
     "a key does not expire late": (
         [("A", 0, 1, "SET k a PX 10", "OK")],
         ("B", 12, 13, "GET k"), None, "a"),
+    "an expiry waits for a renewal that was sent in time": (
+        [("A", 0, 1, "SET k a PX 10", "OK"), ("A", 2, 30, "MULTI PERSIST k; INCR n", [1, 1])],
+        ("B", 20, 21, "GET n"), None, "2"),
+    "no read sees an overdue key, even beside a write in flight": (
+        [("A", 0, 1, "SET k a PX 10", "OK"), ("A", 2, 30, "INCR n", 1)],
+        ("B", 20, 21, "GET k"), None, "a"),
     "a field that was seen expired can't be renewed": (
         [("A", 0, 1, "HSET h f a", 1), ("A", 0, 1, "HPEXPIRE h 10 FIELDS 1 f", [1]),
          ("B", 12, 13, "EVAL HGET h f", [None])],
