@@ -22,9 +22,8 @@ The caller holds the store lock.
 from __future__ import annotations
 
 import struct
-import sys
 from array import array
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from itertools import chain
 from typing import Final
 from zlib import crc32
@@ -130,24 +129,18 @@ class CreationLog:
         """Return the log as it is saved."""
         header = _HEADER.pack(self._first_position, len(self._swap_positions))
         swaps = (_SWAP.pack(*each) for each in sorted(self._swap_positions.items()))
-        return b"".join((header, *swaps, _swap_if_big_endian(self._fingerprints)))
+        fingerprints = struct.pack(f"<{len(self._fingerprints)}I", *self._fingerprints)
+        return b"".join((header, *swaps, fingerprints))
 
     def load(self, data: bytes) -> None:
         """Fill an empty log from the result of ``encode``. Raises ValueError or struct.error."""
         self._first_position, swaps_count = _HEADER.unpack_from(data)
         end = _HEADER.size + _SWAP.size * swaps_count
         self._swap_positions = dict(_SWAP.iter_unpack(data[_HEADER.size : end]))
-        self._fingerprints = _swap_if_big_endian(array("I", data[end:]))
+        count = (len(data) - end) // self._fingerprints.itemsize
+        self._fingerprints.extend(struct.unpack(f"<{count}I", data[end:]))
         self.hash = self.recompute_hash()
 
 
 def _hash_swap(database: int, position: int) -> int:
     return position and crc32(_SWAP.pack(database, position))
-
-
-def _swap_if_big_endian(numbers: Iterable[int]) -> array[int]:
-    """Return a copy of ``numbers``, converted between this machine's byte order and the file's."""
-    copy = array("I", numbers)
-    if sys.byteorder == "big":
-        copy.byteswap()
-    return copy
