@@ -122,7 +122,10 @@ def test_exec_runs_once_if_only_other_keys_change_while_it_is_on_its_way(
     begin(client, commands)
     left = race(node, monkeypatch, meanwhile)
 
-    assert len(client.ask("EXEC")) == len(commands)
+    replies = client.ask("EXEC")
+
+    assert replies is not None
+    assert len(replies) == len(commands)
     assert not left
     assert client.ask("GET", "n") == (b"1" if "INCR" in str(commands) else None)
 
