@@ -54,6 +54,12 @@ SEARCHES = {
     "parts-not-saved": ("--seed 44 --only reports,large-value-on-a-slow-link", "halt|equal data"),
     "flush-forgets-sets": ("--seed 37 --only reports,crash-at-a-step", "exit|recovery"),
     "flush-sees-later-writes": ("--seed 36 --only orders,backup-under-load", "recovery"),
+    # Mutants that only racing clients can see.
+    "watch-misses-a-key-that-came-and-went": ("--seed 7 --races 200", "serial order"),
+    "watch-misses-a-swap": ("--seed 7 --races 200", "serial order"),
+    "watch-misses-an-expired-field": ("--seed 7 --races 200", "serial order"),
+    "transaction-shares-one-revision": ("--seed 7 --races 200", "serial order"),
+    "script-sees-an-unlogged-expiry": ("--seed 7 --races 200", "serial order"),
 }
 
 
