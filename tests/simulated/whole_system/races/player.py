@@ -80,6 +80,9 @@ class Player:
             self.disconnect()
         if database == self._database:
             return True
+        has_stranger = any(node.has_stranger for node in self.client.site.cluster.nodes)
+        if self._connection is None and self.client.route is Route.LIBRARY and has_stranger:
+            return False  # A new client stays with the first cluster that it reaches.
         began_s = history.now_s
         try:
             if self._connection is None:
