@@ -8,6 +8,7 @@ thread.
 from __future__ import annotations
 
 import json
+import math
 import socket
 import threading
 import time
@@ -261,7 +262,9 @@ class Pauses:
         return self.now_s
 
     def sleep(self, seconds: float) -> None:
-        self.now_s += seconds
+        # What is left of a deadline becomes the timeout of a real socket. Keep to half seconds, so
+        # that a last attempt never gets a few milliseconds, which a busy machine would exceed.
+        self.now_s = math.ceil(2 * (self.now_s + seconds)) / 2
 
 
 @contextmanager
