@@ -262,7 +262,7 @@ def _rename(keys: Keyspace, key: bytes, new_key: bytes) -> None:
     if value is None:
         raise BadRequestError("no such key")
     if new_key != key:
-        keys.delete(key, "rename_from", keeps_blocks=True)
+        keys.delete(key, "rename_from", keeps_blocks=True, keeps_popped=True)
         keys.put(new_key, value, expires_at, "rename_to")
         keys.popped.move(keys.number, key, keys.number, new_key)
 
@@ -329,7 +329,7 @@ def move(keys: Keyspace, key: bytes, number: int) -> Reply:
     target = _parse_database_index(keys, number)
     if not _copy(keys, key, target, key, "move_to"):
         return 0
-    keys.delete(key, "move_from", keeps_blocks=True)
+    keys.delete(key, "move_from", keeps_blocks=True, keeps_popped=True)
     keys.popped.move(keys.number, key, target.number, key)
     return 1
 

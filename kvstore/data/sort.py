@@ -194,7 +194,7 @@ def _store_large(keys: Keyspace, key: bytes, destination: bytes, options: SortOp
     result = BlockList(keys.blocks)
     for values in slices((value for _, value in waiting.take()), len):
         result.push(values, left=False)
-    keys.replace(destination, LIST, (result.part,), "sortstore")
+    keys.replace(destination, LIST, (result.part,), "sortstore", (key,))
     return len(result)
 
 
@@ -262,7 +262,7 @@ def _sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     keys.require_collection(len(found), sum(map(len, filter(None, found))))
     result = BlockList(keys.blocks)
     result.fill(each or b"" for each in found)
-    keys.replace(options.destination, LIST, (result.part,), "sortstore")
+    keys.replace(options.destination, LIST, (result.part,), "sortstore", (key,))
     return len(found)
 
 

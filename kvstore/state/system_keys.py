@@ -145,7 +145,14 @@ class SystemKeyspace(Keyspace):
         super().put(key, value)
         self._current[key] = self.context.next_revision, value
 
-    def delete(self, key: bytes, event: str = "del", *, keeps_blocks: bool = False) -> None:
+    def delete(
+        self,
+        key: bytes,
+        event: str = "del",
+        *,
+        keeps_blocks: bool = False,
+        keeps_popped: bool = False,
+    ) -> None:
         super().delete(key)
         del self._current[key]
 

@@ -473,7 +473,7 @@ def geosearch(keys: Keyspace, search: GeoSearchOptions) -> Reply:
     if search.target is not None:
         by_distance = search.stores_distances
         pairs = ((name, far_m / unit_m if by_distance else score) for far_m, name, score in found)
-        return store_members(keys, search.target, search.event, pairs)
+        return store_members(keys, search.target, search.event, pairs, (search.source,))
     if not fields:
         return [member for _, member, _ in found]
     replies: list[Reply] = []

@@ -206,10 +206,11 @@ def zrangestore(keys: Keyspace, destination: bytes, source: bytes, query: RangeQ
         names_bytes = members.members.size_bytes * len(ranks) // len(members)
         start, stop = min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1
         if is_large(keys, len(ranks), names_bytes):
-            return store_members(keys, destination, "zrangestore", members.iter_slice(start, stop))
+            pairs = members.iter_slice(start, stop)
+            return store_members(keys, destination, "zrangestore", pairs, (source,))
         require_sorted_set(keys, len(ranks), names_bytes)
         stored.fill_from(members, start, stop)
-    return store_sorted_set(keys, destination, "zrangestore", stored)
+    return store_sorted_set(keys, destination, "zrangestore", stored, (source,))
 
 
 # ---- Counting and removing ---------------------------------------------------------------------

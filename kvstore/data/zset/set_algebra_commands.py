@@ -267,7 +267,8 @@ def zcombinestore(keys: Keyspace, destination: bytes, operation: CombineArgs) ->
     ZINTERSTORE: Stores the result of ZINTER in a key. Returns its size.
     ZDIFFSTORE: Stores the result of ZDIFF in a key. Returns its size.
     """
-    return store_members(keys, destination, operation.name, _combine(keys, operation))
+    pairs = _combine(keys, operation)
+    return store_members(keys, destination, operation.name, pairs, operation.keys)
 
 
 @commands.read("ZINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_combine_args)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from itertools import chain, repeat
 from operator import add, itemgetter, neg
@@ -291,7 +291,9 @@ def require_sorted_set(keys: Keyspace, count: int, names_bytes: int) -> None:
     keys.require_collection(2 * count, 2 * (names_bytes + count * _SCORE_BYTES))
 
 
-def store_members(keys: Keyspace, key: bytes, event: str, pairs: Iterable[ScoredMember]) -> int:
+def store_members(
+    keys: Keyspace, key: bytes, event: str, pairs: Iterable[ScoredMember], sources: Container[bytes]
+) -> int:
     """Replace a key with these members, and return their count. Raises OutOfMemoryError."""
     members = SortedSet(keys.blocks)
     found = split_if_large(keys, pairs, lambda pair: len(pair[0]))
@@ -300,12 +302,14 @@ def store_members(keys: Keyspace, key: bytes, event: str, pairs: Iterable[Scored
         members.fill(found)
     else:
         members.bulk_load(keys, found)
-    return store_sorted_set(keys, key, event, members)
+    return store_sorted_set(keys, key, event, members, sources)
 
 
-def store_sorted_set(keys: Keyspace, key: bytes, event: str, members: SortedSet) -> int:
-    """Replace a key with a newly built sorted set; returns its size."""
-    keys.replace(key, SORTED_SET, members.parts, event)
+def store_sorted_set(
+    keys: Keyspace, key: bytes, event: str, members: SortedSet, sources: Container[bytes]
+) -> int:
+    """Replace a key with a sorted set that was built from the keys ``sources``; returns its size."""
+    keys.replace(key, SORTED_SET, members.parts, event, sources)
     return len(members)
 
 

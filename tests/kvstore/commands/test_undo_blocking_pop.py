@@ -97,3 +97,24 @@ def test_undoing_a_pop_returns_the_element_to_its_original_database() -> None:
 
     assert len(store.databases[3]) == 1
     assert not len(store.databases[0])
+
+
+@pytest.mark.parametrize(
+    ("line", "members"),
+    [
+        ("ZUNIONSTORE jobs 2 jobs due", [b"first", b"second", b"third"]),
+        ("ZRANGESTORE jobs jobs 0 -1", [b"first", b"second"]),
+        ("ZUNIONSTORE jobs 1 due", [b"third"]),
+    ],
+)
+def test_popped_member_returns_after_a_store_only_if_its_key_was_a_source(
+    line: str, members: list[bytes]
+) -> None:
+    store = new_store()
+    write_lines(store, "ZADD jobs 1 first 2 second", "ZADD due 3 third")
+    deliver(store, "BZPOPMIN jobs 0")
+
+    write_lines(store, line)
+    write(store, b"REQUEUE", b"m b 1")
+
+    assert read_one(store, b"ZRANGE jobs 0 -1".split(), NOW) == members

@@ -115,6 +115,10 @@ CASES = [
     (ONE, "DEL q, RPUSH q b", "q=b"),
     (ONE, "DEL q, RPUSH q b, DELIVER other BLPOP q 0, REQUEUE other", "q=b"),
     (ONE, "DEL x, IN 1 DEL q, IN 1 FLUSHDB, IN 1 PERSIST q, DELEX q IFEQ a", "q=a@100"),
+    # The key is rebuilt from itself.
+    (ONE, "SORT q ALPHA STORE q", "q=a"),
+    (TWO, "SORT q ALPHA STORE q", "q=ab"),
+    (TWO, "SORT q ALPHA LIMIT 0 0 STORE q", "q=a"),
     # The key is overwritten.
     (ONE, "SET q text", "q=string"),
     (ONE, "SET q text, GETDEL q", ""),
