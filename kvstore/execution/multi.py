@@ -200,7 +200,7 @@ class TransactionHandler:
             if self._service.machine.is_loading:
                 raise NoPrimaryError(LOADING_TEXT)
             with self._service.machine.lock:
-                watched = self._service.machine.check_watches_locked(self._client.watched)
+                watched = self._advance_watch_position()
         request = self._build_request(queue, watched, argv, caller)
         request.watch_failed = self._client.watched.is_touched
         if (request.argvs or watched) and not request.watch_failed:
@@ -208,6 +208,16 @@ class TransactionHandler:
             with self._runner.turn(request):
                 self._runner.execute(request)
         return request
+
+    def _advance_watch_position(self) -> Watched:
+        """Return the watched keys with the current position, from which the store is to check them.
+
+        Sets ``is_touched`` if one has changed before that position. The caller holds the store lock.
+        """
+        machine, local = self._service.machine, self._client.watched
+        watched = Watched(local.versions, machine.store.watch_position)
+        machine.touch_if_changed_locked(local, watched)
+        return watched
 
     @property
     def _must_catch_up(self) -> bool:
@@ -241,7 +251,7 @@ class TransactionHandler:
             if client.watched.size_bytes > STEP_ITEM_BYTES_MAX or not machine.try_lock(STEP_S_MAX):
                 return None
             try:
-                watched = machine.check_watches_locked(client.watched)
+                watched = self._advance_watch_position()
             finally:
                 machine.lock.release()
             if client.watched.is_touched:

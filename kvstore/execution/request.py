@@ -582,7 +582,8 @@ class QueuedTransaction(Transaction):
         return [_EXEC]
 
     def replies(self) -> Sequence[Result]:
-        if not (self.results or self.error):
+        has_changed = self.watch_failed and self.client.watched.is_touched
+        if not (self.results or self.error or has_changed):
             # The transaction has not run, perhaps because of its watched keys. The client's thread
             # will check them, and try again unless one has changed.
             return ()

@@ -284,9 +284,8 @@ class StoreMachine(StateMachine):
             self.saves.on_ended()
             for watched in self.local.all_watches():
                 # This node has not seen the writes that the snapshot stands for.
-                watched.is_touched |= position is None or self.has_watched_key_changed_locked(
-                    Watched(watched.versions, position)
-                )
+                watched.is_touched |= position is None
+                self.touch_if_changed_locked(watched, Watched(watched.versions, position))
             store.restart_observers()
             self.is_loading = False
             self.lock.release()
@@ -389,21 +388,16 @@ class StoreMachine(StateMachine):
         The caller must have held the store lock ever since it read the key's ``version``. Otherwise
         a write in between would go unnoticed.
         """
+        watched.read_ms = self.store.context.now_ms
         if (database, key) not in watched.versions:
             watched.versions[database, key] = version
             watched.size_bytes += watched_key_size_bound(key)
         self.local.watches[database].setdefault(key, set()).add(watched)
 
-    def check_watches_locked(self, local: WatchedKeys) -> Watched:
-        """Set ``local.is_touched`` if a key has changed so far, and return the keys for an EXEC."""
-        watched = Watched(local.versions, self.store.watch_position)
-        local.is_touched |= self.has_watched_key_changed_locked(watched)
-        return watched
-
-    def has_watched_key_changed_locked(self, watched: Watched) -> bool:
-        """Check watched keys against the entries that are applied. The caller holds the lock."""
-        with self.store.viewed_at(self.store.last_stamp_ms):
-            return self.store.has_watched_key_changed(watched)
+    def touch_if_changed_locked(self, local: WatchedKeys, watched: Watched) -> None:
+        """Set ``local.is_touched`` if the applied entries have changed a key of ``watched``."""
+        with self.store.viewed_at(local.read_ms):
+            local.is_touched |= self.store.has_watched_key_changed(watched)
 
     def unwatch(self, watched: WatchedKeys) -> None:
         """Unregister a client's WATCH, now or once the lock is free. Never blocks."""

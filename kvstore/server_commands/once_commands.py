@@ -182,8 +182,7 @@ def _fail_watch(client: Client, argv: Argv) -> Reply:
         {name: versions[name] for name in names if name in versions}, parse_int(argv[2])
     )
     with machine.lock:
-        if machine.has_watched_key_changed_locked(watched):
-            client.fail_watch()
+        machine.touch_if_changed_locked(client.watched, watched)
     return OK
 
 

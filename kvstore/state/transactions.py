@@ -7,9 +7,10 @@ A transaction is a single command in the log, which makes it atomic:
 - ``read_version`` is empty for a client's transaction. A script's writes are logged as an EXEC too,
   and there it is the version of the whole store that the script ran on. If the store has changed
   since, the EXEC does nothing.
-- ``count`` is the number of watched keys. Each must still have the given version, where 0 means
-  that the key must not exist. Nor may it have been created or swapped since ``position``, a
-  position in ``kvstore/data/engine/creation_log.py``. Entries below level 12 have no position.
+- ``count`` is the number of watched keys. Each must still have the given version, as
+  ``Keyspace.watched_version`` computes it, where 0 means that the key must not exist. Nor may it
+  have been created or swapped since ``position``, a position in
+  ``kvstore/data/engine/creation_log.py``. Entries below level 12 have no position.
 - Each queued command is preceded by its argument count. A command may have a prefix that names its
   database or its client's session. For example, ``IN 3 SET k v`` runs in database 3
   (``kvstore/state/entry_payload.py``).

@@ -24,6 +24,9 @@ class WatchedKeys:
         # An upper bound on the bytes that the watched keys and versions will add to EXEC's log
         # entry.
         self.size_bytes = 0
+        # The time at which the last WATCH read its keys. A stale read hides expired keys by this
+        # node's clock, which can be ahead of the log.
+        self.read_ms = 0
         # Set when this node writes a watched key, or swaps it into or out of its database. While
         # this is False, EXEC need ask the creation log only about entries that are not applied yet.
         self.is_touched = False

@@ -6,6 +6,7 @@ import zlib
 
 import pytest
 
+from kvstore.client_state.client import Client
 from kvstore.data.engine.creation_log import CREATIONS_KEPT, SWAPPED_KEYS_MAX
 from kvstore.execution.multi import WATCH_ATTEMPTS_MAX
 from kvstore.state.entry_payload import encode_payload
@@ -211,3 +212,21 @@ def test_watch_is_exact_through_a_snapshot_install(client, node, tmp_path, lines
     node.machine.replace_store(lambda: load(directory))
 
     assert client.ask("EXEC") == reply
+
+
+@pytest.mark.parametrize("commands", TRANSACTIONS[:2])
+def test_stale_watch_of_an_expired_key_does_not_fail_the_transaction(
+    client, node, clock, monkeypatch, commands
+):
+    """A stale read hides the key by this node's clock, although no later time is in the log."""
+    apply_lines(node, "SET $ 1 PX 100")
+    clock.skip(1)
+    monkeypatch.setattr(Client, "allows_stale_reads", True)
+    monkeypatch.setattr(node, "is_leader", False)
+    client.ask("WATCH", KEY)
+    assert node.store.last_stamp_ms < node.stamp_ms()
+    monkeypatch.undo()
+    for line in ("MULTI", *commands):
+        client.ask(*line.split())
+
+    assert client.ask("EXEC") is not None
