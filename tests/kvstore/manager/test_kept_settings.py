@@ -189,6 +189,24 @@ def test_cluster_monitor_does_not_restart_a_node_whose_settings_are_unknown(tmp_
     assert events[-1].startswith("node1 stays down, because this tool can't start node1")
 
 
+def upgrade_and_restore_old_data(version: str, data: Path, port: int) -> None:
+    """Run a single node on a release and on today's version, then put the release's data back."""
+    manager = [sys.executable, cached_tree(version) / "cluster_manager.py", f"--data-dir={data}"]
+    subprocess.run([*manager, "start", "--nodes=1", f"--base-port={port}"], check=True)
+    subprocess.run([*manager, "stop"], check=True)
+
+    def find_data_files() -> list[Path]:
+        return [*data.glob("node1/log-*"), *data.glob("node1/state.db")]
+
+    old_files = {path: path.read_bytes() for path in find_data_files()}
+    ClusterManager(1, port, data).start()
+    ClusterManager(1, port, data).stop()
+    for path in find_data_files():
+        path.unlink()
+    for path, content in old_files.items():
+        path.write_bytes(content)
+
+
 @pytest.mark.cluster
 @pytest.mark.proof
 @pytest.mark.parametrize("way", ["flag", "variable", "file"])
@@ -211,8 +229,7 @@ def test_password_set_during_a_version_rollback_survives_the_next_upgrade(
 
     with ExitStack() as stack:
         stack.callback(lambda: make_manager().stop())
-        make_manager().start()
-        make_manager().stop()
+        upgrade_and_restore_old_data("0.11.0", tmp_path / "data", port)
         command = [sys.executable, cached_tree("0.11.0") / "kv_store_server.py", f"--port={port}"]
         old = subprocess.Popen([*command, *flags], cwd=tmp_path, env=os.environ | variables)
         stack.callback(old.wait)

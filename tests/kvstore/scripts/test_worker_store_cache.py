@@ -145,7 +145,7 @@ class StoreAndWorker:
         """Run the commands on the worker's copy, with prefetching on, and return the replies."""
         self._copy.prefetcher.observe_reply([b"key%d" % number for number in range(12)])
         self._context.now_ms, self._context.draws = self.now_ms, (0, 0)
-        self._context.next_revision = self.store.revision + 1
+        self._context.revision = self.store.revision
         return [encode_reply(self._reply(argv)) for argv in commands]
 
     def call(self, *argv: bytes) -> Reply:
@@ -155,6 +155,7 @@ class StoreAndWorker:
         return reply
 
     def _reply(self, argv: Argv) -> Reply:
+        self._context.next_revision = self._context.revision + 1
         try:
             return COMMAND_FUNCTIONS[argv[0].decode()](self._copy.databases[0], argv)
         except KVError as error:
