@@ -13,7 +13,7 @@ from itertools import chain, compress, islice
 from pathlib import Path
 from typing import Final
 
-from kvstore.data.engine.databases import SYSTEM_TABLE, database_of
+from kvstore.data.engine.databases import CREATIONS_TABLE, SYSTEM_TABLE, database_of
 from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.persistence.state_schema import (
     DAMAGED_STATE_ADVICE,
@@ -265,9 +265,10 @@ def verify(
     ):
         tables = _with_progress(key_rows(connection), header.keys, progress)
         system = [*tables.pop(SYSTEM_TABLE, ())]
+        whole = {SYSTEM_TABLE: system, CREATIONS_TABLE: tables.pop(CREATIONS_TABLE, ())}
         sessions = connection.execute("SELECT id, data FROM session")
         state_hash = load_store(
-            {SYSTEM_TABLE: system}, sessions, stream=header.stream, parts=read_chunks(connection)
+            whole, sessions, stream=header.stream, parts=read_chunks(connection)
         ).state_hash
         # Below, each batch of keys is loaded into a temporary store. Give each of these stores the
         # row that holds the number of databases, or it would refuse the keys of higher databases.

@@ -113,7 +113,7 @@ CREATE TABLE stream(
     # Format 7 needs no SQL. It only allows a new kind of row in the table ``session``, for the
     # command ``ONCE BATCH``. Older versions would report such a row as damaged.
     7: "",
-    # Format 8 needs no SQL either. It allows the row of ``kvstore/data/engine/creation_log.py``.
+    # Format 8 needs no SQL either. It allows the rows of ``kvstore/data/engine/creation_log.py``.
     8: "",
 }
 # A row of the table ``change`` with this version marks its key as deleted. No real key has version

@@ -225,3 +225,15 @@ def decode_exec(argv: Argv) -> LoggedExec:
         else:
             commands.append((NO_ENVELOPE, argv[start:at]))
     return LoggedExec(read_version, watched, commands)
+
+
+def sets_cas_expiry(previous: Argv, command: Argv) -> bool:
+    """Return whether ``command`` is the SET with which ``KVStoreClient.cas`` completes a CAS.
+
+    CAS can't set an expiry, so the client stores a marker with it, and then replaces the marker
+    with ``SET ... IFEQ``. The two share a revision, because the client returns CAS's version.
+    """
+    match previous, command:
+        case [b"CAS", key, _, marker], [b"SET", set_key, _, b"IFEQ", expected, *_]:
+            return (set_key, expected) == (key, marker)
+    return False

@@ -23,10 +23,13 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from itertools import chain
-from typing import Final
+from typing import Final, cast
 from zlib import crc32
+
+from kvstore.data.engine.databases import CREATIONS_TABLE
+from kvstore.data.engine.dirty_rows import ROW_BYTES, KeyRow, RowSlice, Table
 
 # The log always has this many of the latest creations, in four bytes each. It is trimmed when it
 # has grown by a further eighth.
@@ -36,8 +39,12 @@ _CREATIONS_MAX: Final = CREATIONS_KEPT + CREATIONS_KEPT // 8
 # database makes the log forget everything instead.
 SWAPPED_KEYS_MAX: Final = 1000
 
-# The saved form is this header, then each swap, then the fingerprints. All are little-endian.
-_HEADER: Final = struct.Struct("<QI")  # the position of the first fingerprint, the number of swaps
+# The saved form is a header row with the empty key, and a row for each *segment* of this many
+# positions. So a save writes only the segments that have grown, and deletes those forgotten.
+_SEGMENT_POSITIONS: Final = 256
+_SEGMENT_KEY: Final = struct.Struct(">Q")  # the segment's number: its first position / 256
+# The header row has the position of the first fingerprint and the current position, then each swap.
+_HEADER: Final = struct.Struct("<QQ")
 _SWAP: Final = struct.Struct("<IQ")  # a database, and the position just after its last swap
 
 
@@ -57,11 +64,17 @@ class CreationLog:
         self.latest: list[int] = []
         self._swap_positions: dict[int, int] = {}  # by database
         self.hash = 0  # the log's part of the state hash
+        self.saved_span = self.span  # what ``span`` was when the log was last saved
 
     @property
     def position(self) -> int:
         """The number of creations and swaps so far."""
         return self._first_position + len(self._fingerprints) + len(self.latest)
+
+    @property
+    def span(self) -> tuple[int, int]:
+        """The position of the first fingerprint that the log still has, and the current position."""
+        return self._first_position, self.position
 
     def swap_position(self, database: int) -> int:
         """Return the position just after a database's last swap, or 0 if it had none."""
@@ -121,25 +134,59 @@ class CreationLog:
 
     @property
     def size_bytes(self) -> int:
-        """The length of ``encode``'s result. Needs no lock."""
-        fingerprints_bytes = self._fingerprints.itemsize * len(self._fingerprints)
-        return _HEADER.size + _SWAP.size * len(self._swap_positions) + fingerprints_bytes
+        """The size of all fingerprints. Needs no lock."""
+        return self._fingerprints.itemsize * len(self._fingerprints)
 
-    def encode(self) -> bytes:
-        """Return the log as it is saved."""
-        header = _HEADER.pack(self._first_position, len(self._swap_positions))
+    @property
+    def unsaved_bytes(self) -> int:
+        """An upper bound on the size of ``unsaved_rows``. Needs no lock."""
+        if self.span == self.saved_span:
+            return 0
+        grown, forgotten = self._unsaved_segments()
+        count = self.position - max(grown.start * _SEGMENT_POSITIONS, self._first_position)
+        header_bytes = _HEADER.size + _SWAP.size * len(self._swap_positions)
+        rows_count = 1 + len(grown) + len(forgotten)
+        return header_bytes + self._fingerprints.itemsize * count + ROW_BYTES * rows_count
+
+    def unsaved_rows(self) -> RowSlice | None:
+        """Return what has changed since ``saved_span``, or None if nothing has."""
+        if self.span == self.saved_span:
+            return None
         swaps = (_SWAP.pack(*each) for each in sorted(self._swap_positions.items()))
-        fingerprints = struct.pack(f"<{len(self._fingerprints)}I", *self._fingerprints)
-        return b"".join((header, *swaps, fingerprints))
+        values = {b"": b"".join((_HEADER.pack(*self.span), *swaps))}
+        grown, forgotten = self._unsaved_segments()
+        for number in grown:
+            start = number * _SEGMENT_POSITIONS - self._first_position
+            segment = self._fingerprints[max(0, start) : start + _SEGMENT_POSITIONS]
+            values[_SEGMENT_KEY.pack(number)] = struct.pack(f"<{len(segment)}I", *segment)
+        # A row with the version 0 would mean a deletion.
+        rows = [(key, 1, 0, value) for key, value in values.items()]
+        deleted = [_SEGMENT_KEY.pack(number) for number in forgotten]
+        return RowSlice(Table.KEY, rows, deleted, database=CREATIONS_TABLE)
 
-    def load(self, data: bytes) -> None:
-        """Fill an empty log from the result of ``encode``. Raises ValueError or struct.error."""
-        self._first_position, swaps_count = _HEADER.unpack_from(data)
-        end = _HEADER.size + _SWAP.size * swaps_count
-        self._swap_positions = dict(_SWAP.iter_unpack(data[_HEADER.size : end]))
-        count = (len(data) - end) // self._fingerprints.itemsize
-        self._fingerprints.extend(struct.unpack(f"<{count}I", data[end:]))
+    def _unsaved_segments(self) -> tuple[range, range]:
+        """Return the numbers of the segments that have grown, and of the saved ones now forgotten."""
+        first, last, saved_first, saved_last = (
+            position // _SEGMENT_POSITIONS for position in (*self.span, *self.saved_span)
+        )
+        grown = range(max(first, saved_last), last + 1)
+        return grown, range(saved_first, min(first, saved_last + 1))
+
+    def load(self, rows: Iterable[KeyRow]) -> None:
+        """Fill an empty log from its saved rows. Raises TypeError, LookupError or struct.error."""
+        values = {row[0]: cast("bytes", row[-1]) for row in rows}
+        if not values:
+            return
+        header = values.pop(b"")
+        self._first_position, position = _HEADER.unpack_from(header)
+        self._swap_positions = dict(_SWAP.iter_unpack(header[_HEADER.size :]))
+        # The first segment may begin with fingerprints that were forgotten after it was saved.
+        data = b"".join(values[key] for key in sorted(values))
+        count = position - self._first_position
+        offset = len(data) - self._fingerprints.itemsize * count
+        self._fingerprints.extend(struct.unpack(f"<{count}I", data[offset:]))
         self.hash = self.recompute_hash()
+        self.saved_span = self.span
 
 
 def _hash_swap(database: int, position: int) -> int:

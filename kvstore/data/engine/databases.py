@@ -20,7 +20,7 @@ K = TypeVar("K", covariant=True)
 # SYSTEM_TABLE holds what belongs to no database, such as ACL users and settings.
 SYSTEM_TABLE: Final = DATABASES
 BLOCK_TABLE: Final = DATABASES + 1  # the blocks of all values
-CREATIONS_TABLE: Final = DATABASES_MAX + 2  # one row, with the ``CreationLog``
+CREATIONS_TABLE: Final = DATABASES_MAX + 2  # the rows of the ``CreationLog``
 
 
 def table_number(database: int) -> int:

@@ -79,7 +79,8 @@ class Node:
         assert state(load(self.directory)) == state(self.store)
 
     def assert_save_is_small(self) -> None:
-        assert self.save() < 3 * self.store.memory_bytes + EMPTY_FILE_BYTES
+        remaining_bytes = self.store.memory_bytes + self.store.creations.size_bytes
+        assert self.save() < 3 * remaining_bytes + EMPTY_FILE_BYTES
         self.assert_saved()
 
 

@@ -81,6 +81,17 @@ def test_each_write_of_a_transaction_gets_its_own_revision(store: KeyValueStore)
     assert [*map(store.keys.version, (b"a", b"b", b"c"))] == [before + 2, before + 3, before + 3]
 
 
+def test_cas_of_a_session_and_the_set_of_its_expiry_share_a_revision(store: KeyValueStore) -> None:
+    """``KVStoreClient.cas`` sends this pair, and returns the reply to CAS as the key's version."""
+    write(store, b"SESSION", b"OPEN", b"7")
+    pair = "SESSION DO 7 1 1 CAS k 0 mark", "SESSION DO 7 2 1 SET k v IFEQ mark PX 99"
+
+    replies = write(store, *encode_exec(to_writes(*pair, "SESSION DO 7 3 1 SET other v")))
+
+    assert read_one(store, [b"GETS", b"k"], NOW) == [b"v", replies[0]]
+    assert store.keys.version(b"other") == replies[0] + 1
+
+
 def test_cas_fails_after_a_swap_with_a_key_of_the_same_transaction(store: KeyValueStore) -> None:
     write(store, *encode_exec(to_writes("SET k mine", "IN 1 SET k other")))
     version = store.keys.version(b"k")

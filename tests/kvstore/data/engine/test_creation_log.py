@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import random
+from contextlib import closing
+
 import pytest
 
 from kvstore.data.engine.creation_log import CREATIONS_KEPT, SWAPPED_KEYS_MAX
+from kvstore.data.engine.databases import CREATIONS_TABLE
 from kvstore.data.engine.local_key_state import WatchedKeys
+from kvstore.persistence import state_loading
+from kvstore.persistence.state_schema import connect
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.resp import encode_request
 from kvstore.state.entry_payload import encode_set_commands
@@ -63,7 +69,7 @@ def test_nodes_record_the_same_creations_whichever_path_applies_them():
     for store in (one, other):
         set_on_the_fast_path(store, [b"b", b"a", b"b", b"c"])
 
-    assert one.creations.encode() == other.creations.encode()
+    assert one.creations.unsaved_rows() == other.creations.unsaved_rows()
 
 
 @pytest.mark.parametrize("count", [3, SWAPPED_KEYS_MAX + 1])
@@ -79,8 +85,33 @@ def test_log_survives_a_restart_and_goes_on_alike(tmp_path, count):
     for each in (store, loaded):
         write_lines(each, "SWAPDB 1 2", "SET other v")
 
-    assert loaded.creations.encode() == store.creations.encode()
+    assert loaded.creations.unsaved_rows() == store.creations.unsaved_rows()
     assert loaded.state_hash == store.state_hash == loaded.recompute_state_hash()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_saves_write_only_what_is_new_and_leave_no_forgotten_segment(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr("kvstore.data.engine.creation_log.CREATIONS_KEPT", 1000)
+    monkeypatch.setattr("kvstore.data.engine.creation_log._CREATIONS_MAX", 1100)
+    rng, store = random.Random(seed), new_store()
+    path = tmp_path / "state.db"
+    for _ in range(20):
+        count = rng.choice([1, 255, 256, 700, 1500])
+        set_on_the_fast_path(store, numbered(count))
+        write_lines(store, *["SWAPDB 0 1"] * (count > SWAPPED_KEYS_MAX), "FLUSHALL")
+        assert store.creations.unsaved_bytes < 5 * count + 2000
+
+        with open_db(tmp_path) as db:
+            flush(store, db)
+
+        loaded = load(tmp_path)
+        assert loaded.creations._fingerprints == store.creations._fingerprints
+        assert loaded.creations.span == store.creations.span
+        with closing(connect(path, "mode=ro")) as connection:
+            assert state_loading.verify(connection, path, "").state_hash == store.state_hash
+            rows = [*state_loading.key_rows(connection)[CREATIONS_TABLE]]
+        assert sum(len(row[-1]) for row in rows) < store.creations.size_bytes + 1100
+        store = rng.choice([store, loaded])
 
 
 def test_state_hash_covers_the_log():
