@@ -44,6 +44,9 @@ def check_close(client: Client, what: str, error: Exception, since_s: float, har
     # A cache with REDIRECT may also be closed if an invalidation may have been lost.
     if "REDIRECT" in what:
         harm |= Harm.MISSED_MESSAGE
+    # A timeout is no close: the listener has given up on a request, as during CLIENT PAUSE ALL.
+    if isinstance(error, TimeoutError):
+        harm |= Harm.HOLD
     if not (client.may_suffer(harm, since_s) or client.may_get_error(error, since_s)):
         text = f"{what} {client} was closed for no reason that the manual names: {error}"
         client.report("close", f"{text}, {history.now_s - since_s:.0f} s behind", since_s)
