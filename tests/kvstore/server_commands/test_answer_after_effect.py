@@ -116,6 +116,22 @@ def test_acl_change_holds_at_a_secondary_on_every_request_path(site: Site) -> No
 
 
 @simulated
+def test_acl_change_is_not_answered_while_a_secondary_has_yet_to_hear_of_it(site: Site) -> None:
+    admin, subscriber = site.primary.connect(), site.subscribe(site.far)
+
+    with network.cut(*((node.machine, site.far.machine) for node in (site.primary, site.near))):
+        admin.send(*NO_CHANNELS)
+        admin.sock.settimeout(0.15)
+        with pytest.raises(TimeoutError):
+            admin.read()
+    admin.sock.settimeout(5)
+
+    assert admin.read() == "OK"
+    assert site.far.call("PUBLISH", "news", "secret") == 0
+    assert_is_closed(subscriber)
+
+
+@simulated
 def test_grant_and_revocation_hold_for_an_open_connection_at_a_secondary(site: Site) -> None:
     admin, user = site.near.connect(), site.log_in(site.far)
     for rule, command, expected in (
@@ -195,17 +211,21 @@ def test_pipeline_of_acl_changes_waits_for_a_distant_node_only_once(site: Site) 
 
 @simulated
 def test_hung_node_delays_one_command_and_wakes_with_the_new_rules(site: Site) -> None:
-    admin, publisher = site.primary.connect(), site.log_in(site.far)
-    subscriber = site.subscribe(site.far)
+    admin, publishers = site.primary.connect(), [site.log_in(site.far) for _ in range(10)]
+    subscriber, request = site.subscribe(site.far), encode(PUBLISH)
 
     with site.far.frozen():
+        # The start of each request arrives first, so the clients' sockets are ready before the peers'.
+        for publisher in publishers:
+            publisher.sock.sendall(request[:1])
         assert seconds_for(admin, ("CONFIG", "SET", "timeout", 1000)) < 1.2
         assert seconds_for(admin, NO_CHANNELS) < 0.1
         site.near.call(*PUBLISH)
-        publisher.send(*PUBLISH)
+        for publisher in publishers:
+            publisher.sock.sendall(request[1:])
         time.sleep(0.1)
 
-    assert code_of(publisher.read()) == "NOPERM"
+    assert {code_of(publisher.read()) for publisher in publishers} == {"NOPERM"}
     assert_is_closed(subscriber)
 
 

@@ -69,7 +69,7 @@ MUTANTS: Final = (
         "kvstore/service/admin_changes.py",
         "            self._query_peers()\n",
         "",
-        "tests/kvstore/server_commands/test_answer_after_effect.py::test_acl_change_holds_at_a_secondary_on_every_request_path",
+        "tests/kvstore/server_commands/test_answer_after_effect.py::test_acl_change_is_not_answered_while_a_secondary_has_yet_to_hear_of_it",
     ),
     Mutant(
         "lagging-node-serves-old-rules",
