@@ -43,7 +43,7 @@ SWAPPED_KEYS_MAX: Final = 1000
 # positions. So a save writes only the segments that have grown, and deletes those forgotten.
 _SEGMENT_POSITIONS: Final = 256
 _SEGMENT_KEY: Final = struct.Struct(">Q")  # the segment's number: its first position / 256
-# The header row has the position of the first fingerprint and the current position, then each swap.
+# The header row has the log's ``span``, then each swap.
 _HEADER: Final = struct.Struct("<QQ")
 _SWAP: Final = struct.Struct("<IQ")  # a database, and the position just after its last swap
 
@@ -73,8 +73,8 @@ class CreationLog:
 
     @property
     def span(self) -> tuple[int, int]:
-        """The position of the first fingerprint that the log still has, and the current position."""
-        return self._first_position, self.position
+        """The positions at which the settled fingerprints begin and end."""
+        return self._first_position, self._first_position + len(self._fingerprints)
 
     def swap_position(self, database: int) -> int:
         """Return the position just after a database's last swap, or 0 if it had none."""
@@ -143,7 +143,7 @@ class CreationLog:
         if self.span == self.saved_span:
             return 0
         grown, forgotten = self._unsaved_segments()
-        count = self.position - max(grown.start * _SEGMENT_POSITIONS, self._first_position)
+        count = self.span[1] - max(grown.start * _SEGMENT_POSITIONS, self._first_position)
         header_bytes = _HEADER.size + _SWAP.size * len(self._swap_positions)
         rows_count = 1 + len(grown) + len(forgotten)
         return header_bytes + self._fingerprints.itemsize * count + ROW_BYTES * rows_count

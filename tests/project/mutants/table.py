@@ -2083,6 +2083,14 @@ MUTANTS: Final = (
         "tests/kvstore/data/engine/test_creation_log.py::test_log_is_saved_by_the_next_save_if_one_has_failed",
     ),
     Mutant(
+        "cas-with-expiry-returns-an-old-version",
+        "KVStoreClient.cas with a time to live returns a version that the key no longer has",
+        "kvstore/state/transactions.py",
+        "return (set_key, expected) == (key, marker)",
+        "return False",
+        "tests/kvstore/state/test_transactions.py::test_cas_of_a_session_and_the_set_of_its_expiry_share_a_revision",
+    ),
+    Mutant(
         "transaction-shares-one-revision",
         "all writes of a transaction or of a pipeline with a script get the same version",
         "kvstore/state/store.py",
