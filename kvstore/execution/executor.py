@@ -137,7 +137,9 @@ class Executor:
             is_behind = self._service.admin_changes.is_behind or (
                 self._may_lack_changes and _has_flag(items[position], "primary")
             )
-            refusal = self.runner.catch_up_before(items[position]) if is_behind else None
+            refusal = (
+                self.runner.catch_up_before(_find_spec(items[position])) if is_behind else None
+            )
             if self._service.pause.is_active and admission.is_paused(self._client, items[position]):
                 yield b""
                 writes = admission.paused_kind(self._client, items[position]) == "write"
@@ -565,9 +567,14 @@ _FINAL_COMMANDS: Final[Mapping[str, Callable[[Executor, Argv], Iterable[Encoded]
 }
 
 
+def _find_spec(item: ParsedRequest) -> CommandSpec | None:
+    """Return the spec of a request's command, or None if it is malformed or unknown."""
+    return None if isinstance(item, KVError) else registry.SPECS_BY_NAME.get(item[0].upper())
+
+
 def _has_flag(item: ParsedRequest, flag: str) -> bool:
     """Whether the command has this flag, even if its arguments are invalid."""
-    spec = None if isinstance(item, KVError) else registry.SPECS_BY_NAME.get(item[0].upper())
+    spec = _find_spec(item)
     return spec is not None and flag in spec.flags
 
 

@@ -39,7 +39,7 @@ from kvstore.execution.request import Request, Transaction
 from kvstore.execution.request_cost import is_short
 from kvstore.execution.timed_out_clients import refuse_if_abandoned
 from kvstore.persistence.state_machine import STALE_ATTEMPTS_MAX
-from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import without_traceback
 from kvstore.version import USERS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftError
@@ -223,13 +223,12 @@ class RequestRunner:
 
     # ---- Pauses, and permissions that change while a request is in flight ----
 
-    def catch_up_before(self, item: ParsedRequest) -> KVError | None:
+    def catch_up_before(self, spec: CommandSpec | None) -> KVError | None:
         """Before a command, wait for the administrative changes that this node has yet to apply.
 
         If the wait fails, a command on data or channels gets the returned error. Other commands
         wait only briefly and then run anyway, so that an operator can inspect a node that is stuck.
         """
-        spec = None if isinstance(item, KVError) else registry.SPECS_BY_NAME.get(item[0].upper())
         if spec is None or spec.flags & {"unpaused", "no_effect"}:
             return None
         if spec.flags & admission.DATA_FLAGS or spec.name == "EXEC":

@@ -214,3 +214,9 @@ class Rows:
     def load(self, applied_index: int, last_stamp_ms: int) -> KeyValueStore:
         rows = by_database(self.keys), self.sessions.values()
         return KeyValueStore.load(applied_index, last_stamp_ms, *rows)
+
+
+def creation_log_bytes(store: KeyValueStore) -> int:
+    """Return the size of the fingerprints in a store's creation log."""
+    fingerprints = store.creations._fingerprints
+    return fingerprints.itemsize * len(fingerprints)

@@ -133,11 +133,6 @@ class CreationLog:
         return self._first_position + len(self._fingerprints) + sum(self._fingerprints) + swaps
 
     @property
-    def size_bytes(self) -> int:
-        """The size of all fingerprints. Needs no lock."""
-        return self._fingerprints.itemsize * len(self._fingerprints)
-
-    @property
     def unsaved_bytes(self) -> int:
         """An upper bound on the size of ``unsaved_rows``. Needs no lock."""
         if self.span == self.saved_span:

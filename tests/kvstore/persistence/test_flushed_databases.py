@@ -24,7 +24,15 @@ from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.membership import Membership, Snapshot
 from tests.raft.support.released import cached_tree
-from tests.support.states import copy_directory, header_of, open_db, state, write, write_lines
+from tests.support.states import (
+    copy_directory,
+    creation_log_bytes,
+    header_of,
+    open_db,
+    state,
+    write,
+    write_lines,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not psutil.LINUX, reason="needs /proc/self/io")]
 
@@ -79,7 +87,7 @@ class Node:
         assert state(load(self.directory)) == state(self.store)
 
     def assert_save_is_small(self) -> None:
-        remaining_bytes = self.store.memory_bytes + self.store.creations.size_bytes
+        remaining_bytes = self.store.memory_bytes + creation_log_bytes(self.store)
         assert self.save() < 3 * remaining_bytes + EMPTY_FILE_BYTES
         self.assert_saved()
 

@@ -18,7 +18,7 @@ from kvstore.state.entry_payload import encode_set_commands
 from kvstore.state.store import KeyValueStore
 from kvstore.version import EXACT_WATCH_LEVEL, PROGRAM
 from tests.support.in_process.prompt_node import agree_on
-from tests.support.states import NOW, flush, load, open_db, write, write_lines
+from tests.support.states import NOW, creation_log_bytes, flush, load, open_db, write, write_lines
 
 
 def new_store(level=PROGRAM.level):
@@ -47,7 +47,7 @@ def test_log_is_exact_for_as_many_creations_as_it_keeps_and_cautious_beyond():
     assert log.may_have_created([(0, b"b0")], middle)
     assert not log.may_have_created([(0, b"a7"), (1, b"b0"), (0, b"never")], middle)
     assert log.may_have_created([(0, b"never")], middle - 1)
-    assert log.size_bytes < 5 * CREATIONS_KEPT
+    assert creation_log_bytes(store) < 5 * CREATIONS_KEPT
     assert store.state_hash == store.recompute_state_hash()
 
 
@@ -110,7 +110,7 @@ def test_saves_write_only_what_is_new_and_leave_no_forgotten_segment(tmp_path, m
         with closing(connect(path, "mode=ro")) as connection:
             assert state_loading.verify(connection, path, "").state_hash == store.state_hash
             rows = [*state_loading.key_rows(connection)[CREATIONS_TABLE]]
-        assert sum(len(row[-1]) for row in rows) < store.creations.size_bytes + 1100
+        assert sum(len(row[-1]) for row in rows) < creation_log_bytes(store) + 1100
         store = rng.choice([store, loaded])
 
 
