@@ -114,7 +114,7 @@ def client_kill(client: Client, argv: Argv) -> Reply:
         # Clients of different nodes can have the same ip:port. Kill every match: a client that was
         # hit by mistake just reconnects.
         args: Argv = (b"ADDR", argv[2])
-        own = _kill_clients(service, _clients_matching_filters(service, args), caller=client)
+        own = [*_kill_clients(service, _clients_matching_filters(service, args), caller=client)]
         answers = service.cluster_queries.query_all(_KILL_QUERY, *args, own=own)
         if _await_victims(client, answers.found):
             return OK
@@ -125,9 +125,8 @@ def client_kill(client: Client, argv: Argv) -> Reply:
         )
     args, spares_itself = _parse_filters(service, argv[2:])
     victims = _clients_matching_filters(service, args)
-    own = _kill_clients(
-        service, [c for c in victims if c is not client or not spares_itself], caller=client
-    )
+    unspared = [c for c in victims if c is not client or not spares_itself]
+    own = [*_kill_clients(service, unspared, caller=client)]
     ids = {int(value) for arg, value in _pairs(args) if arg == b"ID"}
     queries = service.cluster_queries
     if not ids:
@@ -142,7 +141,7 @@ def _is_local_id(service: Service, client_id: int) -> bool:
     return client_id in service.clients or service.client_ids.is_own(client_id)
 
 
-def _local_kill(service: Service, args: Argv) -> Sequence[bytes]:
+def _local_kill(service: Service, args: Argv) -> Iterator[bytes]:
     return _kill_clients(service, _clients_matching_filters(service, args))
 
 
@@ -152,17 +151,21 @@ _KILL_QUERY: Final = ClusterQuery("KILL", _local_kill)
 
 def _kill_clients(
     service: Service, victims: Sequence[Client], caller: Client | None = None
-) -> Sequence[bytes]:
-    """Close the clients. Return their number, this node's member id, and the ids to wait for."""
+) -> Iterator[bytes]:
+    """Close the clients. Yield their number, this node's member id, and the ids to wait for.
+
+    Closing thousands of clients takes seconds. Yielding after each lets the cluster query send
+    keepalives, without which the asking node would give up and miss them.
+    """
+    yield from (b"%d" % len(victims), service.node.identity.member_id.encode())
     for each in victims:
         if each is caller:
             each.socket.record_close(_KILLED)
             each.close_after_reply()
         else:
             each.kill(_KILLED)
+            yield b"%d" % each.id
     service.pause.wake()
-    ids = (b"%d" % each.id for each in victims if each is not caller)
-    return [b"%d" % len(victims), service.node.identity.member_id.encode(), *ids]
 
 
 def _await_victims(client: Client, answers: Sequence[Sequence[bytes]]) -> int:

@@ -10,9 +10,11 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 
+from kvstore.client_state.client import Client
 from tests.simulated.whole_system.cluster import (
     PROXY_ADDRESS,
     Cluster,
@@ -249,6 +251,18 @@ def test_node_that_was_silent_is_waited_for_again_after_its_restart(site: Site) 
 
     assert admin.call("CLIENT", "KILL", "USER", "u") == 1
     assert_is_closed(subscriber)
+
+
+@simulated
+def test_kill_waits_for_a_node_that_takes_seconds_to_close_its_clients(site: Site) -> None:
+    """A busy node takes that long for thousands of clients."""
+    victims, kill = [site.log_in(site.far) for _ in range(30)], Client.kill
+
+    with patch.object(Client, "kill", lambda *args: time.sleep(0.1) or kill(*args)):
+        assert site.primary.connect().call("CLIENT", "KILL", "USER", "u") == len(victims)
+
+    for victim in victims:
+        assert_is_closed(victim)
 
 
 @simulated

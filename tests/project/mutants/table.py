@@ -75,8 +75,8 @@ MUTANTS: Final = (
         "lagging-node-serves-old-rules",
         "a node that knows of a change serves commands without it",
         "kvstore/execution/executor.py",
-        "items[position]) if is_behind else None",
-        "items[position]) if False else None",
+        ") if is_behind else None",
+        ") if False else None",
         "tests/kvstore/server_commands/test_answer_after_effect.py::test_lagging_node_holds_commands_and_messages_until_it_has_the_change",
     ),
     Mutant(
@@ -102,6 +102,14 @@ MUTANTS: Final = (
         "if began_s < self._peers_first_until_s:",
         "if False:",
         "tests/kvstore/server_commands/test_answer_after_effect.py::test_hung_node_delays_one_command_and_wakes_with_the_new_rules",
+    ),
+    Mutant(
+        "slow-kill-is-missed",
+        "CLIENT KILL answers 0 while another node is still closing thousands of clients",
+        "kvstore/server_commands/client_commands.py",
+        "    return _kill_clients(service, _clients_matching_filters(service, args))",
+        "    return iter([*_kill_clients(service, _clients_matching_filters(service, args))])",
+        "tests/kvstore/server_commands/test_answer_after_effect.py::test_kill_waits_for_a_node_that_takes_seconds_to_close_its_clients",
     ),
     Mutant(
         "restarted-node-stays-silent",
