@@ -25,6 +25,10 @@ Rule 5: no empty cluster is founded while any node has --restore-from. Nor is on
 sees the data directory of a stopped node next to its own. That node may just have been started with
 the wrong name or directory (``kvstore/bootstrap/unused_data_dirs.py``).
 
+Rule 6: a node that may create a cluster, and has no --join, does not join just any cluster that it
+finds. It joins one that lists it as a member, because it has then lost its data. It also joins one
+that it was creating together with other nodes. Beside any other cluster, it exits.
+
 ``kvstore/bootstrap/joining.py`` carries out the actions. ADR 54 has the reasons.
 """
 
@@ -190,7 +194,7 @@ class Bootstrap:
             settings.node_id,
             member_id,
             boot_id,
-            may_found=settings.primary or (settings.bootstrap_expect > 0 and not settings.learner),
+            may_found=settings.may_found,
             restores=restores,
             backup=files.backup,
             restores_alone=restores and settings.primary,
@@ -301,7 +305,7 @@ class Bootstrap:
 
     def _join(self) -> RequestJoin | Decision | None:
         for address, member in self._members().items():
-            if not self._has_wanted_data(member):
+            if not (self._has_wanted_data(member) and self._is_meant(member)):
                 continue
             if self._files.disk is not Disk.EMPTY:
                 return Refuse(
@@ -315,6 +319,17 @@ class Bootstrap:
             if member.admission is Admission.DENIED:
                 return Refuse(f"{address} refuses this node: {member.message}")
         return None
+
+    def _is_meant(self, member: ClusterMember) -> bool:
+        """Return whether the operator meant this node for the cluster of ``member`` (rule 6)."""
+        if not self._settings.founds_without_join or member.admission is not Admission.NOT_ASKED:
+            return True
+        has_partners = self._settings.bootstrap_expect > 1 or self._me.restores
+        return any(
+            each.lists_us or (has_partners and each.member_id in self._heard)
+            for each in self._members().values()
+            if each.cluster_id == member.cluster_id
+        )
 
     def _has_wanted_data(self, member: ClusterMember) -> bool:
         """Return whether this node may join the cluster of ``member``.
@@ -376,7 +391,8 @@ class Bootstrap:
 
     def _decide(self) -> Decision:
         decision = (
-            self._beside_a_cluster()
+            self._beside_an_unnamed_cluster()
+            or self._beside_a_cluster()
             or self._if_backups_differ()
             or self._if_data_is_unused()
             or self._if_it_only_joins()
@@ -399,6 +415,16 @@ class Bootstrap:
         """Return whether this node listens on loopback, although --join has other addresses."""
         is_local = [LOOPBACK_HOST.fullmatch(each.host) for each in self._settings.join]
         return bool(LOOPBACK_HOST.fullmatch(self._settings.host)) and not all(is_local)
+
+    def _beside_an_unnamed_cluster(self) -> Refuse | None:
+        members = {at: each for at, each in self._members().items() if self._has_wanted_data(each)}
+        if not members or any(map(self._is_meant, members.values())):
+            return None
+        address = next(iter(members))
+        return Refuse(
+            f"this node was told to create a cluster, but {address} already belongs to one. To join "
+            f"that cluster, add --join {address}. To create a second one, add --join {self._here}"
+        )
 
     def _beside_a_cluster(self) -> Decision | None:
         waits = []

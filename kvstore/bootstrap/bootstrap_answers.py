@@ -91,6 +91,9 @@ class ClusterMember:
     cluster_id: str
     admission: Admission = Admission.NOT_ASKED
     message: str = ""  # why the admission is deferred or denied
+    # Whether its cluster has a member with our name and port. Only a node with
+    # ``Settings.founds_without_join`` asks for that.
+    lists_us: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,7 +55,7 @@ from kvstore.persistence.state_machine import restore_backup
 from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.protocol.arguments import encode_arg
 from kvstore.settings.address import Address
-from kvstore.settings.config import ConfigError, Settings
+from kvstore.settings.config import LOCAL_PORTS, ConfigError, Settings
 from kvstore.settings.validation import check_file
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import bootstrap_payloads
@@ -293,6 +293,8 @@ def await_decision(
     can never enter a cluster.
     """
     me, settings, clock = listener.me, listener.settings, listener.clock
+    if settings.founds_without_join and not settings.join and disk is Disk.EMPTY:
+        _check_no_member_nearby(admin_client, me)
     files = _FileReader(settings, disk)
     bootstrap = Bootstrap(
         settings, me.member_id, admin_client.boot_id, files.read(), _neighbors(settings)
@@ -310,6 +312,8 @@ def await_decision(
         match action:
             case Ask(address):
                 answer = _ask(admin_client, address, me)
+                if settings.founds_without_join:
+                    answer = _with_listing(answer, admin_client, address, me)
             case RequestJoin(address, member):
                 answer = _with_admission(member, admin_client.request_join(address, me))
             case Wait(reason, old_member):
@@ -371,6 +375,43 @@ def _ask(admin_client: AdminClient, address: Address, me: Member) -> Answer:
     if not reply and "peer_port" in public:
         reply = {"message": "nothing on its peer port: let that port through the firewall"}
     return UnidentifiedNode(str((reply or public).get("message")), may_have_cluster)
+
+
+def _with_listing(
+    answer: Answer, admin_client: AdminClient, address: Address, me: Member
+) -> Answer:
+    """If ``answer`` comes from a member of a cluster, add whether that cluster lists this node."""
+    if not isinstance(answer, ClusterMember) or answer.admission is not Admission.NOT_ASKED:
+        return answer
+    lists_us = _is_listed_at(admin_client, address, me)
+    if lists_us is None:
+        return UnidentifiedNode("nothing, when asked for its members", may_have_cluster=True)
+    return replace(answer, lists_us=lists_us)
+
+
+def _is_listed_at(admin_client: AdminClient, address: Address, me: Member) -> bool | None:
+    """Return whether the cluster at ``address`` has a member with our name and port.
+
+    Returns None if no node there names any members.
+    """
+    members = (admin_client.request(address, "CLUSTER") or {}).get("members")
+    if not isinstance(members, list) or not members:
+        return None
+    return any((each["node_id"], each["port"]) == (me.node_id, me.port) for each in members)
+
+
+def _check_no_member_nearby(admin_client: AdminClient, me: Member) -> None:
+    """Raise JoinError if a cluster on the default ports lists this node, which is on another port.
+
+    The node has then probably lost its data, and must not found a second cluster.
+    """
+    for address in (Address(me.host, port) for port in LOCAL_PORTS):
+        if _is_listed_at(admin_client, address, me):
+            raise JoinError(
+                f"this node has no data, but the cluster at {address} has a member {me.node_id} on "
+                f"port {me.port}. To return to that cluster, add --join {address}. To create a "
+                f"second one, add --join {Address(me.host, me.port)}"
+            )
 
 
 def _with_admission(member: ClusterMember, reply: Mapping[str, object] | None) -> ClusterMember:

@@ -241,8 +241,9 @@ class Settings:
         "primary",
         types.SWITCH,
         "Create a new cluster if the data directory is empty. If --join names other nodes, each must "
-        "first answer that it has no cluster; if one has, this node joins it. With existing data "
-        "this flag has no effect: the nodes elect their primary.",
+        "first answer that it has no cluster; if one has, this node joins it. Without --join, it only "
+        "returns to a cluster that it was a member of. With existing data this flag has no effect: "
+        "the nodes elect their primary.",
         "false",
         group="Create or join a cluster",
     )
@@ -644,6 +645,16 @@ class Settings:
     def with_warnings(self, *warnings: str) -> Settings:
         """These settings, with more warnings for the log."""
         return replace(self, redis=replace(self.redis, warnings=(*self.redis.warnings, *warnings)))
+
+    @property
+    def may_found(self) -> bool:
+        """Whether this node may create a cluster if its data directory is empty."""
+        return self.primary or (self.bootstrap_expect > 0 and not self.learner)
+
+    @property
+    def founds_without_join(self) -> bool:
+        """Whether this node was told to create a cluster, and was given no cluster to join."""
+        return self.may_found and not self.join_is_given
 
     @property
     def election_timeout_min_s(self) -> float:

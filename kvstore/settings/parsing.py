@@ -572,9 +572,7 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     values.join_is_given = values.join is not None
     finds_address = _choose_hosts(values)
     here = Address(values.advertise_host, values.advertise_port)
-    join = (
-        values.join if values.join_is_given else [Address(here.host, port) for port in LOCAL_PORTS]
-    )
+    join = values.join if values.join_is_given else _default_join(values, here)
     values.follows_in_join = values.join_is_given and here in join and here != join[0]
     values.join = tuple(address for address in join if address != here)
     home = MEMORY_DIR / f"kv-store-{values.port}" if values.in_memory else Path("data")
@@ -606,6 +604,18 @@ def _build_settings(raw: Mapping[str, RawValue]) -> Settings:
     if values.in_memory or not values.backup_every_s:
         values.backup_log_s = values.backup_log_s or 0.0
     return Settings(**vars(values))
+
+
+def _default_join(values: SimpleNamespace, here: Address) -> list[Address]:
+    """Return the addresses at which a node without --join looks for its cluster.
+
+    A node that founds a cluster alone on another port has nothing to do with the default ports. If
+    it asked there, the nodes that wait there for their own cluster would join it.
+    """
+    is_alone = values.bootstrap_expect == 1 or (values.primary and not values.bootstrap_expect)
+    if is_alone and values.restore_from is None and here.port not in LOCAL_PORTS:
+        return []
+    return [Address(here.host, port) for port in LOCAL_PORTS]
 
 
 def _choose_hosts(values: SimpleNamespace) -> bool:

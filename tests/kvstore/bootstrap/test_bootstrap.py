@@ -107,6 +107,45 @@ def test_node_waits_and_says_why_while_another_node_might_bootstrap(answers, exp
     assert isinstance(action, Wait) == bool(objection)
 
 
+NEARBY, FURTHER = Address("10.0.0.1", 6380), Address("10.0.0.1", 6381)
+
+
+@pytest.mark.parametrize("flags", ["--primary", "--bootstrap-expect=1"])
+def test_founder_on_another_port_ignores_the_default_ports(flags):
+    assert node(f"{flags} --port=7000", join=()).next_action() == Found()
+
+
+@pytest.mark.parametrize("flags", ["--primary", "--bootstrap-expect=1", "--bootstrap-expect=3"])
+def test_founder_without_join_returns_to_its_own_cluster_and_refuses_any_other(flags):
+    own = ClusterMember("m3", "d" * 16, lists_us=True)
+
+    refusal = decide(node(flags, join=()), {NEARBY: OLD, FURTHER: Silence.REFUSED})
+
+    assert isinstance(refusal, Refuse)
+    assert f"--join {NEARBY}" in refusal.reason
+    assert f"--join {HERE}" in refusal.reason
+    assert decide(node(flags, join=()), {NEARBY: OLD, FURTHER: own}) == RequestJoin(FURTHER, own)
+    assert decide(node(flags, join=[NEARBY]), {NEARBY: OLD}) == RequestJoin(NEARBY, OLD)
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"), [("--bootstrap-expect=2", RequestJoin), ("--primary", Refuse)]
+)
+def test_founder_joins_a_node_that_started_with_it_only_if_it_expects_others(flags, expected):
+    bootstrap, first = node(flags, join=()), replace(OTHER, node_id="node0")
+    assert isinstance(decide(bootstrap, {NEARBY: first, FURTHER: Silence.REFUSED}), Wait)
+
+    action = next_round(bootstrap, {NEARBY: OLD, FURTHER: Silence.REFUSED}, LocalFiles())
+
+    assert isinstance(action, expected)
+
+
+def test_restoring_node_without_join_refuses_an_earlier_restore_of_its_backup():
+    bootstrap = node("--bootstrap-expect=1 --restore-from=b.kv", join=(), files=MONDAY)
+
+    assert isinstance(decide(bootstrap, {NEARBY: RESTORED, FURTHER: Silence.REFUSED}), Refuse)
+
+
 def test_learner_creates_a_cluster_only_if_it_is_explicitly_started_as_primary():
     """``bootstrap-expect`` may come from shared settings, but --primary is meant for one node."""
     waits = decide(node("--learner --bootstrap-expect=1", [HERE]), {})

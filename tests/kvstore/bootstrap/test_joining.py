@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.bootstrap import admin_client, joining
 from kvstore.bootstrap.admin_client import AdminClient, request_as_client
-from kvstore.bootstrap.bootstrap import Disk, Restore
+from kvstore.bootstrap.bootstrap import Disk, Found, Restore
 from kvstore.bootstrap.bootstrap_answers import Silence, UnjoinedNode
 from kvstore.bootstrap.joining import JoinError, await_decision, load_or_create_identity
 from kvstore.bootstrap.unjoined_listener import UnjoinedNodeListener
@@ -71,6 +71,19 @@ def test_member_names_stay_unique_when_a_learner_takes_the_address_of_another_le
     _, changed = node.change_members.call_args.args
     names = {member.member_id: member.node_id for member in changed.members}
     assert names == {"a": "node1", "b": "10.0.0.9-6379", "c": "10.0.0.8-6379"}
+
+
+def test_emptied_member_on_another_port_founds_no_second_cluster(tmp_path: Path) -> None:
+    settings = parse_settings(["--primary", "--port=7000", f"--data-dir={tmp_path}/node1"], {})
+    me = joining.joining_member(Identity("", "m1", "node1"), settings)
+    listener, admin = Mock(me=me, settings=settings), Mock(boot_id="b1")
+
+    admin.request.return_value = {"members": [{"node_id": "node1", "port": 6379}]}
+    assert await_decision(listener, admin, Disk.EMPTY, Mock()) == Found()
+
+    admin.request.return_value = {"members": [{"node_id": "node1", "port": 7000}]}
+    with pytest.raises(JoinError, match=r"To return to that cluster, add --join 127\.0\.0\.1:6379"):
+        await_decision(listener, admin, Disk.EMPTY, Mock())
 
 
 # ---- Admin requests ------------------------------------------------------------------------------

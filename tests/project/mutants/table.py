@@ -151,6 +151,15 @@ MUTANTS: Final = (
         "if True else",
         "tests/kvstore/server_commands/test_answer_after_effect.py::test_unblock_answers_0_if_a_pop_in_flight_serves_the_client",
     ),
+    # ---- Nothing is misread ----
+    Mutant(
+        "founder-joins-any-cluster",
+        "a node with --primary joins a cluster that nobody has named",
+        "kvstore/bootstrap/bootstrap.py",
+        "self._has_wanted_data(member) and self._is_meant(member)",
+        "self._has_wanted_data(member)",
+        "tests/kvstore/bootstrap/test_bootstrap.py::test_founder_without_join_returns_to_its_own_cluster_and_refuses_any_other",
+    ),
     # ---- A node without Lua ----
     Mutant(
         "priority-ignored-by-handovers",
