@@ -79,6 +79,12 @@ class InternalApi:
         return self._driver.core.log.commit_index
 
     @property
+    def last_index(self) -> int:
+        """The index of the last entry in this node's log, which may not be committed."""
+        with self._driver.lock:
+            return self._driver.core.log.last_index
+
+    @property
     def is_stopping(self) -> bool:
         return self._driver.stopping
 

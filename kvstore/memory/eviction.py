@@ -58,6 +58,7 @@ class Evictor:
         self._kind = policy.partition("-")[2]
         self._pool: list[_Candidate] = []  # the best candidates that were left over
         self._last_round = 1, 1  # how many keys the last round has chosen, and their mean size
+        self.chosen_bytes = 0  # the memory of the keys that the last ``choose`` has returned
 
     def choose(
         self,
@@ -74,6 +75,7 @@ class Evictor:
         populated = {keys.number: keys for keys in databases if len(keys)}
         chosen: dict[int, set[bytes]] = {number: set() for number in populated}
         writes: list[Write] = []
+        self.chosen_bytes = 0
 
         def is_enough() -> bool:
             return wanted_bytes <= (-backlog_bytes if len(writes) < keys_max else 0)
@@ -95,6 +97,7 @@ class Evictor:
                 if is_enough():
                     break
             if taken:
+                self.chosen_bytes += before_bytes - wanted_bytes
                 self._last_round = taken, (before_bytes - wanted_bytes) // taken
             # The random policy must draw new keys each time.
             self._pool = [] if self._kind == "random" else candidates[taken : taken + POOL_SIZE]

@@ -7,6 +7,8 @@ which comes in two kinds:
 - *Overflow* is added by writes. It is evicted as fast as the writes arrive.
 - *Backlog* arises, for example, when the limit is lowered. It is evicted in the background, in
   short batches, and no write waits for it.
+
+Evictions that are still under way are deducted from both (``kvstore/memory/pending_evictions.py``).
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from random import Random
 from typing import Final
 
 from kvstore.memory.eviction import Evictor, has_candidates
+from kvstore.memory.pending_evictions import PendingEvictions
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state import memory_budget
@@ -36,8 +39,8 @@ _AHEAD_BYTES_MAX: Final = 128 * 1024
 # The longest that a memory check waits for the store lock. It is short because the wait may hold up
 # all clients.
 EVICT_WAIT_S: Final = 0.05
-# For this long after a command is refused for lack of memory, eviction frees extra room so that a
-# retry will fit.
+# For this long after a repeated command is refused for lack of memory, eviction frees extra room so
+# that the next attempt will fit.
 RETRY_WAIT_MS: Final = 10_000
 # To estimate the total size of the keys with a TTL, at most this many of them are measured. The
 # others are assumed to be similar.
@@ -76,11 +79,13 @@ class MemoryLimit:
         self._lasting_bytes = 0
         self._measured_s = -math.inf
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
+        self.pending = PendingEvictions(node)
 
     def configure(self, bytes_max: int, policy: MemoryPolicy) -> None:
         """Set the limit and the eviction policy, and size the caches to fit."""
         if bytes_max != self._bytes_max:
             self._bytes_max, self._left_bytes = bytes_max, self._machine.store.memory_bytes
+            self._machine.store.keys.blocks.memory_guard.wanted_bytes = 0
         self.is_set = bytes_max > 0
         if policy != self.evictor.policy:
             self._machine.set_access_tracking(is_lfu=policy.endswith("lfu"))
@@ -157,8 +162,8 @@ class MemoryLimit:
     def _bytes_to_evict(self) -> int:
         """How many bytes eviction should free.
 
-        This is the excess over the limit. If a command was just refused for lack of memory, the
-        bytes that it needs are added, so that a retry can succeed.
+        This is the excess over the limit. If a repeated command was just refused for lack of memory,
+        the bytes that it needs are added, so that the next attempt can succeed.
         """
         guard = self._machine.store.keys.blocks.memory_guard
         if (
@@ -287,7 +292,8 @@ class MemoryLimit:
     def with_evictions(self, writes: Sequence[Write], others_bytes: int = 0) -> Sequence[Write]:
         """Return ``writes``, followed by any EVICT commands needed to make room for them.
 
-        ``others_bytes`` is the size of further writes that need room too.
+        ``others_bytes`` is the size of further writes that need room too. The caller must call
+        ``pending.mark_proposed`` once it has proposed the result, or has failed to.
         """
         if not (self.overflow_bytes and self._node.is_leader):
             return writes
@@ -295,7 +301,9 @@ class MemoryLimit:
         if not self._machine.try_lock(EVICT_WAIT_S):
             return writes  # the lock is busy, so leave the eviction to later writes
         try:
-            return [*writes, *self._choose_evictions(2 * added_bytes)]
+            if evictions := self._choose_evictions(2 * added_bytes):
+                self.pending.unproposed.append(self.evictor.chosen_bytes)
+            return [*writes, *evictions]
         finally:
             self._machine.lock.release()
 
@@ -305,13 +313,24 @@ class MemoryLimit:
         A secondary forwards writes to the primary without evicting keys for them. The returned
         commands make room for the writes that were forwarded since the last call. They also evict
         further keys, up to ``keys_max`` in all, if the data is still over the limit. The caller
-        holds the store lock.
+        holds the store lock, and resets ``pending.cron_bytes`` once the commands are applied or lost.
         """
+        guard = self._machine.store.keys.blocks.memory_guard
+        if guard.wanted_bytes and self.may_evict and not self._can_make_room(guard.wanted_bytes):
+            guard.wanted_bytes = 0
         before, self._forwarded_bytes = (
             self._forwarded_bytes,
             self._node.internal.forwarded_bytes,
         )
-        return self._choose_evictions(2 * (self._forwarded_bytes - before), keys_max)
+        evictions = self._choose_evictions(2 * (self._forwarded_bytes - before), keys_max)
+        self.pending.cron_bytes = self.evictor.chosen_bytes if evictions else 0
+        return evictions
+
+    def _can_make_room(self, size_bytes: int) -> bool:
+        """Whether this much would fit after all possible evictions. The caller holds the store lock."""
+        is_volatile = self.evictor.policy.startswith("volatile")
+        lasting_bytes = self._counted_bytes - self._expiring_bytes() if is_volatile else 0
+        return lasting_bytes + size_bytes <= data_bytes_max(self._bytes_max)
 
     def _choose_evictions(self, bytes_max: int, keys_max: int = 0) -> list[Write]:
         """Return EVICT commands that free ``overflow_bytes``, if the policy allows any.
@@ -328,11 +347,13 @@ class MemoryLimit:
         store = self._machine.store
         guard = store.keys.blocks.memory_guard
         bytes_max, guard.granted_bytes = bytes_max + 2 * guard.granted_bytes, 0
-        wanted_bytes = min(self.overflow_bytes, max(bytes_max, EVICTED_BYTES_MIN))
-        if wanted_bytes:
-            wanted_bytes += min(self._bytes_max // _AHEAD_SHARE, _AHEAD_BYTES_MAX)
         is_paused = self._node.cluster_clock.now_ms() < store.pause.ends_ms
         if is_paused or store.migration is not None or not self.may_evict:
             return []
-        backlog_bytes = max(0, self._bytes_to_evict - wanted_bytes)
+        if (pending_bytes := self.pending.size_bytes(store.applied_index)) is None:
+            return []
+        overflow_bytes = max(0, self.overflow_bytes - pending_bytes)
+        if wanted_bytes := min(overflow_bytes, max(bytes_max, EVICTED_BYTES_MIN)):
+            wanted_bytes += min(self._bytes_max // _AHEAD_SHARE, _AHEAD_BYTES_MAX)
+        backlog_bytes = max(0, self._bytes_to_evict - pending_bytes - wanted_bytes)
         return self.evictor.choose(store.databases, wanted_bytes, backlog_bytes, keys_max)

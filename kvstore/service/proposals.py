@@ -210,15 +210,19 @@ class Proposer:
             and self._machine.store.cluster_level.level < ACL_REVISION_LEVEL
         ):
             admitted_index, acl_revision = self._admitted_index(acl_revision), None
-        self._node.propose_later(
-            self._encode_payloads(now_ms, acl_revision, user, writes, sets, tagged_sets),
-            on_done,
-            ack_before_apply=ack_before_apply,
-            forward_to_leader=forward_to_leader,
-            needs_timestamp=not now_ms,
-            admitted_index=admitted_index,
-            only_in_term=only_in_term,
-        )
+        try:
+            self._node.propose_later(
+                self._encode_payloads(now_ms, acl_revision, user, writes, sets, tagged_sets),
+                on_done,
+                ack_before_apply=ack_before_apply,
+                forward_to_leader=forward_to_leader,
+                needs_timestamp=not now_ms,
+                admitted_index=admitted_index,
+                only_in_term=only_in_term,
+            )
+        finally:
+            if self._memory.pending.unproposed:
+                self._memory.pending.mark_proposed()
 
     def propose(
         self, writes: Sequence[Write], *, forward_to_leader: bool | None = None
@@ -454,11 +458,14 @@ class Proposer:
                     new_master,
                     keys_max=self._take_purge_allowance(keys_max),
                 )
-            if not payloads:
-                return
             removed_counts = self._machine.local.removed_counts
             before = sum(removed_counts.values())
-            yield payloads
+            try:
+                if not payloads:
+                    return
+                yield payloads
+            finally:  # This also runs if the batch can't be proposed, and the iterator is dropped.
+                self._memory.pending.cron_bytes = 0
             with self._machine.lock:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
             may_go_on = self._cleanup_pace.end_step(

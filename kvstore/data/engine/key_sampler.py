@@ -26,7 +26,8 @@ class KeySampler:
 
     Keys are assigned to the table's shards by a hash, so each shard is already a random sample. The
     sampler lists the keys of a few shards, called the *window*, and draws from that list. From time
-    to time it moves the window on to the next shards.
+    to time it moves the window to a random shard. A fixed order would not do, because a sampler
+    is often replaced, as by each step of a defragmentation: the first shards would lose all keys.
     """
 
     def __init__(self, table: KeyTable, *, only_expiring: bool) -> None:
@@ -34,7 +35,6 @@ class KeySampler:
         self._only_expiring = only_expiring
         self._window: tuple[bytes, ...] = ()
         self._draws_left = 0  # how many picks are left until ``_window`` is rebuilt
-        self._next_shard = 0
 
     @property
     def count(self) -> int:
@@ -58,17 +58,18 @@ class KeySampler:
             drawn = []
             while len(drawn) < count:
                 if not self._draws_left:
-                    self._move_window()
+                    self._move_window(uniform)
                 window, size = self._window, len(self._window)
                 draws = min(count - len(drawn), self._draws_left)
                 drawn += [window[int(uniform() * size)] for _ in range(draws)]
                 self._draws_left -= draws
         return [key for key in drawn if key not in excluded] if excluded else drawn
 
-    def _move_window(self) -> None:
+    def _move_window(self, uniform: Callable[[], float]) -> None:
         shards, names = self._table.shards, list[bytes]()
+        number = int(uniform() * len(shards))
         while len(names) < min(_WINDOW_KEYS_MIN, self._table.count):
-            self._next_shard = (self._next_shard + 1) % len(shards)
-            names += shards[self._next_shard]
+            names += shards[number]
+            number = (number + 1) % len(shards)
         keys_per_draw = _SHARDED_KEYS_PER_DRAW if self._table.is_sharded else _KEYS_PER_DRAW
         self._window, self._draws_left = tuple(names), len(names) // keys_per_draw + 1

@@ -180,6 +180,20 @@ def test_eviction_skips_a_key_that_was_rewritten_after_being_chosen() -> None:
     assert read_one(store, [b"GET", argv[1]], NOW) == b"new"
 
 
+def test_lru_eviction_spares_keys_in_use_during_a_defragmentation() -> None:
+    store = filled()
+    write(store, b"MSET", *(arg for number in range(KEYS, 9000) for arg in (b"%d" % number, b"v")))
+    evictor, used = evictor_of(store, "allkeys-lru"), [b"%d" % number for number in range(KEYS)]
+    store.context.local.key_access.record(0, used)
+
+    for _ in islice(store.keys.defragment(), 200):
+        for _, argv in evictor.choose(store.databases, 1500):
+            write(store, *argv)
+
+    assert len(store) < 8000
+    assert sum(key not in store.keys for key in used) <= 5
+
+
 # ---- On a node ---------------------------------------------------------------------------------
 
 

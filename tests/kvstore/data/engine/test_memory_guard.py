@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import Random
 
@@ -26,6 +26,7 @@ from kvstore.state.entry_payload import (
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import MEMORY_GUARD_LEVEL, PROGRAM
+from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, apply_one, flush, load, open_db, read_made, write, write_lines
 
@@ -268,31 +269,83 @@ def test_single_write_may_overshoot_maxmemory_until_all_members_are_upgraded(
     assert not any(map(payload_memory_limit, node.entries))
 
 
-@pytest.mark.slow
-def test_eviction_frees_memory_for_the_retry_of_a_command_refused_with_oom(
-    node: PromptNode, server: TCPServer
-) -> None:
-    def evict() -> int:
-        for payloads in server.service.proposer.cron_payloads(lambda: None):
-            node.propose(payloads)
-        return len(node.store)
+class FullCache:
+    """A cache of 40 MiB that holds 38 keys of 1 MiB."""
 
-    agree_on(node.store, PROGRAM.level)
-    with client_of(server) as client:
-        client.config_set("maxmemory", 40 * MIB, "maxmemory-policy", "allkeys-lru")
+    def __init__(self, node: PromptNode, server: TCPServer, clock: SteppedClock) -> None:
+        self._node, self._server, self._clock = node, server, clock
+        agree_on(node.store, PROGRAM.level)
+        self.client = client_of(server)
+        self.client.config_set("maxmemory", 40 * MIB, "maxmemory-policy", "allkeys-lru")
         for number in range(38):
-            client.setbit(f"{number}", MIB_BITS, 1)
-        with pytest.raises(redis.exceptions.OutOfMemoryError):
-            client.setbit("never", 60 * MIB_BITS, 1)
-        assert evict() == 38, "no eviction would help"
+            self.client.setbit(f"{number}", MIB_BITS, 1)
 
-        with pytest.raises(redis.exceptions.OutOfMemoryError, match="try again"):
-            client.setbit("filter", 25 * MIB_BITS, 1)
-        evict()
-        assert not client.setbit("filter", 25 * MIB_BITS, 1)
-        evict()
+    def send_refused(self, *sizes_mib: int, in_transaction: bool = False) -> None:
+        """Try to create a key of each size, a second apart."""
+        for size_mib in sizes_mib:
+            self._clock.skip(1)
+            pipeline = self.client.pipeline(transaction=in_transaction)
+            with pytest.raises(redis.ResponseError, match="try again"):
+                pipeline.set("small", "v").setbit("large", size_mib * MIB_BITS, 1).execute()
+            self.client.delete("small")
 
-    assert node.store.memory_bytes <= 40 * MIB
+    def evict(self) -> int:
+        """Apply the evictions that are due, and return how many keys are left."""
+        for payloads in self._server.service.proposer.cron_payloads(lambda: None):
+            self._node.propose(payloads)
+        return len(self._node.store)
+
+
+@pytest.fixture
+def cache(node: PromptNode, server: TCPServer, clock: SteppedClock) -> Iterator[FullCache]:
+    cache = FullCache(node, server, clock)
+    with cache.client:
+        yield cache
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_eviction_frees_memory_for_a_refused_command_that_is_repeated(
+    cache: FullCache, in_transaction: bool
+) -> None:
+    cache.send_refused(25, 30, 25, in_transaction=in_transaction)
+    cache.evict()
+
+    assert not cache.client.setbit("large", 24 * MIB_BITS, 1)
+    assert cache.evict() == 16, "the room is made only once"
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.parametrize("sizes_mib", [(25,), (25, 30), (45, 45), (60, 60)])
+def test_refused_command_evicts_nothing_if_it_is_not_repeated_or_can_never_fit(
+    cache: FullCache, sizes_mib: Sequence[int], in_transaction: bool
+) -> None:
+    cache.send_refused(*sizes_mib, in_transaction=in_transaction)
+
+    assert cache.evict() == 38
+
+
+def test_refused_command_evicts_nothing_if_the_keys_with_a_ttl_are_too_few(
+    cache: FullCache,
+) -> None:
+    cache.client.config_set("maxmemory-policy", "volatile-lru")
+    for number in range(5):
+        cache.client.expire(f"{number}", 1000)
+
+    cache.send_refused(25, 25)
+
+    assert cache.evict() == 38
+
+
+@pytest.mark.parametrize("limits_mib", [(36,), (80, 36)])
+def test_new_limit_ends_the_eviction_for_a_refused_command(
+    cache: FullCache, limits_mib: Sequence[int]
+) -> None:
+    cache.send_refused(25, 25)
+
+    for limit_mib in limits_mib:
+        cache.client.config_set("maxmemory", limit_mib * MIB)
+
+    assert cache.evict() == 35
 
 
 def test_write_does_not_wait_for_eviction_after_maxmemory_is_lowered(
