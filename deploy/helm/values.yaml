@@ -60,7 +60,7 @@ backups:
   # If empty, each stays on the volume of the node that made it.
   volume: {}
 
-# A new cluster begins with this backup. Nodes that have data, or find a cluster, ignore it.
+# A new cluster begins with this backup. A node that has other data, or finds it, refuses to start.
 restore:
   file: ""  # its path in the volume. Empty: no restore
   volume: {}  # one that all nodes can read at once: ReadWriteMany or ReadOnlyMany

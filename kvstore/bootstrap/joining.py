@@ -142,10 +142,13 @@ def wrong_role_error(settings: Settings) -> JoinError:
 
 
 def check_restore(settings: Settings, identity: Identity) -> None:
-    """Check for an unfinished restore, and for an unreadable --restore-from file.
+    """Check for an unfinished restore, and for a --restore-from that can't be followed.
 
     Raises JoinError if ``kv-cluster`` is in the middle of restoring this cluster, unless this node
     is the one that loads the backup.
+
+    Raises JoinError if the node has data that does not come from its backup. It would otherwise
+    serve that data to somebody who expects the backup's.
 
     Raises ConfigError if this node has --primary, but can't read its backup.
     """
@@ -160,6 +163,13 @@ def check_restore(settings: Settings, identity: Identity) -> None:
     if settings.restore_from is None:
         return
     if identity.cluster_id:
+        if _is_from_other_source(identity.cluster_id, settings.restore_from):
+            raise JoinError(
+                f"{data_dir} has the data of cluster {identity.cluster_id}, which was not restored "
+                f"from {settings.restore_from}. Nothing was changed. To keep that data, remove "
+                "--restore-from (restore.file in the Helm chart). To restore the backup, stop all "
+                "nodes and move their data away first"
+            )
         log.warning(
             "--restore-from has no effect: %s already has the data of cluster %s",
             data_dir,
@@ -169,6 +179,18 @@ def check_restore(settings: Settings, identity: Identity) -> None:
         # A node with --primary restores the backup itself, so it must be able to read the file.
         # With --bootstrap-expect, another node may do the restore instead.
         check_file("--restore-from", settings.restore_from)
+
+
+def _is_from_other_source(cluster_id: str, backup: Path) -> bool:
+    """Whether the cluster's id shows that it was not restored from this file.
+
+    A file that is missing or unreadable shows nothing, because only one node needs it for a restore.
+    """
+    if not (backup.is_file() and os.access(backup, os.R_OK)):
+        return False
+    with backup.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    return cluster_id != restored_cluster_id(cluster_id, digest)
 
 
 def check_address_unchanged(settings: Settings) -> None:

@@ -282,7 +282,8 @@ class Settings:
         "--bootstrap-expect every node may have this flag: one that has the file restores, and the "
         "others join it. With --primary, this node also restores if the others are down, unless one "
         "in --join belongs to a running cluster. With only --join, this node waits for another one "
-        "to restore the same file. With this flag, a node joins no cluster that has other data.",
+        "to restore the same file. With this flag, a node refuses to start on other data, and "
+        "joins no cluster that has other data.",
     )
 
     replication: Replication = flag(

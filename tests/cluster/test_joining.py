@@ -259,6 +259,22 @@ def test_restore_needs_the_backup_file_on_only_one_node(
     assert nodes.await_one_cluster() == cluster_id
 
 
+def test_node_with_data_starts_only_with_the_backup_that_it_was_restored_from(
+    nodes: Nodes, backups: dict[str, str]
+) -> None:
+    nodes.start(1, "--primary", backups["monday"], join=[1])
+    assert day_in(nodes) == "monday"
+    nodes.ask(1, "SET day later")
+    nodes.kill(1)
+
+    refused = nodes.start(1, "--primary", backups["tuesday"], join=[1])
+
+    assert refused.exit_status() == EXIT_CONFIG
+    assert "was not restored from" in refused.output
+    nodes.start(1, "--primary", backups["monday"], join=[1])
+    assert day_in(nodes) == "later"
+
+
 def test_restore_is_refused_if_the_nodes_have_different_backups(
     nodes: Nodes, backups: dict[str, str]
 ) -> None:

@@ -109,6 +109,7 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("damaged.conf", 2, "Redis' data was not loaded"),
         ("--acl-file missing", 0, "are OK"),
         ("--primary --restore-from missing", 0, "WARNING --restore-from has no effect"),
+        ("--primary --restore-from secret", 2, "was not restored from secret"),
         ("open.conf --pidfile missing/pid", 2, "can't write the pidfile"),
         ("open.conf --logfile directory", 2, "can't write the logfile"),
         ("open.conf --logfile /dev/stdout", 0, "are OK"),

@@ -136,6 +136,14 @@ MUTANTS: Final = (
         "tests/kvstore/server_commands/test_answer_after_effect.py::test_element_popped_for_a_killed_client_is_back_before_the_answer",
     ),
     Mutant(
+        "restore-ignored-on-other-data",
+        "a node with --restore-from serves other data than the backup's",
+        "kvstore/bootstrap/joining.py",
+        "    return cluster_id != restored_cluster_id(cluster_id, digest)\n",
+        "    return False\n",
+        "tests/kvstore/settings/test_check_config.py::test_checking_the_config_reports_the_same_problems_as_starting_the_node",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/client_state/client.py",
