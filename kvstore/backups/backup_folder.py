@@ -18,8 +18,8 @@ So a later attempt deletes more only if the data has grown again. The file ``kv-
 records the data's size for that comparison. It also informs restarted nodes, and other nodes that
 share the folder.
 
-Rule 5: after a restore, the folder may still have backups of the old cluster, which had another id.
-Under rule 4 they are displaced before this cluster's good backups. Nothing else deletes them.
+Rule 5: another cluster's backups are never deleted. That includes those from before a restore,
+because a restore to another moment needs them.
 
 Only the thread ``backups`` uses this module, because the folder may be on another machine, and any
 access to it may hang.
@@ -36,12 +36,9 @@ from typing import Final, NamedTuple
 
 from kvstore.backups.backup_state import KnownBackup
 from kvstore.backups.point_in_time import EMPTY_PREFIX, BaseBackup
-from kvstore.persistence.snapshots import read_backup_header, read_header, read_system_version
-from kvstore.persistence.state_machine import StoreMachine
+from kvstore.persistence.snapshots import read_backup_header, read_header
 from kvstore.persistence.state_schema import StateDbError, UnknownStateVersionError
 from kvstore.settings.config import Settings
-from kvstore.state.system_keys import PEER_AUTH_REQUIRED
-from raft.core.membership import Membership
 from raft.node import RaftNode
 from raft.storage.disk import sync_directory
 
@@ -72,8 +69,8 @@ class Backup(NamedTuple):
 class BackupFolder:
     """Lists this cluster's scheduled backups, and caches what their headers say."""
 
-    def __init__(self, settings: Settings, node: RaftNode, machine: StoreMachine) -> None:
-        self._settings, self._node, self._machine = settings, node, machine
+    def __init__(self, settings: Settings, node: RaftNode) -> None:
+        self._settings, self._node = settings, node
         self._good: dict[File, Backup] = {}
 
     def new_path(self) -> Path:
@@ -118,44 +115,6 @@ class BackupFolder:
         paths = sorted(self._settings.backup_to.glob(f"kv-*{SUFFIX}"))
         return [each for each in paths if named_unix_s(each.name) and not self._is_ours(each)]
 
-    def list_replaced(self) -> list[Path]:
-        """Return the backups of the old cluster that a restore has replaced, the oldest first.
-
-        Another cluster may look like the old one but still be running, because clusters on
-        different machines may all use 127.0.0.1. So a cluster's backups are left out if any of them
-        is newer than this cluster's oldest backup. Raises OSError.
-        """
-        own_dates = [_split_name(path.name)[0] for path in self.list_paths()]
-        foreign = {path: _split_name(path.name) for path in self.list_foreign()}
-        running = {owner for date, owner in foreign.values() if own_dates and date > min(own_dates)}
-        stopped = (path for path, (_, owner) in foreign.items() if owner not in running)
-        return [*filter(self._is_of_replaced_cluster, stopped)]
-
-    def _is_of_replaced_cluster(self, path: Path) -> bool:
-        """Whether the backup at ``path`` was made by the cluster that our restore replaced.
-
-        The data of the two clusters must have the same origin, and the clusters must share a
-        member's address. Either test alone is not enough: a staging copy has the same data at other
-        addresses, and a new cluster at the same addresses has other data.
-        """
-        try:
-            if (header := read_backup_header(path)) is None:
-                return False
-            former = Membership.decode(header.membership).members
-            # The internal key PEER_AUTH_REQUIRED is set once, when a cluster is first created, and
-            # restores keep it. Revisions start from the clock, so the revision at which that key
-            # was set identifies the cluster that the data first came from.
-            origin = read_system_version(path, PEER_AUTH_REQUIRED)
-        except (OSError, ValueError, StateDbError):
-            return False
-        if not origin or origin != self._machine.store.system_version(PEER_AUTH_REQUIRED):
-            return False
-        return any(
-            (old.host, old.port) == (new.host, new.port) and old.member_id != new.member_id
-            for old in former
-            for new in self._node.membership.members
-        )
-
     @property
     def _displaced_mark(self) -> Path:
         return self._settings.backup_to / f"kv-{self._node.identity.cluster_id}.displaced"
@@ -167,7 +126,7 @@ class BackupFolder:
         """
         own = self.list_backups()
         damaged = [each.file.path for each in own if not each.is_good]
-        good = [*self.list_replaced(), *(each.file.path for each in own if each.is_good)]
+        good = [each.file.path for each in own if each.is_good]
         return [*damaged, *good][:-1]
 
     def growth_since_displacement(self, size_bytes: int) -> int | None:

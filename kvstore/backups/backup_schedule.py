@@ -94,7 +94,7 @@ class BackupSchedule:
         self._stopping = threading.Event()
         self._failed_s = -RETRY_S
         self._made_s = float("-inf")  # the monotonic time of this node's last backup
-        self._folder = BackupFolder(host.settings, host.node, host.machine)
+        self._folder = BackupFolder(host.settings, host.node)
         # The folder's backups as last listed, the oldest first.
         self._backups: Sequence[Backup] = ()
         self._is_on_data_disk = False
@@ -194,7 +194,8 @@ class BackupSchedule:
         with suppress(OSError):
             if foreign := self._folder.list_foreign():
                 text += (
-                    f". The directory also has other clusters' backups, such as {foreign[0].name}"
+                    f". The directory also has other clusters' backups, such as {foreign[0].name}. "
+                    "Move those away if no cluster uses them"
                 )
         return text
 
@@ -401,7 +402,7 @@ class BackupSchedule:
         if not (is_few and is_backup_node(self._host.node.status())):
             return False
         size_bytes = self._disk.measure().state_bytes
-        return self._missing_bytes(size_bytes) > 0 and not self._folder.list_replaced()
+        return self._missing_bytes(size_bytes) > 0
 
     # ---- The copy off the machine, and STATUS ----
 

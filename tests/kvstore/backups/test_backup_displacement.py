@@ -17,7 +17,6 @@ from kvstore.backups.point_in_time import last_backups
 from kvstore.persistence.data_disk import DataDisk, NoRoomError
 from kvstore.persistence.disk_budget import Disk
 from kvstore.state.store import KeyValueStore
-from kvstore.state.system_keys import PEER_AUTH_REQUIRED
 from kvstore.version import PROGRAM
 from raft.core.errors import StateError
 from raft.core.membership import Identity, Member, Membership
@@ -36,7 +35,6 @@ class Node:
         self.store, self.fails = KeyValueStore(), False
         self._days, self.free_bytes = count(1), 0
         write(self.store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
-        write(self.store, b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes")
         write(self.store, b"SET", b"k", b"v")
         flush(self.store, db)
         self._size_bytes = self._usual_bytes = len(snapshot(db))
@@ -283,43 +281,16 @@ def test_hard_linked_backup_is_not_deleted_to_free_disk_space(node):
     assert node.backups() == [linked, kept, new]
 
 
-def test_backups_from_before_a_restore_are_deleted_only_when_the_disk_is_full(node):
-    _, second = node.back_up(), node.back_up()
+def test_backups_from_before_a_restore_are_not_deleted_for_space(node):
+    """A restore to another moment needs them."""
+    old = [node.back_up(), node.back_up()]
     node.found("new", MEMBER._replace(member_id="b"))
-    node.service.settings.backup_keep = 1
-
-    node.back_up()
-    assert len(node.backups()) == 3
-    new = node.back_up(0.5)
-
-    assert node.backups() == [second, new]
-
-
-@pytest.mark.parametrize(("port", "has_same_data"), [(7000, True), (MEMBER.port, False)])
-def test_backups_of_another_cluster_are_not_deleted_for_space(node, port, has_same_data):
-    node.back_up()
-    node.back_up()
-
-    node.found("new", MEMBER._replace(member_id="b", port=port))
-    if not has_same_data:
-        node.service.machine.store = Mock(system_version=lambda _: 12345)
-
     node.assert_refused(0.5)
-
-
-def test_clone_of_a_running_cluster_does_not_delete_the_originals_backups(node):
-    copy = MEMBER._replace(member_id="b")
-    first = node.back_up()
-    node.found("staging", copy)
-    node.back_up()
-    node.found("old", MEMBER)
-    second = node.back_up()
-    node.found("staging", copy)
-    kept = node.back_up()
+    _, kept = node.back_up(), node.back_up()
 
     new = node.back_up(0.5)
 
-    assert node.backups() == [first, second, kept, new]
+    assert node.backups() == [*old, kept, new]
 
 
 def test_backup_of_a_new_empty_cluster_is_not_treated_as_the_latest_backup(node):
@@ -331,8 +302,5 @@ def test_backup_of_a_new_empty_cluster_is_not_treated_as_the_latest_backup(node)
     empty = [node.back_up(), node.back_up()]
 
     assert node.backups()[-1] == emptied
-    assert (
-        BackupFolder(node.service.settings, node.service.node, node.service.machine).list_paths()
-        == empty
-    )
+    assert BackupFolder(node.service.settings, node.service.node).list_paths() == empty
     assert {*last_backups([node.folder], 1 << 41)} == {emptied, empty[-1]}

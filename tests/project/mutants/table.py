@@ -144,6 +144,14 @@ MUTANTS: Final = (
         "tests/kvstore/settings/test_check_config.py::test_checking_the_config_reports_the_same_problems_as_starting_the_node",
     ),
     Mutant(
+        "old-clusters-backups-displaced",
+        "a restored cluster deletes the old cluster's backups for space",
+        "kvstore/backups/backup_folder.py",
+        "        return [*damaged, *good][:-1]\n",
+        "        return [*damaged, *self.list_foreign(), *good][:-1]\n",
+        "tests/kvstore/backups/test_backup_displacement.py::test_backups_from_before_a_restore_are_not_deleted_for_space",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/client_state/client.py",
