@@ -268,7 +268,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     ),
     "backup": Subcommand(
         "Save all data while the cluster serves",
-        "The backup is verified, and only then replaces an existing FILE.",
+        "An existing FILE is replaced only if it is an earlier backup of the same data.",
         ("backup monday.kv",),
         {
             "--from-node": "Save what this node has, even if the cluster has lost its majority.",
@@ -309,8 +309,9 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         starts_nodes=True,
     ),
     "export": Subcommand(
-        "Write all data as lines of JSON",
-        "The cluster keeps serving. import reads the file.",
+        "Write all keys as lines of JSON",
+        "The cluster keeps serving. import reads the file. Only a backup also has the users, "
+        "functions and settings.",
         ("export all.jsonl",),
         _LOCAL_OR_REMOTE,
         "FILE",

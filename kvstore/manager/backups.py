@@ -29,7 +29,13 @@ from kvstore.manager.node_client import (
     query_node,
 )
 from kvstore.manager.timestamps import format_time
-from kvstore.persistence.snapshots import read_header, verify_backup, verify_backup_checksum
+from kvstore.persistence.snapshots import (
+    read_backup_header,
+    read_header,
+    read_origin,
+    verify_backup,
+    verify_backup_checksum,
+)
 from kvstore.persistence.state_schema import StateDbError, StateHeader
 from kvstore.settings.address import Address
 from kvstore.system.background_process import in_background, start_module
@@ -146,6 +152,7 @@ def receive_backup(
                 apply_log(partial, _read_chunks(file))
         progress(_CHECKING)
         found = _verify_in_background(partial, progress)
+        check_may_replace(path, partial)
         partial.replace(path)
         sync_directory(path.parent)
     except (
@@ -160,6 +167,30 @@ def receive_backup(
         partial.unlink(missing_ok=True)
         log.unlink(missing_ok=True)
     return found
+
+
+def check_may_replace(path: Path, new: Path, *, may_go_back: bool = False) -> None:
+    """Raise ManagerError unless ``path`` is free, or has an earlier backup of the data in ``new``.
+
+    ``may_go_back`` permits a later backup of that data too. Also raises OSError.
+    """
+    if not (path.is_file() and path.stat().st_size):
+        return
+    try:
+        old = read_backup_header(path)
+    except StateDbError:
+        old = None
+    if old is None:
+        why = "is no backup that this version can read"
+    elif read_origin(path) != read_origin(new):
+        why = "is a backup of another cluster's data"
+    elif old.revision > read_header(new).revision and not may_go_back:
+        why = "has later writes than the new backup"
+    else:
+        return
+    raise ManagerError(
+        f"{path} {why}, so it is not replaced. Name another file, or delete it first"
+    )
 
 
 def _download(

@@ -19,10 +19,10 @@ from __future__ import annotations
 
 import base64
 import json
-import os
 from collections.abc import Iterator, Sequence
 from io import TextIOWrapper
 from pathlib import Path
+from typing import Final
 
 from kvstore.access.acl_file import is_acl_file
 from kvstore.client import KVStoreClient
@@ -37,7 +37,6 @@ from kvstore.in_place_of_redis.readers import rdb_file_reader
 from kvstore.manager import acl_users, backups
 from kvstore.manager.migration import redis_import
 from kvstore.persistence.snapshots import load_state_from_db_file
-from kvstore.persistence.state_schema import FILE_HEADER_BYTES, has_state_db_magic
 from kvstore.protocol.json_values import read_json
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import DEFAULT_USER
@@ -48,12 +47,16 @@ from raft.storage.disk import create_owner_only_file, sync, sync_directory
 # ---- Export --------------------------------------------------------------------------------------
 
 
+_EXPORT_PREFIX: Final = b'{"key'  # Each line of an export begins with the field key or key_base64.
+
+
 def export_jsonl(source: Address, path: Path, progress: Report) -> str:
     """Write a node's data to ``path`` as JSON lines; returns a summary. Raises ManagerError."""
     state = path.with_name(f"{path.name}.state.partial")
     partial = path.with_name(f"{path.name}.partial")
     try:
-        _check_is_no_backup(path)
+        _check_is_free_or_export(path)
+        state.unlink(missing_ok=True)  # An interrupted export may have left it.
         backups.receive_backup(source, state, progress, whole=False)
         count = 0
         with TextIOWrapper(create_owner_only_file(partial), encoding="utf-8") as file:
@@ -76,18 +79,18 @@ def export_jsonl(source: Address, path: Path, progress: Report) -> str:
     return pluralize(count, "key")
 
 
-def _check_is_no_backup(path: Path) -> None:
-    """Raise ManagerError if ``path`` is a backup or an RDB file, which an export must not replace.
+def _check_is_free_or_export(path: Path) -> None:
+    """Raise ManagerError if ``path`` has something else than lines of JSON. Also raises OSError.
 
-    An export is no substitute, because it lacks users, settings and functions.
+    An export is no substitute even for a backup, because it lacks users, settings and functions.
     """
-    if not (path.is_file() and os.access(path, os.R_OK)):
+    if not path.is_file():
         return
     with path.open("rb") as file:
-        beginning = file.read(FILE_HEADER_BYTES)
-    if has_state_db_magic(beginning) or has_rdb_magic(beginning):
+        beginning = file.read(len(_EXPORT_PREFIX))
+    if not _EXPORT_PREFIX.startswith(beginning):
         raise ManagerError(
-            f"no export was made: it would replace the backup {path}. Name another file, such as "
+            f"no export was made: it would replace {path}, which is no export. Name another file, such as "
             f"{path.name}.jsonl, or delete that one first"
         )
 

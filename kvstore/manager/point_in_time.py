@@ -35,6 +35,7 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.rdb.serialization import RdbValue, canonical_form
 from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import BadRequestError, KVError, TooLargeError
+from kvstore.manager.backups import check_may_replace
 from kvstore.manager.migration.redis_import import batch_by_size
 from kvstore.manager.recovery_queries import nodes_able_to_restore, reread_confirmed_history
 from kvstore.manager.status_table import format_duration
@@ -120,6 +121,7 @@ class PointInTimeRestore:
         partial = path.with_name(f"{path.name}.partial")
         try:
             transform_backup(self._base.path, partial, replay)
+            check_may_replace(path, partial, may_go_back=True)
             partial.replace(path)
             sync_directory(path.parent)
         except _ERRORS as error:

@@ -418,7 +418,7 @@ class ClusterOperator:
         report(f"{path} holds {found}.")
 
     def export(self, path: Path, report: Report = print, progress: Report = silent) -> None:
-        """Write all data as lines of JSON."""
+        """Write all keys as lines of JSON."""
         status = self.require_primary()
         assert status.primary is not None
         found = import_export.export_jsonl(status.node(status.primary).address, path, progress)

@@ -118,6 +118,7 @@ def temporary_backup(
     local.data_dir.mkdir(parents=True, exist_ok=True)
     path = local.data_dir / RESTORED_NAME
     try:
+        path.unlink(missing_ok=True)  # An interrupted restore may have left it.
         past.write_backup(path, report)
         yield path
     finally:

@@ -23,6 +23,8 @@ from kvstore.persistence import compaction, state_loading, state_schema
 from kvstore.persistence.state_loading import LoadProgress
 from kvstore.persistence.state_schema import StateDbError, StateHeader, UnknownStateVersionError
 from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import PEER_AUTH_REQUIRED
+from kvstore.version import USERS_LEVEL
 from raft.storage.large_files import (
     WRITE_STEP_BYTES,
     close_in_steps,
@@ -100,16 +102,20 @@ def read_header(path: Path) -> StateHeader:
         return state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
-def read_system_version(path: Path, name: bytes) -> int:
-    """Return the revision at which the system key ``name`` was last set in a backup; 0 if unset.
+def read_origin(path: Path) -> int:
+    """Return a number that identifies the cluster from which a backup's data first came.
 
-    A system key is a replicated value outside all databases. Raises StateDbError.
+    This is the version of the system key PEER_AUTH_REQUIRED, which is set once, when a cluster is
+    created, and which restores keep. Revisions start from the clock, so it differs between clusters.
+    It is 0 for data of version 0.1.0, which had no system keys. Raises StateDbError.
     """
+    if read_header(path).cluster_level.level < USERS_LEVEL:
+        return 0
     with open_read_only(path) as connection:
         # Reading the table ``key`` is enough. The table ``change``, which normally holds recent
         # updates, is empty in a backup.
         query = "SELECT version FROM key WHERE database = ? AND key = ?"
-        row = connection.execute(query, (SYSTEM_TABLE, name)).fetchone()
+        row = connection.execute(query, (SYSTEM_TABLE, PEER_AUTH_REQUIRED)).fetchone()
         return int(row[0]) if row else 0
 
 

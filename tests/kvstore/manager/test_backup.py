@@ -13,9 +13,10 @@ import pytest
 
 from cluster_manager import ManagerError, main
 from kvstore.state.store import KeyValueStore
+from kvstore.state.system_keys import PEER_AUTH_REQUIRED
 from tests.kvstore.manager.managed import Cluster, command, run
 from tests.raft.support.waits import eventually
-from tests.support.states import flush, open_db, snapshot, write_lines
+from tests.support.states import flush, open_db, snapshot, write, write_lines
 
 KEYS = 40
 
@@ -50,7 +51,7 @@ def cluster(make: Callable[..., Cluster]) -> Cluster:
 @pytest.mark.cluster
 def test_backup_file_holds_exactly_what_the_primary_sent(stream, cluster, tmp_path):
     path = tmp_path / "backup.kv"
-    path.write_text("an older one")
+    path.write_bytes(stream.read_bytes())
     (tmp_path / "backup.kv.partial").symlink_to(tmp_path / "theirs")
 
     done = run("--action", "backup", "--to", path, "--data-dir", cluster.data_dir)
@@ -61,6 +62,41 @@ def test_backup_file_holds_exactly_what_the_primary_sent(stream, cluster, tmp_pa
     assert path.lstat().st_mode & 0o177777 == 0o100600
     assert not (tmp_path / "theirs").exists()
     assert not list(tmp_path.glob("*.partial"))
+
+
+def backup_of(directory: Path, *commands: list[bytes]) -> bytes:
+    """Return the backup of a store that has executed ``commands``."""
+    store = KeyValueStore()
+    for argv in commands:
+        write(store, *argv)
+    directory.mkdir()
+    with open_db(directory) as db:
+        flush(store, db)
+        return snapshot(db)
+
+
+@pytest.mark.cluster
+def test_backup_replaces_only_an_earlier_backup_of_the_same_data(stream, cluster, tmp_path):
+    path = tmp_path / "backup.kv"
+    level, incr = [b"LEVEL", b"11", b"test"], [b"INCR", b"n"]
+    found = [b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes"]
+    stream.write_bytes(backup_of(tmp_path / "now", level, found, incr))
+    for content, why in (
+        (b"my notes", "is no backup"),
+        ((tmp_path / "state/state.db").read_bytes(), "is no backup"),
+        (backup_of(tmp_path / "other", level, incr, found), "another cluster's data"),
+        (backup_of(tmp_path / "later", level, found, incr, incr), "has later writes"),
+    ):
+        path.write_bytes(content)
+
+        with pytest.raises(ManagerError, match=why):
+            cluster.backup(path)
+
+        assert path.read_bytes() == content
+    for content in (b"", backup_of(tmp_path / "earlier", level, found)):
+        path.write_bytes(content)
+        cluster.backup(path)
+        assert path.read_bytes() == stream.read_bytes()
 
 
 @pytest.mark.cluster

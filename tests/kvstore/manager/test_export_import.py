@@ -470,8 +470,10 @@ def test_export_overwrites_an_earlier_export_but_not_a_backup(
     dump.write_bytes(b"REDIS0010\xff" + bytes(8))
     before = backup.read_bytes()
 
-    for path in backup, dump:
-        with pytest.raises(ManagerError, match="would replace the backup"):
+    (tmp_path / "notes").write_text("my notes")
+
+    for path in backup, dump, tmp_path / "notes":
+        with pytest.raises(ManagerError, match="which is no export"):
             single.manager.export(path, report=lambda _: None)
     for _ in range(2):
         single.manager.export(tmp_path / "monday", report=lambda _: None)

@@ -99,8 +99,13 @@ def test_point_in_time_restore_writes_a_backup_file_without_a_running_cluster(
     for name in "ab":
         write_member(tmp_path / "data", name, entries(1, 30))
     path = tmp_path / "then.kv"
-    path.write_text("an older one")
+    path.write_text("my notes")
     at = format_time(second(20))
+    assert restore("--at", at, "--from", tmp_path / "data", "--to", path) == 1
+    assert "is no backup" in capsys.readouterr().err
+    path.unlink()
+    assert restore("--at", format_time(second(25)), "--from", tmp_path / "data", "--to", path) == 0
+    capsys.readouterr()
 
     assert restore("--at", at, "--from", tmp_path / "data", "--to", path) == 0
 

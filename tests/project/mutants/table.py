@@ -152,6 +152,14 @@ MUTANTS: Final = (
         "tests/kvstore/backups/test_backup_displacement.py::test_backups_from_before_a_restore_are_not_deleted_for_space",
     ),
     Mutant(
+        "backup-replaces-any-file",
+        "a backup replaces another cluster's backup",
+        "kvstore/manager/backups.py",
+        "        check_may_replace(path, partial)\n",
+        "",
+        "tests/kvstore/manager/test_backup.py::test_backup_replaces_only_an_earlier_backup_of_the_same_data",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/client_state/client.py",
