@@ -136,6 +136,19 @@ return {{first, KEYS[place], KEYS[place + 1], redis.call('HGETALL', task)}}
 _RENEW: Final = f"""{_NOW}
 redis.call('ZADD', KEYS[1], 'XX', now + ARGV[1], ARGV[2])
 """
+# The script for a task that a worker has claimed, but can't import. It returns 0 if the task has
+# been unknown for too long. Otherwise it erases the attempt, unless another worker has claimed the
+# task since. The task becomes ready again when the lease expires.
+_POSTPONE: Final = f"""{_NOW}
+local task, workers, patience = KEYS[1], ARGV[1], tonumber(ARGV[2])
+if redis.call('HGET', task, 'workers') ~= workers then return 1 end
+redis.call('HSETNX', task, 'unknown_since', now)
+if now - redis.call('HGET', task, 'unknown_since') > patience then return 0 end
+local earlier = string.gsub(workers, '[^ ]* $', '')
+redis.call('HSET', task, 'workers', earlier)
+if earlier == '' then redis.call('HDEL', task, 'started_at', 'last_attempted_at') end
+return 1
+"""
 
 
 @cache
@@ -201,6 +214,8 @@ class TaskBackend(BaseTaskBackend):
     lease_s = 30.0
     # How long the outcome of a task is kept: one day.
     outcome_s = 86400
+    # How long a task that the workers can't import waits for a deployment, before it fails.
+    unknown_s = 86400
     # How long to keep retrying a request while no node answers. This covers a failover, which takes
     # up to 8 s if the primary hangs.
     patience_s = 15.0
@@ -269,8 +284,9 @@ class TaskBackend(BaseTaskBackend):
             try:
                 result = self._load_result(claimed.task_id, claimed.fields)
             except Exception as error:  # importing the task's module can raise anything
-                log.exception("task %s can't begin", claimed.task_id)
-                self._store_outcome(claimed, _encode_failure_outcome(error))
+                log.exception("task %s can't begin in this worker", claimed.task_id)
+                if not self._postpone(claimed):
+                    self._store_outcome(claimed, _encode_failure_outcome(error))
                 return True
             task_started.send_robust(type(self), task_result=result)
             try:
@@ -292,6 +308,11 @@ class TaskBackend(BaseTaskBackend):
             return None
         task_id, ready, later, pairs = claimed
         return ClaimedTask(task_id, ready, later, dict(zip(pairs[::2], pairs[1::2], strict=True)))
+
+    def _postpone(self, claimed: ClaimedTask) -> bool:
+        """Leave a task to a worker with newer code. False if it has waited for one too long."""
+        args = self._key("task", claimed.task_id), claimed.fields["workers"], self.unknown_s * 1000
+        return bool(self._request_with_retry(lambda node: node.eval(_POSTPONE, 1, *args)))
 
     @contextmanager
     def _hold_lease(self, claimed: ClaimedTask) -> Iterator[None]:

@@ -399,13 +399,35 @@ def test_django_task_that_workers_cannot_import_is_refused_at_enqueue(backend: T
         misnamed.enqueue()
 
 
-def test_django_task_unknown_to_the_worker_fails_with_import_error(
-    backend: TaskBackend, monkeypatch: pytest.MonkeyPatch
+def test_django_task_unknown_to_the_worker_waits_for_a_newer_worker(
+    backend: TaskBackend, store: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This happens if the web processes are deployed before the workers."""
+    result = count_attempts.enqueue()
+    with monkeypatch.context() as older:
+        older.delattr(django_jobs, "count_attempts")
+        for _ in range(2):
+            work(backend, "old")
+            make_due(store)
+    result.refresh()
+    assert (result.status, result.started_at, result.last_attempted_at) == ("READY", None, None)
+
+    work(backend, "new")
+
+    result.refresh()
+    assert (result.return_value, result.worker_ids) == (1, ["new"])
+
+
+def test_django_task_that_no_worker_knows_for_a_day_fails_with_import_error(
+    backend: TaskBackend, store: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens after a deployment that removed the task."""
     result = add.enqueue()
-    with monkeypatch.context() as older:
-        older.delattr(django_jobs, "add")
+    with monkeypatch.context() as newer:
+        newer.delattr(django_jobs, "add")
+        work(backend)
+        store.hincrby(f"django-tasks:default:task:{result.id}", "unknown_since", -86_401_000)
+        make_due(store)
         work(backend)
 
     result.refresh()

@@ -160,6 +160,14 @@ MUTANTS: Final = (
         "tests/kvstore/manager/test_backup.py::test_backup_replaces_only_an_earlier_backup_of_the_same_data",
     ),
     Mutant(
+        "unknown-django-task-fails",
+        "a task fails at once in a worker that does not know it",
+        "kvstore/django/tasks.py",
+        "if not self._postpone(claimed):",
+        "if True:",
+        "tests/kvstore/django/test_tasks.py::test_django_task_unknown_to_the_worker_waits_for_a_newer_worker",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/client_state/client.py",
