@@ -9,12 +9,13 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import pytest
 
 from kvstore.client_state.client import Client
+from kvstore.feeds.blocking.pop_acks import PopAcks
 from tests.simulated.whole_system.cluster import (
     PROXY_ADDRESS,
     Cluster,
@@ -360,10 +361,18 @@ def test_element_popped_for_a_killed_client_is_back_before_the_answer(site: Site
     site.slow_down_commits()
     victim.send("BLPOP", "jobs", 0)
     time.sleep(0.02)
+    until_s, requeue = time.monotonic() + 1.0, PopAcks._propose_requeues
 
-    assert killer.call("CLIENT", "KILL", "USER", "u") == 1
+    def requeue_late(*args: Any) -> None:
+        """Keep the element out of its list for a second, long after the victim has finished."""
+        if time.monotonic() > until_s:
+            requeue(*args)
 
-    assert killer.call("LRANGE", "jobs", 0, -1) == [b"job"]
+    with patch.object(PopAcks, "_propose_requeues", requeue_late):
+        assert killer.call("CLIENT", "KILL", "USER", "u") == 1
+
+        assert killer.call("LRANGE", "jobs", 0, -1) == [b"job"]
+    assert time.monotonic() > until_s
 
 
 @simulated
