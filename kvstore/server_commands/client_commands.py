@@ -130,7 +130,15 @@ def client_kill(client: Client, argv: Argv) -> Reply:
     ids = {int(value) for arg, value in _pairs(args) if arg == b"ID"}
     queries = service.cluster_queries
     if not ids:
-        return _await_victims(client, queries.query_all(_KILL_QUERY, *args, own=own).found)
+        answers = queries.query_all(_KILL_QUERY, *args, own=own)
+        count = _await_victims(client, answers.found)
+        # An address names one client, so a silent node does not matter once that one is found.
+        if answers.missing and not (count and b"ADDR" in args[::2]):
+            raise OutcomeUnknownError(
+                f"{', '.join(sorted(answers.missing))} did not answer, and may still have such "
+                f"clients. The other nodes have closed {count}. Repeat CLIENT KILL until it succeeds"
+            )
+        return count
     if victims or any(_is_local_id(service, each) for each in ids):
         return _await_victims(client, [own])
     return _await_victims(client, [queries.query_until_found(_KILL_QUERY, *args)])

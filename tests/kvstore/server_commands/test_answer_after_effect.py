@@ -420,6 +420,27 @@ def test_kill_answers_unknown_if_the_victims_node_falls_silent(site: Site) -> No
 
 
 @simulated
+def test_kill_by_a_filter_names_a_node_that_does_not_answer(site: Site) -> None:
+    killer, reached, missed = site.primary.connect(), site.log_in(site.near), site.log_in(site.far)
+
+    with site.far.frozen():
+        for _ in range(2):  # The second time, the node is known to be silent.
+            reply = killer.call("CLIENT", "KILL", "USER", "u")
+            assert code_of(reply) == "UNKNOWN"
+            assert "did not answer" in str(reply)
+        assert_is_closed(reached)
+
+    eventually(
+        lambda: code_of(killer.call("CLIENT", "KILL", "USER", "u")) != "UNKNOWN", "it is back"
+    )
+    assert_is_closed(missed)
+    site.far.kill()
+    eventually(
+        lambda: killer.call("CLIENT", "KILL", "USER", "u") == 0, "a dead node has no clients"
+    )
+
+
+@simulated
 def test_unblock_answers_0_if_a_pop_in_flight_serves_the_client(site: Site) -> None:
     admin, worker = site.primary.connect(), site.far.connect()
     worker_id = worker.call("CLIENT", "ID")

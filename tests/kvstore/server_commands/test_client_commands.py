@@ -92,6 +92,8 @@ def test_commands_aimed_at_a_client_of_a_hung_node_return_an_error(
     # A command for a client of a healthy node does not wait for the hung node.
     assert clients.near.ask("CLIENT", "UNBLOCK", id_of(clients.far)) == 0
     assert clients.near.ask("CLIENT", "KILL", "ID", id_of(clients.far)) == 1
+    with trio.resp("node2") as victim:
+        assert clients.near.ask("CLIENT", "KILL", "ADDR", address_of(victim)) == 1
     # Commands for this node's own clients involve no other node, even if the client is gone.
     assert clients.near.ask("CLIENT", "KILL", "ID", id_of(clients.near)) == 0
     with trio.resp("node1") as gone:

@@ -168,6 +168,14 @@ MUTANTS: Final = (
         "tests/kvstore/django/test_tasks.py::test_django_task_unknown_to_the_worker_waits_for_a_newer_worker",
     ),
     Mutant(
+        "kill-hides-a-silent-node",
+        "CLIENT KILL reports success although a node has not answered",
+        "kvstore/server_commands/client_commands.py",
+        'if answers.missing and not (count and b"ADDR" in args[::2]):',
+        "if False:",
+        "tests/kvstore/server_commands/test_answer_after_effect.py::test_kill_by_a_filter_names_a_node_that_does_not_answer",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/client_state/client.py",
