@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -232,3 +233,15 @@ def test_fencing_example_in_the_manual_rejects_a_write_with_an_old_token(
     assert save("monday", "later", lock.fence + 4)
     assert not save("monday", "too late", lock.fence)
     names["database"].close()  # type: ignore[attr-defined]
+
+
+def test_redis_py_example_in_the_manual_never_takes_the_next_holders_token() -> None:
+    """The holder pauses before GETS, and its lock goes to another process."""
+    page = (ROOT / "docs" / "LOCKS.md").read_text()
+    (program,) = re.findall(r"^```python\n(with r\.lock.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    client = MagicMock()
+    client.execute_command.return_value = [b"the next holder", 8]
+    client.lock().__enter__().owned.return_value = False
+
+    with pytest.raises(TimeoutError):
+        exec(program, {"r": client})
