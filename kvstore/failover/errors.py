@@ -59,6 +59,13 @@ class ConnectTimeoutError(GaveUpError):
     """Every node was tried, and the caller's connect timeout has expired."""
 
 
+class AbandonedError(GaveUpError):
+    """A client of kv-proxy has sent EOF, and its requests would have to wait."""
+
+    def __init__(self) -> None:
+        super().__init__("the client closed its side while a request had to wait: keep it open")
+
+
 class UnresumableError(Exception):
     """A write in flight can't be retried safely, and it is unknown whether it took effect."""
 

@@ -27,6 +27,7 @@ from kvstore.failover.errors import LinkError
 # comes after half of ``timeout_s``. The fraction is a little less than half, so that this probe can
 # decide.
 _GRACE_FACTOR: Final = 0.4
+_BLOCKED: Final = 2  # a value of ``is_executing`` in the reply to ONCE PROBE
 
 
 @dataclass(eq=False)
@@ -55,6 +56,7 @@ class Silence:
         # balancer.
         self.is_misrouted = False
         self.is_dead = False
+        self.is_blocked = False  # the request waits in a command such as BLPOP, or in CLIENT PAUSE
         # True if a probe's reply says that the node closed the connection deliberately, as for
         # CLIENT KILL. Only a proxy's connections get such a reply.
         self.is_closed_on_purpose = False
@@ -101,6 +103,7 @@ class Silence:
             self._suspect()
             return
         is_executing, received_bytes, _, push_age_ms = report
+        self.is_blocked = is_executing == _BLOCKED
         previous_bytes, self._received_bytes = self._received_bytes, received_bytes
         if self.awaits_reply:
             # The connection is alive if the node is executing our request, or has received more of

@@ -13,12 +13,12 @@ the proxy notices that only if it reads on to the EOF.
 
 Rule 3: a request is buffered only up to the size that the node would accept from this client.
 
-Rule 4: a client that has sent EOF still gets the replies that are due. But it may have timed out,
-and sent its requests again on a new connection. So the proxy does not retry them on another node,
-and does not let a command such as BLPOP keep waiting. To keep the requests of both connections in
-order, all other clients wait until this client's writes have ended (``write_barrier.py``). If the
-client has waited before its EOF, it has given up, and requests that are held up are dropped. The
-time that a busy proxy takes to read the EOF does not count as such a wait.
+Rule 4: a client that has sent EOF is served like any other. But it may be a library that has timed
+out, and goes on with a new connection. So other clients wait for its writes (``write_barrier.py``)
+until a reply has reached it, which shows that it has only half-closed. The proxy drops its requests
+only where it would have to wait with them, and answers each with an error. That is so if the node
+has blocked a request, or if the client had already waited before its EOF, and needs a failover or
+its turn at the barrier. The time that a busy proxy takes to read the EOF is no such wait.
 
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. If it closed in the middle,
 a library would send the whole pipeline again.
@@ -32,7 +32,6 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import math
 import socket
 import struct
 from collections import deque
@@ -44,6 +43,7 @@ from typing import Final
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request, may_block
+from kvstore.failover.errors import AbandonedError
 from kvstore.failover.session import Pop, is_lasting_write
 from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
 from kvstore.protocol.timeouts import STALL_S
@@ -63,6 +63,7 @@ from kvstore.system.keepalive import (
     PROMPT_S,
     TransitWatch,
     has_timed_out,
+    is_connected,
     is_silent,
     keep_alive,
     probe_often,
@@ -75,14 +76,14 @@ INPUT_BYTES_MAX: Final = 128 * 1024
 # passed on. A client's buffer may not be larger than the unused part of this budget, so one client
 # can take at most half.
 READ_AHEAD_BYTES_MAX: Final = 128 * 1024 * 1024
-# When the proxy closes a client, it waits this long for the client to read its last replies. If the
-# client still has unsent requests, the proxy waits just as long to reach a node.
+# When the proxy closes a client, it waits this long for the client to read its last replies.
 LINGER_S: Final = 2.0
 # Before the proxy closes a connection in the middle of a pipeline that writes, it waits this long
 # for the rest of the pipeline.
 PIPELINE_END_S: Final = 5.0
-# The proxy holds back at most this many bytes of replies after an EOF (see ``_held_replies``).
-HELD_REPLIES_BYTES_MAX: Final = 16 * 1024
+# A client that sends writes and closes at once is served until this many bytes of replies have been
+# discarded. All other clients wait meanwhile. Redis stops at the first reply that it can't send.
+DISCARDED_BYTES_MAX: Final = 16 * 1024
 _CHUNK_BYTES: Final = 64  # the estimated memory overhead of each buffered request or piece of input
 _POP_AT_EXIT: Final = "kv-proxy stops, and a popped element has not reached its host"
 _NAME: Final = itemgetter(0)  # gets the command name of a request
@@ -110,16 +111,12 @@ class ProxyClient(asyncio.Protocol):
         self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when the state changed from OPEN to ENDING
         self._is_at_eof = self._is_lost = False
-        # When the proxy last saw that the client had waited PROMPT_S for a reply without closing.
-        self._seen_waiting_s = -math.inf
-        # None unless the client has sent writes and EOF without waiting. Then these are the replies
-        # that are not written yet. If the client has closed its socket, writing them would end the
-        # connection with a TCP reset, before its last requests are executed.
-        self._held_replies: bytearray | None = None
-        # A client that has sent EOF may have closed only its sending side, and still read replies.
-        # ``_check_is_reading`` detects that with this pair: the bytes written to the client up to
-        # the last check, and the number of checks at which that total had grown.
-        self._written_at_eof = 0, 0
+        # The value of ``_received_bytes`` when the client was last seen to wait PROMPT_S for a reply.
+        self._waiting_at_bytes = -1
+        # The size of the output before the client's EOF. None before the EOF, and again once later
+        # output has reached the client.
+        self._written_at_eof: int | None = None
+        self._discarded_bytes = 0  # the replies that came after the socket was closed
         # When the proxy last checked that the client's host answers TCP keepalive probes. None
         # until the client sends a blocking command.
         self._host_checked_s: float | None = None
@@ -139,7 +136,7 @@ class ProxyClient(asyncio.Protocol):
         make_upstream = Upstream if shared.pool is None else PooledUpstream
         self.upstream = make_upstream(shared, self, remote_address)
         self._special = SpecialRequests(self._shared, self.upstream)
-        self._writer = OrderedWriter(self._shared, self.upstream, self._finish)
+        self._writer = OrderedWriter(self._shared, self.upstream)
 
     def _transition(self, event: str) -> None:
         """Change the state as TRANSITIONS says."""
@@ -179,7 +176,8 @@ class ProxyClient(asyncio.Protocol):
         """Send as many requests as possible. Finish a close if nothing is left to answer."""
         self._watch()
         while not (self._state is FINISHED or self._is_output_full) and self._step():
-            pass
+            if self._discarded_bytes > DISCARDED_BYTES_MAX:
+                self._finish()
         is_held = self._must_send_alone() or self._refusal or self._is_output_full
         has_rest = self._has_unsent_input() or self._deliveries
         self._is_ordinary = self._state is OPEN and not (is_held or has_rest)
@@ -191,7 +189,7 @@ class ProxyClient(asyncio.Protocol):
         if is_done and (error := self._protocol_error()) is not None:
             self._log_close("it has violated the protocol")
             self._finish(encode_error(f"ERR {error}") if error else b"")
-        elif self._state is DRAINING and ((is_done and not self._input) or self._is_only_waiting()):
+        elif self._state is DRAINING and ((is_done and not self._input) or self._is_dispensable()):
             self._finish()
         else:
             self._regulate_reading()
@@ -312,7 +310,6 @@ class ProxyClient(asyncio.Protocol):
     # ---- Replies ----
 
     def on_pop(self, pop: Pop, end_bytes: int) -> None:
-        self._release_replies()
         self._settle_pops()
         self._deliveries.add(pop, end_bytes)
         self._is_ordinary = False
@@ -327,28 +324,20 @@ class ProxyClient(asyncio.Protocol):
             self._deliveries.settle(self._undelivered_bytes(error))
 
     def _write(self, data: bytes) -> None:
-        if self._held_replies is not None:
-            self._held_replies += data
-            if len(self._held_replies) > HELD_REPLIES_BYTES_MAX:
-                self._release_replies()
-        elif data:
+        if data and not self._is_lost:
             self._transport.write(data)
-            # A closing transport discards the data, so do not add it to ``written_bytes``.
-            # Otherwise a discarded reply to BLPOP would look delivered, and the proxy would not put
-            # the popped element back.
-            if self._is_ordinary or not self._transport.is_closing():
-                self._deliveries.written_bytes += len(data)
-
-    def _release_replies(self) -> None:
-        held_replies, self._held_replies = self._held_replies, None
-        if held_replies:
-            self._write(bytes(held_replies))
+        # A closing transport discards the data, so do not add it to ``written_bytes``. Otherwise a
+        # discarded reply to BLPOP would look delivered, and the proxy would not put the popped
+        # element back.
+        if self._is_ordinary or not self._transport.is_closing():
+            self._deliveries.written_bytes += len(data)
+        else:
+            self._discarded_bytes += len(data)
 
     def pause_writing(self) -> None:
         self._is_output_full, self._is_ordinary = True, False
         self._watch()
         self.upstream.set_reading(False)
-        self._writer.on_reading()
         if self._state is not FINISHED:
             self._regulate_reading()
 
@@ -364,7 +353,9 @@ class ProxyClient(asyncio.Protocol):
         # In ``connection_lost``, asyncio has already emptied its write buffer, so its size is 0.
         # But if writing was paused, at least one byte must have been in it.
         buffered_bytes = self._transport.get_write_buffer_size() or int(self._is_output_full)
-        return buffered_bytes + unacknowledged_bytes(self._socket, error)
+        # A reset after the EOF means that the client has refused output. macOS then reports none.
+        was_refused = self._is_at_eof and not is_connected(self._socket)
+        return max(buffered_bytes + unacknowledged_bytes(self._socket, error), int(was_refused))
 
     # ---- The end ----
 
@@ -426,33 +417,32 @@ class ProxyClient(asyncio.Protocol):
         self._shared.log_close(self.upstream.session, reason)
 
     def eof_received(self) -> bool:
-        self._is_at_eof = True
-        self._watch()
         # The TCP packet that carries the EOF also acknowledges what the client has received. So
         # check again whether our replies to BLPOP and the like have arrived.
         self._settle_pops()
-        upstream = self.upstream
-        upstream.may_resume = False
-        self._written_at_eof = self._deliveries.written_bytes, 0
-        waited_s = self._waited_s(now_s())
-        has_waited = waited_s >= PROMPT_S and (
-            self._was_seen_waiting(waited_s) or has_timed_out(self._socket)
-        )
-        if self._has_unanswered_write() and not self._is_output_full:
+        self._is_at_eof, self._written_at_eof = True, self._deliveries.written_bytes
+        self._watch()
+        upstream, session = self.upstream, self.upstream.session
+        waited_s, is_timeout = self._waited_s(now_s()), has_timed_out(self._socket)
+        was_seen_waiting = self._waiting_at_bytes == self._received_bytes
+        has_waited = waited_s >= PROMPT_S and (was_seen_waiting or is_timeout)
+        upstream.may_resume = not has_waited
+        is_at_node = upstream.is_ready and self._writer.held_s is None
+        has_given_up = has_waited and session.awaits_reply and not is_at_node
+        if self._has_unanswered_write() and not (self._is_output_full or self._refusal):
             self._writer.on_left(waited_s)
-            self._held_replies = None if has_waited else bytearray()
-        if self._writer.held_s is None:
-            has_waited |= bool(upstream.session.in_flight)
-            has_waited &= upstream.session.awaits_reply and not upstream.is_ready
-        if has_waited or (not upstream.session.is_blocked and has_timed_out(self._socket)):
+        if has_given_up or (is_timeout and not session.is_blocked):
             served_s = now_s() - waited_s - self._opened_s
             self._shared.listen_queues.on_timed_out(now_s(), served_s=served_s)
-        if self._deliveries:
+        due_count = len(session.in_flight) + len(session.queued) + self._has_unsent_input()
+        # A pop that waits at the node is withdrawn at once, so that it takes no element.
+        is_in_pop = due_count == 1 and session.is_popping and is_at_node
+        if self._deliveries and not due_count:
             self.abort()
         elif self._state is FINISHED:
             self._transport.close()
-        elif has_waited:  # the client has given up waiting
-            self._finish()
+        elif has_given_up or is_in_pop:
+            upstream.give_up(AbandonedError())
         else:
             self.end_input()
         return True
@@ -462,13 +452,16 @@ class ProxyClient(asyncio.Protocol):
         requests = chain(session.in_flight, session.queued, self._backlog)
         return bool(self._input) or any(map(is_lasting_write, requests))
 
-    def _is_only_waiting(self) -> bool:
-        """Whether the client is only waiting in a blocking pop, and so can be closed at once.
+    def _is_dispensable(self) -> bool:
+        """Whether a closing client can be closed at once, although it has unanswered requests.
 
-        Closing loses no data: anything that is pushed to the queue goes to another client.
+        Ending a blocking pop loses no data: an element that is pushed later goes to another client.
         """
         session = self.upstream.session
-        return session.is_popping and (self._is_at_eof or session.is_blocked)
+        if self._is_lost:
+            has_pop = session.is_popping or bool(self._deliveries)
+            return has_pop or self._discarded_bytes > DISCARDED_BYTES_MAX
+        return session.is_popping and session.is_blocked and not self._is_at_eof
 
     def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
         if not (refusal and (self._input or self._scanner.has_rest)):
@@ -493,7 +486,6 @@ class ProxyClient(asyncio.Protocol):
             return
         self._transition("finish")
         self._progress = None
-        self._release_replies()
         self._write(last_replies)
         if self._refusal is None:
             self._close_upstream()
@@ -501,8 +493,10 @@ class ProxyClient(asyncio.Protocol):
         self._input.clear()
         self._backlog.clear()
         self._scanner = RequestScanner()
-        if self._is_at_eof:
-            self._transport.close()
+        if self._is_lost:
+            self._forget()
+        elif self._is_at_eof:
+            self._close_after_eof()
         elif not self._transport.is_closing():
             # Closing with unread input would send a reset, which can destroy the last replies.
             self._transport.resume_reading()
@@ -510,6 +504,12 @@ class ProxyClient(asyncio.Protocol):
                 self._transport.write_eof()
             except OSError:
                 self._transport.abort()
+
+    def _close_after_eof(self) -> None:
+        """Close the socket, unless it is still open whether a popped element will arrive."""
+        is_in_transit = self._deliveries.is_in_transit(self._undelivered_bytes())
+        if not (is_in_transit and is_connected(self._socket)):
+            self._transport.close()
 
     def abort(self) -> None:
         """Close at once with a TCP reset, which discards the unsent output.
@@ -537,11 +537,22 @@ class ProxyClient(asyncio.Protocol):
         self._settle_pops(exc)
         if isinstance(exc, TimeoutError):
             self._log_close(HOST_GONE)
-        if exc is not None and self._has_unanswered_write():
-            self._writer.on_left(self._waited_s(now_s()))
-        self._finish()
-        requeue(self._shared, self._deliveries.take())
         self._is_lost = True
+        has_write = exc is not None and self._refusal is None and self._has_unanswered_write()
+        if has_write:
+            self._writer.on_left(self._waited_s(now_s()))
+        # A client that has closed right after its requests wants its writes, but not the replies.
+        is_fire_and_forget = self._written_at_eof is not None and self.upstream.may_resume
+        if self._state is FINISHED:
+            self._forget()
+        elif has_write and is_fire_and_forget and not self._is_output_full:
+            self._advance()
+        else:
+            self._finish()
+
+    def _forget(self) -> None:
+        """Release the client, now that it is FINISHED and its socket is closed."""
+        requeue(self._shared, self._deliveries.take())
         self._shared.watched.clients.pop(self, None)
         self._on_closed(self)
 
@@ -549,7 +560,7 @@ class ProxyClient(asyncio.Protocol):
 
     def _watch(self) -> None:
         """Have the proxy's timer check this client for timeouts, until the client is idle."""
-        if not self._is_lost:
+        if not (self._is_lost and self._state is FINISHED):
             self._shared.watched.clients[self] = None
 
     @property
@@ -565,28 +576,31 @@ class ProxyClient(asyncio.Protocol):
         if self._state is ENDING:
             self.end_input()
         if self._is_at_eof:
-            self._check_is_reading()
+            self._check_is_reading(time_s)
         elif self._input and self._state is not FINISHED:
             self._regulate_reading()
         if not self._is_at_eof and upstream.session.awaits_reply:
             self._check_is_waiting(time_s)
         if self._refusal is None:
             self._writer.check(time_s)
-        elif time_s >= self._refusal[1] and not self._is_output_full:
+        elif time_s >= self._refusal[1] and not (self._is_output_full or self._is_at_eof):
             self._finish()
         if any(map(may_block, upstream.session.in_flight)):
             self._check_blocked_host(time_s)
         elif self._host_checked_s is not None and upstream.relay.is_subscriber:
             self._host_checked_s = None
             probe_seldom(self._socket, self._shared.dead_host_s)
-        # A client at the write barrier does not wait for a node. ``OrderedWriter`` limits its wait.
-        if self._state is DRAINING and not self._is_output_full and self._writer.held_s is None:
-            is_waiting = self._is_blocked() if upstream.is_ready else self._is_at_eof
-            limit_s = self._shared.options.silence_s if upstream.is_ready else LINGER_S
-            if is_waiting and upstream.unanswered_s(time_s) >= limit_s:
+        is_blocked = self._state is DRAINING and upstream.is_ready and self._is_blocked()
+        is_silent_for_long = upstream.silent_s(time_s) >= self._shared.options.silence_s
+        if is_blocked and is_silent_for_long and not self._is_output_full:
+            if self._is_at_eof:
+                upstream.give_up(AbandonedError())
+            else:
                 self._finish()
         self._check_stall(time_s)
         self._check_deliveries(time_s)
+        if self._is_at_eof and self._state is FINISHED:
+            self._close_after_eof()
 
     def _check_is_waiting(self, time_s: float) -> None:
         """Find out whether the client is still there when it has waited PROMPT_S for a reply.
@@ -594,18 +608,15 @@ class ProxyClient(asyncio.Protocol):
         Its EOF may have arrived long ago, while the proxy was busy or had paused reading. So this
         takes a timer, which the event loop runs only after it has read the sockets once more.
         """
-        waited_s = self._waited_s(time_s)
-        if self._transport.is_reading() and not self._was_seen_waiting(waited_s):
-            loop = asyncio.get_running_loop()
-            loop.call_later(PROMPT_S - waited_s, self._note_waiting, self._received_bytes)
+        if self._transport.is_reading() and self._waiting_at_bytes != self._received_bytes:
+            # If the request has waited long, the latest input may still have only just arrived.
+            rest_s = PROMPT_S - self._waited_s(time_s)
+            asyncio.get_running_loop().call_later(
+                rest_s if rest_s > 0 else PROMPT_S, self._note_waiting, self._received_bytes
+            )
 
     def _note_waiting(self, received_bytes: int) -> None:
-        # If more input has come, an EOF may be right behind it.
-        if received_bytes == self._received_bytes:
-            self._seen_waiting_s = now_s()
-
-    def _was_seen_waiting(self, waited_s: float) -> bool:
-        return self._seen_waiting_s > now_s() - waited_s
+        self._waiting_at_bytes = received_bytes
 
     def _check_deliveries(self, time_s: float) -> None:
         """Close the connection if a blocking pop's reply can't reach the client.
@@ -669,17 +680,18 @@ class ProxyClient(asyncio.Protocol):
             return True
         return self._is_output_full and self._state is OPEN and self.upstream.relay.is_subscriber
 
-    def _check_is_reading(self) -> None:
-        """After EOF, find out whether the client has only half-closed and is still reading.
+    def _check_is_reading(self, time_s: float) -> None:
+        """After EOF, find out whether the client has only half-closed.
 
-        A fully closed socket answers our first write with a TCP reset, which makes later writes
-        fail. So if writes keep succeeding, the client is still there.
+        A fully closed socket answers any output with a reset. One that is half-closed acknowledges
+        the output, or leaves it waiting if its buffer is full.
         """
-        (last_bytes, count), written_bytes = self._written_at_eof, self._deliveries.written_bytes
-        self._written_at_eof = written_bytes, count + (written_bytes > last_bytes)
-        # The client counts as still reading once three checks have each seen new output. Two are
-        # not enough: both writes may have happened before a closed client's TCP reset could arrive.
-        if self._written_at_eof[1] > 2:
+        if self._written_at_eof is None or self._is_lost or not is_connected(self._socket):
+            return
+        delivered_bytes = self._deliveries.written_bytes - self._undelivered_bytes()
+        is_stalled = self._is_output_full and self._stalled_s(time_s) >= PROMPT_S
+        if delivered_bytes > self._written_at_eof or is_stalled:
+            self._written_at_eof, self.upstream.may_resume = None, True
             self._writer.on_reading()
 
     def _is_blocked(self) -> bool:

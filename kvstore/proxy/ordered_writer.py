@@ -7,11 +7,10 @@ timed-out write must not take effect after the requests on the new connection.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from functools import partial
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.errors import GaveUpError
+from kvstore.failover.errors import AbandonedError, GaveUpError
 from kvstore.proxy import own_requests
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import Upstream
@@ -29,12 +28,10 @@ class OrderedWriter:
     reports when that client itself disconnects with a write unanswered.
     """
 
-    __slots__ = ("_end", "_has_left", "_passed_at", "_shared", "_upstream", "held_s")
+    __slots__ = ("_has_left", "_passed_at", "_shared", "_upstream", "held_s")
 
-    def __init__(self, shared: Shared, upstream: Upstream, end: Callable[[], None]) -> None:
+    def __init__(self, shared: Shared, upstream: Upstream) -> None:
         self._shared, self._upstream = shared, upstream
-        # Closes the application's connection. None once that connection is closed.
-        self._end: Callable[[], None] | None = end
         # The time since which this client's requests have been held back by ``WriteBarrier``. None
         # if the requests are not held back.
         self.held_s: float | None = None
@@ -74,8 +71,6 @@ class OrderedWriter:
         All other clients then wait for that write. Any of them may be the same application after a
         reconnect, and its requests must stay in order.
         """
-        if self._end is None:
-            return
         self._shared.barrier.add_leaver(self)
         if not self._has_left:
             self._has_left = True
@@ -102,7 +97,7 @@ class OrderedWriter:
         the client's connection to the node.
         """
         session, barrier = self._upstream.session, self._shared.barrier
-        self._end = self.held_s = None
+        self.held_s = None
         barrier.remove(self)
         if session.has_write_in_flight:
             barrier.fence_soon(partial(own_requests.fence, self._shared, session.state.logins))
@@ -111,7 +106,7 @@ class OrderedWriter:
         """Fail this client's requests if they have waited too long for another client's write."""
         waited_s = time_s - (time_s if self.held_s is None else self.held_s)
         if waited_s:
-            self._shared.barrier.end_first_leaver_if_silent()
+            self._shared.barrier.end_first_leaver_if_blocked()
         if waited_s >= self._shared.options.failover_s:
             text = f"the write of a client that has left was not settled in {waited_s:.1f} s"
             self._upstream.give_up(GaveUpError(text))
@@ -129,7 +124,7 @@ class OrderedWriter:
         self.held_s, self._passed_at, session.is_fenced = None, session.sent_count, is_fenced
         self._upstream.send([])
 
-    def end_if_silent(self) -> None:
-        is_silent = self._upstream.unanswered_s(now_s()) >= self._shared.options.silence_s
-        if is_silent and self.held_s is None and self._end is not None:
-            self._end()
+    def end_if_blocked(self) -> None:
+        """Fail this client's requests if the others would wait for them although a node serves."""
+        if self.held_s is None and self._upstream.is_blocked_by_node:
+            self._upstream.give_up(AbandonedError())

@@ -684,10 +684,9 @@ class PooledUpstream(Upstream):
         elif self.needs_move and not self.session.awaits_reply:
             self.drop_connection()
 
-    def unanswered_s(self, time_s: float) -> float:
-        if self._waiter_in is not None and self._waiter_in.dial_error:
-            return self.silent_s(time_s)
-        return super().unanswered_s(time_s)
+    @property
+    def _connect_error(self) -> str:
+        return super()._connect_error if self._waiter_in is None else self._waiter_in.dial_error
 
     def check(self, time_s: float) -> None:
         if self._waiter_in is None:

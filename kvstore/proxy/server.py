@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.errors import TOO_MANY_CLIENTS, GaveUpError
+from kvstore.failover.errors import TOO_MANY_CLIENTS, AbandonedError, GaveUpError
 from kvstore.proxy.client import PIPELINE_END_S, ProxyClient
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.pops import RETURN_S
@@ -44,6 +44,7 @@ _FILES_MAX: Final = 65_536
 # still unanswered.
 _LAST_REPLIES_S: Final = 0.5
 _DRAIN_POLL_S: Final = 0.02
+_NOT_ACCEPTED: Final = encode_error(f"LOADING kv-proxy executed no request: {AbandonedError()}")
 
 # The phases of a stop must come in this order. First, clients finish their pipelines. Then,
 # RETURN_S before the exit, the proxy requeues undelivered popped elements. Last, _LAST_REPLIES_S
@@ -117,7 +118,8 @@ class Proxy:
         if has_timed_out(sock):
             log.warning("dropped the requests of a client that timed out before it was accepted")
             shared.listen_queues.on_timed_out(now_s(), gone_s=seconds_since_close(sock))
-            transport.abort()
+            transport.write(_NOT_ACCEPTED)
+            transport.close()
         elif len(self.clients) < self.clients_max:
             shared.counters.connections += 1
             self.clients[ProxyClient(shared, transport, self._forget)] = now_s()

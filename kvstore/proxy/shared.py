@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from kvstore.failover.discovery import DiscoveringCluster
-from kvstore.failover.errors import LinkError
+from kvstore.failover.errors import AbandonedError, LinkError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
 from kvstore.failover.session import Session
@@ -128,6 +128,8 @@ class Shared:
         log.warning(text, session.state.label or "unnamed")
 
     def on_gave_up(self, error: Exception, *, unknown_count: int, failed_count: int) -> None:
+        if isinstance(error, AbandonedError):  # it is no failure that a client leaves
+            return
         self.counters.unknown_requests += unknown_count
         self.counters.failed_requests += failed_count
         log.warning("gave up on a connection reason=%r", str(error))

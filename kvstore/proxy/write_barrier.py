@@ -8,9 +8,9 @@ execute the write. Reads wait too, because they may be checking whether the writ
 In the code, a *leaver* is a client that has disconnected with a write unanswered. ``Writer`` stands
 for any client that uses keys, even one that only reads.
 
-Rule 1: the proxy normally lets a leaver's writes finish, because the leaver may have closed only
-its sending side. It cancels them if the node is silent for --silence-timeout while another client
-waits.
+Rule 1: the proxy lets a leaver's writes finish, because the leaver may have closed only its sending
+side. It cancels them only if the node has blocked them, as in CLIENT PAUSE, while another client
+waits. A client stops being a leaver as soon as a reply has reached it.
 Rule 2: leavers write one after the other, in the order in which they disconnected. If there are
 more than ORDERED_LEAVERS_MAX, they write concurrently, because so long a queue would hold up all
 clients.
@@ -44,7 +44,7 @@ class Writer(Protocol):
 
     def pass_barrier(self, *, is_fenced: bool) -> None: ...
 
-    def end_if_silent(self) -> None: ...
+    def end_if_blocked(self) -> None: ...
 
 
 class WriteBarrier:
@@ -112,14 +112,14 @@ class WriteBarrier:
             if writer.held_s is not None:
                 self.hold(writer)
 
-    def end_first_leaver_if_silent(self) -> None:
-        """Give up on the first of ``_leavers``, if its write has had no reply for too long.
+    def end_first_leaver_if_blocked(self) -> None:
+        """Give up on the first of ``_leavers``, if the node has blocked its request.
 
         The proxy then closes that client's connection to the node, and cancels the write. Call this
         only while another client is waiting at the barrier.
         """
         if self._leavers:
-            next(iter(self._leavers)).end_if_silent()
+            next(iter(self._leavers)).end_if_blocked()
 
     def _may_write(self, leaver: Writer) -> bool:
         return leaver is next(iter(self._leavers)) or len(self._leavers) > ORDERED_LEAVERS_MAX
@@ -184,7 +184,7 @@ class WriteBarrier:
         leavers = {*self._leavers}
         while leavers := leavers & self._leavers.keys():
             for leaver in leavers:
-                leaver.end_if_silent()
+                leaver.end_if_blocked()
             if leavers & self._leavers.keys():
                 await self._await_change()
         due = {*self._cluster.abandoned}

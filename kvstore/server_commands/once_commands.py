@@ -27,8 +27,8 @@ PROBE lets a client that is waiting for a reply find out, over a second connecti
 is still working on it. It takes up to 10,000 tokens. For each, it returns ``[is_executing,
 bytes_received, bytes_sent, ms since the last push or -1]``. It returns ``[]`` if the connection has
 ended, and nil if it belongs to another node. ``is_executing`` is 1 while the node owes a reply that
-it has not produced yet. PROBE READ first checks that the node can serve a linearizable read.
-PROBE LOCAL skips that check.
+it has not produced yet, and 2 if the request is blocked, as in BLPOP or by CLIENT PAUSE. PROBE READ
+first checks that the node can serve a linearizable read. PROBE LOCAL skips that check.
 
 PROBE STATE appends one of the following words to that reply. A client should stay at the node in
 the first two cases, and move to another in the others. Nodes before version 0.10.0 answer with a
@@ -312,7 +312,8 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
     push_age_ms = -1 if pushed_s is None else math.ceil((service.clock.now_s() - pushed_s) * 1000)
     # Read ``is_executing`` before ``sent_bytes``. In the other order, a request that finishes in
     # between would appear as not executing and not answered. The client would think it was lost.
-    return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
+    is_executing = 2 if found.is_blocked else int(activity.is_executing())
+    return [is_executing, activity.received_bytes, activity.sent_bytes, push_age_ms]
 
 
 @handles("ONCE PROXY")

@@ -163,6 +163,15 @@ def unanswered_count(sock: socket.socket) -> int:
     return info.retransmissions + info.probes
 
 
+def is_connected(sock: socket.socket) -> bool:
+    """Return False once the connection was reset, or both of its sides are closed."""
+    try:
+        sock.getpeername()
+    except OSError:
+        return False
+    return True
+
+
 def is_silent(sock: socket.socket) -> bool:
     """Return whether the client's host is currently not answering TCP keepalive probes.
 

@@ -198,11 +198,12 @@ def test_stalled_proxy_drops_a_write_whose_client_has_timed_out() -> None:
     only_sent.send("RPUSH", "q", "only sent")
     only_sent.close()
     time.sleep(1)
-    timed_out.close()
+    timed_out.sock.shutdown(socket.SHUT_WR)
     time.sleep(0.1)
     proxy.thaw()
     time.sleep(1)
 
+    assert timed_out.read().code == "LOADING"
     assert node.call("LRANGE", "q", 0, -1) == [b"only sent"]
 
 

@@ -185,7 +185,7 @@ class Application:
 
     def _open(self) -> None:
         self.upstream = Upstream(self._shared, self)
-        self._writer = OrderedWriter(self._shared, self.upstream, lambda: None)
+        self._writer = OrderedWriter(self._shared, self.upstream)
 
     def send(self) -> None:
         if self.sent_s is None:

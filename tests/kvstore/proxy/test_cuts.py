@@ -21,6 +21,7 @@ import pytest
 from kvstore.proxy.client import STALL_S
 from kvstore.proxy.reply_scanner import ReplyScanner
 from kvstore.scripts.script_cache import sha_of
+from kvstore.system.keepalive import PROMPT_S
 from tests.kvstore.proxy.cut_runs import Call, Impatience, Outcome, Scenario, State, resp, run
 from tests.kvstore.proxy.driven_node import PASSWORD, DrivenNode, driven_node
 from tests.kvstore.proxy.virtual_network import Cut, virtual_system
@@ -270,7 +271,8 @@ def test_delayed_write_cannot_overwrite_a_later_write_from_a_half_closed_client(
 
     outcome = run(nodes[False], WRITE, node_cuts=[Cut(0, "silence")], impatience=impatience)
 
-    assert outcome.state.log == "z"
+    # A close that comes at once may be a half-close, so the write survives the failover.
+    assert outcome.state.log == ("az" if timeout_s < PROMPT_S else "z")
 
 
 @pytest.mark.parametrize("close", ["fin", "reset"])

@@ -189,6 +189,9 @@ class Transport(asyncio.Transport):
         """Answer macOS' SO_NWRITE, or, if a size is given, TCP_INFO without retransmissions."""
         return bytes(size_bytes) if size_bytes else self.unacknowledged_bytes
 
+    def getpeername(self) -> tuple[str, int]:
+        return self.get_extra_info("peername")
+
     def setsockopt(self, *_: object) -> None:
         """Ignore the option."""
 

@@ -406,6 +406,30 @@ MUTANTS: Final = (
         "        return []\n",
         "tests/kvstore/proxy/test_cuts.py::test_only_complete_requests_take_effect_when_a_client_connection_breaks",
     ),
+    Mutant(
+        "busy-node-ends-a-half-closed-job",
+        "the proxy cancels a half-closed client's writes because its node is slow",
+        "kvstore/proxy/upstream.py",
+        "self._silence is not None and self._silence.is_blocked",
+        "self._silence is not None",
+        "tests/kvstore/proxy/test_early_close.py::test_half_closed_job_outlasts_a_busy_node",
+    ),
+    Mutant(
+        "half-closed-job-holds-up-others",
+        "the proxy never finds out that a half-closed client still reads",
+        "kvstore/proxy/client.py",
+        "delivered_bytes > self._written_at_eof or is_stalled",
+        "is_stalled",
+        "tests/kvstore/proxy/test_early_close.py::test_others_wait_only_for_the_first_replies_of_a_half_closed_job",
+    ),
+    Mutant(
+        "closed-client-counts-as-reading",
+        "the proxy lets others overtake a closed client before a reply has reached it",
+        "kvstore/proxy/client.py",
+        "delivered_bytes > self._written_at_eof or",
+        "delivered_bytes >= self._written_at_eof or",
+        "tests/kvstore/proxy/test_early_close.py::test_rest_of_a_timed_out_pipeline_never_lands_after_a_later_write",
+    ),
     # ---- The proxy's pool ----
     Mutant(
         "pool-lends-with-a-reply-due",
