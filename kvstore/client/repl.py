@@ -34,9 +34,15 @@ from kvstore.client.prompt_status import format_status
 from kvstore.client.prompt_transaction import PromptTransaction
 from kvstore.client.subscription import subscribe
 from kvstore.client.terminal_output import escaped, print_error
+from kvstore.commands.ambiguous_lines import SET_OPTIONS
 from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS, redact_secrets, unwrap_session
-from kvstore.commands.text_protocol import PROMPT_ARG, split_line
+from kvstore.commands.text_protocol import (
+    AMBIGUOUS_CAS,
+    PROMPT_ARG,
+    has_option_like_end,
+    split_line,
+)
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -332,13 +338,7 @@ def lines_from_terminal(
 
 # ---- Reading a line ------------------------------------------------------------------------------
 
-# Maps each option of SET to whether it takes an argument, as EX does and NX does not. The options
-# are extracted from SET's usage text.
-_SET_OPTIONS: Final = {
-    name: bool(argument)
-    for name, argument in re.findall(r"([A-Z]{2,})( [a-z]+)?", COMMANDS["SET"].usage[len("SET") :])
-}
-_SET_OPTION: Final = re.compile(rf"({'|'.join(_SET_OPTIONS)})(?:\s+|\Z)", re.IGNORECASE)
+_SET_OPTION: Final = re.compile(rf"({'|'.join(SET_OPTIONS)})(?:\s+|\Z)", re.IGNORECASE)
 _REST_OF_TOKEN: Final = re.compile(r"\S*\s*")
 # Matches one token. Its groups match only if the token is quoted.
 _TOKEN: Final = re.compile(PROMPT_ARG.pattern.decode(), re.DOTALL)
@@ -384,7 +384,12 @@ def parse_line(line: str) -> list[bytes]:
         return argv
     rest = command[-1].decode("utf-8", "surrogateescape")
     _refuse_open_quote(rest.strip())
-    tokens = _split_set_value_and_options(rest) if command[0].upper() == b"SET" else [rest]
+    is_set = command[0].upper() == b"SET"
+    tokens = _split_set_value_and_options(rest) if is_set else [rest]
+    if len(tokens) == 1 and has_option_like_end(command[-1]):
+        if not is_set:
+            raise BadRequestError(AMBIGUOUS_CAS)
+        raise _typo_error("an option of SET needs no quotes, and follows a single value", rest)
     return [*argv[:-1], *map(_value_to_store, tokens)]
 
 
@@ -401,16 +406,16 @@ def _split_set_value_and_options(rest: str) -> list[str]:
     while option := _SET_OPTION.match(text, at):
         tokens.append(option[1])
         at = option.end()
-        if _SET_OPTIONS[option[1].upper()] and at < len(text):
+        if SET_OPTIONS[option[1].upper()] and at < len(text):
             start, at = at, _token_end(text, at)
             tokens.append(text[start:at])
     if at == len(text):
         return [token.rstrip() for token in tokens] if len(tokens) > 1 else [rest]
     _refuse_mistyped_option(text)
     *_, before, last = text.rsplit(maxsplit=2)
-    if last.upper() in _SET_OPTIONS:
+    if last.upper() in SET_OPTIONS:
         raise _ambiguous_option_error(text, last)
-    if _SET_OPTIONS.get(before.upper()):
+    if SET_OPTIONS.get(before.upper()):
         raise _ambiguous_option_error(text, f"{before} {last}")
     return [rest]
 
@@ -425,7 +430,7 @@ def _refuse_mistyped_option(text: str) -> None:
     """Raise BadRequestError if ``text`` ends with a misspelled SET option, as in ``EXX 30``."""
     *_, before, last = text.rsplit(maxsplit=2)
     if last.isdigit() and before.isupper():
-        options = [name for name, has_argument in _SET_OPTIONS.items() if has_argument]
+        options = [name for name, has_argument in SET_OPTIONS.items() if has_argument]
         if before not in options and difflib.get_close_matches(before, options, cutoff=0.8):
             raise _typo_error(f"{before} is not an option of SET", text)
 

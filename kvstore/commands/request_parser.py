@@ -28,9 +28,10 @@ from collections.abc import Sequence
 from typing import Final, Literal
 
 from kvstore.commands import registry
+from kvstore.commands.ambiguous_lines import AmbiguousLineError
 from kvstore.commands.text_protocol import LineScanner, split_line
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError
+from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError, is_http_request_line
 from kvstore.protocol.limits import UNAUTHENTICATED_BYTES_MAX
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import without_traceback
@@ -132,6 +133,10 @@ class RequestParser(Parser):
         line, newline, _ = buffer.partition(b"\n")
         line_bytes_max = min(LINE_BYTES_MAX, self._request_bytes_max)
         is_short = len(line) <= line_bytes_max
+        if newline and is_short and is_http_request_line(line):
+            self.wire_protocol = "lines"
+            self._mark_broken()
+            return None
         if buffer[:1] == b"*" or (newline and is_short and _is_inline_resp(line)):
             self.wire_protocol = "resp"
         elif newline or not is_short:
@@ -169,6 +174,8 @@ def _is_inline_resp(line: bytes) -> bool:
         return False
     try:
         split_line(line)
+    except AmbiguousLineError:
+        pass
     except BadRequestError:
         return True
     except HangUpError:

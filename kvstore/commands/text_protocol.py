@@ -5,7 +5,8 @@
 
 A *request* is one line of arguments, separated by blanks. An argument may contain blanks if it is
 in double quotes, or is a JSON object or array. SET and CAS take the rest of the line verbatim as
-their value.
+their value. A line that Redis would read otherwise, with options after the value or with single
+quotes, is refused.
 
 A *reply* is one line with a JSON object. Its ``"status"`` is OK, NOT_FOUND or ERROR, and an error
 also has ``"code"`` and ``"message"``. A stored value that is valid JSON is embedded in the reply as
@@ -26,6 +27,7 @@ from json.encoder import encode_basestring
 from typing import Final
 
 from kvstore.commands import registry
+from kvstore.commands.ambiguous_lines import AmbiguousLineError, may_end_with_options
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -87,6 +89,22 @@ _DOCUMENT_START = re.compile(rb'\{\s*+["}]|\[\s*+["\[{\]0-9tfn-]')
 # Matches a bracket or a whole JSON string. An unclosed string matches up to the end of the line, so
 # that no byte is scanned twice.
 _STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]', re.DOTALL)
+_SINGLE_QUOTE: Final = ord("'")
+_WORD: Final = re.compile(rb"\S*+")
+
+_AMBIGUOUS_SET: Final = (
+    "not done: this line is ambiguous, because its end may be options of SET or part of the value. "
+    'For options, use redis-cli, or a line like MSETEX 1 key "value" NX EX 60. To store all of it '
+    'as text, write MSET key "the whole value"'
+)
+AMBIGUOUS_CAS: Final = (
+    "not done: this line is ambiguous, because its value ends like options of SET, and CAS has none. "
+    "For an expiry, send EXPIRE afterwards. To store all of it as a string, put it in double quotes"
+)
+_AMBIGUOUS_QUOTES: Final = (
+    "not done: this line is ambiguous, because single quotes may enclose an argument or be part of "
+    """it. Write "a b" for the former, and "'a b'" for the latter"""
+)
 
 
 class LineScanner:
@@ -151,7 +169,8 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
     arguments. With ``is_typed``, for the interactive prompt, single quotes and JSON escapes are
     accepted too.
 
-    Raises BadRequestError for an unclosed quote, and HangUpError for an HTTP request.
+    Raises BadRequestError for an unclosed quote, and HangUpError for an HTTP request. Without
+    ``is_typed``, it also raises AmbiguousLineError.
     """
     reject_http_request(line)
     argv: list[bytes] = []
@@ -167,6 +186,8 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
             raise BadRequestError(
                 "unbalanced quotes: a quoted argument must end with its closing quote"
             )
+        if not is_typed and line[at] == _SINGLE_QUOTE and PROMPT_ARG.match(line, at):
+            raise AmbiguousLineError(_AMBIGUOUS_QUOTES)
         end = token.end()
         if may_hold_documents and _DOCUMENT_START.match(line, at):
             document_end = _document_end(line, at)
@@ -184,7 +205,24 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
             argc_before_rest = argc and SESSION_PREFIX_ARGS + argc
     if at < len(line):
         argv.append(line[at + 1 :])
+        if not is_typed and has_option_like_end(argv[-1]):
+            is_set = registry.unwrap_session(argv)[0].upper() == b"SET"
+            raise AmbiguousLineError(_AMBIGUOUS_SET if is_set else AMBIGUOUS_CAS)
     return argv
+
+
+def has_option_like_end(rest: bytes) -> bool:
+    """Return whether the value of a SET or CAS line could also be a value and options of SET."""
+    return may_end_with_options(rest, _first_word_end)
+
+
+def _first_word_end(text: bytes) -> int:
+    """Return the offset just after the first word, quoted string or JSON document."""
+    at = skip_blanks(text, 0)
+    if _DOCUMENT_START.match(text, at) and (end := _document_end(text, at)):
+        return end
+    word = PROMPT_ARG.match(text, at) or _WORD.match(text, at)
+    return word.end() if word else at
 
 
 def _unquote(token: re.Match[bytes], is_typed: bool) -> bytes:

@@ -24,6 +24,8 @@ _HTTP = re.compile(
     rb"(?:POST |HOST:|(?:GET|HEAD|PUT|PATCH|DELETE|OPTIONS|CONNECT|TRACE) \S+ HTTP/\d)",
     re.IGNORECASE,
 )
+# HTTP allows any word as a method, also the name of a command, as in ``DEL /page HTTP/1.1``.
+_HTTP_REQUEST_LINE = re.compile(rb"[A-Za-z]\S*+ (?:/|\*|https?://)\S*+ HTTP/\d\.\d\r?")
 # As Redis' sdssplitargs: a quote may open inside a word and must close at its end.
 _INLINE_ARG = re.compile(
     rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?=\s|\Z)""", re.DOTALL
@@ -52,6 +54,11 @@ def reject_http_request(line: bytes) -> None:
     """Raise HangUpError if the line looks like HTTP."""
     if _HTTP.match(line):
         raise HangUpError
+
+
+def is_http_request_line(line: bytes) -> bool:
+    """Return whether a connection that begins with this line speaks HTTP, with any method."""
+    return _HTTP_REQUEST_LINE.fullmatch(line) is not None
 
 
 def skip_blanks(line: bytes, at: int) -> int:

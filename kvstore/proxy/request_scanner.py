@@ -17,6 +17,7 @@ from kvstore.protocol.inline import (
     UNBALANCED_QUOTES,
     HangUpError,
     inline_arguments,
+    is_http_request_line,
 )
 from kvstore.protocol.limits import BULK_BYTES_MAX
 
@@ -60,7 +61,7 @@ def short_requests(data: bytes) -> list[Request] | None:
 class RequestScanner:
     """Incremental scanner of RESP and inline requests."""
 
-    __slots__ = ("_begun", "_bulk_left_bytes", "_line", "_missing", "error")
+    __slots__ = ("_begun", "_bulk_left_bytes", "_has_seen_inline", "_line", "_missing", "error")
 
     def __init__(self) -> None:
         # Set after a protocol error: the text of the error reply, or "" to close without a reply.
@@ -69,6 +70,7 @@ class RequestScanner:
         self._line = b""  # an incomplete header or inline request
         self._missing = 0  # how many arguments of the current request are yet to begin
         self._bulk_left_bytes = 0  # the missing bytes of the current argument, with its CRLF
+        self._has_seen_inline = False
 
     @property
     def has_rest(self) -> bool:
@@ -114,6 +116,9 @@ class RequestScanner:
                 missing = _COUNTS.get(header := data[at:end]) or _parse_count(header)
                 at = end + 2
             else:
+                if not self._has_seen_inline and is_http_request_line(data[at:end]):
+                    raise HangUpError
+                self._has_seen_inline = True
                 requests += _inline_request(data[at:end])
                 at = end + 1
             if not missing:  # *0 and *-1 are empty requests, which get no reply

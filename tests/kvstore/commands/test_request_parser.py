@@ -13,11 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import kvstore.protocol.resp
+from kvstore.client.repl import parse_line
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.inline import LINE_BYTES_MAX
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.resp import encode_request
+from kvstore.proxy.request_scanner import RequestScanner
 
 MEBIBYTE = 1024 * 1024
 PING = b"*1\r\n$4\r\nPING\r\n"
@@ -488,3 +490,49 @@ def test_oversized_set_command_is_rejected_in_the_plain_text_protocol(ending: by
 
     assert parse([data], LINE_BYTES_MAX + 50) == ([fault], True)
     assert parse(split_into_chunks(data, 999), LINE_BYTES_MAX + 50) == ([fault], True)
+
+
+# ---- Lines that could mean something else --------------------------------------------------------
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(b"SET lock me NX EX 60", b"set k v px 5", b"SET k v KEEPTTL", b"SET k v GET"),
+        *(b"SET k v IFEQ 'a b'", b'SET k "a b" XX', b'SET k {"a": [1, 2]} nx', b"SET k v EX 1.5"),
+        *(b'"SET" "k" "v" "EX" "60"', b"SET k hello world EX 60 NX", b"CAS k 0 v EX 60"),
+        *(b"SESSION DO 1 2 3 SET k v NX", b"RPUSH jobs 'a b'", b"SET 'my key' v"),
+    ],
+)
+def test_line_that_redis_would_read_otherwise_is_refused(line: bytes, end: bytes) -> None:
+    items, is_broken = outcome(line + end + b"SET k a b\n")
+
+    assert "this line is ambiguous" in str(items[0])
+    assert (items[1:], is_broken) == ([[b"SET", b"k", b"a b"]], False)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *(b"go get it", b"what you see is what you get", b"my ex wife", b"my ex", b"use HTTP GET"),
+        *(b"NX", b'"me NX EX 60"', b'{"cmd": "SET k v NX", "n": 1}', b'[ "IFEQ" ]', b"HTTP/1.1"),
+        b"'tis rock 'n' roll",
+    ],
+)
+def test_sentence_or_json_that_has_the_name_of_an_option_remains_a_value(value: bytes) -> None:
+    assert outcome(b"SET k %b\r\n" % value) == ([[b"SET", b"k", value]], False)
+
+
+def test_first_line_of_http_is_not_executed_whatever_its_method() -> None:
+    line = b"DEL /page HTTP/1.1\r\n"
+
+    assert outcome(line + b"FLUSHALL\r\n") == ([], True)
+    assert outcome(b"GET k\n" + line) == ([[b"GET", b"k"], line.split()], False)
+    assert RequestScanner().feed(line + b"FLUSHALL\r\n") == []
+
+
+@pytest.mark.parametrize("line", ["CAS k 0 v EX 60", '"SET" "k" "v" "EX" "60"'])
+def test_prompt_does_not_store_options_as_the_value(line: str) -> None:
+    with pytest.raises(BadRequestError, match="of SET"):
+        parse_line(line)

@@ -193,6 +193,22 @@ MUTANTS: Final = (
     ),
     # ---- Nothing is misread ----
     Mutant(
+        "http-method-executed",
+        "the first line of an HTTP request is executed as a command",
+        "kvstore/commands/request_parser.py",
+        "if newline and is_short and is_http_request_line(line):",
+        "if False:",
+        "tests/kvstore/commands/test_request_parser.py::test_first_line_of_http_is_not_executed_whatever_its_method",
+    ),
+    Mutant(
+        "options-stored-as-value",
+        "a line stores the options of SET as part of its value",
+        "kvstore/commands/text_protocol.py",
+        "if not is_typed and has_option_like_end(argv[-1]):",
+        "if False:",
+        "tests/kvstore/commands/test_request_parser.py::test_line_that_redis_would_read_otherwise_is_refused",
+    ),
+    Mutant(
         "founder-joins-any-cluster",
         "a node with --primary joins a cluster that nobody has named",
         "kvstore/bootstrap/bootstrap.py",
