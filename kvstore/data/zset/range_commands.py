@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice
+from operator import methodcaller
 from typing import Final, NamedTuple, TypeVar
 
 from kvstore.data.engine.bulk_load import is_large
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.zset.sorted_set import (
+    SortedByName,
     SortedSet,
     open_sorted_set,
     require_sorted_set,
@@ -25,6 +27,7 @@ from kvstore.data.zset.sorted_set import (
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, syntax_error, try_parse_double
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.version import NAME_ORDER_LEVEL
 
 commands: Final = CommandGroup("sorted-set", level=6)
 
@@ -73,7 +76,14 @@ def _lex_bound(text: bytes, is_end: bool) -> RangeBound:
     is_open = text.startswith(b"(")
     if not is_open and not text.startswith(b"["):
         raise BadRequestError("min or max not valid string range item")
-    return partial(SortedSet.count_before, name=text[1:], or_equal=is_open != is_end)
+    return methodcaller("count_before", text[1:], or_equal=is_open != is_end)
+
+
+def _open_for_range(keys: Keyspace, key: bytes, *, is_by_name: bool) -> SortedSet:
+    """Open a sorted set so that the members of a range have consecutive ranks."""
+    members = open_sorted_set(keys, key)
+    may_reorder = is_by_name and keys.context.level >= NAME_ORDER_LEVEL and not members.is_empty
+    return SortedByName(members) if may_reorder and members.has_mixed_scores else members
 
 
 # ---- Reading -----------------------------------------------------------------------------------
@@ -88,6 +98,7 @@ class RangeQuery(NamedTuple):
     has_scores: bool
     offset: int = 0  # LIMIT's offset, counted in the order of the reply
     limit: int = -1  # LIMIT's count; a negative one means all
+    is_by_name: bool = False
 
     def ranks(self, members: SortedSet) -> range:
         """Return the ranks of the requested members, in the order of the reply."""
@@ -155,9 +166,8 @@ def parse_zrange(argv: Argv) -> RangeQuery:
     if is_reversed:
         first, last = last, first
         bound = bound if by else _reversed_rank_bound
-    return RangeQuery(
-        bound(first, False), bound(last, True), bool(is_reversed), has_scores, offset, limit
-    )
+    start, stop = bound(first, False), bound(last, True)
+    return RangeQuery(start, stop, bool(is_reversed), has_scores, offset, limit, by == b"BYLEX")
 
 
 @commands.read(
@@ -180,10 +190,10 @@ def zrange(keys: Keyspace, key: bytes, query: RangeQuery) -> Reply:
     ZREVRANGE: Returns members by rank, highest score first.
     ZRANGEBYSCORE: Returns the members with a score from min to max.
     ZREVRANGEBYSCORE: Like ZRANGEBYSCORE, highest score first.
-    ZRANGEBYLEX: Returns the members between two names, if all have the same score.
+    ZRANGEBYLEX: Returns the members between two names.
     ZREVRANGEBYLEX: Like ZRANGEBYLEX, in reverse order.
     """
-    members = open_sorted_set(keys, key)
+    members = _open_for_range(keys, key, is_by_name=query.is_by_name)
     ranks = query.ranks(members)
 
     def read(start: int, stop: int) -> Reply:
@@ -201,11 +211,12 @@ def zrange(keys: Keyspace, key: bytes, query: RangeQuery) -> Reply:
 )
 def zrangestore(keys: Keyspace, destination: bytes, source: bytes, query: RangeQuery) -> Reply:
     """Stores the result of ZRANGE in a key. Returns its size."""
-    members, stored = open_sorted_set(keys, source), SortedSet(keys.blocks)
+    members = _open_for_range(keys, source, is_by_name=query.is_by_name)
+    stored = SortedSet(keys.blocks)
     if ranks := query.ranks(members):
         names_bytes = members.members.size_bytes * len(ranks) // len(members)
         start, stop = min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1
-        if is_large(keys, len(ranks), names_bytes):
+        if isinstance(members, SortedByName) or is_large(keys, len(ranks), names_bytes):
             pairs = members.iter_slice(start, stop)
             return store_members(keys, destination, "zrangestore", pairs, (source,))
         require_sorted_set(keys, len(ranks), names_bytes)
@@ -224,40 +235,46 @@ _BOUND_PARSERS: Final[Mapping[bytes, BoundParser]] = {
 }
 
 
-def parse_bounds(argv: Argv) -> tuple[RangeBound, RangeBound]:
+class Bounds(NamedTuple):
+    """The parsed range of a command that counts or removes members."""
+
+    start: RangeBound
+    stop: RangeBound
+    is_by_name: bool
+
+
+def parse_bounds(argv: Argv) -> Bounds:
     """The bounds of ZCOUNT, ZLEXCOUNT or ZREMRANGEBY*. Raises BadRequestError."""
     bound = _BOUND_PARSERS[argv[0].upper()]
-    return bound(argv[2], False), bound(argv[3], True)
+    return Bounds(bound(argv[2], False), bound(argv[3], True), bound is _lex_bound)
 
 
 @commands.read("ZCOUNT key min max", "2.0.0 fast", parse_bounds)
 @commands.read("ZLEXCOUNT key min max", "2.8.9 fast", parse_bounds)
-def zcount(keys: Keyspace, key: bytes, bounds: tuple[RangeBound, RangeBound]) -> Reply:
+def zcount(keys: Keyspace, key: bytes, bounds: Bounds) -> Reply:
     """Returns how many members have a score from min to max.
 
-    ZLEXCOUNT: Returns how many members are between two names, if all have the same score.
+    ZLEXCOUNT: Returns how many members are between two names.
     """
-    (start, stop), members = bounds, open_sorted_set(keys, key)
-    return max(stop(members) - start(members), 0)
+    members = _open_for_range(keys, key, is_by_name=bounds.is_by_name)
+    return max(bounds.stop(members) - bounds.start(members), 0)
 
 
 @commands.write("ZREMRANGEBYRANK key start stop", "2.0.0 allow_oom: RW delete", parse_bounds)
 @commands.write("ZREMRANGEBYSCORE key min max", "1.2.0 allow_oom: RW delete", parse_bounds)
 @commands.write("ZREMRANGEBYLEX key min max", "2.8.9 allow_oom: RW delete", parse_bounds)
-def zremrange(
-    keys: Keyspace, key: bytes, argv: Argv, bounds: tuple[RangeBound, RangeBound]
-) -> Reply:
+def zremrange(keys: Keyspace, key: bytes, argv: Argv, bounds: Bounds) -> Reply:
     """Removes members by rank. Returns how many.
 
     ZREMRANGEBYSCORE: Removes members by score. Returns how many.
-    ZREMRANGEBYLEX: Removes members by name, if all have the same score. Returns how many.
+    ZREMRANGEBYLEX: Removes members by name. Returns how many.
     """
-    members = open_sorted_set(keys, key)
-    start, stop = (bound(members) for bound in bounds)
+    members = _open_for_range(keys, key, is_by_name=bounds.is_by_name)
+    start, stop = bounds.start(members), bounds.stop(members)
     if start >= stop:
         return 0
     event, modified = argv[0].decode().lower(), keys.dirty.modified
-    is_partly_by_name = event == "zremrangebylex" and stop - start < len(members)
+    is_partly_by_name = bounds.is_by_name and stop - start < len(members)
     if is_partly_by_name and modified is not None and members.has_mixed_scores:
         # Redis leaves this case unspecified, so Redis replicas must be told which members are gone.
         modified.removed_members = members.members_between(start, stop)

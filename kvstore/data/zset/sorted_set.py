@@ -272,6 +272,34 @@ class SortedSet:
         return [*zip(flat[::2], _decode_scores(flat[1::2]), strict=True)], position
 
 
+class SortedByName(SortedSet):
+    """A view of a sorted set in which ranks follow the members' names, whatever their scores.
+
+    It offers only what the BYLEX commands need: the methods below, ``len`` and ``parts``.
+    """
+
+    def __init__(self, members: SortedSet) -> None:
+        self._scores, self._order = members._scores, members._order
+
+    def count_before(self, name: bytes, *, or_equal: bool = False) -> int:
+        return self._scores.rank(name + b"\0" if or_equal else name)
+
+    def members_between(self, start: int, stop: int) -> list[bytes]:
+        return self._scores.names_between(start, stop)
+
+    def iter_slice(self, start: int, stop: int) -> Iterator[ScoredMember]:
+        for name in self._scores.iter_names_between(start, stop):
+            score = self.score(name)
+            assert score is not None
+            yield name, score
+
+    def delete(self, start: int, stop: int) -> None:
+        if stop - start == len(self):
+            super().delete(start, stop)
+        else:
+            self.remove_all(self.members_between(start, stop))
+
+
 def open_sorted_set(keys: Keyspace, key: bytes) -> SortedSet:
     """The sorted set that a key holds; an empty one if there is no such key. Raises WrongTypeError."""
     return keys.open(key, SORTED_SET, _from_parts)

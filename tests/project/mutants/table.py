@@ -193,6 +193,14 @@ MUTANTS: Final = (
     ),
     # ---- Nothing is misread ----
     Mutant(
+        "bylex-in-score-order",
+        "ZREMRANGEBYLEX removes members outside its range",
+        "kvstore/data/zset/range_commands.py",
+        "SortedByName(members) if may_reorder and",
+        "SortedByName(members) if False and",
+        "tests/kvstore/data/test_ranges_by_name.py::test_ranges_by_name_have_exactly_the_names_within_them",
+    ),
+    Mutant(
         "http-method-executed",
         "the first line of an HTTP request is executed as a command",
         "kvstore/commands/request_parser.py",
