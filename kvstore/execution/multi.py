@@ -125,7 +125,10 @@ class TransactionHandler:
             is_for_exec = has_no_database or admission.has_wrong_arguments(item)
             refusal = None if is_for_exec else spec
         else:
+            assert not isinstance(item, KVError)
             refusal = self._check_queueable(spec)
+            if refusal is None and not queue.is_aborted:
+                refusal = queue.code_changes.check(spec, item)
         if refusal is None:
             assert not isinstance(item, KVError)
             try:

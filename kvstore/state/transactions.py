@@ -24,9 +24,11 @@ This module does no I/O. ``kvstore/execution/multi.py`` proposes an EXEC, and
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from hashlib import sha1
 from itertools import chain
 from typing import Final, NamedTuple
 
+from kvstore.commands.registry import has_write_subcommand
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.command_spec import CommandSpec
@@ -84,6 +86,43 @@ class QueuedCommand(NamedTuple):
         return self.envelope, self.argv
 
 
+class CodeChanges:
+    """The changes of functions and scripts that a transaction has queued so far.
+
+    EXEC runs FCALL and EVALSHA first, and commands such as FUNCTION LOAD after them. A call that is
+    queued after such a change would therefore run the code from before it, and is refused.
+    """
+
+    def __init__(self) -> None:
+        self._changes_functions = False
+        # The SHA-1 of each script that was sent after the last SCRIPT FLUSH; None without a flush.
+        self._since_flush: set[bytes] | None = None
+
+    def check(self, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
+        """Record a command that is about to be queued. Returns an error if it must be refused."""
+        if "script" not in spec.flags and not spec.subcommands:
+            return None
+        match spec.name:
+            case "FUNCTION":
+                self._changes_functions |= has_write_subcommand(spec, argv)
+            case "FCALL" | "FCALL_RO" if self._changes_functions:
+                return BadRequestError(
+                    f"{spec.name} can't follow a change of the functions in the same transaction: "
+                    "send the FUNCTION command before MULTI"
+                )
+            case "SCRIPT" if argv[1].upper() == b"FLUSH":
+                self._since_flush = set()
+            case "SCRIPT" | "EVAL" | "EVAL_RO" if self._since_flush is not None:
+                code = argv[-1] if spec.name == "SCRIPT" else argv[1]
+                self._since_flush.add(sha1(code, usedforsecurity=False).hexdigest().encode())
+            case "EVALSHA" | "EVALSHA_RO" if self._since_flush is not None:
+                if argv[1].lower() not in self._since_flush:
+                    return BadRequestError(
+                        f"{spec.name} names a script that this transaction has flushed: use EVAL"
+                    )
+        return None
+
+
 class CommandQueue:
     """The commands that a client has queued since MULTI."""
 
@@ -96,6 +135,7 @@ class CommandQueue:
         self._database = database  # the database in which the next queued command will run
         self._check = check
         self.size_bytes = 0
+        self.code_changes = CodeChanges()
 
     def abort(self) -> None:
         """Make EXEC fail, and free the queued commands."""

@@ -193,6 +193,14 @@ MUTANTS: Final = (
     ),
     # ---- Nothing is misread ----
     Mutant(
+        "fcall-runs-replaced-function",
+        "a transaction calls the function that it has just replaced",
+        "kvstore/state/transactions.py",
+        "self._changes_functions |= has_write_subcommand(spec, argv)",
+        "pass",
+        "tests/kvstore/execution/test_code_changes.py::test_transaction_that_would_call_outdated_code_is_aborted",
+    ),
+    Mutant(
         "bylex-in-score-order",
         "ZREMRANGEBYLEX removes members outside its range",
         "kvstore/data/zset/range_commands.py",
