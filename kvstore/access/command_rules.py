@@ -10,6 +10,9 @@ they apply if a later version adds the command.
 
 Rule 3: rules about modules are accepted and dropped, since this server never loads a module.
 
+Rule 4: a rule that denies a command of Redis also denies our own command for the same thing, so
+``-del`` denies DELETE. A rule that allows a command allows only that one.
+
 This module does no I/O. ``kvstore/access/users.py`` handles the other kinds of ACL rules.
 """
 
@@ -90,6 +93,14 @@ def _build_rule_target_table() -> dict[str, frozenset[str]]:
 # commands and subcommands that it covers. Names like ``select|0``, which match an argument, are not
 # listed.
 _COVERED: Final[Mapping[str, frozenset[str]]] = _build_rule_target_table()
+# Our own commands that can do what a command of Redis does, by the name of that command (rule 4).
+_OWN_EQUIVALENTS: Final = {
+    "del": "delete",
+    "get": "gets",
+    "set": "cas",
+    "sync": "backup",
+    "psync": "backup",
+}
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
 # An older node would ignore an ACL rule that names a command or category unknown to it, and any
 # selector with that rule. So each name here may be used only from the given cluster level (feature
@@ -151,13 +162,18 @@ def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:
             effective.append(rule)
             decided |= _commands_of_rule_target(rule[1:])
     kept, allowed = [first], commands_allowed_by([first])
+    # Versions before 0.15.0 lack rule 4, and read the same stored rules. A denial must be kept as
+    # long as they need it, as ``-delete`` after ``-del``.
+    allowed_by_older = allowed.copy()
     for rule in reversed(effective):
         if rule[0] == "+" and not _includes_rule_target(allowed, rule[1:]):
             kept.append(rule)
             allowed |= _commands_of_rule_target(rule[1:])
-        elif rule[0] == "-" and not allowed.isdisjoint(_commands_of_rule_target(rule[1:])):
+            allowed_by_older |= _commands_of_rule_target(rule[1:])
+        elif rule[0] == "-" and not allowed_by_older.isdisjoint(_commands_denied_by(rule[1:])):
             kept.append(rule)
-            allowed -= _commands_of_rule_target(rule[1:])
+            allowed -= _commands_denied_by(rule[1:])
+            allowed_by_older -= _commands_of_rule_target(rule[1:])
     return tuple(kept)
 
 
@@ -172,7 +188,7 @@ def commands_allowed_by(rules: Iterable[str]) -> set[str]:
         if rule[0] == "+":
             allowed |= _commands_of_rule_target(rule[1:])
         else:
-            allowed -= _commands_of_rule_target(rule[1:])
+            allowed -= _commands_denied_by(rule[1:])
     return allowed
 
 
@@ -188,6 +204,11 @@ def is_allowed(allowed: set[str], spec: CommandSpec, first_argument: bytes) -> b
 
 def _commands_of_rule_target(target: str) -> frozenset[str]:
     return _COVERED.get(target) or frozenset((target,))
+
+
+def _commands_denied_by(target: str) -> frozenset[str]:
+    named, own = _commands_of_rule_target(target), _OWN_EQUIVALENTS.get(target)
+    return named if own is None else named | _COVERED[own]
 
 
 def _includes_rule_target(names: set[str], target: str) -> bool:

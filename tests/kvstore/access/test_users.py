@@ -421,3 +421,22 @@ def test_user_sees_a_key_in_reports_only_if_allowed_to_read_its_value(rules: str
     assert {spec for spec in users if users[spec].can_read_all_keys} == (
         reading if "*" in rules else set()
     )
+
+
+@pytest.mark.parametrize(
+    ("theirs", "request_"),
+    [("del", "DELETE k"), ("get", "GETS k"), ("set", "CAS k 0 v"), ("psync", "BACKUP")],
+)
+def test_denying_a_command_of_redis_denies_our_own_equivalent(theirs: str, request_: str) -> None:
+    ours = request_.split(maxsplit=1)[0].lower()
+
+    def allows(rules: str) -> bool:
+        return denial(user(f"~* {rules}"), request_) is None
+
+    assert not allows(f"+@all -{theirs}")
+    assert not allows(f"+{theirs}")
+    assert allows(f"+{ours}")
+    assert allows(f"+@all -{theirs} +{ours}")
+    assert allows(f"+@all -{theirs} +{theirs}")
+    # An older node needs both denials.
+    assert user(f"+@all -{theirs} -{ours}").command_rules == ("+@all", f"-{theirs}", f"-{ours}")

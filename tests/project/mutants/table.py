@@ -193,6 +193,14 @@ MUTANTS: Final = (
     ),
     # ---- Nothing is misread ----
     Mutant(
+        "delete-ignores-rule-for-del",
+        "a user with -del may still send DELETE",
+        "kvstore/access/command_rules.py",
+        "return named if own is None else named | _COVERED[own]",
+        "return named",
+        "tests/kvstore/access/test_users.py::test_denying_a_command_of_redis_denies_our_own_equivalent",
+    ),
+    Mutant(
         "fcall-runs-replaced-function",
         "a transaction calls the function that it has just replaced",
         "kvstore/state/transactions.py",
