@@ -492,7 +492,7 @@ class Client:
             f"multi={-1 if queue is None else len(queue.commands)} qbuf={received_bytes} qbuf-free=0 "
             f"argv-mem={sum(map(len, request))} multi-mem={queued_bytes} rbs=0 rbp=0 obl=0 "
             f"oll={pushes} omem={pushes_bytes} tot-mem={received_bytes + queued_bytes + pushes_bytes} "
-            f"events=r cmd={self.last_request.command.lower() or 'NULL'} "
+            f"events={'rw' if pushes else 'r'} cmd={self.last_request.command.lower() or 'NULL'} "
             f"user={'' if self.user is None else self.user.name} "
             f"redir={cache.mode.redirect if cache else -1} resp={self.protocol}"
         )

@@ -125,7 +125,9 @@ def _read(
     request.client.flow.read_s = READ_COST_FACTOR * took_s / (len(results) or 1)
     if is_timed_as_one:
         argv = (request.argvs if type(request) is Watch else commands)[0]
-        machine.slow_log.command_times.totals_s[argv[0]] += took_s
+        times = machine.slow_log.command_times
+        times.totals_s[argv[0]] += took_s
+        times.counts[argv[0]] += len(results)
         if len(commands) == 1:
             _log_if_slow(request, argv, took_s)
     return is_done
@@ -172,6 +174,8 @@ def _bulk_lookup(
     slow_log.command_times.totals_s[b"GET"] += slow_log.clock.now_s() - began_s
     if values is None and len(gets) == 1:
         return gets
+    if values is not None:
+        slow_log.command_times.counts[b"GET"] += len(names)
     remaining, begin = [], 0
     for request in gets:
         end = begin + request.size
@@ -186,7 +190,7 @@ def _bulk_lookup(
 def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) -> Iterator[Argv]:
     """Yield a request's commands until ``until_s``, timing each for the slow log."""
     service = request.client.service
-    clock, totals_s = service.clock, service.machine.slow_log.command_times.totals_s
+    clock, times = service.clock, service.machine.slow_log.command_times
     now_s = clock.now_s()
     for argv in commands:
         began_s = now_s
@@ -196,7 +200,8 @@ def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) 
         # it does after a large reply.
         finally:
             now_s = clock.now_s()
-            totals_s[argv[0]] += now_s - began_s
+            times.totals_s[argv[0]] += now_s - began_s
+            times.counts[argv[0]] += 1
             _log_if_slow(request, argv, now_s - began_s)
         if now_s > until_s:
             return

@@ -99,12 +99,13 @@ class _EntryInProgress:
         for result in self._steps:
             self.results.append(result)
             before_s, now_s = now_s, clock.now_s()
-            times.update_mean(local.applied_command[0], now_s - before_s)
-            if times.counts_applied:
-                times.totals_s[local.applied_command[0]] += now_s - before_s
+            name, took_s = local.applied_command[0], now_s - before_s
+            times.update_mean(name, took_s)
+            times.applied_s[name] += took_s
+            times.counts[name] += 1
             if now_s >= next_check_s:
-                if now_s - before_s >= slow_s:
-                    slow_log.record(now_s - before_s, [local.applied_command], index=self._index)
+                if took_s >= slow_s:
+                    slow_log.record(took_s, [local.applied_command], index=self._index)
                 if now_s > until_s:
                     return False
                 next_check_s = min(until_s, now_s + slow_s)
@@ -189,8 +190,9 @@ class StoreMachine(StateMachine):
                 if results := self.store.apply_fast_path_sets(index, data):
                     applied.append(results)
                     busy_s = self.clock.now_s() - began_s
-                    if (times := self.slow_log.command_times).counts_applied:
-                        times.totals_s[b"SET"] += busy_s
+                    times = self.slow_log.command_times
+                    times.applied_s[b"SET"] += busy_s
+                    times.counts[b"SET"] += len(results)
                     if busy_s >= self.slow_log.slower_than_s * len(results):
                         self.slow_log.record(busy_s, commands_in(data), index=index)
                     continue

@@ -137,6 +137,7 @@ def _set_failed_error(name: str, reason: str) -> BadRequestError:
 def _reset_local_stats(service: Service, args: Argv) -> Sequence[bytes]:
     """Reset the same statistics as Redis. LATENCY and SLOWLOG keep their entries."""
     replicas = service.redis_replicas
+    service.machine.slow_log.command_times.reset()
     service.statistics.reset()
     service.rdb_saver.count = 0
     replicas.full_count = replicas.partial_count = replicas.partial_error_count = 0

@@ -14,9 +14,9 @@ Replication: ``slave0`` and so on are the other members of the cluster, and thei
 log indexes. ``attached_replica0`` and so on are real Redis servers that replicate from this node.
 Their offsets, like ``repl_backlog_*``, count bytes.
 
-Commandstats and Latencystats: time is measured for three groups of commands (reads, writes and
-scripts), not for each command. So GET, for example, reports the mean time of all reads. Percentiles
-exist only for reads and for writes as a whole.
+Commandstats: a node counts the calls of its own clients, but applies the writes of all clients. So
+``usec_per_call`` is the mean of all executions that this node has timed, and ``usec`` is that mean
+times ``calls``. Latencystats is empty, because no percentiles are kept for single commands.
 """
 
 from __future__ import annotations
@@ -51,31 +51,20 @@ from kvstore.service.service import Service
 from kvstore.state.function_libraries import decode_libraries
 from kvstore.state.memory_budget import physical_memory_bytes
 from kvstore.state.system_keys import LIBRARIES
-from kvstore.statistics.stats import quantile_us
 from kvstore.version import PROGRAM, REDIS_VERSION
 from raft.core.membership import Member
 from raft.status import MemberStatus, NodeStatus
-from raft.util.histogram import LatencyHistogram
 from raft.util.libc import IS_LINUX
-
-# The defaults of Redis' latency-tracking-info-percentiles, in thousandths.
-_PERCENTILES: Final = {"p50": 500, "p99": 990, "p99.9": 999}
 
 
 def command_stats(service: Service) -> Mapping[str, object]:
-    """Return the Commandstats section of INFO.
-
-    It has a line for each command that was used, one line for all reads, and one for all writes.
-    """
+    """Return the Commandstats section of INFO, with a line for each command that was used."""
+    service.collect_command_times()
+    times = service.machine.slow_log.command_times
     statistics = service.statistics
     errors: Counter[str] = Counter()
     for (name, _), count in list(statistics.error_counts.items()):
         errors[name] += count
-    timers: dict[str, LatencyHistogram] = {
-        "read": statistics.reads,
-        "write": statistics.writes,
-        "script": statistics.scripts,
-    }
     fields: dict[str, object] = {}
     done = statistics.command_counts.copy()
     for name in sorted(done.keys() | errors.keys()):
@@ -85,33 +74,19 @@ def command_stats(service: Service) -> Mapping[str, object]:
         rejected = statistics.rejected_counts[name]
         failed = errors[name] - rejected
         calls = done[name] + failed
-        usec = 1e6 * statistics.busy_s.get(name, 0.0)
-        for flag, timer in timers.items():
-            if flag in spec.flags:
-                usec = 1e6 * calls * timer.total_s / max(sum(timer.counts), 1)
+        # A subcommand on keys, such as XINFO STREAM, is timed under the name of its command.
+        is_timed_in_store = spec.is_for_store and (
+            name == spec.name or name not in statistics.busy_s
+        )
+        if is_timed_in_store:
+            usec = 1e6 * calls * times.overall_mean_s(spec.name)
+        else:
+            usec = 1e6 * statistics.busy_s.get(name, 0.0)
         fields[f"cmdstat_{name.lower()}"] = (
-            f"{_format_timing(calls, usec)},rejected_calls={rejected},failed_calls={failed}"
+            f"calls={calls},usec={int(usec)},usec_per_call={usec / max(calls, 1):.2f},"
+            f"rejected_calls={rejected},failed_calls={failed}"
         )
-    for name in ("read", "write"):
-        timer = timers[name]
-        fields[f"cmdstat_{name}"] = _format_timing(sum(timer.counts), 1e6 * timer.total_s)
     return fields
-
-
-def _format_timing(calls: int, usec: float) -> str:
-    return f"calls={calls},usec={int(usec)},usec_per_call={usec / max(calls, 1):.2f}"
-
-
-def latency_stats(service: Service) -> Mapping[str, object]:
-    """Return the Latencystats section: percentiles in microseconds."""
-    timers = {"read": service.statistics.reads, "write": service.statistics.writes}
-    return {
-        f"latency_percentiles_usec_{kind}": ",".join(
-            f"{name}={quantile_us(timer.counts, share):.3f}" for name, share in _PERCENTILES.items()
-        )
-        for kind, timer in timers.items()
-        if any(timer.counts)
-    }
 
 
 def error_stats(service: Service) -> Mapping[str, object]:
@@ -219,9 +194,6 @@ def memory_section(service: Service) -> Mapping[str, object]:
     used_bytes, data_bytes = service.memory.used_bytes, service.store.memory_bytes
     peak_bytes = max(service.statistics.memory_peak_bytes, used_bytes)
     resident = resident_bytes()
-    # ``used_bytes`` is the data plus a fixed allowance for the process. Report that allowance as
-    # both ``used_memory_overhead`` and ``used_memory_startup``.
-    beside_bytes = used_bytes - data_bytes
     stream = service.redis_replicas.stream
     backlog_bytes = 0 if stream is None else stream.backlog_bytes
     return {
@@ -229,25 +201,20 @@ def memory_section(service: Service) -> Mapping[str, object]:
         **_size_fields("used_memory_rss", resident),
         **_size_fields("used_memory_peak", peak_bytes),
         "used_memory_peak_perc": f"{100 * used_bytes / max(peak_bytes, 1):.2f}%",
-        "used_memory_overhead": beside_bytes,
-        "used_memory_startup": beside_bytes,
+        "used_memory_overhead": used_bytes - data_bytes,
         "used_memory_dataset": data_bytes,
-        "used_memory_dataset_perc": f"{100 if data_bytes else 0:.2f}%",
         **_size_fields("total_system_memory", _TOTAL_BYTES),
         **_size_fields("maxmemory", service.settings.memory_bytes_max),
         "maxmemory_policy": service.settings.memory_policy,
         **_script_memory_fields(service),
         "mem_fragmentation_ratio": f"{resident / max(used_bytes, 1):.2f}",
         "mem_fragmentation_bytes": resident - used_bytes,
-        "mem_not_counted_for_evict": 0,
         "mem_replication_backlog": backlog_bytes,
         # Replicas read from the shared backlog, and have no buffers of their own.
         "mem_total_replication_buffers": backlog_bytes,
         "mem_clients_slaves": 0,
         "mem_cluster_links": 0,
         "active_defrag_running": int(service.defragmenter.is_running),
-        "lazyfree_pending_objects": 0,
-        "lazyfreed_objects": 0,
     }
 
 
@@ -294,7 +261,6 @@ def memory_stats(service: Service) -> dict[bytes, Reply]:
         b"dataset.bytes": store.memory_bytes,
         b"dataset.percentage": Double(100 * store.memory_bytes / max(total_bytes, 1)),
         b"peak.percentage": Double(100 * total_bytes / max(peak_bytes, 1)),
-        b"allocator.resident": resident_bytes(),
     }
 
 
@@ -359,7 +325,7 @@ def _server_section(service: Service) -> Section:
         "kvstore_version": PROGRAM.version,
         "redis_mode": "standalone",
         "os": _SYSTEM,
-        "arch_bits": 64,
+        "arch_bits": sys.maxsize.bit_length() + 1,
         "multiplexing_api": "epoll" if IS_LINUX else "poll",
         "process_id": os.getpid(),
         "run_id": _RUN_ID,
@@ -424,8 +390,6 @@ def _persistence_section(service: Service, status: NodeStatus) -> Section:
         "rdb_current_bgsave_time_sec": saves.current_save_duration_s,
         "rdb_saves": saves.count,
         "rdb_last_cow_size": 0,
-        "rdb_last_load_keys_expired": 0,
-        "rdb_last_load_keys_loaded": 0,
         "aof_enabled": int(not service.settings.in_memory),
         "aof_rewrite_in_progress": 0,
         "aof_rewrite_scheduled": 0,
@@ -486,13 +450,9 @@ def _stats_section(service: Service) -> Section:
     }
 
 
-# Counters that are always 0, because this server has no forks, no I/O threads, no statistics of
-# defragmentation, and so on.
+# Counters that are always 0, because this server has no forks, no I/O threads, and so on.
 _ALWAYS_ZERO: Final = (
     *("latest_fork_usec", "total_forks", "migrate_cached_sockets", "slave_expires_tracked_keys"),
-    *("active_defrag_hits", "active_defrag_misses"),
-    *("active_defrag_key_hits", "active_defrag_key_misses"),
-    *("total_active_defrag_time", "current_active_defrag_time"),
     *("unexpected_error_replies", "io_threaded_reads_processed", "io_threaded_writes_processed"),
     *("reply_buffer_shrinks", "reply_buffer_expands"),
 )
@@ -558,7 +518,7 @@ _SECTIONS: Final[Mapping[str, Callable[[_Node], Section]]] = {
     "Modules": lambda node: {},
     "Commandstats": lambda node: command_stats(node.service),
     "Errorstats": lambda node: error_stats(node.service),
-    "Latencystats": lambda node: latency_stats(node.service),
+    "Latencystats": lambda node: {},
     "Raft": lambda node: _raft_section(node.service, node.status),
     "Cluster": lambda node: {"cluster_enabled": 0},
     "Keyspace": lambda node: _keyspace_section(node.service),

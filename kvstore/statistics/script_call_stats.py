@@ -62,7 +62,6 @@ class ScriptStats:
         ``write_index`` is the log index of the scripts' writes, or 0 if they wrote nothing.
         """
         statistics, now_s = self._statistics, self._machine.clock.now_s()
-        statistics.scripts.record(now_s - began_s, count)
         (statistics.writes if write_index else statistics.reads).record(now_s - began_s, count)
         if write_index:
             statistics.recent.trace_writes(count, write_index, began_s, now_s)

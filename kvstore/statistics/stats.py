@@ -236,7 +236,6 @@ class Statistics:
         self.recent = RecentActivity(node, self.command_counts, self.busy_s, self._errors_by_kind)
         self.reads = LatencyTracker()
         self.writes = LatencyTracker()
-        self.scripts = LatencyHistogram()  # The latency of scripts, including all waiting.
         self.history = SampleHistory(self.reads, self.writes, node.loop)
         self.memory_peak_bytes = 0
         self.memory_excess = OverLimitTimer(clock)
@@ -253,7 +252,7 @@ class Statistics:
         self.propagated_errors.clear()
         for rate in (self.commands_rate, self.received_rate, self.sent_rate):
             rate.reset()
-        for figure in (self.traffic, self.memory_excess, self.reads, self.writes, self.scripts):
+        for figure in (self.traffic, self.memory_excess, self.reads, self.writes):
             figure.reset()
         self.recent.reset()
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+import threading
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
 
@@ -21,15 +22,22 @@ MEAN_AGE_S: Final = 1.0
 class CommandTimes:
     """The execution time of each command, by ``argv[0]``, as it is measured for the slow log.
 
-    Callers add to ``totals_s`` directly, which is cheaper than a method call. There is no lock,
-    because an occasional lost addition is harmless.
+    Callers add to ``totals_s`` and ``counts`` directly, which is cheaper than a method call. They
+    take no lock, because an occasional lost addition is harmless.
     """
 
     def __init__(self) -> None:
         self.totals_s: defaultdict[bytes, float] = defaultdict(float)
-        # Whether the times of applied log entries go into ``totals_s``. Every node applies the same
-        # commands, so only the primary counts them.
+        self.applied_s: defaultdict[bytes, float] = defaultdict(float)  # for commands in the log
+        # How many executions ``totals_s`` and ``applied_s`` cover together.
+        self.counts: defaultdict[bytes, int] = defaultdict(int)
+        # Whether ``take`` returns the times in ``applied_s``. Every node applies the same commands,
+        # so only the primary counts them as its load.
         self.counts_applied = True
+        # All times and counts that ``take`` has collected since the last reset, by command name.
+        self._taken_s: defaultdict[str, float] = defaultdict(float)
+        self._taken_counts = Counter[str]()
+        self._lock = threading.Lock()  # guards those two, and lets one thread take at a time
         # The moving average of the execution time, for each write command and script. Secondaries
         # update it too.
         self.means_s: dict[bytes, float] = {}
@@ -60,6 +68,30 @@ class CommandTimes:
 
         EXEC is left out, because its commands have their own times.
         """
-        totals_s, self.totals_s = self.totals_s, defaultdict(float)
-        times = [*totals_s.items()]  # copy, because another thread may still add to the dict
+        with self._lock:
+            # Copy each dict, because another thread may still add to it.
+            own, self.totals_s = self.totals_s.copy(), defaultdict(float)
+            applied, self.applied_s = self.applied_s.copy(), defaultdict(float)
+            counts, self.counts = self.counts.copy(), defaultdict(int)
+            for name, took_s in (*own.items(), *applied.items()):
+                self._taken_s[command_name(name)] += took_s
+            for name, count in counts.items():
+                self._taken_counts[command_name(name)] += count
+        times = [*own.items(), *(applied.items() if self.counts_applied else ())]
         return ((command_name(name), took_s) for name, took_s in times if name != b"EXEC")
+
+    def overall_mean_s(self, name: str) -> float:
+        """Return the mean time of a command's executions between the last reset and ``take``.
+
+        Returns 0 if this node has timed none.
+        """
+        with self._lock:
+            count = self._taken_counts[name]
+            return self._taken_s[name] / count if count else 0.0
+
+    def reset(self) -> None:
+        """Forget the times that were measured so far, except for the moving averages."""
+        self.take()
+        with self._lock:
+            self._taken_s.clear()
+            self._taken_counts.clear()

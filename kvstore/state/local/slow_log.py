@@ -167,12 +167,10 @@ class SlowLog:
         ``times_s`` holds the start time, followed by the time at which each command ended.
         """
         times = self.command_times
-        is_counted = times.counts_applied or not index
-        if not is_counted and times_s[-1] - times_s[0] < self.slower_than_s:
-            return
+        totals_s, counts = times.applied_s if index else times.totals_s, times.counts
         for (_, argv), took_s in zip(writes, map(sub, times_s[1:], times_s), strict=True):
-            if is_counted:
-                times.totals_s[argv[0]] += took_s
+            totals_s[argv[0]] += took_s
+            counts[argv[0]] += 1
             if took_s >= self.slower_than_s:
                 self.record(took_s, [argv], index=index)
 

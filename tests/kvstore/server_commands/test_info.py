@@ -149,16 +149,31 @@ def test_commandstats_has_a_line_per_known_subcommand(
     assert not any("no:such" in name for name in rows)
 
 
-def test_latencystats_shows_rare_slow_reads_only_in_the_top_percentile(
-    server: TCPServer, client: redis.Redis
+@pytest.mark.parametrize("is_primary", [True, False])
+def test_commandstats_shows_the_mean_time_of_each_command_itself(
+    server: TCPServer, client: redis.Redis, is_primary: bool
 ) -> None:
-    """The reported percentiles are the upper bounds of buckets that double in size."""
-    server.service.statistics.reads.reset()
-    server.service.statistics.reads.record(100e-6, 990)
-    server.service.statistics.reads.record(0.1, 10)
+    """The node's clock stands still, so only the times that the test adds are measured."""
+    service = server.service
+    client.delete("a")
+    client.incr("b")
+    client.get("b")
+    service.statistics.writes.record(16.0)
+    times = service.machine.slow_log.command_times
+    times.counts_applied = is_primary
+    times.applied_s[b"del"] += 0.5
+    times.counts[b"del"] += 1  # a call from a client of another node
+    times.totals_s[b"GET"] += 0.125
+    times.take()
 
-    row = client.info("latencystats")["latency_percentiles_usec_read"]
-    assert row == {"p50": 128, "p99": 128, "p99.9": 131072}
+    rows = client.info("commandstats")
+
+    means = [rows[f"cmdstat_{name}"]["usec_per_call"] for name in ("del", "incrby", "get")]
+    assert means == [250_000, 0, 125_000]
+    assert (rows["cmdstat_del"]["calls"], rows["cmdstat_del"]["usec"]) == (1, 250_000)
+    client.config_resetstat()
+    client.delete("a")
+    assert client.info("commandstats")["cmdstat_del"]["usec"] == 0
 
 
 @pytest.mark.slow

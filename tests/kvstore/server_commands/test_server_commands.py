@@ -133,7 +133,7 @@ def test_config_resetstat_resets_all_stats_that_redis_does(
     server: TCPServer,
 ) -> None:
     service = server.service
-    for timer in (service.statistics.reads, service.statistics.writes, service.statistics.scripts):
+    for timer in (service.statistics.reads, service.statistics.writes):
         timer.record(1.0, 100)
     service.redis_replicas.full_count = service.redis_replicas.partial_count = 7
     service.redis_replicas.partial_error_count = 7
@@ -145,10 +145,9 @@ def test_config_resetstat_resets_all_stats_that_redis_does(
         client.get("a")
         commands, stats = client.info("commandstats"), client.info("stats")
 
-        assert commands["cmdstat_write"]["calls"] == commands["cmdstat_read"]["calls"] == 1
-        assert max(row["usec_per_call"] for row in commands.values()) < 900_000
+        assert commands["cmdstat_set"]["calls"] == commands["cmdstat_get"]["calls"] == 1
+        assert sum(service.statistics.writes.counts) == sum(service.statistics.reads.counts) == 1
         assert {stats[name] for name in stats if name.startswith("sync_")} == {0}
-        assert sum(service.statistics.scripts.counts) == 0
         assert service.statistics.commands_rate.per_second == 0
 
 

@@ -193,6 +193,14 @@ MUTANTS: Final = (
     ),
     # ---- Nothing is misread ----
     Mutant(
+        "cmdstat-mean-of-all-writes",
+        "INFO shows the mean latency of all writes as the time of one command",
+        "kvstore/server_commands/info.py",
+        "times.overall_mean_s(spec.name)",
+        "statistics.writes.total_s",
+        "tests/kvstore/server_commands/test_info.py::test_commandstats_shows_the_mean_time_of_each_command_itself",
+    ),
+    Mutant(
         "delete-ignores-rule-for-del",
         "a user with -del may still send DELETE",
         "kvstore/access/command_rules.py",
