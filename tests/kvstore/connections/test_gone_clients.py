@@ -72,6 +72,30 @@ def test_blocked_client_pops_nothing_while_its_machine_is_unreachable(way, pause
     assert closes() == []
 
 
+@EITHER_WAY
+@simulated
+def test_idle_timeout_spares_a_worker_whose_job_is_in_transit(way) -> None:
+    node, address, _ = serve(way)
+    assert node.call("CONFIG", "SET", "timeout", 2) == "OK"
+    machine, heard = add_machine("cut off"), []
+
+    def work() -> None:
+        worker = Connection(address, timeout_s=None)
+        heard.append(worker.call("BLPOP", "q", 0))
+        heard.append(worker.sock.recv(1))
+
+    Program(machine, "worker", work)
+    time.sleep(0.5)
+
+    with network.cut((machine, None)):
+        node.call("RPUSH", "q", "job")
+        time.sleep(20)
+
+    eventually(lambda: len(heard) == 2, "it gets the job, and is closed as idle", 30)
+    assert heard == [[b"q", b"job"], b""]
+    assert node.call("LLEN", "q") == 0
+
+
 @simulated
 def test_blocked_client_on_a_dead_host_is_disconnected_after_two_keepalive_periods() -> None:
     node, address, _ = serve("node")

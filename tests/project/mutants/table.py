@@ -429,6 +429,14 @@ MUTANTS: Final = (
         "only_in_term=0",
         "tests/kvstore/scripts/test_forwarded.py::test_forwarded_script_can_write_only_in_the_term_in_which_it_ran",
     ),
+    Mutant(
+        "pop-in-transit-counts-as-idle",
+        "the setting timeout resets a worker whose job is on its way",
+        "kvstore/connections/client_timeouts.py",
+        " or client.unacked_pops.has_reply_in_transit:",
+        ":",
+        "tests/kvstore/connections/test_gone_clients.py::test_idle_timeout_spares_a_worker_whose_job_is_in_transit",
+    ),
     # ---- The proxy ----
     Mutant(
         "resent-without-resume",
