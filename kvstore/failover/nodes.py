@@ -99,6 +99,9 @@ class KnownCluster:
         # execute late. Maps session id to batch number. An entry is removed once we have cancelled
         # the write (ONCE FENCE).
         self.abandoned: dict[int, int] = {}
+        # Called for each cancelled batch, with its session id and the number of its first requests
+        # that may have been executed before.
+        self.on_fenced: Callable[[int, float], None] = lambda *_: None
         # The most writes that one ONCE FENCE cancels. It shrinks if a node refuses that many.
         self.fence_writes_max = SESSION_BATCH_REQUESTS_MAX
         self._handshakes: dict[tuple[int, int], Handshakes] = {}

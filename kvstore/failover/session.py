@@ -21,13 +21,14 @@ FENCE cancels abandoned writes. This process sends it before its next read or wr
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Any, Final
 
 from kvstore.failover.clock import now_ns, now_s
@@ -80,9 +81,12 @@ _BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019
 # names are in upper case, so they can't collide.
 ACK: Final = b"once ack"
 FENCE: Final = b"once fence"
+REFUSED: Final = (
+    b"refused"  # the name of a request that ``Session.screen`` has put in a write's place
+)
 _MAY_END_BATCH: Final = BLOCKING | {ACK}
 _WAITS: Final = (ACK, FENCE, b"WAIT", b"WAITAOF")
-_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE, b"SCRIPT"}
+_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE, REFUSED, b"SCRIPT"}
 
 UNCONFIRMED_POP: Final = "handed out a popped element that no node has confirmed: it may come twice"
 
@@ -141,6 +145,9 @@ class Session:
         # The Lua scripts that the application has sent. They outlive ``close``, because a pool
         # reconnects silently, and the application expects its scripts to stay cached.
         self.scripts = SentScripts()
+        # If set, this sees each batch that may write before it is first sent. It may replace
+        # requests, and returns whether it has.
+        self.screen: Callable[[ConnectionState, deque[Request]], bool] | None = None
         self._clear()
 
     def _clear(self) -> None:
@@ -178,10 +185,7 @@ class Session:
         """
         popped, self._popped = self._popped, None
         is_own = self._pid == os.getpid()
-        # Record an unanswered write, so that it is cancelled later. ``_id`` or ``_number`` may be 0
-        # if an exception interrupted ``next_batch`` or an earlier ``close``. The write was then
-        # either never sent, or is recorded already.
-        if is_own and self._id and self._number and self.has_write_in_flight:
+        if is_own and self.unfenced_id is not None:
             self._cluster.abandoned[self._id] = self._number
         elif is_own and self._id and not (popped or self.in_flight):
             self._cluster.idle_sessions.append(self._leave())
@@ -252,6 +256,13 @@ class Session:
     @property
     def has_write_in_flight(self) -> bool:
         return self._has_header and any(map(is_lasting_write, self.in_flight))
+
+    @property
+    def unfenced_id(self) -> int | None:
+        """The session's id, if a close would leave a write that must be cancelled. Else None."""
+        # ``_id`` or ``_number`` may be 0 if an exception interrupted ``next_batch`` or an earlier
+        # ``close``. The write was then either never sent, or is recorded already.
+        return self._id if self._id and self._number and self.has_write_in_flight else None
 
     @property
     def answered_batch_count(self) -> int:
@@ -358,6 +369,8 @@ class Session:
         self._batch_size, self._attempt = len(pieces), 0
         self.sent_count += bool(pieces)
         self._has_header = may_write and self.is_logged_in
+        if self._has_header and self.screen and self.screen(self.state, self.in_flight):
+            pieces = [data for _, data in self.in_flight]
         if pieces and self.in_flight[-1][0] in BLOCKING:
             pieces[-1] = self._with_rest_of_timeout(self.in_flight[-1])
         if not self._has_header:
@@ -460,8 +473,9 @@ class Session:
                 return PENDING
             self.in_flight.appendleft(fence)
             raise RefusedError(f"an abandoned write could not be fenced: {reply}")
-        for session_id in self._fencing:
+        for session_id, done_count in zip(self._fencing, _parse_done_counts(reply), strict=False):
             self._cluster.abandoned.pop(session_id, None)
+            self._cluster.on_fenced(session_id, done_count)
         self.is_fenced, self._fencing = self._is_last_fence, {}
         if isinstance(reply, Exception) and self.state.transaction:
             raise LinkError("the fence has aborted the transaction, which a new connection reopens")
@@ -588,6 +602,15 @@ def _take_batch(
         if name in _MAY_END_BATCH and (name == ACK or may_block(request)):
             break
     return pieces, may_write
+
+
+def _parse_done_counts(fence_reply: Any) -> Iterator[float]:
+    """Yield, for each fenced batch, how many of its first requests may have been executed.
+
+    The count is infinite where the node has not told it, so the iterator never ends.
+    """
+    counts = [] if isinstance(fence_reply, Exception) else fence_reply.split()[1:]
+    return chain((int(each) if each.isdigit() else math.inf for each in counts), repeat(math.inf))
 
 
 def is_lasting_write(request: Request) -> bool:

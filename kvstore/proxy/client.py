@@ -54,6 +54,7 @@ from kvstore.proxy.pooled_upstream import PooledUpstream
 from kvstore.proxy.pops import Deliveries, requeue, unacknowledged_bytes
 from kvstore.proxy.reply_scanner import encode_error
 from kvstore.proxy.request_scanner import RequestScanner, short_requests
+from kvstore.proxy.sent_writes import SentWrites
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.special_requests import MAY_BE_SPECIAL, SpecialRequests, is_special
 from kvstore.proxy.upstream import Upstream
@@ -137,6 +138,7 @@ class ProxyClient(asyncio.Protocol):
         self.upstream = make_upstream(shared, self, remote_address)
         self._special = SpecialRequests(self._shared, self.upstream)
         self._writer = OrderedWriter(self._shared, self.upstream)
+        self._sent_writes = SentWrites(shared, self.upstream.session, self.upstream.relay)
 
     def _transition(self, event: str) -> None:
         """Change the state as TRANSITIONS says."""
@@ -429,7 +431,10 @@ class ProxyClient(asyncio.Protocol):
         upstream.may_resume = not has_waited
         is_at_node = upstream.is_ready and self._writer.held_s is None
         has_given_up = has_waited and session.awaits_reply and not is_at_node
-        if self._has_unanswered_write() and not (self._is_output_full or self._refusal):
+        self._sent_writes.may_be_resent = is_timeout or (was_seen_waiting and session.awaits_reply)
+        if not self._has_unanswered_write():
+            self._sent_writes.close()
+        elif not (self._is_output_full or self._refusal):
             self._writer.on_left(waited_s)
         if has_given_up or (is_timeout and not session.is_blocked):
             served_s = now_s() - waited_s - self._opened_s
@@ -464,6 +469,8 @@ class ProxyClient(asyncio.Protocol):
         return session.is_popping and session.is_blocked and not self._is_at_eof
 
     def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
+        if self.upstream.session.awaits_reply and not (errors or self._is_at_eof):
+            self._sent_writes.may_be_resent = True
         if not (refusal and (self._input or self._scanner.has_rest)):
             self._finish(errors + refusal * len(self._backlog))
             return
@@ -475,6 +482,7 @@ class ProxyClient(asyncio.Protocol):
     def _close_upstream(self) -> None:
         self._special.close()
         self._writer.close()
+        self._sent_writes.close()
         requeue(self._shared, self.upstream.close())
 
     def _finish(self, last_replies: bytes = b"") -> None:
@@ -541,6 +549,12 @@ class ProxyClient(asyncio.Protocol):
         has_write = exc is not None and self._refusal is None and self._has_unanswered_write()
         if has_write:
             self._writer.on_left(self._waited_s(now_s()))
+        # A reset alone shows no unread reply, because some libraries close every connection so.
+        is_owed = self.upstream.session.awaits_reply or self._is_output_full
+        if not self._is_at_eof and (is_owed or isinstance(exc, BrokenPipeError)):
+            was_seen_waiting = self._waiting_at_bytes == self._received_bytes
+            has_waited = was_seen_waiting or self._waited_s(now_s()) >= PROMPT_S
+            self._sent_writes.may_be_resent = has_waited or has_timed_out(self._socket)
         # A client that has closed right after its requests wants its writes, but not the replies.
         is_fire_and_forget = self._written_at_eof is not None and self.upstream.may_resume
         if self._state is FINISHED:
@@ -692,6 +706,7 @@ class ProxyClient(asyncio.Protocol):
         is_stalled = self._is_output_full and self._stalled_s(time_s) >= PROMPT_S
         if delivered_bytes > self._written_at_eof or is_stalled:
             self._written_at_eof, self.upstream.may_resume = None, True
+            self._sent_writes.may_be_resent = False
             self._writer.on_reading()
 
     def _is_blocked(self) -> bool:

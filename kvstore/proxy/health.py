@@ -36,6 +36,7 @@ METRICS: Final = {
     "kv_proxy_failed_requests_total": "Failed requests that had no effect.",
     "kv_proxy_requeued_pops_total": "Popped elements put back because their client left.",
     "kv_proxy_abandoning_clients_total": "Clients that left before a write was answered.",
+    "kv_proxy_refused_retries_total": "Writes refused as copies of ones that had timed out.",
     "kv_proxy_pooled_connections": "Connections in the pool.",
     "kv_proxy_idle_connections": "Pooled connections that are free.",
     "kv_proxy_waiting_clients": "Clients that wait for a pooled connection.",

@@ -77,7 +77,7 @@ class OrderedWriter:
             self._shared.counters.abandoning_clients += 1
             log.warning(
                 "a client left with a write in flight: if its library has timed out, raise the"
-                " timeout, or it may write twice client=%.80r node_silent_s=%.1f total=%d",
+                " timeout to avoid errors client=%.80r node_silent_s=%.1f total=%d",
                 self._upstream.session.state.label or "unnamed",
                 waited_s,
                 self._shared.counters.abandoning_clients,

@@ -18,9 +18,9 @@ import re
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvstore.failover.commands import BLOCKING_POPS, REPEATABLE, STATEFUL, STREAMING, Request
+from kvstore.failover.commands import BLOCKING_POPS, REPEATABLE, STATEFUL, STREAMING, Request, pack
 from kvstore.failover.errors import ReplyError, is_lost_reply, was_executed
-from kvstore.failover.session import ACK, FENCE, PENDING, Pop, Session
+from kvstore.failover.session import ACK, FENCE, PENDING, REFUSED, Pop, Session
 from kvstore.proxy.reply_scanner import ERROR, NULLS, PUSH, ReplyScanner, decode, encode_error
 from kvstore.proxy.subscriptions import Subscriptions
 
@@ -31,6 +31,14 @@ _DECODED: Final = BLOCKING_POPS | {ACK, FENCE, b"WATCH", b"EXEC"}
 _EXECUTED: Final = encode_error("UNKNOWN the request was executed once, but its reply was lost")
 _UNKNOWN: Final = encode_error("UNKNOWN the request took effect once or not at all")
 _LOST_READ: Final = encode_error("ERR the reply to this read was lost in a failover: send it again")
+_RETRY_REFUSED: Final = encode_error(
+    "UNKNOWN kv-proxy did not execute this write, because it looks like the retry of one that timed"
+    " out and may have taken effect: check the data before you send it again"
+)
+# What the node gets in place of a write or an EXEC that the proxy refuses (``sent_writes.py``).
+# A malformed EXEC discards the transaction, also for a user who may not run DISCARD.
+REFUSED_WRITE: Final[Request] = REFUSED, pack(b"ONCE", b"ID")
+REFUSED_EXEC: Final[Request] = b"EXEC", pack(b"EXEC", b"refused")
 
 # A function that takes a node's reply, and returns the bytes to send to the application instead.
 ReplyEditor = Callable[[bytes], bytes]
@@ -139,7 +147,10 @@ class Relay:
         # connection.
         if not (ends_reply and session.in_flight):
             return frame
-        name = session.in_flight[0][0]
+        request = session.in_flight[0]
+        name = request[0]
+        if request is REFUSED_WRITE or request is REFUSED_EXEC:
+            frame = _RETRY_REFUSED
         if self.hides_client_id and name == b"HELLO":
             frame = _CLIENT_ID.sub(rb"\g<1>0", frame, count=1)
         if frame[0] != ERROR and name not in _DECODED:

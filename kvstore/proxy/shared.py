@@ -15,6 +15,7 @@ from kvstore.failover.errors import AbandonedError, LinkError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
 from kvstore.failover.session import Session
+from kvstore.proxy.abandoned_writes import AbandonedWrites
 from kvstore.proxy.greeting import DEAD_HOST_S
 from kvstore.proxy.node_socket import Connector, NodeSocket
 from kvstore.proxy.pool import Pool
@@ -41,6 +42,7 @@ class Counters:
     failed_requests: int = 0
     requeued_pops: int = 0
     abandoning_clients: int = 0
+    refused_retries: int = 0
 
 
 class NamedUpstream(Protocol):
@@ -90,6 +92,8 @@ class Shared:
         self.listen_queues = ListenQueues(self._listening_sockets, BACKLOG)
         self.prober = TaskProber(self)
         self.barrier = WriteBarrier(self.cluster, self.start_cleanup)
+        self.abandoned_writes = AbandonedWrites()
+        self.cluster.on_fenced = self.abandoned_writes.on_fenced
 
     def _listening_sockets(self) -> Iterator[socket.socket]:
         for server in self.servers:

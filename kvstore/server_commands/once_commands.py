@@ -21,6 +21,9 @@ token of another cluster, as after a restore, WAIT treats the earlier connection
 
 A *ticket* lets a subscriber continue on another node (see ``pubsub_commands.py``).
 
+FENCE answers ``OK``, followed by a word for each batch: how many of its first requests may have been
+executed, or ``?`` if the cluster no longer knows.
+
 NODES returns each address as ``host:port``, this node's first.
 
 PROBE lets a client that is waiting for a reply find out, over a second connection, whether the node
@@ -212,7 +215,7 @@ def _fence(client: Client, argv: Argv) -> Reply:
     """ONCE FENCE: keep the remaining commands of the given request batches from executing.
 
     A proxy sends this for clients that have disconnected, so that their writes can't take effect
-    late.
+    late. It learns from the reply which of them have taken effect already.
     """
     _require_batch_sessions(client)
     pairs = [*zip(argv[2::2], argv[3::2], strict=True)]
@@ -226,7 +229,10 @@ def _fence(client: Client, argv: Argv) -> Reply:
         # That is the purpose of ONCE FENCE, so these errors count as success.
         if isinstance(reply, KVError) and reply.resp_code not in ("EXPIRED", "RESUME"):
             raise reply
-    return OK
+    with client.service.machine.lock:
+        batches = client.service.store.sessions.batches
+        counts = [batches.count_done(int(session), int(batch)) for session, batch in pairs]
+    return SimpleString(" ".join(["OK", *("?" if each is None else str(each) for each in counts)]))
 
 
 @handles("ONCE SCRIPTS")

@@ -262,6 +262,11 @@ class BatchSessions:
     def get(self, session_id: int) -> BatchSession | None:
         return self._sessions.get(session_id)
 
+    def count_done(self, session_id: int, batch: int) -> int | None:
+        """Return how many of a batch's first commands were processed, or None if it is forgotten."""
+        session = self._sessions.get(session_id)
+        return session.done_count if session is not None and session.batch == batch else None
+
     def refusal(self, tag: BatchTag, now_ms: int) -> BatchExpiredError | ResumeError | None:
         """Return an error if executing the command ``tag`` could execute it twice, or else None.
 

@@ -250,12 +250,22 @@ def test_batch_cannot_run_after_the_client_has_cancelled_it(connect, write):
     fence = "ONCE FENCE " + " ".join(f"{each.session} {each.number}" for each in batches)
     fencer = connect("MULTI")
 
-    assert fencer.ask(fence, fence) == ["OK", "OK"]
+    assert fencer.ask(fence, fence) == ["OK 0 0", "OK 0 0"]
 
     assert batches[0].run(connect()) == ["-RESUME"]
     numbers = f"{batches[1].session} {batches[1].number} 999 0 1"
     assert connect().ask(f"ONCE RESUME {numbers}", write) == ["-RESUME"]
     assert Batch(fencer, "GET n", "EXEC").run(fencer) == ["QUEUED", [None]]
+
+
+def test_fence_tells_how_much_of_a_batch_was_executed(connect):
+    wire = connect()
+    batch = Batch(wire, "INCR n", "INCR n", "GET n")
+    batch.run(wire)
+
+    assert connect().ask(f"ONCE FENCE {batch.session} {batch.number} {batch.session} 1") == [
+        "OK 2 ?"
+    ]
 
 
 def test_malformed_request_to_cancel_a_write_is_rejected(connect):

@@ -2849,6 +2849,22 @@ MUTANTS: Final = (
         seed=2,
     ),
     Mutant(
+        "retry-not-refused",
+        "the proxy executes the copy of a write that a library has given up on",
+        "kvstore/proxy/abandoned_writes.py",
+        "if position < done_count",
+        "if position < 0",
+        "tests/kvstore/proxy/test_library_retries.py::test_retry_of_an_executed_write_is_refused_once",
+    ),
+    Mutant(
+        "cancelled-write-refused",
+        "the proxy refuses the copy of a write that the fence has cancelled",
+        "kvstore/proxy/abandoned_writes.py",
+        "if position < done_count",
+        "if True",
+        "tests/kvstore/proxy/test_library_retries.py::test_retry_of_a_write_that_never_reached_the_log_is_executed",
+    ),
+    Mutant(
         "acl-revision-not-compared",
         "the store executes a write that was admitted before its user changed",
         "kvstore/state/store.py",

@@ -283,7 +283,9 @@ class Client:
         text = f"{what} {self} raised {type(error).__name__}: {error}"
         history.note(text, 1)
         is_close = isinstance(error, OSError | redis.ConnectionError | redis.TimeoutError)
-        if self.may_get_error(error, used_s if is_close else began_s):
+        self.site.has_unanswered_call |= is_close and self.route is Route.PROXY
+        is_refused_retry = self.site.has_unanswered_call and "looks like the retry" in text
+        if is_refused_retry or self.may_get_error(error, used_s if is_close else began_s):
             return
         if isinstance(error, TimeoutError | redis.TimeoutError):
             self.check_wait(what, began_s)

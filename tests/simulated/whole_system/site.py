@@ -58,6 +58,8 @@ class Site:
         self.damaged_nodes: set[Node] = set()  # The nodes whose files or disk a fault has broken.
         self.crowded_node: Node | None = None
         self.idle_timeout_s = 0  # The nodes' setting ``timeout``. 0 turns it off.
+        # Whether a client of a proxy has lost a reply. The proxy may then refuse an equal write.
+        self.has_unanswered_call = False
         self.proxies: dict[Machine, Program] = {}
         self._subnet = LOCAL_SUBNET if self.users.needs_local_clients else REMOTE_SUBNET
         self.apps = [

@@ -11,7 +11,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
 
-from tests.simulated.whole_system.clients import Answer, Client, Outcome
+from tests.simulated.whole_system.clients import Answer, Client, Outcome, Route
 from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.limits import (
     EXIT_FAILOVER_S,
@@ -133,13 +133,16 @@ class Orders(Workload):
                 )
 
     def _may_be_late(self, order: Order) -> bool:
-        """Return whether the faults may make a resent order take effect twice (docs/PROXY.md).
+        """Return whether the faults may make a resent order take effect twice.
 
-        That can happen if a request outlasts its timeout of one second. A failover after an exit is
-        faster than that. On fast machines any failover is, unless the primary has just survived
-        another hang (ADR 63).
+        The proxy refuses the second copy, unless it was restarted (docs/PROXY.md). With
+        ``kvstore.redis``, only the application itself resends, if a request outlasts its timeout of
+        one second. A failover after an exit is faster than that. On fast machines any failover is,
+        unless the primary has just survived another hang (ADR 63).
         """
         setup, excuses = self.site.setup, order.client.list_excuses(order.sent_s, order.ended_s)
+        if order.client.route is Route.PROXY:
+            return any(each.limit is Limit.PROXY_RESTART for each in excuses)
         if setup.has_slow_processors or any(e.harms & (Harm.HOLD | Harm.ERROR) for e in excuses):
             return True  # ``Client`` has already checked that the wait was allowed.
         delays = [each for each in excuses if each.wait_s]
