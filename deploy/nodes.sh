@@ -25,8 +25,8 @@ Usage: nodes.sh COMMAND ARGUMENTS
       Replace FILE, which was saved from a surviving node, with the cluster's
       newest backup in rclone's BUCKET if that has more writes.
 
-install, configure and the restores give every HOST the same kv-store.toml. So
-do not name a witness, a learner, or another node with settings of its own.
+install, configure and the restores give every HOST the same kv-store.toml, in
+place of its own. They refuse a witness or learner that would lose its role.
 
 kv-cluster must be on the PATH, with the variables for the cluster's password
 and TLS. Run install, configure and the restores in the directory that has
@@ -61,6 +61,17 @@ need_program() {
 
 need_settings() {
     [[ -f kv-store.toml && -d nodes ]] || fail "$PWD lacks kv-store.toml or nodes/. Run '. ~/kv/env' first."
+}
+
+need_same_roles() {  # HOST...
+    local host role find_role="sed -En 's/^\s*(witness|learner)\s*=\s*(true|.yes.|.true.).*/\1/p'"
+    for host; do
+        # A new machine has no settings. One that ssh can't reach fails in the next step.
+        role=$(run_on "$host" "$find_role /etc/kv-store.toml" 2>/dev/null) || continue
+        [[ -z $role || $role == "$(eval "$find_role kv-store.toml")" ]] ||
+            fail "$host is a $role, but $PWD/kv-store.toml would change that. Nothing was changed." \
+                "Leave that host out, and edit its own /etc/kv-store.toml."
+    done
 }
 
 need_commit() {
@@ -192,6 +203,7 @@ install_nodes() {  # HOST...
     for host; do
         [[ -d certs/$host ]] || fail "$host has no certificate. Run: kv-cluster certs certs --hosts $host"
     done
+    need_same_roles "$@"
     for host; do
         stage_code "$host" HEAD || fail "could not copy the code to $host."
         echo "Installing the packages on $host."
@@ -212,6 +224,7 @@ install_nodes() {  # HOST...
 configure() {  # HOST...
     need_program kv-cluster
     need_settings
+    need_same_roles "$@"
     need_spare_node "$1"
     for host; do
         copy_settings "$host" /etc/kv-store.new.toml || fail "could not copy the settings to $host."
@@ -254,6 +267,7 @@ restore() {  # EXTRA_SETTING FILE HOST...
     need_settings
     echo "Verifying $file, and copying it to the nodes."
     kv-cluster verify "$file" >/dev/null || fail "$file is not an intact backup. No node was stopped."
+    need_same_roles "$@"
     for host; do
         scp -q "$file" "root@$host:/srv/restore.kv" && run_on "$host" "chown kv-store /srv/restore.kv" ||
             fail "could not give $file to the user kv-store on $host. No node was stopped."

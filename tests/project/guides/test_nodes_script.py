@@ -29,6 +29,7 @@ case $call in
     "kv-cluster status --json") echo '"cluster_id": "ours",'; exit 1 ;;
     "kv-cluster status --json --endpoints"*) [ ! -e problem ] || echo "\\"code\\": \\"$(cat problem)\\"," ;;
     "kv-cluster status --wait --json"*) echo "  \\"failures_tolerated\\": $(cat tolerated),"; exit 1 ;;
+    "ssh root@two"*"witness|learner"*) bash -c "${2//\\/etc/$PWD/two}" ;;
     ssh*"mv -T"*) bash -c "${2//\\/var\\/lib/$PWD}" ;;
     "rclone lsf"*) printf '%s\\n' kv-1-ours kv-2-ours kv-3-other ;;
     "rclone copyto bucket/kv-2-ours"*) echo 10 > $3 ;;
@@ -140,6 +141,20 @@ def test_nodes_sh_restarts_no_further_node_while_one_lacks_a_dependency(
 
     assert (admin / "calls").read_text().count("systemctl restart") == restarts
     assert ("a node lacks Lua or a package" in done.stderr) == (restarts == 1) == done.returncode
+
+
+@pytest.mark.parametrize("command", ["install", "configure", "restore a.kv"])
+@pytest.mark.parametrize("role", ["witness", "learner"])
+def test_nodes_sh_does_not_overwrite_the_role_of_a_node(admin: Path, command: str, role: str):
+    for name in ("two", "certs/two"):
+        (admin / name).mkdir()
+    (admin / "two/kv-store.toml").write_text(f"port = 6379\n{role} = true  # the small one\n")
+
+    assert f"two is a {role}" in run(admin, f"{command} one two").stderr
+    assert "scp" not in (admin / "calls").read_text()
+
+    (admin / "kv-store.toml").write_text(f"{role}=true\n")
+    assert run(admin, f"{command} two").returncode == 0
 
 
 def test_deploy_script_resumes_an_interrupted_restore(admin: Path):
