@@ -2,7 +2,7 @@
 # Its pods pass the "restricted" Pod Security Standard.
 
 # The StatefulSet has the release's name, and the service for applications is NAME-store. As a dependency of
-# another chart, set one of these before the first install. A later change starts a new, empty cluster.
+# another chart, set one of these before the first install. "helm upgrade" refuses a later change.
 nameOverride: ""  # NAME is RELEASE-THIS, or RELEASE if that contains this
 fullnameOverride: ""  # NAME is this
 

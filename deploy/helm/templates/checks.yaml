@@ -42,3 +42,18 @@
 {{- fail (printf "the dependencies %s and %s would both be called %s: set nameOverride for the one that is new" . $.Chart.Name $name) }}
 {{- end }}
 {{- $_ := set .Release $key .Chart.Name }}
+{{- /*
+A new name would replace the cluster with an empty one. The label helm.sh/chart tells the dependencies
+of a chart apart, but not those of its subcharts, so these are not checked.
+*/}}
+{{- if and .Release.IsUpgrade (le (len (splitList "/charts/" .Template.BasePath)) 2) }}
+{{- if not (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- $isSameChart := regexMatch (printf `^%s-\d+\.` (regexQuoteMeta $.Chart.Name)) (get $labels "helm.sh/chart") }}
+{{- if and $isSameChart (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) }}
+{{- fail (printf "the name %s would replace %s with an empty cluster. Keep nameOverride and fullnameOverride as they were. To rename the cluster, restore a backup into a new release" $name .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -8,6 +8,9 @@ import json
 import re
 import shutil
 import subprocess
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
@@ -316,6 +319,67 @@ def test_helm_chart_keeps_the_object_names_and_immutable_fields_of_0_9_0(tmp_pat
     assert (spec["selector"], spec["serviceName"]) == ({"matchLabels": {"app": "kv"}}, "kv")
     assert [each["metadata"] for each in spec["volumeClaimTemplates"]] == [{"name": "data"}]
     assert spec["volumeClaimTemplates"][0]["kind"] == "PersistentVolumeClaim"
+
+
+@contextmanager
+def fake_kubernetes(directory, stateful_sets):
+    """Serve as much of Kubernetes' API as ``lookup`` needs, and yield helm's flag for it."""
+
+    def resources(group, kind):
+        row = {"name": f"{kind.lower()}s", "kind": kind, "namespaced": True, "verbs": ["get"]}
+        return {"kind": "APIResourceList", "groupVersion": group, "resources": [row]}
+
+    apps = {"groupVersion": "apps/v1", "version": "v1"}
+    sets = "/apis/apps/v1/namespaces/store/statefulsets"
+    pages = {
+        "/version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},
+        "/api": {"versions": ["v1"]},
+        "/apis": {"groups": [{"name": "apps", "versions": [apps], "preferredVersion": apps}]},
+        "/api/v1": resources("v1", "Secret"),
+        "/apis/apps/v1": resources("apps/v1", "StatefulSet"),
+        sets: {"apiVersion": "apps/v1", "kind": "StatefulSetList", "items": stateful_sets},
+        **{f"{sets}/{each['metadata']['name']}": each for each in stateful_sets},
+    }
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            page = pages.get(self.path.partition("?")[0])
+            self.send_response(200 if page else 404)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(page).encode() if page else b"")
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        config = {
+            "current-context": "fake",
+            "contexts": [{"name": "fake", "context": {"cluster": "fake"}}],
+            "clusters": [
+                {"name": "fake", "cluster": {"server": f"http://127.0.0.1:{server.server_port}"}}
+            ],
+        }
+        (directory / "kubeconfig").write_text(json.dumps(config))
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"--kubeconfig={directory / 'kubeconfig'}"
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(("cache", "is_refused"), [("cache", False), ("renamed", True), ("", True)])
+def test_helm_upgrade_adds_a_cluster_but_renames_none(tmp_path, monkeypatch, cache, is_refused):
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path / "cache"))
+    parent = parent_chart(tmp_path / "shop", "cache", "queue")
+    before = {"cache": {"nameOverride": "cache"}, "queue": {"enabled": False}}
+    installed = render(before, chart=parent)["StatefulSet", "kv-cache"]
+    values = {"cache": {"nameOverride": cache}, "queue": {"nameOverride": "queue"}}
+
+    with fake_kubernetes(tmp_path, [installed]) as config:
+        flags = "--is-upgrade", "--dry-run=server", config
+        done = helm("template", "kv", *flags, values=values, chart=parent)
+
+    # Once the templates have passed, Helm 4 asks for the API's schema, which the fake lacks.
+    assert is_refused or not done.returncode or "download openapi" in done.stderr, done.stderr
+    assert ("would replace kv-cache with an empty cluster" in done.stderr) == is_refused
 
 
 def test_helm_chart_renders_with_the_values_file_of_0_9_0(tmp_path):
