@@ -25,7 +25,7 @@ from kvstore.server_commands.discovery_commands import (
 from kvstore.service.service import Service
 from kvstore.settings.buffer_limits import format_limits, parse_limits
 from kvstore.settings.config import BY_REDIS_NAME
-from kvstore.settings.noop_redis_settings import ALIASES, FIXED, IMMUTABLE, SETTABLE
+from kvstore.settings.noop_redis_settings import ALIASES, FIXED, IMMUTABLE, SETTABLE, explain_unkept
 from kvstore.settings.redis_values import (
     INT32_MAX,
     YES_OR_NO,
@@ -114,9 +114,8 @@ def _accept_max_bulk_len(service: Service, text: bytes) -> ApplyChange:
 
 
 def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
-    """Accept any valid size, and change nothing. ``--max-request-bytes`` is the real limit."""
-    parse_bytes(text, 1024 * 1024)
-    return _no_change
+    is_enforced = parse_bytes(text, 1024 * 1024) >= service.settings.request_bytes_max
+    return _accept_as_noop_if(is_enforced, "lower --max-request-bytes instead")
 
 
 def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
@@ -126,6 +125,15 @@ def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
     # Otherwise setting ``normal`` here could undo a change to ``pubsub`` that was just made through
     # another node.
     service.proposer.try_catch_up()
+    normal = limits.get("normal")
+    if (
+        normal
+        and (normal.hard_bytes or normal.soft_bytes)
+        and normal != service.settings.buffer_limits.get("normal")
+    ):
+        raise ValueError(
+            "normal clients share one limit here, beyond which stalled ones are closed"
+        )
     return format_limits({**service.settings.buffer_limits, **limits}).encode()
 
 
@@ -172,7 +180,17 @@ def _ignored_parameter(name: str, parser: ValueParser, default: str) -> Paramete
     def check(service: Service, text: bytes) -> ApplyChange:
         return partial(service.runtime_config.ignored.__setitem__, name, parser(text))
 
-    return Parameter(lambda s: s.runtime_config.ignored.get(name, default), check)
+    def get(service: Service) -> str:
+        return service.runtime_config.ignored.get(name, default)
+
+    # Only a client's new value is refused. One that a redis.conf or an earlier version has stored
+    # must still load.
+    def refuse_promise(service: Service, text: bytes) -> bytes:
+        if (value := parser(text)) != get(service) and (reason := explain_unkept(name, value)):
+            raise ValueError(reason)
+        return text
+
+    return Parameter(get, check, complete=refuse_promise)
 
 
 def _yes_or_no(value: object) -> str:

@@ -252,6 +252,18 @@ NOT_HONORED: Final = {
     for name in names.split()
 }
 
+
+def explain_unkept(name: str, value: str) -> str:
+    """Return why a parsed value of a SETTABLE setting promises what this store lacks, or ""."""
+    if name == "replica-priority" and value == "0":
+        return "any voter may become the primary: use --preferred-primary, or --learner"
+    if name == "maxmemory-clients" and int(value.rstrip("%")):
+        return NOT_HONORED[name][1]
+    if name == "acllog-max-len" and int(value) > int(SETTABLE[name][1]):
+        return NOT_HONORED[name][1]
+    return ""
+
+
 # The settings that also have an older name in Redis, with "slave" for "replica" or "ziplist" for
 # "listpack".
 _HAVE_OLDER_NAMES: Final = """

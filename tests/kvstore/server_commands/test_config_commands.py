@@ -41,6 +41,10 @@ def test_config_set_with_one_invalid_value_changes_nothing(server: TCPServer) ->
         ("appendfsync sometimes", "must be one of the following: everysec, always, no"),
         ("maxmemory-clients 200%", "percentage argument must be less or equal to 100"),
         ("latency-tracking-info-percentiles 101", "should sit between [0.0,100.0]"),
+        ("maxmemory-clients 5%", "Set maxmemory, which covers the clients' buffers too"),
+        ("acllog-max-len 1000", "The node's log has the refusals too"),
+        ("slave-priority 0", "use --preferred-primary, or --learner"),
+        ("client-query-buffer-limit 1mb", "lower --max-request-bytes instead"),
         ("requirepass secret", "use ACL SETUSER default >PASSWORD, or --password-file"),
         ("replica-read-only no", "writes go to the primary"),
         ("protected-mode off", "argument must be 'yes' or 'no'"),
@@ -68,14 +72,15 @@ def test_refused_config_set_explains_why(server: TCPServer, line: str, error: st
         ("hash-max-listpack-entries", "100"),
         ("lazyfree-lazy-eviction", "yes"),
         ("latency-tracking-info-percentiles", "0 50 99.9"),
-        ("maxmemory-clients", "5%"),
+        ("maxmemory-clients", "0"),
         ("requirepass", ""),
         ("lua-time-limit", "10000"),
         ("busy-reply-threshold", "0"),
         ("protected-mode", "yes"),
         ("cluster-enabled", "no"),
         ("activedefrag", "yes"),
-        ("acllog-max-len", "1000"),
+        ("acllog-max-len", "100"),
+        ("replica-priority", "50"),
         ("client-output-buffer-limit", "normal 0 0 0 slave 0 0 0 pubsub 1000 100 5"),
     ],
 )
@@ -89,6 +94,11 @@ def test_config_get_returns_what_config_set_was_given(
         assert client.config_set(name, value)
         assert client.config_get(name) == {name: value}
     root.setLevel(level)
+
+
+def test_config_set_refuses_an_output_limit_for_normal_clients(server: TCPServer) -> None:
+    with client_of(server) as client, pytest.raises(redis.ResponseError, match="normal clients"):
+        client.config_set("client-output-buffer-limit", "normal 1mb 0 0")
 
 
 def test_config_set_maxmemory_above_host_memory_logs_a_warning(

@@ -184,6 +184,14 @@ MUTANTS: Final = (
         "tests/project/guides/test_nodes_script.py::test_nodes_sh_does_not_overwrite_the_role_of_a_node",
     ),
     Mutant(
+        "config-set-ignores-a-limit",
+        "CONFIG SET accepts a limit that nothing enforces",
+        "kvstore/server_commands/config_parameters.py",
+        ", complete=refuse_promise)",
+        ")",
+        "tests/kvstore/server_commands/test_config_commands.py::test_refused_config_set_explains_why",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/client_state/client.py",
