@@ -9,6 +9,7 @@ ones are omitted:
     PASSED code count                   errors that a script passed on to its client
     KEYS database key*                  the keys that were accessed
     CALL request database arg*          one executed call; sent only while a client runs MONITOR
+    LOG level text                      one message of redis.log
 
 Rule 1: the calls are counted only when the scripts' log entry is applied. So a script that has to
 run again is not counted twice.
@@ -20,6 +21,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from logging import DEBUG, INFO, WARNING
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.commands.registry import full_command_name, lookup
@@ -33,6 +35,10 @@ OBSERVED_KEYS_BYTES_MAX: Final = 1024 * 1024
 # The most bytes of call arguments that one batch records for MONITOR.
 ARGV_BYTES_MAX: Final = 1024 * 1024
 _OVERHEAD_BYTES: Final = 50
+# The most messages of redis.log that one batch records. The node writes them between requests.
+LOG_LINES_MAX: Final = 100
+# The node's log level for each of LOG_DEBUG, LOG_VERBOSE, LOG_NOTICE and LOG_WARNING.
+_LOG_LEVELS: Final = {b"0": DEBUG, b"1": DEBUG, b"2": INFO, b"3": WARNING}
 # The script worker reports how often each command was called. A count this high is refused as
 # malformed, so that an absurd number can't break /metrics.
 COUNT_MAX: Final = 10**12
@@ -58,6 +64,7 @@ class CallReport(NamedTuple):
     keys: Sequence[tuple[int, Sequence[bytes]]] = ()  # accessed keys, by database
     # The calls to show to MONITOR clients, by the index of their request in the batch.
     monitored: Mapping[int, Sequence[Call]] = _NO_CALLS
+    logged: Sequence[tuple[int, bytes]] = ()  # (log level, message) of each ``redis.log``
 
 
 class ScriptObserver(Protocol):
@@ -100,11 +107,13 @@ class CallRecorder:
         self._keys_bytes_left = 0
         self._monitored: list[Argv] = []
         self._monitored_bytes_left = 0
+        self._logged: list[Argv] = []
 
     def begin_batch(self, *, wants_argv: bool) -> None:
         """Clear the previous batch's records."""
         for noted in (self.counts, self._errors, self._propagated, self._keys, self._monitored):
             noted.clear()
+        self._logged.clear()
         self._keys_bytes_left = OBSERVED_KEYS_BYTES_MAX
         self._monitored_bytes_left = ARGV_BYTES_MAX if wants_argv else 0
 
@@ -135,6 +144,13 @@ class CallRecorder:
             self._monitored_bytes_left -= size_bytes
             self._monitored.append([b"CALL", b"%d" % self.request_index, b"%d" % database, *argv])
 
+    def record_log(self, level: int, text: bytes) -> None:
+        """Record a message of ``redis.log``, up to a limit."""
+        if len(self._logged) == LOG_LINES_MAX:
+            text = b"(further lines are left out)"
+        if len(self._logged) <= LOG_LINES_MAX:
+            self._logged.append([b"LOG", b"%d" % level, text])
+
     def end_script(self, reply: bytes) -> None:
         """Record whether the script has passed an error from ``redis.call`` on to its client.
 
@@ -163,6 +179,7 @@ class CallRecorder:
         for database, keys in self._keys.items():
             yield [b"KEYS", b"%d" % database, *keys]
         yield from self._monitored
+        yield from self._logged
 
 
 # ---- In the server ----
@@ -180,6 +197,7 @@ def decode_call_report(rows: Sequence[Argv]) -> CallReport:
     propagated: list[tuple[str, int]] = []
     keys: list[tuple[int, Sequence[bytes]]] = []
     monitored: defaultdict[int, list[Call]] = defaultdict(list)
+    logged: list[tuple[int, bytes]] = []
     for kind, *args in others:
         match kind:
             case b"ERROR":
@@ -198,9 +216,11 @@ def decode_call_report(rows: Sequence[Argv]) -> CallReport:
                 # because its text might be a password.
                 lookup(argv)
                 monitored[int(request_index)].append((_parse_count(database), argv))
+            case b"LOG" if len(args) == 2 and args[0] in _LOG_LEVELS:
+                logged.append((_LOG_LEVELS[args[0]], args[1]))
             case _:
                 raise ValueError(f"unknown row in the call report: {kind!r:.50}")
-    return CallReport(hits, misses, counts, errors, propagated, keys, monitored)
+    return CallReport(hits, misses, counts, errors, propagated, keys, monitored, logged)
 
 
 @lru_cache(maxsize=100)  # the same scripts repeat the same calls

@@ -7,12 +7,15 @@ MONITOR, and records the latency.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 
 from kvstore.feeds.monitor import Monitors
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.scripts.call_observer import Call, CallReport
 from kvstore.statistics.stats import Statistics
+
+log = logging.getLogger(__name__)
 
 
 class ScriptStats:
@@ -36,7 +39,7 @@ class ScriptStats:
         return len(self._monitors) > 0
 
     def record_calls(self, calls: CallReport) -> None:
-        """Count the calls of scripts that ran on this node."""
+        """Count the calls of scripts that ran on this node, and log their messages."""
         statistics = self._statistics
         for name, count in calls.counts:
             statistics.record_success(name, count)
@@ -50,6 +53,8 @@ class ScriptStats:
         store.context.local.misses += calls.misses
         for database, keys in calls.keys:
             self._machine.key_access.record(database, keys)
+        for level, text in calls.logged:
+            log.log(level, "script says %r", text.decode(errors="replace"))
 
     def feed_monitors(self, calls: Iterable[Call]) -> None:
         """Send the calls of a local client's script to MONITOR clients."""

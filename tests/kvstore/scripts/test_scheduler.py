@@ -209,6 +209,28 @@ def test_script_errors_count_in_errorstats_by_error_code(
     assert client.info("commandstats")["cmdstat_eval"]["failed_calls"] == 3
 
 
+def test_redis_log_writes_a_bounded_number_of_lines_to_the_nodes_log(
+    connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = connect()
+    caplog.set_level("INFO")
+
+    client.eval("redis.log(redis.LOG_WARNING, 'two\\nlines', 7, {}) redis.call('SET', 'k', 1)", 0)
+    client.eval("redis.log(redis.LOG_DEBUG, 'hidden') redis.log(redis.LOG_NOTICE, 'read')", 0)
+    client.eval("for i = 1, 1000 do redis.log(redis.LOG_NOTICE, string.rep('x', 9999)) end", 0)
+
+    def logged() -> list[tuple[str, str]]:
+        return [(r.levelname, r.getMessage()) for r in caplog.records if "script says" in r.msg]
+
+    eventually(lambda: len(logged()) == 103, "all lines are logged")
+    assert logged() == [
+        ("WARNING", "script says 'two\\nlines 7'"),
+        ("INFO", "script says 'read'"),
+        *[("INFO", f"script says '{'x' * 1024}'")] * 100,
+        ("INFO", "script says '(further lines are left out)'"),
+    ]
+
+
 def test_script_calls_count_in_commandstats_as_in_redis(connect: Connect) -> None:
     """The expected counts are those of Redis 7.0.15 for the same requests."""
     client = connect()

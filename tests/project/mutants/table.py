@@ -192,6 +192,14 @@ MUTANTS: Final = (
         "tests/kvstore/server_commands/test_config_commands.py::test_refused_config_set_explains_why",
     ),
     Mutant(
+        "script-log-is-dropped",
+        "redis.log writes nothing",
+        "kvstore/scripts/runner.py",
+        "        self._sandbox.on_log = self._calls.record_log\n",
+        "",
+        "tests/kvstore/scripts/test_scheduler.py::test_redis_log_writes_a_bounded_number_of_lines_to_the_nodes_log",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/client_state/client.py",
