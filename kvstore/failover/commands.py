@@ -65,6 +65,10 @@ BLOCKING: Final = BLOCKING_POPS | STREAM_READS | parse_names("WAIT WAITAOF")
 # timeout of this size or more is left as it is, because the node may have to refuse it as out of
 # range.
 _TIMEOUT_S_MAX: Final = 1e9
+# Each ``$`` in a blocking XREAD is replaced by the stream's last id, so that a failover skips no
+# entry. Looking up one id costs a round trip. So an XREAD with more than this many ``$`` arguments
+# is sent unchanged, and fails if its connection is lost.
+STREAMS_MAX: Final = 16
 
 
 def is_unrepeatable_admin_command(request: Request) -> bool:
@@ -91,6 +95,21 @@ def is_harmed_by_a_move(request: Request) -> bool:
     if name in (b"CLIENT", b"SCRIPT"):
         return first_argument(data) in _UNPROTECTED_SUBCOMMANDS
     return name in _UNPROTECTED or (name == b"XREAD" and b"$" in unpack(data))
+
+
+def find_new_entry_ids(arguments: list[bytes]) -> list[tuple[int, int]]:
+    """For each id ``$`` in the arguments of XREAD, return the index of its key and its own."""
+    start = next((at + 1 for at, each in enumerate(arguments) if each.upper() == b"STREAMS"), 0)
+    count, is_odd = divmod(len(arguments) - start, 2)
+    ids = range(start + count, len(arguments)) if start and not is_odd else ()
+    return [(at - count, at) for at in ids if arguments[at] == b"$"]
+
+
+def count_new_entry_ids(request: Request) -> int:
+    """Return how many ids are ``$`` if the request is a blocking XREAD, or else 0."""
+    if request[0] != b"XREAD" or b"\n$\r" not in request[1] or not may_block(request):
+        return 0
+    return len(find_new_entry_ids(unpack(request[1])))
 
 
 def may_block(request: Request) -> bool:

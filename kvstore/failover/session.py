@@ -40,6 +40,7 @@ from kvstore.failover.commands import (
     REPEATABLE,
     STATEFUL,
     Request,
+    count_new_entry_ids,
     is_harmed_by_a_move,
     is_unrepeatable_admin_command,
     may_block,
@@ -317,6 +318,12 @@ class Session:
         return self._has_header and not self.is_blocked
 
     @property
+    def would_skip_entries(self) -> bool:
+        """Whether a blocking XREAD waits at ``$``, which would mean a later entry in a retry."""
+        is_waiting = bool(self.in_flight) and not self.state.transaction
+        return is_waiting and count_new_entry_ids(self.in_flight[0]) > 0
+
+    @property
     def is_reply_due(self) -> bool:
         """Whether the node has been sent a request that it has not answered."""
         return bool(self.in_flight) or self._awaits_message
@@ -538,6 +545,11 @@ class Session:
         batch that was sent without an ONCE BATCH header can't have written. This method just puts
         its requests back into ``queued``, and returns b"".
         """
+        if self.would_skip_entries:
+            raise UnresumableError(
+                "the connection was lost while XREAD waited at $, so entries may have been added"
+                " unseen: read from an id"
+            )
         if not self.needs_resume:
             self.requeue()
             return b""

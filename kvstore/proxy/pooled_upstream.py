@@ -483,7 +483,7 @@ class PooledUpstream(Upstream):
         if not self._may_borrow():
             super().connect()
             return
-        if not session.needs_resume:
+        if not (session.needs_resume or session.would_skip_entries):
             session.requeue()
             # ``WriteBarrier`` may hold the requests back, so that they don't overtake the write of
             # a client that has disconnected. Don't borrow a connection meanwhile, because nothing

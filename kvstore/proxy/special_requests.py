@@ -10,7 +10,16 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.failover.commands import STREAMING, Request, first_argument, may_block, pack, unpack
+from kvstore.failover.commands import (
+    STREAMING,
+    STREAMS_MAX,
+    Request,
+    count_new_entry_ids,
+    find_new_entry_ids,
+    first_argument,
+    pack,
+    unpack,
+)
 from kvstore.failover.connection_state import ABORTS_TRANSACTION
 from kvstore.proxy.relay import ReplyEditor
 from kvstore.proxy.reply_scanner import ERROR, decode, encode_error
@@ -31,10 +40,6 @@ _REFUSALS: Final = {
 MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", b"XREAD", *_REFUSALS}
 # The subcommands of CLIENT that libraries pipeline on every new connection. They need no change.
 _HANDSHAKE_SUBCOMMANDS: Final = b"setinfo", b"maint_notifications"
-# The proxy replaces each ``$`` in a blocking XREAD by the stream's last id, so that a failover
-# skips no entry. Looking up one id costs a round trip. So an XREAD with more than this many ``$``
-# arguments is sent unchanged.
-STREAMS_MAX: Final = 16
 # For each mode of CLIENT REPLY, how many of the following replies are suppressed.
 _REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
 _REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
@@ -52,7 +57,7 @@ def is_special(request: Request) -> bool:
     name, data = request
     if name == b"CLIENT":
         return first_argument(data) not in _HANDSHAKE_SUBCOMMANDS
-    return name in MAY_BE_SPECIAL and (name != b"XREAD" or bool(new_entry_streams(request)))
+    return name in MAY_BE_SPECIAL and (name != b"XREAD" or _has_ids_to_replace(request))
 
 
 class SpecialRequests:
@@ -96,7 +101,7 @@ class SpecialRequests:
             self._send(request, self._on_reset)
         elif name == b"CLIENT" and not is_queued:
             self._execute_client(request)
-        elif name == b"XREAD" and not is_queued:
+        elif name == b"XREAD" and not is_queued and _has_ids_to_replace(request):
             send_from_last_ids(request, self._send)
         else:
             self._send(request)
@@ -166,16 +171,8 @@ class SpecialRequests:
 # between would be skipped.
 
 
-def new_entry_streams(request: Request) -> list[tuple[bytes, int]]:
-    """For a blocking XREAD, return (stream key, argument index) for each id that is ``$``."""
-    if request[0] != b"XREAD" or b"\n$\r" not in request[1] or not may_block(request):
-        return []
-    arguments = unpack(request[1])
-    start = next((at + 1 for at, each in enumerate(arguments) if each.upper() == b"STREAMS"), 0)
-    count, is_odd = divmod(len(arguments) - start, 2)
-    ids = range(start + count, len(arguments))
-    found = [(arguments[at - count], at) for at in ids if arguments[at] == b"$"]
-    return found if start and not is_odd and len(found) <= STREAMS_MAX else []
+def _has_ids_to_replace(request: Request) -> bool:
+    return 0 < count_new_entry_ids(request) <= STREAMS_MAX
 
 
 def send_from_last_ids(
@@ -185,7 +182,8 @@ def send_from_last_ids(
 
     The ids are fetched with XREVRANGE first. The application does not see those replies.
     """
-    arguments, streams = unpack(request[1]), new_entry_streams(request)
+    arguments = unpack(request[1])
+    streams = [(arguments[key_at], at) for key_at, at in find_new_entry_ids(arguments)]
 
     def send_next() -> None:
         if streams:

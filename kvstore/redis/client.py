@@ -7,6 +7,7 @@ import socket
 import sys
 import threading
 import time
+from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final, Self
 
@@ -24,7 +25,14 @@ from kvstore.redis.connection import RedisPyConnection
 from kvstore.redis.interruptions import raise_if_swallowed, raise_interruption
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
 from kvstore.redis.pops import CallPops, requeue
-from kvstore.redis.requests import command_name, split_requests, will_block
+from kvstore.redis.requests import (
+    UNDECODED,
+    command_name,
+    list_id_lookups,
+    split_requests,
+    will_block,
+    with_last_id,
+)
 from kvstore.redis.retry import GuardedRetry
 from kvstore.redis.tls import SharingConnection
 
@@ -280,6 +288,9 @@ class Redis(redis.Redis):
     def execute_command(self, *args: Any, **options: Any) -> Any:
         if not will_block(args):
             return super().execute_command(*args, **options)
+        for at, lookup in list_id_lookups(args):
+            with suppress(redis.ResponseError):  # XREAD itself reports a wrong key
+                args = with_last_id(args, at, super().execute_command(*lookup, **UNDECODED))
         pops = CallPops(will_block=True)
         try:
             return super().execute_command(*args, **options)

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from kvstore.failover.commands import STREAMS_MAX
 from tests.kvstore.proxy.application import CLOSED, Application
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
 from tests.simulated.whole_system.cluster import Cluster
@@ -75,6 +76,16 @@ def proxy(link, start_proxy):
 
 
 # ---- One link ----
+
+
+@simulated
+def test_xread_that_could_skip_entries_in_a_failover_gets_an_error(app, link):
+    names = [f"s{number}" for number in range(STREAMS_MAX + 1)]
+    link.hold_request(b"XREAD")
+
+    reply = app.ask(f"XREAD BLOCK 1000 STREAMS {' '.join(names)}" + " $" * len(names))
+
+    assert "read from an id" in reply
 
 
 @simulated

@@ -207,6 +207,24 @@ def test_retried_pipeline_still_returns_the_entries_of_its_blocking_xread(r, pro
     assert entries and count == 1
 
 
+def test_blocked_xread_at_the_end_of_a_stream_misses_no_entry_in_a_failover(
+    connect, url, proxy, direct
+):
+    direct.xadd("s", {"f": b"\xff"}, id="1-1")
+    proxy.hold_request(b"XREAD", meanwhile=lambda: direct.xadd("s", {"f": "v"}, id="2-1"))
+
+    client = connect(url, protocol=2, decode_responses=True)
+
+    assert client.xread({"s": "$", "new": "$"}, block=5000) == [["s", [("2-1", {"f": "v"})]]]
+
+
+def test_pipelined_xread_at_the_end_of_a_stream_raises_in_a_failover(r, proxy):
+    proxy.hold_request(b"XREAD")
+
+    with pytest.raises(OutcomeUnknownError, match="read from an id"):
+        r.pipeline(False).xread({"s": "$"}, block=5000).execute()
+
+
 def test_write_raises_an_error_if_its_large_reply_is_lost(connect, url, proxy, direct):
     direct.set("large", b"x" * 2**21)
     proxy.lose_reply(b"GETDEL")

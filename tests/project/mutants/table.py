@@ -510,6 +510,14 @@ MUTANTS: Final = (
         "delivered_bytes >= self._written_at_eof or",
         "tests/kvstore/proxy/test_early_close.py::test_rest_of_a_timed_out_pipeline_never_lands_after_a_later_write",
     ),
+    Mutant(
+        "xread-is-repeated-at-a-later-end",
+        "a failover repeats an XREAD at $, which skips the entries in between",
+        "kvstore/failover/session.py",
+        "        if self.would_skip_entries:\n",
+        "        if False:\n",
+        "tests/kvstore/proxy/test_failures.py::test_xread_that_could_skip_entries_in_a_failover_gets_an_error",
+    ),
     # ---- The proxy's pool ----
     Mutant(
         "pool-lends-with-a-reply-due",
