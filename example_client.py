@@ -450,7 +450,12 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
             # Don't use ``say`` here: it would escape the color codes in the output. ``interact``
             # escapes the replies itself, before it colors them.
             output = partial(print, flush=True)
-            interact(client, lines, output, node=options.node, is_legacy_script=is_legacy_script)
+            has_succeeded = interact(
+                client, lines, output, node=options.node, is_legacy_script=is_legacy_script
+            )
+            # A person at the prompt has seen the errors, but a script may see only the status.
+            if not (has_succeeded or lines is None or is_legacy_script):
+                return 1
     return 0
 
 

@@ -71,9 +71,9 @@ Demonstrations of the Python client (each removes its keys afterwards):
   failover     start three nodes of its own, kill the primary, lose no write
 
 Exit status:
-  0    done. The prompt ends with 0 even after errors
-  1    failed: no node answers, COMMAND got an error, a line could not be
-       loaded, or a demonstration went wrong
+  0    done
+  1    failed: no node answers, COMMAND or a line of a file got an error,
+       or a demonstration went wrong
   2    an argument is wrong
   3    the reply to COMMAND is nil: no such key, or SET NX did not set it
   4    COMMAND got no reply, and may have been done

@@ -87,8 +87,10 @@ def interact(
     *,
     node: Address | None = None,
     is_legacy_script: bool = False,
-) -> None:
+) -> bool:
     """Run the prompt: execute each line and show its reply or error, until QUIT or the last line.
+
+    Returns whether every line has succeeded.
 
     If ``lines`` is None, they are read from the terminal. Commands about one node, such as INFO, go
     to ``node``, or to the primary if it is None.
@@ -108,6 +110,7 @@ def interact(
             try:
                 argv = parse_line(line)
             except KVError as error:
+                session.has_failed = True
                 session.transaction.on_refused_line(line)
                 output(_red(format_reply(error)))
                 continue
@@ -127,6 +130,8 @@ def interact(
                     output(_execute_and_format(session, argv, paired, on_terminal=on_terminal))
         if session.transaction.queued is not None:
             output("The transaction was discarded: there was no EXEC.")
+            return False
+        return not session.has_failed
 
 
 class _PromptState:
@@ -139,6 +144,7 @@ class _PromptState:
         self.node = node
         # Whether the last command was sent directly to ``node``, and not through ``client``.
         self._node_was_asked = False
+        self.has_failed = False  # whether any line has ended in an error
         self.transaction = PromptTransaction()
         self._clients_to_close = clients_to_close
 
@@ -199,6 +205,7 @@ def _show_messages(session: _PromptState, argv: Argv, output: Printer) -> None:
         for push in pushes:
             output(escaped(format_push(push)))
     except KVError as error:
+        session.has_failed = True
         output(_format_error(argv, error))
     except KeyboardInterrupt:
         output("Stopped." if is_monitor else "Unsubscribed.")
@@ -218,17 +225,21 @@ def _execute_and_format(
         with _show_notice_if_slow():
             reply = session.execute(argv)
         if queued is not None and isinstance(reply, list):
+            session.has_failed |= any(isinstance(each, KVError) for each in reply)
             shown = format_reply(
                 [*map(partial(_annotate_reply, paired=(*paired, b"HGETALL")), queued, reply)]
             )
         elif queued is not None and argv[0].upper() == b"EXEC":
+            session.has_failed = True
             shown = f"{format_reply(reply)}\n  A watched key has changed, so nothing was done."
         else:
             shown = format_reply_to(argv, reply, paired, on_terminal=on_terminal)
         shown = escaped(shown)
     except KVError as error:
+        session.has_failed = True
         shown = _format_error(argv, error)
     except KeyboardInterrupt:
+        session.has_failed = True
         shown = _red("(cancelled: if this was a write, it may have been done)")
     elapsed_ms = (time.monotonic() - started_s) * 1000
     if session.transaction.queued is not None:

@@ -195,6 +195,21 @@ def test_kv_client_prints_hgetall_as_pairs_except_in_legacy_mode(
     assert capsys.readouterr().out.startswith(shown)
 
 
+@pytest.mark.parametrize(
+    ("lines", "status"),
+    [
+        ("GET missing|MULTI|SET k v|EXEC", 0),
+        ("SET k v|INCR k|GET k", 1),
+        ("MULTI|SET k v|INCR k|EXEC", 1),
+        ("MULTI|SET k v", 1),
+    ],
+)
+def test_piped_lines_exit_with_1_if_one_has_failed(kv, monkeypatch, lines, status):
+    monkeypatch.setattr("sys.stdin", io.StringIO(lines.replace("|", "\n")))
+
+    assert main([]) == status
+
+
 def test_transaction_runs_at_exec_and_not_after_discard(kv) -> None:
     lines = [
         "MULTI",

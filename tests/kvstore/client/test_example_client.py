@@ -355,7 +355,7 @@ def test_piped_commands_run_with_any_line_ends_or_get_an_error(
     monkeypatch.setattr(KVStoreClient, "execute", lambda _, *argv: stored.append(argv[-1]))
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data), "utf-8", newline="\n"))
 
-    assert run(cluster) == 0
+    assert run(cluster) == (1 if error else 0)
     assert stored == values
     assert error in capsys.readouterr().out
 

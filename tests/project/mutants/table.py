@@ -200,6 +200,14 @@ MUTANTS: Final = (
         "tests/kvstore/scripts/test_scheduler.py::test_redis_log_writes_a_bounded_number_of_lines_to_the_nodes_log",
     ),
     Mutant(
+        "piped-errors-exit-with-0",
+        "kv-client reports success although a piped line has failed",
+        "kvstore/client/repl.py",
+        "return not session.has_failed",
+        "return True",
+        "tests/kvstore/client/test_command_line.py::test_piped_lines_exit_with_1_if_one_has_failed",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/client_state/client.py",
