@@ -134,6 +134,11 @@ IN_CI: Final = {
         kvstore/connections/test_client_timeouts.py
         kvstore/proxy/test_pool.py
     """,
+    "G22: no default gives a wrong result, or loses data": """
+        kvstore/django/test_tasks.py::test_django_task_unknown_to_the_worker_waits_for_a_newer_worker
+        kvstore/manager/test_backup.py::test_backup_replaces_only_an_earlier_backup_of_the_same_data
+        kvstore/scripts/test_scheduler.py::test_redis_log_writes_a_bounded_number_of_lines_to_the_nodes_log
+    """,
     "Commands, files and client libraries work as with Redis": """
         compatibility/redis_replies
         compatibility/redis_files

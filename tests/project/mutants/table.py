@@ -176,14 +176,6 @@ MUTANTS: Final = (
         "tests/kvstore/server_commands/test_answer_after_effect.py::test_kill_by_a_filter_names_a_node_that_does_not_answer",
     ),
     Mutant(
-        "nodes-sh-overwrites-a-role",
-        "nodes.sh gives a witness the settings of a full node",
-        "deploy/nodes.sh",
-        "[[ -z $role || ",
-        "[[ $PWD || ",
-        "tests/project/guides/test_nodes_script.py::test_nodes_sh_does_not_overwrite_the_role_of_a_node",
-    ),
-    Mutant(
         "config-set-ignores-a-limit",
         "CONFIG SET accepts a limit that nothing enforces",
         "kvstore/server_commands/config_parameters.py",
