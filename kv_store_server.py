@@ -149,6 +149,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 OTHER_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PAUSE_S: Final = 0.5
 CATCH_UP_POLL_S: Final = 0.02
+CATCH_UP_AT_STOP_S: Final = 5.0
 SINGLE_NODE_GRACE_S: Final = 2.0
 # How long to wait for another process to exit and release our port or data directory.
 IN_USE_TIMEOUT_S: Final = 10.0
@@ -378,6 +379,7 @@ class Server:
         self._node.internal.call_on_role_change(RoleLog(self._node).log_change)
         self._service = Service(settings, self._node, machine)
         replicated_config.start(self._service)
+        self._service.rdb_saver.handover.begin()
         self._service.certificates = certificates
         self._service.query_member = self._admin_client.request_member
         self._announcer = MasterAdvertiser(self._service)
@@ -615,8 +617,20 @@ class Server:
         service.pop_acks.drain()
         service.feeds.drain()
         if not (self._exit_status or self._settings.in_memory):
-            service.rdb_saver.save_at_shutdown()
+            service.rdb_saver.save_at_shutdown(self._explain_missing_writes)
         self._close()
+
+    def _explain_missing_writes(self) -> str:
+        """Return why a dump of this stopping node may lack writes, or "" if it will have all."""
+        if len(self._node.membership.members) > 1:
+            return "the cluster has other nodes, which may take more writes"
+        # A node that is stopped right after its start may still be applying its log.
+        deadline = RealDeadline(CATCH_UP_AT_STOP_S)
+        while not self._service.has_caught_up:
+            if not (deadline.left_s and self._service.rdb_saver.handover.is_due):
+                return "the node has not applied its whole log yet"
+            time.sleep(CATCH_UP_POLL_S)
+        return ""
 
     def _abandon_snapshot(self) -> bool:
         """Return True if a received snapshot is being loaded, so that the process should just exit.

@@ -101,7 +101,8 @@ class ReplicationState:
         self.port = 0  # REPLCONF listening-port
         self.rdb_only = False  # the replica wants only the RDB file, not the command stream
         self.rdb_filter: RdbFilter | None = None  # limits what the RDB file holds
-        self.dialect = Dialect.REDIS_7_0  # the RDB format that the replica can read
+        # The RDB variant in which the replica reads hash fields' expiry; None if it may have none.
+        self.dialect: Dialect | None = None
         self.replica: RedisReplica | None = None  # set by SYNC or PSYNC
 
 

@@ -2,7 +2,8 @@
 
 The node does not need this file for durability, because its log has every write. It loads a dump
 only at its first start. Each save writes a new file, which replaces the old one once it is complete
-and synced. After a failure, the old file and LASTSAVE are unchanged.
+and synced. After a failure, the old file and LASTSAVE are unchanged. The save at a stop also lets a
+Redis take over the directory: see ``handover.py``.
 
 Rule: what a save does with an existing ``dump.rdb`` depends on where that file came from.
 
@@ -27,11 +28,14 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.feeds.psync.full_sync import FullSyncError, temporary_rdb
+from kvstore.in_place_of_redis.handover import Handover
 from kvstore.in_place_of_redis.known_files import KnownFile, KnownFiles, Origin
 from kvstore.in_place_of_redis.readers.rdb_file_reader import is_aborted_copy
+from kvstore.in_place_of_redis.redis_data import RedisDataError, dump_dialect
 from kvstore.persistence.rdb_writer import Dialect
 from kvstore.persistence.snapshots import SnapshotReader
 from kvstore.persistence.state_machine import StoreMachine
+from kvstore.settings.config import Settings
 from kvstore.text import manual_links
 from raft.core.errors import StateError
 from raft.storage.disk import sync, sync_directory
@@ -49,19 +53,20 @@ class RdbSaver:
         self,
         machine: StoreMachine,
         open_snapshot: Callable[[], SnapshotReader],
-        path: Path,
-        data_dir: Path,
+        settings: Settings,
         has_caught_up: Callable[[], bool],
     ) -> None:
-        """Prepare to write dumps to ``path``.
+        """Prepare to write dumps where ``settings`` say.
 
         ``open_snapshot`` saves the node's state, and returns a snapshot of it. ``has_caught_up``
         reports whether the node has applied everything that was committed before it started.
         """
         self._machine = machine
         self._open_snapshot = open_snapshot
-        self._path = path
-        self._data_dir = data_dir
+        self._path = settings.redis_files.saved_dump
+        self._data_dir = settings.data_dir
+        self.dialect = dump_dialect(settings)
+        self.handover = Handover(settings)
         # Guards _began_s, so that only one save runs at a time. Notified when one has ended.
         self._idle = threading.Condition()
         # Held while the record of known dump files (``KnownFiles``) is read and rewritten.
@@ -119,28 +124,52 @@ class RdbSaver:
 
     def cron(self) -> None:
         """Start a background save if a save point has been reached."""
+        self.handover.retry_mark()
         age_s, changes = time.time() - self.last_save_s, self.unsaved_changes
         is_due = any(age_s > seconds and changes >= count for seconds, count in self.points)
+        is_due |= self.handover.has_redis_6_dump and not self.count
         if is_due and self._machine.clock.now_s() >= self._tried_s + RETRY_S:
             # A save may be running already, or the OS may refuse a thread. The next call retries.
             with suppress(BadRequestError):
                 self.start_background_save()
 
-    def save_at_shutdown(self) -> None:
-        """Write a final dump if ``save`` points are set, as Redis does. Only log a failure."""
+    def save_at_shutdown(self, explain_missing_writes: Callable[[], str]) -> None:
+        """Write a final dump if ``save`` points are set, or if a Redis may take over.
+
+        ``explain_missing_writes`` returns why that dump may lack writes, or "" if it will have all.
+        A failure is only logged.
+        """
         # Remove the dump that a client last downloaded from ``redis-files.json``. While it is
         # listed there, a start takes it for a dump that this node has saved, and passes over it.
         # But someone who copies it to ``dump.rdb`` while the node is stopped wants to restore it,
         # so the next start must treat it as a new file.
         self.record_sent_copy(None)
-        if not self.points:
+        obstacle = explain_missing_writes()
+        if self.points or (self.handover.is_due and not obstacle):
+            self._save_last_dump()
+        if not self.handover.is_due:
             return
+        if not (obstacle := obstacle or self.last_error):
+            try:
+                self.handover.finish()
+                return
+            except (OSError, RedisDataError) as error:
+                obstacle = str(error)
+        log.warning(
+            "a Redis will refuse to start in this directory, because %s. This node has lost nothing. "
+            "To go back to Redis, correct that, and start and stop the node again: see %s",
+            obstacle,
+            manual_links.BACK_IN_PLACE,
+        )
+
+    def _save_last_dump(self) -> None:
         # Write this dump at normal priority, because a service manager waits only seconds for the
         # exit.
         self._is_stopping = True
         with self._idle:
             self._idle.wait_for(lambda: self._began_s is None)
         log.info("saving %s before the node exits", self._path)
+        self.last_error = "another save was running"  # Only a successful save clears this.
         with suppress(BadRequestError):
             self.save()
 
@@ -202,9 +231,10 @@ class RdbSaver:
         reader = self._open_snapshot()
         try:
             with (
-                temporary_rdb(reader, self._machine, Dialect.REDIS_7_0, self._is_stopping) as path,
+                temporary_rdb(reader, self._machine, self.dialect, self._is_stopping) as path,
                 self._record_lock,
             ):
+                self.handover.mark_new_dump()
                 self._install(path)
             self._warn_of_field_expiry()
             return reader.header.revision
@@ -280,7 +310,7 @@ class RdbSaver:
             )
 
     def _warn_of_field_expiry(self) -> None:
-        """Warn if any hash field has a TTL, because Redis would load the dump without that TTL.
+        """Warn if any hash field has a TTL, because older servers refuse such a dump.
 
         The warning is not repeated if the previous dump had such fields too.
         """
@@ -290,8 +320,8 @@ class RdbSaver:
             self._has_field_expiry = any(keys.expiring_hashes_count for keys in databases)
         if self._has_field_expiry and not before:
             log.warning(
-                "%s has hash fields that expire: an import into this store restores their expiry, but "
-                "Redis and Valkey load them without it. To keep it there, use a replica with Redis 8 "
-                "or Valkey 9",
+                "%s has hash fields that expire, so only this store and %s can load it. For another "
+                "server, remove those expiries with HPERSIST",
                 self._path.name,
+                "Valkey 9" if self.dialect is Dialect.VALKEY_9 else "Redis 7.4 or later",
             )

@@ -3,8 +3,8 @@
 Rule 1: at its first start, a single node loads the files that Redis would load. It builds the state
 in memory, saves it, and only then creates its cluster. If it is interrupted before the cluster has
 an id, the next start begins the load again.
-Rule 2: the node never changes Redis' files. If SAVE would overwrite a dump that the node has not
-written, that dump is renamed instead.
+Rule 2: the node never destroys Redis' files. ``rdb_saves.py`` and ``handover.py`` move them aside
+before they write newer ones.
 Rule 3: the node never ignores a file silently. If a dump has appeared or changed since the node
 last ran, a single node refuses to start, and a node of a cluster logs a warning. The same holds for
 an AOF, except that without ``appendonly yes`` it only causes a warning.
@@ -37,9 +37,12 @@ from kvstore.in_place_of_redis.readers.rdb_file_reader import (
     has_keys,
     is_aborted_copy,
     is_written_by_this_store,
+    is_written_by_valkey,
 )
+from kvstore.in_place_of_redis.readers.stale_marks import has_stale_mark
 from kvstore.in_place_of_redis.redis_replay import Replay, ReplayError
 from kvstore.persistence.load_progress import LOG_INTERVAL_S
+from kvstore.persistence.rdb_writer import Dialect
 from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_schema import StateHeader
 from kvstore.settings.config import ConfigError, Settings
@@ -59,6 +62,8 @@ log = logging.getLogger(__name__)
 _UNFINISHED: Final = "unfinished-load"
 # A marker file in the data directory, which says that the node's first data came from Redis.
 _LOADED: Final = "loaded-from-redis"
+# A marker file in the data directory, which says that the node replaces a Valkey, and not a Redis.
+_FROM_VALKEY: Final = "loaded-from-valkey"
 _REDIS_SAVE_POINTS: Final = ((3600, 1), (300, 100), (60, 10000))  # Redis' default ``save``
 _MEMORY_STEP_BYTES: Final = 16 << 20  # error messages round a suggested maxmemory up to this
 
@@ -130,6 +135,15 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
     return False
 
 
+def has_loaded_redis_data(settings: Settings) -> bool:
+    return (settings.data_dir / _LOADED).exists()
+
+
+def dump_dialect(settings: Settings) -> Dialect:
+    """Return the RDB variant for this node's dumps: that of the server whose data it has loaded."""
+    return Dialect.VALKEY_9 if (settings.data_dir / _FROM_VALKEY).exists() else Dialect.REDIS_7_4
+
+
 def with_default_save_points(settings: Settings, *, will_load: bool = False) -> Settings:
     """Return the settings, with Redis' default ``save`` points if the data came from Redis.
 
@@ -138,7 +152,7 @@ def with_default_save_points(settings: Settings, *, will_load: bool = False) -> 
     """
     files = settings.redis_files
     is_unset = settings.redis.is_given and not (files.has_save_directive or settings.in_memory)
-    if is_unset and (will_load or (settings.data_dir / _LOADED).exists()):
+    if is_unset and (will_load or has_loaded_redis_data(settings)):
         return replace(settings, save_points=_REDIS_SAVE_POINTS)
     return settings
 
@@ -186,7 +200,8 @@ def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: boo
     cases only log a warning.
     """
     files, record = settings.redis_files, KnownFiles(settings.data_dir)
-    paths = [*found.paths]
+    # The manifest holds no keys, and nodes change it when they mark it as stale.
+    paths = [path for path in found.paths if path != found.manifest]
     if files.save_dir != files.dir and files.saved_dump.is_file():
         paths.append(files.saved_dump)
     identify = record.recognize if is_dry_run else record.identify
@@ -227,19 +242,17 @@ def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: boo
 
 
 def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, KnownFile]) -> None:
-    """Warn about files that Redis left, and that this node will never update.
+    """Warn about files that Redis left, and that this node does not update while it runs.
 
     A backup job may still be copying them, and would then back up outdated data.
     """
     seen = {path for path, each in known.items() if each.origin is Origin.ORIGINAL}
     if not seen.isdisjoint(found.aof):
         log.warning(
-            "%s keeps the keys from before this node's first start, because a node writes no "
-            "append-only file. Back up %s instead, and move the former away when you no longer need "
-            "it. To go back to Redis, see %s",
+            "%s keeps the keys from before this node's first start, because a running node writes "
+            "no append-only file. Back up %s instead",
             _names(_aof_roots(settings, found)),
             settings.redis_files.saved_dump,
-            manual_links.BACK_TO_REDIS,
         )
     if found.dump in seen and found.dump != settings.redis_files.saved_dump:
         log.warning(
@@ -251,7 +264,7 @@ def _warn_of_stale(settings: Settings, found: FoundFiles, known: Mapping[Path, K
     elif found.dump in seen and not with_default_save_points(settings).save_points:
         log.warning(
             "%s keeps the keys from before this node's first start, because no save point renews "
-            "it. If you back it up, add one, such as `save 3600 1`, or send BGSAVE first",
+            "it before the node stops. If you back it up, add one, such as `save 3600 1`, or send BGSAVE first",
             found.dump,
         )
 
@@ -318,6 +331,8 @@ def load_redis_data(
     """
     load, store, known = _read_redis_data(settings, clock, on_progress)
     (settings.data_dir / _UNFINISHED).touch()
+    if load.is_from_valkey:
+        (settings.data_dir / _FROM_VALKEY).touch()
     sync_directory(settings.data_dir)
     header = load.save(store, state)
     KnownFiles(settings.data_dir).replace(known)
@@ -337,7 +352,9 @@ def _read_redis_data(
         # Hash the files before loading them. If a Redis is still writing to them, the next start
         # then notices that they have changed.
         known = {
-            path: record.identify(path)._replace(origin=Origin.ORIGINAL) for path in found.paths
+            path: record.identify(path)._replace(origin=Origin.ORIGINAL)
+            for path in found.paths
+            if path != found.manifest
         }
         paths = _choose_current_files(settings, found)
         load = _Load(settings, paths, clock, on_progress)
@@ -353,7 +370,8 @@ def _read_redis_data(
             "with appendonly yes, Redis does not load %s, and neither does this node", found.dump
         )
     if not settings.redis_files.appendonly:
-        known |= {path: known[path]._replace(origin=Origin.IGNORED) for path in found.aof}
+        unread = (path for path in found.aof if path in known)
+        known |= {path: known[path]._replace(origin=Origin.IGNORED) for path in unread}
     _warn_of_ignored(settings, found, known)
     _warn_of_stale(settings, found, known)
     return load, store, [*known.values()]
@@ -409,7 +427,8 @@ def finish_load(settings: Settings) -> None:
 def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> None:
     """Raise RedisDataError if the AOF in ``paths`` may lack writes that a node has accepted.
 
-    Nodes never append to an AOF. So an AOF is outdated once any node has loaded it.
+    Nodes never append to an AOF. So an AOF is outdated once any node has loaded it, until that node
+    replaces it at a clean stop.
     """
     aof = _names(_aof_roots(settings, found))
     for store in settings.redis_files.stores_of_other_names():
@@ -421,10 +440,20 @@ def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence
                 f"{store / OWNER_FILE}. To start without its keys, move {aof} away. See "
                 f"{manual_links.REPLACING_REDIS}"
             )
-    if found.dump and is_written_by_this_store(found.dump):
+    files = settings.redis_files
+    if found.manifest and has_stale_mark(found.manifest.read_bytes(), files.dbfilename):
         raise RedisDataError(
-            f"{aof} may be out of date: a node has saved {found.dump}, and nodes write no append-only "
-            f"file. To load the dump, move {aof} away. If a Redis has run here since that save, move "
+            f"{aof} is out of date: a node has served its keys since, and has not stopped cleanly. "
+            f"That node's data directory has the later writes. To load {aof} without them, delete "
+            f"the line about KV Store from {found.manifest}. To load a dump, move {aof} away. See "
+            f"{manual_links.REPLACING_REDIS}"
+        )
+    # An AOF that begins with a node's dump is from a clean stop, and Redis may have continued it.
+    is_handed_over = is_written_by_this_store(paths[0])
+    if found.dump and is_written_by_this_store(found.dump) and not is_handed_over:
+        raise RedisDataError(
+            f"{aof} may be out of date: a node has saved {found.dump}, and a running node writes no "
+            f"append-only file. To load the dump, move {aof} away. If a Redis has run here since that save, move "
             f"the dump away instead. See {manual_links.REPLACING_REDIS}"
         )
 
@@ -476,6 +505,7 @@ class _Load:
         self._total_bytes = sum(path.stat().st_size for path in paths)
         self._done_bytes = 0  # the total size of the files that are completely read
         self._is_dump = False
+        self.is_from_valkey = any(map(is_written_by_valkey, paths))
         self._replay = Replay(time.time_ns(), settings.databases, self._on_read)
 
     def read(self, dump: Path | None) -> KeyValueStore:

@@ -8,8 +8,8 @@ consumer groups, have to fit into memory whole. The file's layout is:
     value | end, no checksum
 
 Redis 7.0 and later can read the file. But Redis 7.0 has no expiry of hash fields, so if a field has
-one, the ``Dialect`` decides how it is written: in the format of Redis 7.4, in that of Valkey 9, or
-in auxiliary fields that only this store reads (``kvstore/data/rdb/file_format.py``).
+one, the ``Dialect`` decides whether the file gets the format of Redis 7.4 or that of Valkey 9. Other
+servers refuse such a file by its header, so no server loads the fields without their expiry.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from itertools import chain, starmap
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.data.dump import VERSION
 from kvstore.data.engine.blocks import (
     BlockDirectory,
     Blocks,
@@ -38,10 +37,16 @@ from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import EXPIRING_HASH, type_of, unpack
-from kvstore.data.rdb.file_format import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
+from kvstore.data.rdb.file_format import (
+    DATABASE,
+    END,
+    EXPIRES_MS,
+    REDIS_7_0_HEADER,
+    REDIS_7_4_HEADER,
+    VALKEY_9_HEADER,
+)
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
-    strip_field_expiries,
     write_length,
     write_string,
     write_value,
@@ -64,23 +69,18 @@ _URGENT: Final = "urgent"
 class Dialect(StrEnum):
     """The RDB variant to write. The variants differ only in how they store hash fields' expiry."""
 
-    # Redis 7.0 has no TTLs for hash fields. In its format, we write such TTLs as AUX (metadata)
-    # entries, which Redis and Valkey skip.
-    REDIS_7_0 = "redis-7.0"
     REDIS_7_4 = "redis-7.4"
     VALKEY_9 = "valkey-9"
 
 
-# The first bytes of an RDB file. If a hash field turns out to have an expiry, the default header is
-# overwritten with the one in _EXPIRY_HEADERS, so all headers must have the same length.
-_DEFAULT_HEADER: Final = MAGIC + b"%03d" % VERSION
-_EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: MAGIC + b"012", Dialect.VALKEY_9: b"VALKEY080"}
+# If a hash field turns out to have an expiry, one of these overwrites the header of Redis 7.0.
+_EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: REDIS_7_4_HEADER, Dialect.VALKEY_9: VALKEY_9_HEADER}
 
 
 def start_rdb_writer(
     snapshot: SnapshotReader,
     path: Path,
-    dialect: Dialect = Dialect.REDIS_7_0,
+    dialect: Dialect = Dialect.REDIS_7_4,
     is_urgent: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start a process that writes the keys of ``snapshot`` to the RDB file ``path``.
@@ -94,7 +94,7 @@ def start_rdb_writer(
     return start_module("kvstore.persistence.rdb_writer", about, stdin=snapshot.fileno())
 
 
-def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0) -> None:
+def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_4) -> None:
     """Write the keys of the state file ``state`` to ``file``, in the RDB format.
 
     No node may be using the state file. Raises StateDbError or OSError.
@@ -102,7 +102,7 @@ def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0)
     with open_read_only(state) as connection:
         state_schema.check_format(connection, state, state_schema.DAMAGED_COPY_ADVICE)
         saved = _RecordEncoder(connection, state, dialect)
-        file.write(_DEFAULT_HEADER)
+        file.write(REDIS_7_0_HEADER)
         databases = state_loading.key_rows(connection)
         # Function libraries are stored in a system key, a replicated value outside all databases.
         for name, _, _, text in databases.get(SYSTEM_TABLE, ()):
@@ -161,9 +161,6 @@ class _RecordEncoder:
         content = export_value(self._keys, value)
         if isinstance(content, list) and not content:  # all fields of a hash have expired
             return ()
-        if self._dialect is Dialect.REDIS_7_0 and isinstance(content, ExpiringHashValue):
-            expiry = field_expiry_record(key, content) + expiry
-            content = strip_field_expiries(content)
         self.has_field_expiry |= isinstance(content, ExpiringHashValue)
         is_valkey = self._dialect is Dialect.VALKEY_9
         data = write_value_for_valkey(content) if is_valkey else write_value(content)
@@ -219,9 +216,9 @@ def _copy(source: int, path: Path) -> None:
 def main() -> None:
     """Convert the snapshot on stdin to an RDB file, whose path is the first argument."""
     path = Path(sys.argv[1])
-    # Nodes before 0.7.0 do not pass the RDB variant. Such a node can still start this module, if
-    # the package was upgraded on disk while the node kept running.
-    dialect = Dialect(sys.argv[3]) if len(sys.argv) > 3 else Dialect.REDIS_7_0
+    # Older nodes pass another RDB variant, or none. Such a node can still start this module, if the
+    # package was upgraded on disk while the node kept running.
+    dialect = Dialect.VALKEY_9 if Dialect.VALKEY_9 in sys.argv[3:4] else Dialect.REDIS_7_4
     state, partial = (path.with_name(f"{path.name}.{part}") for part in ("state", "partial"))
     try:
         with in_background(int(sys.argv[2]), is_urgent=_URGENT in sys.argv[4:]):

@@ -54,6 +54,11 @@ class RedisDataFiles:
         return self.save_dir / self.dbfilename
 
     @property
+    def manifest(self) -> Path:
+        """The file that lists the append-only files, from Redis 7 on."""
+        return self.dir / self.appenddirname / f"{self.appendfilename}.manifest"
+
+    @property
     def separate_store(self) -> Path:
         return self.data_dir / _STORES / f"{self.dbfilename}.d"
 

@@ -311,7 +311,7 @@ def _save(result: Translation, directive: Directive) -> None:
             result.warnings.append(
                 str(
                     directive.error(
-                        "no dump is written, but the node keeps its keys on disk, and has them after a restart. To start empty each time, put its data directory on a tmpfs"
+                        "this ends only the regular dumps: the node keeps its keys on disk, and has them after a restart. To start empty each time, put its data directory on a tmpfs"
                     )
                 )
             )

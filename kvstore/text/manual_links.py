@@ -92,6 +92,7 @@ IMPORT: Final = _link("FROM_REDIS", "Import your data")
 REDIS_CONF: Final = _link("IN_PLACE_OF_REDIS", "redis.conf: the same settings here")
 REPLACING_REDIS: Final = _link("IN_PLACE_OF_REDIS", "Replace Redis, and keep its keys")
 RESTORE_A_DUMP: Final = _link("IN_PLACE_OF_REDIS", "Restore a dump, or switch a second time")
+BACK_IN_PLACE: Final = _link("IN_PLACE_OF_REDIS", "Change back to Redis")
 BACK_TO_REDIS: Final = _link("FROM_REDIS", "Go back to Redis")
 
 # The last lines of each ``--help``.

@@ -5,8 +5,9 @@
 Valkey uses the same format. From version 9 on its files begin with VALKEY080, and some opcodes have
 other meanings there.
 
-This store writes the format of Redis 7.0, in which hash fields can't expire. So it puts their
-expiries into an auxiliary field before the hash, which Redis and Valkey skip:
+This store writes the format of Redis 7.0, unless a hash field has an expiry, which that format
+lacks. It then writes that of Redis 7.4 or Valkey 9. Versions up to 0.14.0 put those expiries into an
+auxiliary field before the hash instead, which is still read:
 
     kvstore-field-expiry | the key; for each field that expires: its name, 8 bytes of Unix ms
 
@@ -25,12 +26,15 @@ from kvstore.data.rdb.serialization import (
     HashValue,
     RdbReader,
     RdbValue,
-    write_string,
 )
 
 MAGIC: Final = b"REDIS0"
 VALKEY_MAGIC: Final = b"VALKEY"
 HEADER_BYTES: Final = 9
+# The headers of the files that this store writes.
+REDIS_7_0_HEADER, REDIS_7_4_HEADER, VALKEY_9_HEADER = b"REDIS0010", b"REDIS0012", b"VALKEY080"
+FIELD_EXPIRY_HEADERS: Final = REDIS_7_4_HEADER, VALKEY_9_HEADER
+OWN_HEADERS: Final = REDIS_7_0_HEADER, *FIELD_EXPIRY_HEADERS
 CHECKSUM_BYTES: Final = 8
 
 # Each item of an RDB file begins with one byte. From this number on, that byte is an opcode. A
@@ -39,7 +43,7 @@ FIRST_OPCODE: Final = 200
 TEMPLATE, SLOT, FUNCTIONS, MODULE, IDLE, FREQUENCY = 242, 244, 245, 247, 248, 249
 AUX, RESIZE_DB, EXPIRES_MS, EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
 SLOT_IMPORT: Final = KEY_METADATA  # in Valkey's files, this opcode describes a slot import instead
-# The name of the RDB auxiliary field in which this store saves the expiries of a hash's fields.
+# The name of the RDB auxiliary field in which versions up to 0.14.0 saved the expiries of a hash's fields.
 FIELD_EXPIRY: Final = b"kvstore-field-expiry"
 
 
@@ -48,22 +52,10 @@ def has_rdb_magic(data: bytes) -> bool:
     return data.startswith((MAGIC, VALKEY_MAGIC))
 
 
-def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
-    """Encode the expiries of a hash's fields as an RDB auxiliary field.
-
-    The caller must write the hash itself as the next key in the file.
-    """
-    ends = (
-        write_string(name) + end_ms.to_bytes(8, "little") for name, _, end_ms in fields if end_ms
-    )
-    value = write_string(key) + b"".join(ends)
-    return bytes((AUX,)) + write_string(FIELD_EXPIRY) + write_string(value)
-
-
 def with_field_expiry(key: bytes, fields: HashValue, reader: RdbReader) -> RdbValue:
     """Return the hash ``fields``, with an expiry time added to each field.
 
-    ``reader`` holds the times, in the AUX record that ``field_expiry_record`` wrote. If that record
+    ``reader`` holds the times, in the AUX record ``kvstore-field-expiry``. If that record
     is for another key, the hash is returned unchanged. Raises ValueError if the record is
     incomplete.
     """

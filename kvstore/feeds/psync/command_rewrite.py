@@ -16,7 +16,7 @@ rewritten.
 Redis 7.0 has no expiry for hash fields, so an expired field becomes an HDEL. A field's expiry is
 sent inside a Lua script, which sets it on newer replicas and does nothing on 7.0. The script is
 needed because all replicas get the same bytes, and an unknown command would abort a replica's
-MULTI.
+MULTI. ``replica_server.py`` stops serving such a replica while any field has an expiry.
 """
 
 from __future__ import annotations

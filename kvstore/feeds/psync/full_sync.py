@@ -21,8 +21,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 from weakref import finalize
 
-from kvstore.data.dump import VERSION
-from kvstore.data.rdb.file_format import END, MAGIC
+from kvstore.data.rdb.file_format import END, FIELD_EXPIRY_HEADERS, HEADER_BYTES, REDIS_7_0_HEADER
 from kvstore.persistence import rdb_writer
 from kvstore.persistence.disk_budget import Purpose
 from kvstore.persistence.rdb_writer import Dialect
@@ -82,7 +81,7 @@ def rdb_without_keys(libraries: bytes | None) -> bytes:
     """Return an RDB file that has only these function libraries, given in their stored form."""
     records = libraries_to_rdb_records(decode_libraries(libraries)) if libraries else b""
     no_checksum = bytes(8)
-    return MAGIC + b"%03d" % VERSION + records + bytes((END,)) + no_checksum
+    return REDIS_7_0_HEADER + records + bytes((END,)) + no_checksum
 
 
 class RdbSnapshot:
@@ -102,6 +101,7 @@ class RdbSnapshot:
         # The replication id and offset from which a replica continues after loading the file.
         self.stream_id, self.offset = b"", 0
         self.size_bytes = 0
+        self.has_field_expiry = False  # If so, the file has a format that Redis 7.0 can't read.
         self.made_s = 0.0
         self.error = ""
         self._fd: int | None = None
@@ -129,6 +129,7 @@ class RdbSnapshot:
             reader.close()
         self.stream_id, self.offset = stream.stream_id, stream.end.offset
         self.size_bytes = os.fstat(self._fd).st_size
+        self.has_field_expiry = os.pread(self._fd, HEADER_BYTES, 0) in FIELD_EXPIRY_HEADERS
         self.made_s = self._clock.now_s()
 
     def release(self) -> None:

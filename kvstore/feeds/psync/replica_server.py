@@ -60,6 +60,10 @@ ACK_POLL_S: Final = 0.25  # how often to read a replica's ACKs
 # The time between keepalive newlines to a replica that waits for a full sync.
 KEEPALIVE_S: Final = 1.0
 
+_NEEDS_FIELD_EXPIRY: Final = (
+    "hash fields have an expiry, which this replica may lose: use Redis 8 or Valkey 9, or remove "
+    "those expiries with HPERSIST"
+)
 _ACK: Final = re.compile(rb"\$3\r\nACK\r\n\$\d+\r\n(\d{1,19})\r\n", re.IGNORECASE)
 _ACK_BYTES_MAX: Final = 64
 _DIGITS_MAX: Final = 20  # the length limit for an offset in PSYNC
@@ -85,15 +89,15 @@ class RedisReplica:
         *,
         rdb_only: bool = False,
         rdb_filter: RdbFilter | None = None,
-        dialect: Dialect = Dialect.REDIS_7_0,
+        dialect: Dialect | None = None,
     ) -> None:
         """``port`` is the replica's REPLCONF listening-port."""
         self._clock = clock
         self.host, self.port = host, port
         self.rdb_only = rdb_only  # whether the client wants only the RDB file, as a backup
         self.rdb_filter = rdb_filter
-        self.dialect = dialect  # the RDB format that the replica is known to read
-        self.was_warned_of = False  # whether the warning about lost field expiries was logged
+        # The RDB variant in which the replica reads hash fields' expiry; None if it may have none.
+        self.dialect = dialect
         self.state = "wait_bgsave"  # Redis' state name; later "send_bulk" and "online"
         self.offset = 0  # the last acknowledged offset
         self.last_input_s = self._clock.now_s()
@@ -140,6 +144,7 @@ class ReplicaServer:
         self._snapshots = snapshots
         self._propose = propose
         self._defer_if_closed = defer_if_closed
+        self.default_dialect = Dialect.REDIS_7_4  # for a client that names none, such as redis-cli
         self._backoff = SyncBackoff(node.clock)
         # The tuple is replaced on every change, so readers need no lock.
         self.attached: tuple[RedisReplica, ...] = ()
@@ -201,6 +206,9 @@ class ReplicaServer:
             return
         stream_id, offset = _parse_psync(argv)
         stream = self._ensure_stream()
+        # A client that sends SYNC is an old backup tool, which needs only the file.
+        if not replica.rdb_only and len(argv) > 1 and self._would_lose_field_expiry(replica):
+            raise FullSyncError(_NEEDS_FIELD_EXPIRY)
         if stream.id == stream_id and stream.can_resume_at(offset):
             log.info("partial sync replica=%s:%d offset=%d", replica.host, replica.port, offset)
             self.partial_count += 1
@@ -268,6 +276,12 @@ class ReplicaServer:
         snapshot = yield from self._await_snapshot(
             replica, self._snapshots.count + 1 if needs_new else 0
         )
+        if snapshot.has_field_expiry and replica.dialect is None and not needs_new:
+            # A cached snapshot may have expiries that are gone by now. Don't send it, because a
+            # replica deletes its keys before it finds that it can't read a file.
+            snapshot = yield from self._await_snapshot(replica, snapshot.number + 1)
+            if snapshot.has_field_expiry:
+                raise FullSyncError(_NEEDS_FIELD_EXPIRY)
         if (stream := self.stream) is not None and not replica.rdb_only:
             stream.set_replica_offset(replica, snapshot.offset)
         log.info(
@@ -277,7 +291,6 @@ class ReplicaServer:
             snapshot.size_bytes,
             snapshot.offset,
         )
-        self._warn_of_field_expiry(replica)
         replica.state = "send_bulk"
         self.full_count += 1
         head = b"+FULLRESYNC %b %d\r\n" % (snapshot.stream_id, snapshot.offset) if with_id else b""
@@ -287,19 +300,15 @@ class ReplicaServer:
             yield b""
         return snapshot.stream_id, snapshot.offset
 
-    def _warn_of_field_expiry(self, replica: RedisReplica) -> None:
-        """Log one warning if hash fields have expiries, and this replica may not support them."""
-        if replica.was_warned_of or replica.dialect is not Dialect.REDIS_7_0:
-            return
-        if any(keys.expiring_hashes_count for keys in self._machine.store.databases):
-            replica.was_warned_of = True
-            log.warning(
-                "hash fields lose their expiry in the copy for replica=%s:%d, which may be Redis "
-                "7.0: to keep it, use a replica with Redis 8 or Valkey 9. An import of the copy into "
-                "this store keeps it too",
-                replica.host,
-                replica.port,
-            )
+    def _would_lose_field_expiry(self, replica: RedisReplica) -> bool:
+        """Whether hash fields have an expiry, and this replica may not support that.
+
+        Such a replica is not served, because it would keep those fields forever once promoted.
+        """
+        if replica.dialect is not None:
+            return False
+        with self._machine.lock:
+            return any(keys.expiring_hashes_count for keys in self._machine.store.databases)
 
     def _await_snapshot(
         self, replica: RedisReplica, min_number: int
@@ -309,11 +318,12 @@ class ReplicaServer:
         Snapshots are numbered as they start, and those below ``min_number`` are too old. Raises
         FullSyncError.
         """
+        dialect = replica.dialect or self.default_dialect
         while True:
-            snapshot = self._snapshots.get(self.stream, min_number, replica.dialect)
+            snapshot = self._snapshots.get(self.stream, min_number, dialect)
             while not snapshot.done.wait(KEEPALIVE_S):
                 yield from _keepalive(replica)
-            if snapshot.number >= min_number and snapshot.dialect is replica.dialect:
+            if snapshot.number >= min_number and snapshot.dialect is dialect:
                 snapshot.raise_if_failed()
                 return snapshot
 
@@ -325,7 +335,6 @@ class ReplicaServer:
             now_s = self._clock.now_s()
             if now_s > heard_s + ACK_POLL_S:
                 replica.read_acks()
-                self._warn_of_field_expiry(replica)
                 heard_s = now_s
             stream = self.stream
             if stream is None or stream.id != stream_id or stream.is_invalid:
@@ -334,6 +343,9 @@ class ReplicaServer:
             data = stream.read(offset, CHUNK_BYTES)
             if data is None:
                 log.warning("replica=%s:%d is too far behind", replica.host, replica.port)
+                return
+            if data and self._would_lose_field_expiry(replica):
+                log.warning("replica=%s:%d: %s", replica.host, replica.port, _NEEDS_FIELD_EXPIRY)
                 return
             if data:
                 yield data

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.in_place_of_redis.readers.aof_reader import manifest_files
+from kvstore.in_place_of_redis.readers.stale_marks import REDIS_6_STUB, split_marks
 from kvstore.settings.redis_data_files import RedisDataFiles
+
+_MARKS_BYTES_MAX: Final = 1 << 16
 
 
 class FoundFiles(NamedTuple):
@@ -33,9 +37,8 @@ class FoundFiles(NamedTuple):
         """The append-only files that Redis would replay. Raises AofError or OSError."""
         if self.manifest is None:
             return [*filter(None, (self.single_aof,))]
-        paths = [
-            self.manifest.with_name(name) for name in manifest_files(self.manifest.read_bytes())
-        ]
+        _, entries = split_marks(self.manifest.read_bytes())
+        paths = [self.manifest.with_name(name) for name in manifest_files(entries)]
         # Redis 7 converts the single AOF of Redis 6 in two steps: it writes a manifest, and then
         # moves the AOF into the manifest's directory. If Redis stopped between the steps, the AOF
         # is still in its old place.
@@ -45,9 +48,11 @@ class FoundFiles(NamedTuple):
 
 
 def find_files(files: RedisDataFiles) -> FoundFiles:
-    """Return the dump and the append-only files that exist where Redis would look for them."""
-    directory = files.dir / files.appenddirname
-    manifest = directory / f"{files.appendfilename}.manifest"
+    """Return the dump and the append-only files that exist where Redis would look for them.
+
+    A file that holds nothing but a node's stale marks counts as missing.
+    """
+    manifest, directory = files.manifest, files.manifest.parent
     try:
         parts = [
             path
@@ -60,10 +65,19 @@ def find_files(files: RedisDataFiles) -> FoundFiles:
         parts = [directory] if os.path.isdir(directory) else []
     return FoundFiles(
         _if_file(files.dir / files.dbfilename),
-        _if_file(files.dir / files.appendfilename),
-        _if_file(manifest),
+        _if_data(files.dir / files.appendfilename),
+        _if_data(manifest),
         tuple(parts),
     )
+
+
+def _if_data(path: Path) -> Path | None:
+    with suppress(OSError):
+        if path.is_file() and 0 < path.stat().st_size < _MARKS_BYTES_MAX:
+            content = path.read_bytes()
+            if content in (REDIS_6_STUB, split_marks(content)[0]):
+                return None
+    return _if_file(path)
 
 
 def _if_file(path: Path) -> Path | None:

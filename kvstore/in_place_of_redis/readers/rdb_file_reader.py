@@ -41,6 +41,7 @@ AOF_IMPORT_ADVICE: Final = (
 EMPTY: Final = "it is empty, as old versions of Redis left some"
 _CHUNK_BYTES: Final = 1 << 20
 _EOF_MARK_BYTES: Final = 40
+_VALKEY_VERSION: Final = b"\xfa\x0avalkey-ver"  # the first auxiliary field of Valkey's dumps
 _MARKED_END: Final = re.compile(rb"\xff.{8}[0-9a-f]{40}", re.DOTALL)
 
 
@@ -117,7 +118,22 @@ def is_written_by_this_store(path: Path) -> bool:
     with suppress(OSError), path.open("rb") as file:
         header, first = file.read(rdb.HEADER_BYTES), file.read(2 + len(rdb.FIELD_EXPIRY))
         has_version = first[:1] == bytes((rdb.AUX,)) and first[2:] != rdb.FIELD_EXPIRY
-        return header == b"REDIS0010" and not has_version
+        return header in rdb.OWN_HEADERS and not has_version
+    return False
+
+
+def is_readable_by_redis_6(path: Path) -> bool:
+    """Whether there is a dump at ``path`` whose format is older than that of Redis 7.0."""
+    with suppress(OSError), path.open("rb") as file:
+        return rdb.MAGIC < file.read(rdb.HEADER_BYTES) < rdb.REDIS_7_0_HEADER
+    return False
+
+
+def is_written_by_valkey(path: Path) -> bool:
+    """Whether Valkey wrote the dump at ``path``, or the file has Valkey's own format."""
+    with suppress(OSError), path.open("rb") as file:
+        header, first = file.read(rdb.HEADER_BYTES), file.read(len(_VALKEY_VERSION))
+        return header.startswith(rdb.VALKEY_MAGIC) or first == _VALKEY_VERSION
     return False
 
 

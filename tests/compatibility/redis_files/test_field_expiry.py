@@ -1,7 +1,9 @@
-"""Hash field expiry reaches the Redis replicas that support it. A node warns where it is lost."""
+"""Hash field expiry reaches the Redis replicas that support it. A node refuses the others."""
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -30,22 +32,28 @@ def test_redis_replica_gets_hash_field_expiry_if_its_version_supports_it(
         here: Any = redis.Redis(port=node.address[1], socket_timeout=WAIT_TIMEOUT_S)
         here.hset("h", mapping={"copied": 1, "streamed": 2, "lasting": 3})
         here.hpexpireat("h", _EXPIRY_MS, "copied")
-        here.save()
-        assert (node.directory / "dump.rdb").read_bytes().startswith(b"REDIS0010")
-        node.await_output("Redis and Valkey load them without it")
+        if shutil.which("redis-cli"):
+            fetch = ["redis-cli", "-p", str(node.address[1]), "--rdb", "fetched"]
+            subprocess.run(fetch, check=True, capture_output=True)
+            assert (tmp_path / "fetched").read_bytes().startswith(b"REDIS0012")
 
         with running(program, tmp_path) as other:
             there: Any = redis.Redis(port=other.address.port)
             there.replicaof(*node.address)
+            has_field_expiry = other.has_command("HGETEX")  # Redis 8 or Valkey 9
+            if not has_field_expiry:
+                node.await_output("no stream for replica")
+                here.hpersist("h", "copied")
             eventually(lambda: there.exists("h"), "the replica has a copy")
             here.pipeline().hpexpireat("h", _EXPIRY_MS + 1, "streamed").set("done", 1).execute()
-            eventually(lambda: there.exists("done"), "the replica follows")
 
-            assert there.hlen("h") == 3
-            if other.has_command("HGETEX"):  # Redis 8 or Valkey 9
+            if has_field_expiry:
+                eventually(lambda: there.exists("done"), "the replica follows")
                 ends_ms = there.hpexpiretime("h", "copied", "streamed", "lasting")
                 assert ends_ms == [_EXPIRY_MS, _EXPIRY_MS + 1, -1]
             else:
-                node.await_output("hash fields lose their expiry")
+                eventually(lambda: there.info()["master_link_status"] == "down", "it is cut off")
+                assert not there.exists("done")
+            assert there.hlen("h") == 3
     finally:
         node.kill()

@@ -47,7 +47,7 @@ def store() -> KeyValueStore:
 
 
 def _written(
-    store: KeyValueStore, db: StateDb, tmp_path: Path, dialect: Dialect = Dialect.REDIS_7_0
+    store: KeyValueStore, db: StateDb, tmp_path: Path, dialect: Dialect = Dialect.REDIS_7_4
 ) -> list[Record]:
     """Save the store, convert it to an RDB file, and return that file's records."""
     flush(store, db)
@@ -224,7 +224,6 @@ def test_rdb_writer_process_exits_when_its_node_is_killed(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("dialect", "header", "content"),
     [
-        (Dialect.REDIS_7_0, b"REDIS0010", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
         (Dialect.REDIS_7_4, b"REDIS0012", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
         (Dialect.VALKEY_9, b"VALKEY080", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
     ],
@@ -246,6 +245,13 @@ def test_rdb_file_uses_a_newer_format_only_if_hash_fields_have_ttls(
 
     assert (tmp_path / "dump.rdb").read_bytes().startswith(header)
     assert record[3] == content
+
+
+def test_field_expiry_in_a_dump_of_version_0_14_is_still_read() -> None:
+    expiry = b"\xfa\x14kvstore-field-expiry\x0c\x01h\x01f" + NOW.to_bytes(8, "little")
+    data: Any = b"REDIS0010\xfe\0" + expiry + b"\x04\x01h\x01\x01f\x011\xff" + bytes(8)
+
+    assert [each.content for each in read_records(data, 0, 0)] == [[(b"f", b"1", NOW)]]
 
 
 def test_reading_an_rdb_file_can_resume_after_any_key(

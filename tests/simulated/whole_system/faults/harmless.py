@@ -208,6 +208,7 @@ def endless_batch_job(strike: Strike):
 
     def sync_replica() -> None:
         with node.connect(None) as connection:
+            require(connection.call("REPLCONF", "capa", "rdb-channel-repl"))  # as Redis 8 does
             require(connection.call("PSYNC", "?", -1))
             connection.read_file()
 

@@ -184,7 +184,9 @@ class Replicas(Mirrors):
         super().check()
 
     def _replicate(self, client: Client, connection: Connection):
-        connection.pipeline([("REPLCONF", "listening-port", 6379), ("REPLCONF", "capa", "psync2")])
+        # Introduce the replica as a Redis 8, which is served even if hash fields have an expiry.
+        capabilities = "REPLCONF", "capa", "psync2", "capa", "rdb-channel-repl"
+        connection.pipeline([("REPLCONF", "listening-port", 6379), capabilities])
         kind, *position = require(
             connection.call("PSYNC", self._stream_id, self._offset + 1)
         ).split()
