@@ -430,7 +430,7 @@ def _parse_args(arguments: Sequence[str]) -> tuple[argparse.Namespace, Sequence[
 def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[str]) -> int:
     """Do what the arguments ask for; returns the exit status."""
     if options.load:
-        return 0 if load(client, options.load, options.key_field, say) else 1
+        return 0 if load(client, options.load, options.key_field, say, force=options.force) else 1
     if options.demo not in (None, "interactive"):
         run_demos(client, list(DEMOS) if options.demo == "all" else [options.demo])
     elif command and command[0].upper() == "HELP":

@@ -175,6 +175,7 @@ def _add_action_flags(parser: argparse.ArgumentParser, demos: Iterable[str]) -> 
         metavar="NAME",
         help="With --load: lines can be any JSON objects. Store each under the value of this field.",
     )
+    add("--force", action="store_true", help="With --load: replace keys that exist already.")
 
 
 def _add_node_flags(parser: argparse.ArgumentParser) -> None:
@@ -347,6 +348,8 @@ def _check_action(options: argparse.Namespace, command: Sequence[str]) -> None:
         raise ValueError("--raw needs a command or --scan")
     if options.key_field and not options.load:
         raise ValueError("--key-field belongs to --load, and --key to --cert")
+    if options.force and not options.load:
+        raise ValueError("--force belongs to --load")
     if (options.pattern is not None or options.count) and not options.scan:
         raise ValueError("--pattern and --count belong to --scan")
 

@@ -4,6 +4,9 @@ After each batch of keys, the loader saves a checkpoint beside the file. The nex
 resumes at the checkpoint's offset. The checkpoint also has a hash of all bytes before that offset,
 so the load starts over if the file has changed. A batch that was interrupted is stored again, which
 is harmless.
+
+Rule: without ``force``, a load replaces nothing. It is refused if the cluster has any of the file's
+keys, and it leaves out a key that somebody else creates while it runs or is interrupted.
 """
 
 from __future__ import annotations
@@ -14,25 +17,31 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
+from functools import partial
 from hashlib import blake2b
+from itertools import groupby, islice
 from mmap import ACCESS_READ, mmap
+from operator import itemgetter
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple, cast
 
 from kvstore.client import KVStoreClient
 from kvstore.client.aof_detection import find_aof
+from kvstore.client.existing_keys import FileKey, RepeatedKeys, digest_of, read_digests
 from kvstore.client.jsonl_record_parser import parse_entry
 from kvstore.client.load_input_decoding import LoadError as LoadError
 from kvstore.client.load_input_decoding import open_input
 from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
-from kvstore.client.value_to_commands import Request, requests_to_set
+from kvstore.client.value_to_commands import Request, requests_to_set, without_replacing
 from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
-from kvstore.data.rdb.serialization import RdbError
+from kvstore.data.rdb.serialization import RdbError, RdbValue
 from kvstore.errors import BadRequestError, KVError
 from kvstore.in_place_of_redis.readers import rdb_file_reader
 from kvstore.protocol.arguments import DATABASES, printable
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
+from kvstore.protocol.replies import Reply
 
 LOAD_BATCH_LINES_MAX: Final = 500
 LOAD_BATCH_BYTES_MAX: Final = 1024 * 1024
@@ -40,6 +49,8 @@ REPORT_EVERY_S: Final = 2.0
 ERRORS_SHOWN_MAX: Final = 5
 NOTES_SHOWN_MAX: Final = 20
 LARGE_VALUE_TIMEOUT_S: Final = 600.0  # a value of 64 MiB may take this long on a slow link
+
+_EXISTS: Final = "it exists here with another value. To replace it, add --force"
 
 Printer = Callable[[str], object]
 
@@ -57,6 +68,7 @@ class LoadPosition:
     # For an RDB dump: the database of the keys at ``offset``, as set by the last SELECTDB before
     # it.
     database: int = 0
+    is_begun: bool = False  # whether the check for existing keys is over, and keys may be stored
 
     def save(self, path: Path) -> None:
         """Write the checkpoint. Raises LoadError."""
@@ -90,14 +102,22 @@ def database_count(status: Mapping[str, object]) -> int:
     return int(str(status.get("databases", DATABASES)))
 
 
-def load(client: KVStoreClient, path: Path, key_field: str | None, report: Printer = print) -> bool:
+def load(
+    client: KVStoreClient,
+    path: Path,
+    key_field: str | None,
+    report: Printer = print,
+    *,
+    force: bool = False,
+) -> bool:
     """Load a JSONL file or an RDB dump into the cluster. Return True if nothing was rejected.
 
     Each JSONL line is ``{"key": ..., "value": ...}``, or a line that ``kv-cluster export`` wrote.
     With ``key_field``, a line can be any object. It is stored whole, and the value of that field is
-    its key.
+    its key. Existing keys and function libraries are replaced only with ``force``.
 
-    Raises KVError if the cluster fails to store the keys. Calling again resumes the load.
+    Raises LoadError, or KVError if the cluster fails to store the keys. Calling again resumes the
+    load.
     """
     report = safe_printer(report)
     progress_path = path.with_name(path.name + ".progress")
@@ -114,6 +134,13 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
                 f"with appendonly yes, {rdb_file_reader.AOF_IMPORT_ADVICE}."
             )
         position, digest = _seek_to_checkpoint(file, path, saved, report)
+        is_resumed = position is saved and (saved.is_begun or saved.offset > 0)
+        read_keys = partial(_keys_of_file, path, key_field, client.database)
+        if not (force or is_resumed) and status.get("keys"):
+            _check_keys_are_new(client, path, read_keys(), databases)
+        # A dump has each key only once.
+        guard = None if force else _Guard(RepeatedKeys(tuple if is_dump else read_keys), is_resumed)
+        position.is_begun = True
         started_s, stored_before = time.monotonic(), position.stored
         advance = to_close.enter_context(
             _progress_meter(os.fstat(file.fileno()).st_size, position, report)
@@ -143,7 +170,7 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
                     client.in_database(number, timeout_s=timeout_s)
                 )
             _print_new_warnings(batch, noted, report)
-            _store_batch(clients[which], batch, position, left_out, report)
+            _store_batch(clients[which], batch, position, guard, left_out, report)
             for line in batch:
                 digest.update(line.raw)
             position.digest = digest.hexdigest()
@@ -156,6 +183,46 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         f" ({(position.stored - stored_before) / max(elapsed_s, 1e-9):,.0f} {unit}/s)."
     )
     return position.bad == 0
+
+
+def _keys_of_file(
+    path: Path, key_field: str | None, database: int
+) -> Iterator[tuple[FileKey, RdbValue]]:
+    """Yield a file's keys with their values, and skip what is bad. ``database`` is the default."""
+    with open_input(path) as file:
+        is_dump = has_rdb_magic(file.read(len(MAGIC)))
+        file.seek(0)
+        if not is_dump:
+            for line in file:
+                with suppress(BadRequestError):
+                    entry = parse_entry(line, key_field, time.time_ns() // 1_000_000)
+                    number = database if entry.database is None else entry.database
+                    yield (number, entry.key), entry.content
+            return
+        with mmap(file.fileno(), 0, access=ACCESS_READ) as data, suppress(RdbError):
+            for record in rdb_file_reader.read_records(data, 0, 0):
+                if not isinstance(record.content, str | rdb_file_reader.LibraryCode):
+                    yield (record.database or database, record.key), record.content
+
+
+def _check_keys_are_new(
+    client: KVStoreClient, path: Path, keys: Iterable[tuple[FileKey, RdbValue]], databases: int
+) -> None:
+    """Raise LoadError if the cluster has one of these keys. Also raises KVError."""
+    for number, group in groupby((key for key, _ in keys), itemgetter(0)):
+        if number >= databases:
+            continue
+        names = (name for _, name in group if len(name) <= KEY_BYTES_MAX)
+        with client.in_database(number) as its_client:
+            while page := [*islice(names, LOAD_BATCH_LINES_MAX)]:
+                if not its_client.execute("EXISTS", *page):
+                    continue
+                replies = its_client.execute_many([("EXISTS", name) for name in page])
+                if found := [name for name, reply in zip(page, replies, strict=True) if reply == 1]:
+                    raise LoadError(
+                        f"nothing was stored, because keys of {path} exist here already, such as "
+                        f"{json.dumps(printable(found[0]))}. To replace them, add --force"
+                    )
 
 
 def _print_new_warnings(batch: Iterable[_LoadItem], noted: set[str], report: Printer) -> None:
@@ -215,6 +282,7 @@ class _LoadItem(NamedTuple):
     notes: frozenset[str] = frozenset()  # warnings for the user, each shown once
     name: str = ""  # names the item in errors; if empty, the line number is used
     keys: int = 1  # how many keys the item counts as: 0 for a function library
+    content: RdbValue = b""  # the key's value
 
 
 def _rdb_items(file: BinaryIO, position: LoadPosition) -> Iterator[_LoadItem]:
@@ -244,7 +312,7 @@ def _item_from_record(record: rdb_file_reader.Record, raw: bytes) -> _LoadItem:
         requests = requests_to_set(record.key, record.content, record.expires_ms)
     except BadRequestError as error:
         return line._replace(error_text=str(error))
-    return line._replace(requests=requests)
+    return line._replace(requests=requests, content=record.content)
 
 
 def _reject_if_database_missing(line: _LoadItem, databases: int) -> _LoadItem:
@@ -266,7 +334,9 @@ def _parse_json_line(raw: bytes, key_field: str | None, database: int) -> _LoadI
         return _LoadItem(raw, error_text=str(error), database=database)
     if entry.database is not None:
         database = entry.database
-    return _LoadItem(raw, entry.key, requests, database=database, notes=entry.notes)
+    return _LoadItem(
+        raw, entry.key, requests, database=database, notes=entry.notes, content=entry.content
+    )
 
 
 # ---- Batches -------------------------------------------------------------------------------------
@@ -304,10 +374,60 @@ def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:
         raise damage
 
 
+@dataclass
+class _Guard:
+    """Keeps a load from replacing what it has not written itself."""
+
+    repeated: RepeatedKeys
+    is_repeating_batch: bool  # whether an interrupted load may have stored a part of the next batch
+
+    def store_if_missing(self, client: KVStoreClient, items: Sequence[_LoadItem]) -> list[Reply]:
+        """Send each item's first request, and return the replies. Raises KVError."""
+        replies = client.execute_many(
+            [
+                without_replacing(each.requests[0]) if each.keys else _load_new(each)
+                for each in items
+            ]
+        )
+        taken = [at for at, each in enumerate(items) if each.keys and _is_taken(replies[at])]
+        digests = read_digests(client, [(items[at].key, items[at].content) for at in taken])
+        for at, digest in zip(taken, digests, strict=True):
+            item = items[at]
+            # A large value takes several requests, so an interruption may have left a part of it.
+            is_chunked = len(item.requests) > 1
+            is_equal = digest == digest_of(item.content)
+            if (is_chunked and (is_equal or self.is_repeating_batch)) or self.repeated.has_value(
+                (item.database, item.key), digest
+            ):
+                (replies[at],) = client.execute_many(item.requests[:1])
+            else:
+                replies[at] = None if is_equal else BadRequestError(_EXISTS)
+        for at, item in enumerate(items):
+            if not item.keys and "already exists" in str(replies[at]):
+                replies[at] = None if _has_library(client, item) else BadRequestError(_EXISTS)
+        self.is_repeating_batch = False
+        return replies
+
+
+def _is_taken(reply: Reply) -> bool:
+    """Whether SET NX, or RESTORE without REPLACE, has found that its key exists."""
+    return reply is None or (isinstance(reply, KVError) and "already exists" in str(reply))
+
+
+def _load_new(library: _LoadItem) -> Request:
+    return "FUNCTION", "LOAD", library.requests[0][-1]
+
+
+def _has_library(client: KVStoreClient, library: _LoadItem) -> bool:
+    listed = cast("list[list[Reply]]", client.execute("FUNCTION", "LIST", "WITHCODE"))
+    return any(library.requests[0][-1] in fields for fields in listed)
+
+
 def _store_batch(
     client: KVStoreClient,
     batch: Sequence[_LoadItem],
     position: LoadPosition,
+    guard: _Guard | None,
     left_out: Path,
     report: Printer,
 ) -> None:
@@ -315,7 +435,12 @@ def _store_batch(
 
     If this raises KVError or OSError, ``position`` is unchanged.
     """
-    replies = iter(client.execute_many([line.requests[0] for line in batch if line.requests]))
+    items = [line for line in batch if line.requests]
+    replies = iter(
+        guard.store_if_missing(client, items)
+        if guard
+        else client.execute_many([line.requests[0] for line in items])
+    )
     stored = 0
     failures: list[tuple[str, str]] = []
     for number, line in enumerate(batch, start=position.lines + 1):

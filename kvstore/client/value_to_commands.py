@@ -38,6 +38,11 @@ def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[
     return [("RESTORE", key, expires_ms, data, "REPLACE", "ABSTTL"), *others]
 
 
+def without_replacing(request: Request) -> Request:
+    """Change the first request of ``requests_to_set``, so that it leaves an existing key alone."""
+    return (*request, "NX") if request[0] == "SET" else (*request[:4], "ABSTTL")
+
+
 def split_restore_payload(
     key: bytes, content: RdbValue, expires_ms: int
 ) -> tuple[bytes, list[Request]]:

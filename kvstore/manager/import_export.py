@@ -146,8 +146,8 @@ def import_data(
 ) -> None:
     """Import from the URL of a running Redis, or from a ``dump.rdb``, JSON lines or an ACL file.
 
-    ``force`` skips some safety checks. Without it, the first import from a URL is refused if the
-    cluster already has some of the keys, or has too few databases. And a dump is refused if the
+    Without ``force``, an import is refused if the cluster already has some of the keys, or if it
+    would change a user. So is one from a URL if the cluster has too few databases, and a dump if the
     append-only file beside it is newer. Raises ManagerError on failure, and also if some data was
     skipped.
     """
@@ -164,13 +164,15 @@ def import_data(
     try:
         if is_acl_file(path) and not (path.suffix == ".conf" and is_redis_conf(path)):
             with KVStoreClient(addresses, login=login) as client:
-                acl_users.import_users(path, client, login.user or DEFAULT_USER, report)
+                acl_users.import_users(
+                    path, client, login.user or DEFAULT_USER, report, force=force
+                )
             return
         if not force:
             _check_dump_is_current(path)
         with KVStoreClient(addresses, timeout_s=LARGE_VALUE_TIMEOUT_S, login=login) as client:
-            if not load(client, path, None, report):
-                raise ManagerError("the bad lines were left out")
+            if not load(client, path, None, report, force=force):
+                raise ManagerError(f"some keys or lines were left out: see {path}.left-out.jsonl")
     except KVError as error:
         raise ManagerError(
             f"{str(error).rstrip('.')}. To continue, run the same command"

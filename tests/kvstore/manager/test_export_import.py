@@ -19,10 +19,10 @@ import redis
 
 from kvstore.client import pool as client_nodes
 from kvstore.client import value_to_commands
-from kvstore.client.loader import load
+from kvstore.client.loader import LoadPosition, load
 from kvstore.client.login import Login
 from kvstore.data.dump import decode_dump, encode_dump
-from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form
+from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form, write_string
 from kvstore.manager.migration import redis_connection, redis_import
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.settings.address import Address
@@ -231,6 +231,69 @@ def test_import_of_an_rdb_file_copies_all_keys_and_functions(
     assert 3500 < third.ttl("soon") <= 3600
     assert here.get("stays") == b"x"
     assert here.fcall("one", 0) == 1
+
+
+@pytest.mark.parametrize("name", ["dump.rdb", "all.jsonl"])
+def test_import_of_a_file_replaces_keys_only_if_it_is_forced(
+    single: Cluster, here: redis.Redis, third: redis.Redis, tmp_path: Path, name: str
+) -> None:
+    here.set("deleted", "old")
+    third.rpush("jobs", "old")
+    path = tmp_path / name
+    if name == "dump.rdb":
+        path.write_bytes(b"REDIS0010\0\7deleted\3old\xfe\3\1\4jobs\1\3old\xff" + bytes(8))
+    else:
+        single.manager.export(path, report=lambda _: None)
+    here.delete("deleted")
+    third.rpush("jobs", "new")
+
+    for _ in range(2):
+        with pytest.raises(ManagerError, match=r'such as "jobs".*--force'):
+            single.manager.import_from_redis(str(path), lambda _: None)
+    assert (here.get("deleted"), third.llen("jobs")) == (None, 2)
+
+    single.manager.import_from_redis(str(path), lambda _: None, force=True)
+    assert (here.get("deleted"), third.llen("jobs")) == (b"old", 1)
+
+
+def test_resumed_import_keeps_what_others_have_written_meanwhile(
+    single: Cluster, here: redis.Redis, tmp_path: Path
+) -> None:
+    path = tmp_path / "all.jsonl"
+    path.write_text(
+        "".join(
+            f'{{"key": "{whose} text", "text": "old"}}\n{{"key": "{whose} set", "set": ["old"]}}\n'
+            for whose in ("stored", "their", "missing")
+        )
+    )
+    here.mset({"stored text": "old", "their text": "new"})
+    here.pipeline().sadd("stored set", "old").sadd("their set", "new").execute()
+    output: list[object] = []
+    with single.client() as client:
+        position = LoadPosition(str(client.status()["cluster_id"]), is_begun=True)
+        position.save(tmp_path / "all.jsonl.progress")
+
+        assert not load(client, path, None, output.append)
+
+    assert "Stored 4 of 6 lines" in str(output[-1])
+    assert here.mget("their text", "missing text") == [b"new", b"old"]
+    assert here.smembers("their set") == {b"new"}
+
+
+def test_import_of_a_dump_keeps_a_function_library_with_other_code(
+    single: Cluster, here: redis.Redis, tmp_path: Path
+) -> None:
+    path, code = tmp_path / "dump.rdb", write_string(LIBRARY.encode())
+    path.write_bytes(b"REDIS0010\xf5" + code + b"\xff" + bytes(8))
+    here.function_load(LIBRARY, replace=True)
+    single.manager.import_from_redis(str(path), lambda _: None)
+    here.function_load(LIBRARY.replace("return 1", "return 2"), replace=True)
+
+    with pytest.raises(ManagerError, match="left out"):
+        single.manager.import_from_redis(str(path), lambda _: None)
+
+    assert here.fcall("one", 0) == 2
+    here.function_flush()
 
 
 def fill(source: redis.Redis) -> list[str]:

@@ -2937,6 +2937,14 @@ MUTANTS: Final = (
         "tests/kvstore/persistence/test_rdb_writer.py::test_rdb_file_uses_a_newer_format_only_if_hash_fields_have_ttls",
     ),
     Mutant(
+        "import-replaces-without-force",
+        "a resumed import overwrites a key that a client has created meanwhile",
+        "kvstore/client/value_to_commands.py",
+        '(*request, "NX") if',
+        "request if",
+        "tests/kvstore/manager/test_export_import.py::test_resumed_import_keeps_what_others_have_written_meanwhile",
+    ),
+    Mutant(
         "pause-not-loaded",
         "a restart forgets CLIENT PAUSE",
         "kvstore/state/store.py",
