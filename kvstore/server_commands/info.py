@@ -74,11 +74,10 @@ def command_stats(service: Service) -> Mapping[str, object]:
         rejected = statistics.rejected_counts[name]
         failed = errors[name] - rejected
         calls = done[name] + failed
-        # A subcommand on keys, such as XINFO STREAM, is timed under the name of its command.
-        is_timed_in_store = spec.is_for_store and (
-            name == spec.name or name not in statistics.busy_s
-        )
-        if is_timed_in_store:
+        # A subcommand on keys, such as XINFO STREAM, is timed under the name of its command. Other
+        # subcommands, such as MEMORY STATS, have a time of their own in ``busy_s``.
+        has_own_time = name != spec.name and name in statistics.busy_s
+        if name == "EXEC" or (spec.is_for_store and not has_own_time):
             usec = 1e6 * calls * times.overall_mean_s(spec.name)
         else:
             usec = 1e6 * statistics.busy_s.get(name, 0.0)
