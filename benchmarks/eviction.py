@@ -1,6 +1,6 @@
 """Compares the hit rate of each eviction policy with that of Redis.
 
-    python -m benchmarks.eviction [--only allkeys-lfu]
+    python -m benchmarks.eviction [--only allkeys-lfu] [--load defragmentation]
 
 For each policy, one node and one redis-server are caches that hold the same number of keys. A client
 reads keys from both in step, and writes those that it misses. Both tell access times apart by the
@@ -9,6 +9,10 @@ second, so the requests are paced. All policies run at once, for four minutes.
 In the Zipf load with scans, a third of the requests go to keys that never come again. The repeated scan
 reads 1,500 keys in turn. It favours uneven sampling, so Redis' random policies, which pick some keys
 less often than others, gain about three points there.
+
+The defragmentation takes only some seconds. A cache holds 2,000 keys that are in use and 8,000 that
+are not. New keys push out 3,000 of them, while another client sends MEMORY PURGE again and again.
+The figure is the hit rate of the keys in use afterwards.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, get_args
@@ -48,6 +53,11 @@ COUNTED_REQUESTS: Final = 10_000
 REQUESTS_PER_S: Final = 200
 PIPELINE: Final = 20
 VALUE: Final = b"v" * 1000
+DEFRAGMENTATION: Final = "defragmentation"
+# A table of this many keys is split into shards, which are defragmented one by one.
+SHARDED_KEYS: Final = 10_000
+USED_KEYS: Final = 2000
+NEW_KEYS: Final = 3000
 
 
 def zipf(random: Random, keys_count: int) -> Iterator[int]:
@@ -136,6 +146,33 @@ def measure(clients: Sequence[Any], policy: str, load: str) -> list[Mapping[str,
     ]
 
 
+def measure_defragmentation(client: Any, policy: str) -> Mapping[str, float]:
+    """The hit rate in percent of the keys in use, after eviction during a defragmentation."""
+
+    def write(numbers: range) -> None:
+        for start in range(0, len(numbers), PIPELINE):
+            writes = client.pipeline(transaction=False)
+            for number in numbers[start : start + PIPELINE]:
+                writes.set(f"{number:08}", VALUE, ex=ttl_s(number))
+            writes.execute()
+
+    def count_hits() -> int:
+        return sum(client.get(f"{number:08}") is not None for number in range(USED_KEYS))
+
+    client.config_set("maxmemory", 0, "maxmemory-policy", policy)
+    client.flushall()
+    write(range(SHARDED_KEYS))
+    time.sleep(2)
+    count_hits()
+    client.config_set("maxmemory", client.info("memory")["used_memory"])
+    with ThreadPoolExecutor(1, "writer") as pool:
+        writing = pool.submit(write, range(SHARDED_KEYS, SHARDED_KEYS + NEW_KEYS))
+        while not writing.done():
+            client.memory_purge()
+        writing.result()
+    return {"hit_percent": round(100 * count_hits() / USED_KEYS, 1), "keys": client.dbsize()}
+
+
 def _is_listening(port: int) -> bool:
     with socket.create_connection((HOST, port)):
         return True
@@ -154,10 +191,16 @@ def start_servers(stack: ExitStack, directory: Path) -> list[Any]:
     return [redis.Redis(HOST, each) for each in (cluster.port, port)]
 
 
-def measure_loads(clients: Sequence[Any], policy: str) -> Mapping[str, object]:
+def measure_loads(
+    loads: Sequence[str], clients: Sequence[Any], policy: str
+) -> Mapping[str, object]:
     rates = {}
-    for load in LOADS:
-        rates[load] = dict(zip(("kv", "redis"), measure(clients, policy, load), strict=True))
+    for load in loads:
+        if load == DEFRAGMENTATION:
+            runs = [measure_defragmentation(client, policy) for client in clients]
+        else:
+            runs = measure(clients, policy, load)
+        rates[load] = dict(zip(("kv", "redis"), runs, strict=True))
         print_progress(f"{policy}, {load}: {rates[load]}")
     return rates
 
@@ -167,6 +210,8 @@ def main() -> int:
         description="Hit rates of the eviction policies, beside Redis."
     )
     parser.add_argument("--only", choices=POLICIES, action="append", help="measure this policy")
+    loads = [*LOADS, DEFRAGMENTATION]
+    parser.add_argument("--load", choices=loads, action="append", help="measure this load")
     args = parser.parse_args()
     require_programs("redis-server")
     policies = args.only or POLICIES
@@ -174,8 +219,9 @@ def main() -> int:
         clients = [start_servers(stack, directory / policy) for policy in policies]
         version = clients[0][1].info("server")["redis_version"]
         with ThreadPoolExecutor(len(policies), "eviction") as pool:
-            rates = dict(zip(policies, pool.map(measure_loads, clients, policies), strict=True))
-    note = f"Redis {version}; {COUNTED_REQUESTS:,} requests for each figure, {REQUESTS_PER_S} a second."
+            runs = pool.map(partial(measure_loads, args.load or loads), clients, policies)
+            rates = dict(zip(policies, runs, strict=True))
+    note = f"Redis {version}; {COUNTED_REQUESTS:,} requests for each paced load, {REQUESTS_PER_S} a second."
     print(f"{eviction_table({'rates': rates})}\n\n{note}")
     return 0
 
