@@ -262,6 +262,7 @@ def _rename(keys: Keyspace, key: bytes, new_key: bytes) -> None:
     if value is None:
         raise BadRequestError("no such key")
     if new_key != key:
+        keys.context.local.key_access.copy_count(keys.number, key, keys.number, new_key)
         keys.delete(key, "rename_from", keeps_blocks=True, keeps_popped=True)
         keys.put(new_key, value, expires_at, "rename_to")
         keys.popped.move(keys.number, key, keys.number, new_key)
@@ -329,6 +330,7 @@ def move(keys: Keyspace, key: bytes, number: int) -> Reply:
     target = _parse_database_index(keys, number)
     if not _copy(keys, key, target, key, "move_to"):
         return 0
+    keys.context.local.key_access.copy_count(keys.number, key, target.number, key)
     keys.delete(key, "move_from", keeps_blocks=True, keeps_popped=True)
     keys.popped.move(keys.number, key, target.number, key)
     return 1

@@ -331,16 +331,22 @@ def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes]:
 
 
 def _pattern_lookup(keys: Keyspace, pattern: bytes) -> Callable[[bytes], bytes | None]:
-    """A function that returns the value that a BY or GET pattern gives for an element."""
+    """A function that returns the value that a BY or GET pattern gives for an element.
+
+    Each lookup counts as a use of its key for LRU and LFU. That is recorded here, because the
+    request does not name these keys.
+    """
     if b"*" not in pattern:
         return (lambda element: element) if pattern == b"#" else (lambda element: None)
     before, after, field = _split_pattern(pattern)
+    record_lookup = keys.context.local.key_access.record_lookup
 
     def read(element: bytes) -> bytes | None:
+        record_lookup(keys.number, name := before + element + after)
         try:
             if field:
-                return open_hash(keys, before + element + after).get(field)
-            value = keys.get(before + element + after)
+                return open_hash(keys, name).get(field)
+            value = keys.get(name)
             return value if value is None or type(value) is bytes else keys.string_bytes(value)
         except WrongTypeError:
             return None

@@ -30,8 +30,9 @@ from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import error_text
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
-# The most bytes of accessed keys that one batch records, including each key's overhead.
-OBSERVED_KEYS_BYTES_MAX: Final = 1024 * 1024
+# The most bytes of accessed keys that one batch records, including each key's overhead. That is
+# over 100,000 keys.
+OBSERVED_KEYS_BYTES_MAX: Final = 8 * 1024 * 1024
 # The most bytes of call arguments that one batch records for MONITOR.
 ARGV_BYTES_MAX: Final = 1024 * 1024
 _OVERHEAD_BYTES: Final = 50
@@ -150,6 +151,12 @@ class CallRecorder:
             text = b"(further lines are left out)"
         if len(self._logged) <= LOG_LINES_MAX:
             self._logged.append([b"LOG", b"%d" % level, text])
+
+    def record_lookup(self, database: int, key: bytes) -> None:
+        """Record an access to a key that the running call does not name, as by a pattern of SORT."""
+        self._keys_bytes_left -= len(key) + _OVERHEAD_BYTES
+        if self.touches and self._keys_bytes_left >= 0:
+            self._keys[database].append(key)
 
     def end_script(self, reply: bytes) -> None:
         """Record whether the script has passed an error from ``redis.call`` on to its client.

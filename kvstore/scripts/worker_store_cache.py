@@ -44,6 +44,7 @@ from kvstore.data.engine.value_types import Value, WrongTypeError
 from kvstore.data.table.scan_order import POSITIONS
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.scripts.call_observer import CallRecorder
 from kvstore.scripts.prefetch import AccessPattern, Prefetcher
 from kvstore.scripts.worker_popped_keys import WorkerPoppedKeys
 from kvstore.version import BLOCKS_LEVEL, COMPACT_KEYS_LEVEL
@@ -460,11 +461,15 @@ class WorkerBlocks(Blocks):
 
 
 class RemoteKeyAccess(KeyAccessTracker):
-    """Key access data (LRU/LFU) queried from the server. Only OBJECT uses it."""
+    """Key access data (LRU/LFU) in the worker: OBJECT queries the server, and SORT reports to it."""
 
-    def __init__(self, query_server: QueryServer) -> None:
+    def __init__(self, query_server: QueryServer, calls: CallRecorder) -> None:
         super().__init__()
         self._query_server = query_server
+        self._calls = calls
+
+    def record_lookup(self, database: int, key: bytes) -> None:
+        self._calls.record_lookup(database, key)
 
     def idle_s(self, database: int, key: bytes, version: int, now_ms: int) -> int:
         return self._query(b"IDLETIME", database, key, version, now_ms)

@@ -25,9 +25,11 @@ Rule 4: under ``--max-memory`` a generation is also full when it takes a quarter
 If the eviction policy is LRU or LFU, the dropped generation goes into a compact archive, which only
 eviction reads (``kvstore/data/engine/access_archive.py``).
 
-Rule 5: a dropped generation is archived and freed in steps, over many calls of ``flush``. Eviction
-does not see its entries until they are archived. If the next generation fills up before that, a
-single call does all the remaining steps.
+Rule 5: a dropped generation is archived and freed in steps, over many calls of ``flush``. If the next
+generation fills up before that, a single call does all the remaining steps.
+
+Rule 6: SWAPDB gives keys another database, and so other fingerprints. For some time afterwards,
+eviction also looks a key up under its former database.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, pairwise, repeat
 from math import isqrt
+from operator import add
 from threading import Lock
 from typing import Final
 from zlib import crc32
@@ -56,6 +59,7 @@ FLUSHED_KEYS_PER_S: Final = 10_000
 # because each message wakes all nodes.
 FLUSH_INTERVAL_MS: Final = 500
 UNFLUSHED_BYTES_MAX: Final = 32 << 20
+_REPORTED_MS: Final = 60_000  # by then, even a busy node has reported an access to the others
 # Each call of ``KeyAccessTracker.flush`` cleans up this many old access records, in about 25 ms.
 # Fewer new records arrive between two calls, so the cleanup keeps up.
 RETIRED_PER_FLUSH_MAX: Final = 20_000
@@ -69,11 +73,14 @@ _FINGERPRINT_BYTES: Final = 80
 _GENERATION_SHARE: Final = 4
 _PENDING_SHARE: Final = 8
 _ARCHIVE_SHARE: Final = 4
+_ARCHIVE_SLACK: Final = 1.42  # just over the square root of 2
 # The hash table for old accesses (``AccessArchive``) gets this many slots per stored key.
 _SLOTS_PER_KEY: Final = 16
 # The LFU counts in ``AccessArchive`` are halved from time to time, so that old popularity fades.
 # That happens after every (this number * number of keys) archived accesses.
 _AGING_ACCESSES_PER_KEY: Final = 32
+# For this long after a SWAPDB, eviction considers the accesses from before it.
+SWAP_REMEMBERED_MS: Final = 3_600_000
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
     "adjust."
@@ -138,6 +145,12 @@ class RevisionTimes:
         count = bisect_left(times_ms, now_ms)
         indexes = map(bisect_left, repeat(revisions), wanted)
         return [times_ms[index] if index < count else now_ms for index in indexes]
+
+    def revision_at(self, time_ms: int) -> int:
+        """Return the revision that the store had at this time, or else the earliest known one."""
+        revisions, times_ms = self._points
+        count = bisect_left(times_ms, time_ms, hi=len(revisions))
+        return revisions[max(0, count - 1)] if revisions else 0
 
     def points(self) -> list[tuple[int, int]]:
         """Return all (revision, time) pairs. Each says when the store had that revision."""
@@ -205,10 +218,30 @@ class KeyAccessTracker:
         # ``flush`` holds this lock while it moves accesses from ``_closed`` to ``_recent``.
         # ``frequency`` adds up both, and takes the lock so that it does not count an access twice.
         self._moving = Lock()
+        # ``_swapped_ms[database][former]`` is when the database's keys left the database ``former``.
+        # The store lock guards it.
+        self._swapped_ms: dict[int, dict[int, int]] = {}
 
     def invalidate(self) -> None:
         """Restart the known history, so that OBJECT IDLETIME starts again from 0 for every key."""
         self.since_ms = self._began_ms = JUST_NOW
+
+    def record_swap(self, one: int, other: int, now_ms: int) -> None:
+        """Record that two databases have exchanged their keys. The caller holds the store lock."""
+        self.invalidate()
+        swapped_ms = self._swapped_ms
+        swapped_ms[other], swapped_ms[one] = (
+            self._former_databases(one, now_ms) | {one: now_ms},
+            self._former_databases(other, now_ms) | {other: now_ms},
+        )
+
+    def _former_databases(self, database: int, now_ms: int) -> dict[int, int]:
+        """Return the other databases in which this one's keys have lately been, and until when."""
+        return {
+            former: until_ms
+            for former, until_ms in self._swapped_ms.get(database, {}).items()
+            if former != database and now_ms < until_ms + SWAP_REMEMBERED_MS
+        }
 
     def defragment(self) -> Iterator[Originals]:
         """Defragment the recorded accesses, and yield after each small piece of that work.
@@ -223,6 +256,19 @@ class KeyAccessTracker:
     def record(self, database: int, keys: Iterable[bytes]) -> None:
         """Record that a client of this node has just accessed ``keys``."""
         self._pending[database].update(keys)
+
+    def record_lookup(self, database: int, key: bytes) -> None:
+        """Record an access to a key that the request does not name, as by a pattern of SORT.
+
+        One command can make millions of these, so they are dropped while the buffer is full.
+        """
+        keys = self._pending[database]
+        if len(keys) * (_OVERHEAD_BYTES + len(key)) < self._pending_bytes_max:
+            keys.update((key,))
+
+    @property
+    def _pending_bytes_max(self) -> int:
+        return min(UNFLUSHED_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
 
     def forget_count(self, database: int, key: bytes) -> None:
         """Under LFU, reset the access count of a deleted key, as Redis does.
@@ -242,6 +288,12 @@ class KeyAccessTracker:
                 # Set the count to 0 instead of deleting the entry, because ``flush`` may be
                 # iterating over this Counter in another thread.
                 keys[key] = 0
+
+    def copy_count(self, database: int, key: bytes, new_database: int, new_key: bytes) -> None:
+        """Under LFU, let a key keep its access count through RENAME or MOVE, as in Redis."""
+        if self.is_lfu:
+            (count,) = self._ranks_in(database, {key: 0}, 0)
+            self._recent.update({crc32(new_key, new_database): count})
 
     def forget_all_counts(self) -> None:
         """Reset the access counts of all keys."""
@@ -299,7 +351,7 @@ class KeyAccessTracker:
             size_bytes += len(keys) * (_OVERHEAD_BYTES + sum(some) // max(1, len(some)))
         passed_ms = now_ms - self._closed_ms
         is_due = passed_ms >= FLUSH_INTERVAL_MS and count * 1000 <= FLUSHED_KEYS_PER_S * passed_ms
-        return is_due or size_bytes > min(UNFLUSHED_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
+        return is_due or size_bytes > self._pending_bytes_max
 
     def _end_generation(self, now_ms: int, keys_count: int) -> None:
         # ``_dropped`` is overwritten below, so finish archiving its entries first. Usually none are
@@ -338,16 +390,20 @@ class KeyAccessTracker:
     def _sized_archive(self, keys_count: int) -> AccessArchive:
         """Return the archive of old accesses.
 
-        An archive that is too small for ``keys_count`` keys, or too large for the memory limit, is
-        first replaced with an empty one.
+        It is first resized if it is far too small for ``keys_count`` keys, or too large for the
+        memory limit.
         """
         slots_max = self.bytes_max // (
             _ARCHIVE_SHARE * AccessArchive.slot_bytes(is_lfu=self.is_lfu)
         )
         slots_count = min(_SLOTS_PER_KEY * max(FINGERPRINTS_MIN, keys_count), slots_max)
-        archive = self._archive
-        if archive is None or not slots_count // 2 < archive.slots_count <= slots_max:
-            archive = self._archive = AccessArchive(slots_count, is_lfu=self.is_lfu)
+        archive = self._archive or AccessArchive(slots_count, is_lfu=self.is_lfu)
+        # The size can only double or halve, so it may be off by a factor of _ARCHIVE_SLACK.
+        while archive.slots_count * _ARCHIVE_SLACK < slots_count:
+            archive = archive.doubled()
+        while archive.slots_count > slots_max * _ARCHIVE_SLACK:
+            archive = archive.halved()
+        self._archive = archive
         return archive
 
     def merge_recent(self, used: Mapping[int, int]) -> None:
@@ -427,11 +483,31 @@ class KeyAccessTracker:
     def eviction_ranks(
         self, database: int, versions: Mapping[bytes, int], now_ms: int
     ) -> list[int]:
-        """Return the rank of each key in ``versions``. The lowest rank is evicted first."""
+        """Return the rank of each key in ``versions``. The lowest rank is evicted first.
+
+        The caller holds the store lock.
+        """
+        ranks = self._ranks_in(database, versions, now_ms)
+        if database in self._swapped_ms:
+            for former, until_ms in self._former_databases(database, now_ms).items():
+                ranks = [*map(max, ranks, self._ranks_in(former, versions, until_ms))]
+        if self.is_lfu and 0 in ranks:
+            # A write at another node is counted only when that node reports it. Until then, the
+            # new key must not look less used than all others.
+            old = self.revision_times.revision_at(now_ms - _REPORTED_MS)
+            ranks = [
+                rank or int(at > old) for rank, at in zip(ranks, versions.values(), strict=True)
+            ]
+        return ranks
+
+    def _ranks_in(self, database: int, versions: Mapping[bytes, int], now_ms: int) -> list[int]:
+        """Rank keys by the accesses under one database number. Later times count as ``now_ms``."""
         # Take the buffers first, because ``flush`` may move their accesses into ``_recent`` meanwhile.
         unflushed = [keys for each in (self._pending, self._closed) if (keys := each.get(database))]
         fingerprints = [*map(crc32, versions, repeat(database))]
         recent, older = self._recent.get_all(fingerprints), self._older.get_all(fingerprints)
+        if (dropped := self._dropped) is not None:
+            older = [*map(add if self.is_lfu else max, older, dropped.get_all(fingerprints))]
         archive = self._archive
         archived = repeat(0) if archive is None else map(archive.get, fingerprints)
         if self.is_lfu:

@@ -213,3 +213,15 @@ def test_http_command_supports_expect_100_continue(port: HttpServer) -> None:
         assert sock.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
         sock.sendall(b'["LLEN", "no"]')
         assert value(sock) == 0
+
+
+@pytest.mark.parametrize(("name", "is_use"), [("GET", True), ("EXISTS", False)])
+def test_read_over_http_counts_as_a_use_of_the_key(
+    port: HttpServer, name: str, is_use: bool
+) -> None:
+    with closing(begin(port, name, f"used by {name}")) as sock:
+        HTTPResponse(sock).begin()
+
+    uses = service_of(port).machine.key_access
+    other, used = uses.eviction_ranks(0, {b"other": 0, f"used by {name}".encode(): 0}, 1000)
+    assert (used > other) == is_use

@@ -131,6 +131,28 @@ def test_lfu_counter_resets_when_a_key_is_deleted(line: str) -> None:
     assert read_one(store, [b"OBJECT", b"FREQ", b"7"], NOW) == 5
 
 
+@pytest.mark.parametrize(
+    ("line", "database", "key"), [("RENAME 7 x", 0, b"x"), ("MOVE 7 3", 3, b"7")]
+)
+def test_lfu_counter_follows_a_key_to_its_new_name(line: str, database: int, key: bytes) -> None:
+    store = filled()
+    evictor_of(store, "allkeys-lfu")
+    store.context.local.key_access.record(0, [b"7"] * 101)
+
+    write_lines(store, line)
+
+    assert store.context.local.key_access.frequency(database, key) == 9
+
+
+def test_lfu_eviction_does_not_prefer_new_keys_whose_writes_are_not_reported_yet() -> None:
+    store = filled()
+    evictor, uses = evictor_of(store, "allkeys-lfu"), store.context.local.key_access
+    uses.revision_times.record(store.keys.version(b"799"), NOW - 100_000)
+    uses.record(0, [b"%d" % number for number in range(800)])
+
+    assert len([number for number in evicted(store, evictor, 100) if number >= 800]) < 35
+
+
 def test_volatile_ttl_evicts_the_keys_that_expire_first() -> None:
     store = filled()
     write_lines(store, *(f"PEXPIRE {number} {10**6 - number}" for number in range(500)))
@@ -178,6 +200,19 @@ def test_eviction_skips_a_key_that_was_rewritten_after_being_chosen() -> None:
 
     assert write(store, *argv) == 0
     assert read_one(store, [b"GET", argv[1]], NOW) == b"new"
+
+
+def test_eviction_after_a_long_pause_does_not_sample_only_the_keys_from_before() -> None:
+    store = filled()
+    evictor = evictor_of(store, "allkeys-lru")
+    evicted(store, evictor, 1)
+    used = [*store.keys]
+    write(store, b"MSET", *(b"new%d" % (n // 2) for n in range(10_000)), stamp_ms=NOW + 5000)
+    store.context.local.key_access.record(0, used)
+
+    gone = [argv[1] for _, argv in evictor.choose(store.databases, 3000)]
+
+    assert len({*gone} & {*used}) <= 1
 
 
 def test_lru_eviction_spares_keys_in_use_during_a_defragmentation() -> None:

@@ -47,6 +47,15 @@ def test_script_worker_reports_which_errors_a_script_did_not_catch() -> None:
     assert found.propagated == [("WRONGTYPE", 1)]
 
 
+def test_script_that_reads_many_keys_reports_all_as_used() -> None:
+    notes, keys = CallRecorder(), [b"session:%d" % number for number in range(50_000)]
+    notes.begin_batch(wants_argv=False)
+
+    notes.record_call("MGET", 0, keys, [b"MGET", *keys])
+
+    assert through_the_pipe(notes).keys == [(0, keys)]
+
+
 def test_monitor_command_omits_oversized_commands_that_a_script_runs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

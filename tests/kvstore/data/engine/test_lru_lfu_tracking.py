@@ -405,6 +405,35 @@ def test_accesses_to_thousands_of_keys_are_tracked_within_a_small_memory_budget(
     )
 
 
+@pytest.mark.parametrize("counts", [False, True])
+@pytest.mark.parametrize("factor", [0.5, 0.9, 4])
+def test_archived_accesses_survive_a_change_of_the_memory_limit(
+    counts: bool, factor: float
+) -> None:
+    node, keys = Node(counts=counts), [b"%d" % number for number in range(2000)]
+    node.keys_count, node.uses.bytes_max, node.uses.has_archive = 10**6, 480_000, True
+    for batch in (keys, *([b"%d:%d" % (at, n) for n in range(1500)] for at in range(2))):
+        node.use(*batch)
+
+    node.uses.bytes_max = int(factor * node.uses.bytes_max)
+    node.uses._dropped = AccessGeneration()  # Its archiving resizes the archive.
+    node.settle()
+
+    ranks = node.uses.eviction_ranks(0, dict.fromkeys([b"unused", *keys], 0), node.now_ms)
+    assert sum(rank > ranks[0] for rank in ranks) > 1400
+
+
+@pytest.mark.parametrize("counts", [False, True])
+def test_accesses_that_wait_to_be_archived_count_for_eviction(counts: bool) -> None:
+    node = Node(counts=counts)
+    node.uses._dropped = AccessGeneration()
+    node.uses._dropped.update({crc32(b"used"): node.now_ms})
+
+    unused, used = node.uses.eviction_ranks(0, {b"unused": 0, b"used": 0}, node.now_ms)
+
+    assert unused < used
+
+
 def test_lfu_counter_of_an_unused_key_decays_as_other_keys_are_accessed() -> None:
     node = Node(counts=True)
     node.keys_count, node.uses.bytes_max, node.uses.has_archive = 10, 32_000, True
