@@ -582,6 +582,14 @@ MUTANTS: Final = (
         "        if False:\n",
         "tests/kvstore/proxy/test_failures.py::test_xread_that_could_skip_entries_in_a_failover_gets_an_error",
     ),
+    Mutant(
+        "library-leaves-xread-at-the-end",
+        "kvstore.redis sends XREAD with $, so that a failover ends it",
+        "kvstore/redis/requests.py",
+        "[*lookups] if len(lookups) <= STREAMS_MAX else []",
+        "[]",
+        "tests/kvstore/redis_client/test_failover.py::test_blocked_xread_at_the_end_of_a_stream_misses_no_entry_in_a_failover",
+    ),
     # ---- The proxy's pool ----
     Mutant(
         "pool-lends-with-a-reply-due",
