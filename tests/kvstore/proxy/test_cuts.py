@@ -321,6 +321,11 @@ def test_proxy_sends_no_retryable_error_for_an_executed_write_in_an_outage(
 
 def _check_client_cut(scenario: Scenario, outcome: Outcome, cut: Cut) -> None:
     calls, kind = scenario.calls, cut.kind
+    if _POP in calls and kind == "half-close" and outcome.received.startswith(b"-"):
+        # The EOF has withdrawn the pop while it was at the node.
+        assert b"the client closed its side" in outcome.received
+        assert outcome.state.elements == "x y"
+        return
     request_ends = accumulate(len(call.request) for call in calls)
     reply_ends = accumulate(len(resp(call.reply)) for call in calls)
     arrived = sum(end <= outcome.arrived_bytes for end in request_ends)
