@@ -62,6 +62,7 @@ class Handover:
         # Whether a Redis would look for data here, so that the node's stop must provide it.
         self.is_due = False
         self._is_marked = False
+        self._is_finished = False  # guarded by ``_locked``
         # Redis 6 reads no manifest, but refuses a node's dump. So such a dump is saved at once.
         self.has_redis_6_dump = False
 
@@ -90,11 +91,11 @@ class Handover:
 
     def mark_new_dump(self) -> None:
         """Mark the dump that a save is about to install, because later writes outdate it."""
-        self.is_due = self._is_in_place
+        self.is_due, self._is_marked = self._is_in_place, False
         self.retry_mark()
 
     def retry_mark(self) -> None:
-        """Set the mark if that is still to do. A failure is left to the next call."""
+        """Set the mark if that has failed, or if the manifest is gone. Ignore a failure."""
         with suppress(OSError):
             self._mark()
 
@@ -104,10 +105,12 @@ class Handover:
         return False
 
     def _mark(self) -> None:
-        if self._is_marked or not self.is_due:
+        if not self.is_due or (self._is_marked and self._manifest.exists()):
             return
         files = self._files
         with self._locked():
+            if self._is_finished:
+                return
             if not self._manifest.parent.is_dir():
                 self._manifest.parent.mkdir()
                 self._set_access(self._manifest.parent, _DIRECTORY_MODE)
@@ -148,6 +151,7 @@ class Handover:
                 sync_directory(self._manifest.parent)
                 with suppress(OSError):  # The directory stays if it holds other files.
                     self._manifest.parent.rmdir()
+            self._is_finished = True
 
     def _make_dump_the_aof(self, old_entries: bytes) -> bytes:
         """Replace the AOF's files with a copy of the dump, and return the manifest for that."""
@@ -190,7 +194,7 @@ class Handover:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Keep other nodes that share the directory from changing the manifest."""
+        """Keep other nodes that share the directory, and other threads, from changing the manifest."""
         fd = os.open(self._files.dir, os.O_RDONLY)
         try:
             with suppress(OSError):  # Some network file systems can't lock a directory.

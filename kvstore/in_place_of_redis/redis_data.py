@@ -297,7 +297,7 @@ def _cure(settings: Settings, found: FoundFiles, paths: Sequence[Path]) -> str:
             steps.append("set appendonly yes")
         elif not wants_aof and found.aof and files.appendonly:
             steps.append(f"move the older {_names(_aof_roots(settings, found))} away")
-        if wants_aof and found.dump and is_written_by_this_store(found.dump):
+        if wants_aof and _may_have_newer_dump(found):
             steps.append(f"move the node's own {found.dump} away")
         load = f"To replace the node's keys with that data, {', '.join(steps)}, and start the node anew"
     else:
@@ -448,14 +448,19 @@ def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence
             f"the line about KV Store from {found.manifest}. To load a dump, move {aof} away. See "
             f"{manual_links.REPLACING_REDIS}"
         )
-    # An AOF that begins with a node's dump is from a clean stop, and Redis may have continued it.
-    is_handed_over = is_written_by_this_store(paths[0])
-    if found.dump and is_written_by_this_store(found.dump) and not is_handed_over:
+    if _may_have_newer_dump(found):
         raise RedisDataError(
             f"{aof} may be out of date: a node has saved {found.dump}, and a running node writes no "
             f"append-only file. To load the dump, move {aof} away. If a Redis has run here since that save, move "
             f"the dump away instead. See {manual_links.REPLACING_REDIS}"
         )
+
+
+def _may_have_newer_dump(found: FoundFiles) -> bool:
+    """Whether a node has saved a dump, which may have writes that the AOF lacks."""
+    # An AOF that begins with a node's dump is from a clean stop, and Redis may have continued it.
+    is_handed_over = any(map(is_written_by_this_store, found.aof_parts))
+    return bool(found.dump and is_written_by_this_store(found.dump)) and not is_handed_over
 
 
 def _files_to_load(settings: Settings, found: FoundFiles) -> list[Path]:

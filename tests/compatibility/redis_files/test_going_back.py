@@ -279,6 +279,20 @@ def test_new_node_refuses_append_only_files_that_are_marked_as_stale(tmp_path: P
 
 
 @pytest.mark.slow
+def test_mark_returns_if_its_directory_is_moved_away_before_the_stop(tmp_path: Path) -> None:
+    write(tmp_path, PARTS)
+    running = begun(tmp_path, YES)
+    (tmp_path / "appendonlydir").rename(tmp_path / "away")
+
+    running.retry_mark()
+    assert ADVICE in (tmp_path / MANIFEST).read_text()
+
+    running.finish()
+    running.mark_new_dump()
+    assert ADVICE not in (tmp_path / MANIFEST).read_text()
+
+
+@pytest.mark.slow
 def test_mark_is_set_as_soon_as_a_full_disk_has_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

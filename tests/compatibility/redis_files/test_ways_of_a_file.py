@@ -68,9 +68,9 @@ def make_file(maker: str, way: str, directory: Path) -> Path:
 
 def copy_into(directory: Path, source: Path) -> Path:
     directory.mkdir(exist_ok=True)
-    return Path(
-        (shutil.copytree if source.is_dir() else shutil.copy)(source, directory / source.name)
-    )
+    if source.is_dir():
+        return Path(shutil.copytree(source, directory / source.name, dirs_exist_ok=True))
+    return Path(shutil.copy(source, directory / source.name))
 
 
 def directive_for(file: Path) -> str:
@@ -90,6 +90,8 @@ def check_choice(file: Path, data: Path) -> None:
 
     copy_into(data, file)
     subprocess.run(["sh", "-c", re.findall("run `(.*?)`", replacing)[0]], check=True)
+    if "move the node's own" in replacing:
+        (data / "dump.rdb").rename(data.parent / "own.rdb")
     with started(data, directive_for(file)) as node:
         assert client_of(node).keys() == [b"old"]
 
