@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
@@ -37,7 +36,6 @@ class CommandTimes:
         # All times and counts that ``take`` has collected since the last reset, by command name.
         self._taken_s: defaultdict[str, float] = defaultdict(float)
         self._taken_counts = Counter[str]()
-        self._lock = threading.Lock()  # guards those two, and lets one thread take at a time
         # The moving average of the execution time, for each write command and script. Secondaries
         # update it too.
         self.means_s: dict[bytes, float] = {}
@@ -68,15 +66,14 @@ class CommandTimes:
 
         EXEC is left out, because its commands have their own times.
         """
-        with self._lock:
-            # Copy each dict, because another thread may still add to it.
-            own, self.totals_s = self.totals_s.copy(), defaultdict(float)
-            applied, self.applied_s = self.applied_s.copy(), defaultdict(float)
-            counts, self.counts = self.counts.copy(), defaultdict(int)
-            for name, took_s in (*own.items(), *applied.items()):
-                self._taken_s[command_name(name)] += took_s
-            for name, count in counts.items():
-                self._taken_counts[command_name(name)] += count
+        # Copy each dict, because another thread may still add to it.
+        own, self.totals_s = self.totals_s.copy(), defaultdict(float)
+        applied, self.applied_s = self.applied_s.copy(), defaultdict(float)
+        counts, self.counts = self.counts.copy(), defaultdict(int)
+        for name, took_s in (*own.items(), *applied.items()):
+            self._taken_s[command_name(name)] += took_s
+        for name, count in counts.items():
+            self._taken_counts[command_name(name)] += count
         times = [*own.items(), *(applied.items() if self.counts_applied else ())]
         return ((command_name(name), took_s) for name, took_s in times if name != b"EXEC")
 
@@ -85,13 +82,11 @@ class CommandTimes:
 
         Returns 0 if this node has timed none.
         """
-        with self._lock:
-            count = self._taken_counts[name]
-            return self._taken_s[name] / count if count else 0.0
+        count = self._taken_counts[name]
+        return self._taken_s[name] / count if count else 0.0
 
     def reset(self) -> None:
         """Forget the times that were measured so far, except for the moving averages."""
         self.take()
-        with self._lock:
-            self._taken_s.clear()
-            self._taken_counts.clear()
+        self._taken_s.clear()
+        self._taken_counts.clear()
