@@ -298,7 +298,7 @@ def test_oom_rejected_script_does_not_affect_the_rest_of_its_pipeline(limited):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_script", [False, True])
 def test_eviction_frees_enough_memory_to_retry_an_oom_rejected_request(
-    limited, server, node, is_script
+    limited, server, node, clock, is_script
 ):
     def send():
         if is_script:
@@ -309,10 +309,13 @@ def test_eviction_frees_enough_memory_to_retry_an_oom_rejected_request(
     for number in range(38):
         limited.setrange(number, MIB, "x")
 
-    with pytest.raises(redis.ResponseError, match="try again"):
-        send()
-    for payloads in server.service.proposer.cron_payloads(lambda: None):
-        node.propose(payloads)
+    for _ in range(2):
+        assert limited.exists(*range(38)) == 38, "the first refusal evicts nothing"
+        clock.skip(1)
+        with pytest.raises(redis.ResponseError, match="try again"):
+            send()
+        for payloads in server.service.proposer.cron_payloads(lambda: None):
+            node.propose(payloads)
     send()
 
     assert limited.exists(-1, -2) == 2
