@@ -333,7 +333,7 @@ def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes]:
 def _pattern_lookup(keys: Keyspace, pattern: bytes) -> Callable[[bytes], bytes | None]:
     """A function that returns the value that a BY or GET pattern gives for an element.
 
-    Each lookup counts as a use of its key for LRU and LFU. That is recorded here, because the
+    A key that is found counts as used for LRU and LFU. That is recorded here, because the
     request does not name these keys.
     """
     if b"*" not in pattern:
@@ -342,12 +342,13 @@ def _pattern_lookup(keys: Keyspace, pattern: bytes) -> Callable[[bytes], bytes |
     record_lookup = keys.context.local.key_access.record_lookup
 
     def read(element: bytes) -> bytes | None:
-        record_lookup(keys.number, name := before + element + after)
+        if (value := keys.get(name := before + element + after)) is None:
+            return None
+        record_lookup(keys.number, name)
         try:
             if field:
                 return open_hash(keys, name).get(field)
-            value = keys.get(name)
-            return value if value is None or type(value) is bytes else keys.string_bytes(value)
+            return value if type(value) is bytes else keys.string_bytes(value)
         except WrongTypeError:
             return None
 
