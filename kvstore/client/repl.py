@@ -34,7 +34,7 @@ from kvstore.client.prompt_status import format_status
 from kvstore.client.prompt_transaction import PromptTransaction
 from kvstore.client.subscription import subscribe
 from kvstore.client.terminal_output import escaped, print_error
-from kvstore.commands.ambiguous_lines import SET_OPTIONS
+from kvstore.commands.ambiguous_lines import SET_OPTIONS, ends_with_expiry
 from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS, redact_secrets, unwrap_session
 from kvstore.commands.text_protocol import (
@@ -397,9 +397,9 @@ def parse_line(line: str) -> list[bytes]:
     _refuse_open_quote(rest.strip())
     is_set = command[0].upper() == b"SET"
     tokens = _split_set_value_and_options(rest) if is_set else [rest]
-    if len(tokens) == 1 and has_option_like_end(command[-1]):
-        if not is_set:
-            raise BadRequestError(AMBIGUOUS_CAS)
+    if not is_set and ends_with_expiry(command[-1]):
+        raise BadRequestError(AMBIGUOUS_CAS)
+    if is_set and len(tokens) == 1 and has_option_like_end(command[-1]):
         raise _typo_error("an option of SET needs no quotes, and follows a single value", rest)
     return [*argv[:-1], *map(_value_to_store, tokens)]
 

@@ -37,12 +37,17 @@ class AmbiguousLineError(BadRequestError):
     """A line has two plausible meanings. The message says how to write each."""
 
 
+def ends_with_expiry(rest: bytes) -> bool:
+    """Return whether a value ends like ``EX 60``, in upper case."""
+    return _FINAL_EXPIRY.search(rest[-_FINAL_EXPIRY_BYTES_MAX:]) is not None
+
+
 def may_end_with_options(rest: bytes, first_word_end: Callable[[bytes], int]) -> bool:
     """Return whether the text after ``SET key`` could be a value that is followed by options.
 
     ``first_word_end(rest)`` returns the offset at which such a value would end.
     """
-    if _FINAL_EXPIRY.search(rest[-_FINAL_EXPIRY_BYTES_MAX:]):
+    if ends_with_expiry(rest):
         return True
     # Redis accepts no longer line, and searching a large value would stall the node.
     if len(rest) > LINE_BYTES_MAX or not _ANY_OPTION.search(rest):

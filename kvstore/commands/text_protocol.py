@@ -27,7 +27,11 @@ from json.encoder import encode_basestring
 from typing import Final
 
 from kvstore.commands import registry
-from kvstore.commands.ambiguous_lines import AmbiguousLineError, may_end_with_options
+from kvstore.commands.ambiguous_lines import (
+    AmbiguousLineError,
+    ends_with_expiry,
+    may_end_with_options,
+)
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -98,7 +102,7 @@ _AMBIGUOUS_SET: Final = (
     'as text, write MSET key "the whole value"'
 )
 AMBIGUOUS_CAS: Final = (
-    "not done: this line is ambiguous, because its value ends like options of SET, and CAS has none. "
+    "not done: this line is ambiguous, because its value ends like an expiry of SET, which CAS lacks. "
     "For an expiry, send EXPIRE afterwards. To store all of it as a string, put it in double quotes"
 )
 _AMBIGUOUS_QUOTES: Final = (
@@ -205,14 +209,22 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
             argc_before_rest = argc and SESSION_PREFIX_ARGS + argc
     if at < len(line):
         argv.append(line[at + 1 :])
-        if not is_typed and has_option_like_end(argv[-1]):
-            is_set = registry.unwrap_session(argv)[0].upper() == b"SET"
-            raise AmbiguousLineError(_AMBIGUOUS_SET if is_set else AMBIGUOUS_CAS)
+        if not is_typed:
+            _refuse_options_in_value(registry.unwrap_session(argv))
     return argv
 
 
+def _refuse_options_in_value(argv: Argv) -> None:
+    """Raise AmbiguousLineError if the value of this SET or CAS may have been meant as options."""
+    if argv[0].upper() == b"CAS":
+        if ends_with_expiry(argv[-1]):
+            raise AmbiguousLineError(AMBIGUOUS_CAS)
+    elif has_option_like_end(argv[-1]):
+        raise AmbiguousLineError(_AMBIGUOUS_SET)
+
+
 def has_option_like_end(rest: bytes) -> bool:
-    """Return whether the value of a SET or CAS line could also be a value and options of SET."""
+    """Return whether the value of a SET line could also be a value and options."""
     return may_end_with_options(rest, _first_word_end)
 
 

@@ -260,8 +260,8 @@ MUTANTS: Final = (
         "options-stored-as-value",
         "a line stores the options of SET as part of its value",
         "kvstore/commands/text_protocol.py",
-        "if not is_typed and has_option_like_end(argv[-1]):",
-        "if False:",
+        "elif has_option_like_end(argv[-1]):",
+        "elif False:",
         "tests/kvstore/commands/test_request_parser.py::test_line_that_redis_would_read_otherwise_is_refused",
     ),
     Mutant(
