@@ -137,6 +137,8 @@ IN_CI: Final = {
     "G22: no default gives a wrong result, or loses data": """
         kvstore/django/test_tasks.py::test_django_task_unknown_to_the_worker_waits_for_a_newer_worker
         kvstore/manager/test_backup.py::test_backup_replaces_only_an_earlier_backup_of_the_same_data
+        kvstore/manager/test_export_import.py::test_import_of_a_file_replaces_keys_only_if_it_is_forced
+        kvstore/manager/test_export_import.py::test_resumed_import_keeps_what_others_have_written_meanwhile
         kvstore/scripts/test_scheduler.py::test_redis_log_writes_a_bounded_number_of_lines_to_the_nodes_log
     """,
     "Commands, files and client libraries work as with Redis": """

@@ -19,7 +19,6 @@ from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     RdbValue,
     canonical_form,
-    strip_field_expiries,
 )
 from kvstore.manager.migration.redis_connection import RedisConnection
 from kvstore.text.progress_reports import ManagerError
@@ -126,15 +125,18 @@ def fill_here(here: Any) -> dict[bytes, RdbValue]:
     return contents
 
 
+def delete_expiring_hashes(here: Any, contents: dict[bytes, RdbValue]) -> dict[bytes, RdbValue]:
+    """Delete the hashes whose fields expire, and return the contents that remain."""
+    here.delete(*here.keys("fields that expire*"))
+    return {key: each for key, each in contents.items() if not isinstance(each, ExpiringHashValue)}
+
+
 def test_migration_to_another_server_and_back_keeps_all_keys(
     single: Cluster, here: Any, other: RedisConnection
 ) -> None:
     contents = fill_here(here)
     if not other.has_command("HPEXPIREAT"):
-        contents = {
-            key: each for key, each in contents.items() if not isinstance(each, ExpiringHashValue)
-        }
-        here.delete(*here.keys("fields that expire*"))
+        contents = delete_expiring_hashes(here, contents)
     there: Any = redis.Redis(port=other.address.port)
     output: list[str] = []
 
@@ -156,6 +158,8 @@ def test_redis_or_valkey_replica_receives_all_keys(
 ) -> None:
     """The replica must also get a key restored from a DUMP format that it may not know."""
     contents = fill_here(here)
+    if not other.has_command("HGETEX"):
+        contents = delete_expiring_hashes(here, contents)
     there: Any = redis.Redis(port=other.address.port)
 
     there.replicaof("127.0.0.1", single.address("node1").port)
@@ -165,10 +169,7 @@ def test_redis_or_valkey_replica_receives_all_keys(
     eventually(lambda: there.exists("later"), "the replica follows")
 
     contents[b"later"] = VALUES[new_dump]
-    kept_of = (lambda each: each) if other.has_command("HGETEX") else strip_field_expiries
-    assert contents_of(there) == {
-        key: canonical_form(kept_of(each)) for key, each in contents.items()
-    }
+    assert contents_of(there) == {key: canonical_form(each) for key, each in contents.items()}
 
 
 def test_keys_of_every_type_can_be_migrated_from_another_server(

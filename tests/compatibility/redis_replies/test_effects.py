@@ -131,7 +131,11 @@ def test_real_redis_has_the_same_data_after_replaying_the_replication_stream(
     with open_db(tmp_path) as db:
         flush(store, db)
         (tmp_path / "state").write_bytes(snapshot(db))
-    with (tmp_path / "dump.rdb").open("wb") as file:
+    with (tmp_path / "dump.rdb").open("wb") as file, pytest.MonkeyPatch.context() as patch:
+        # Redis 7.0 refuses a dump in which hash fields have an expiry.
+        patch.setattr(
+            rdb_writer, "export_value", lambda *what: strip_field_expiries(export_value(*what))
+        )
         rdb_writer.write_rdb(tmp_path / "state", file)
     effects = RecordedEffects(store)
 

@@ -324,7 +324,7 @@ def test_example_commands_from_earlier_manuals_still_get_the_documented_replies(
             check_commands(terminal, text)
     for text in group("json"):
         (terminal.directory / "all.jsonl").write_text(text)
-        assert " 0 bad" in terminal.run("kv-cluster import all.jsonl")
+        assert " 0 bad" in terminal.run("redis-cli FLUSHALL && kv-cluster import all.jsonl")
 
 
 def without_versions(text: str) -> str:
