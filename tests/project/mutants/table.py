@@ -667,7 +667,7 @@ MUTANTS: Final = (
         "pool-retries-a-write-as-new",
         "a write that was in flight at a failed node is executed again on a borrowed connection",
         "kvstore/proxy/pooled_upstream.py",
-        "        if not session.needs_resume:\n",
+        "        if not (session.needs_resume or session.would_skip_entries):\n",
         "        if True:\n",
         "tests/kvstore/proxy/test_pool_dials.py::test_writes_in_flight_at_a_failed_node_are_retried_once_on_a_few_connections",
     ),
