@@ -319,14 +319,14 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     ),
     "import": Subcommand(
         "Copy keys or users from a file, or keys from Redis",
-        "The file is an export, a dump.rdb or a users.acl. Without --force, nothing is replaced. "
+        "The file is an export, a dump.rdb or a users.acl. Without --force, no key is replaced. "
         "For a Redis with a password, set REDISCLI_AUTH. For TLS, write rediss://, and name the CA's "
         "file in SSL_CERT_FILE. For a Redis Cluster, name any node. Behind Sentinel or a proxy, name "
         "the master itself. Repeat an import from Redis in the same directory to copy only what has "
         "changed since.",
         ("import all.jsonl", "import dump.rdb", "import users.acl", "import redis://10.0.0.9:6379"),
         {
-            "--force": "Import although keys or users exist here. A file replaces them; with a running "
+            "--force": "Import although keys exist here. A file replaces them; with a running "
             "Redis they keep their values. Also read a dump.rdb although Redis has written to the log next to it since.",
             "--cluster-secret-file": f"If you are locked out: set the users of an ACL file {_WITH_SECRET}",
             **_LOCAL_OR_REMOTE,

@@ -7,7 +7,7 @@ created with ``--acl-file``.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -108,10 +108,8 @@ def _may_manage(user: User) -> bool:
 # ---- Import --------------------------------------------------------------------------------------
 
 
-def import_users(
-    path: Path, client: KVStoreClient, own_name: str, report: Report, *, force: bool
-) -> None:
-    """Create the users of an ACL file, or with ``force`` replace them. Other users stay as they are.
+def import_users(path: Path, client: KVStoreClient, own_name: str, report: Report) -> None:
+    """Create or replace the users of an ACL file, and leave all other users as they are.
 
     Nothing changes unless the whole file is valid. Each user is then set by its own write.
     ``own_name``, the user that ``client`` is logged in as, is set last, so an interrupted import
@@ -121,12 +119,6 @@ def import_users(
     before = _users_of(client)
     if not has_administrator((before | {line.user.name: line.user for line in lines}).values()):
         raise ManagerError(f"{path}: {NO_ADMINISTRATOR}\nNo user was changed.")
-    changed = [line.user.name for line in lines if _would_replace(before, line.user)]
-    if changed and not force:
-        raise ManagerError(
-            f"{path} would replace {pluralize(len(changed), 'user')} with other passwords or rules, "
-            f"such as {changed[0]}. To do that, add --force\nNo user was changed."
-        )
     for done, line in enumerate(sorted(lines, key=lambda line: line.user.name == own_name)):
         try:
             client.execute("ACL", "SETUSER", line.user.name, "reset", *_rules(line))
@@ -143,14 +135,6 @@ def import_users(
         is_own = line.user.name == own_name and own_name in before
         if is_own and (note := _login_note(before[own_name], line.user)):
             report(note)
-
-
-def _would_replace(users: Mapping[str, User], new: User) -> bool:
-    """Whether ``new`` differs from a user of that name whom somebody has set up."""
-    old = users.get(new.name)
-    if old is None or (old.name == DEFAULT_USER and old.text == default_user().text):
-        return False
-    return old.text != new.text
 
 
 def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:

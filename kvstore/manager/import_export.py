@@ -164,9 +164,7 @@ def import_data(
     try:
         if is_acl_file(path) and not (path.suffix == ".conf" and is_redis_conf(path)):
             with KVStoreClient(addresses, login=login) as client:
-                acl_users.import_users(
-                    path, client, login.user or DEFAULT_USER, report, force=force
-                )
+                acl_users.import_users(path, client, login.user or DEFAULT_USER, report)
             return
         if not force:
             _check_dump_is_current(path)

@@ -660,7 +660,7 @@ class LocalNodes:
         ):
             raise ManagerError(
                 "--acl-file only gives a new cluster its users. For this one: "
-                f"{self.command('import', str(settings.acl_file), '--from')} --force"
+                f"{self.command('import', str(settings.acl_file), '--from')}"
             )
 
     def check_first_users(self) -> None:

@@ -157,4 +157,4 @@ class PodCluster(ClusterOperator):
             with suppress(RepairUnsupportedError):
                 self.repair_users(path, report)
                 return
-        self.import_from_redis(str(path), report, force=True)
+        self.import_from_redis(str(path), report)

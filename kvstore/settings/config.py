@@ -383,7 +383,7 @@ class Settings:
         "acl-file",
         types.FILE,
         "Redis ACL file, such as users.acl, with the first users of a new cluster. Once the cluster "
-        "exists, apply changes with kv-cluster import --force: until then they are a problem. The same on every node.",
+        "exists, apply changes with kv-cluster import: until then they are a problem. The same on every node.",
         redis="aclfile",
     )
     cluster_secret_file: Path | None = flag(

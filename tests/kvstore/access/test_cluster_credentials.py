@@ -92,7 +92,7 @@ def test_first_password_added_to_the_acl_file_takes_effect_after_a_restart(
 
         assert isinstance(ask(cluster, "node1", "", "SET k v"), KVError)
         assert ask(cluster, "node1", login, "SET k v") == OK
-        cluster.manager.import_from_redis(str(path), silent, force=True)
+        cluster.manager.import_from_redis(str(path), silent)
         await_problems(cluster, login, "ACL_FILE", None)
         assert ask(cluster, "node1", login, "GET k") == b"v"
 
@@ -151,7 +151,7 @@ def test_health_check_warns_while_the_acl_file_differs_from_the_stored_users(
         )
         assert ask(cluster, "node2", "edited a", "GET k") is None
 
-        cluster.manager.import_from_redis(str(path), silent, force=True)
+        cluster.manager.import_from_redis(str(path), silent)
         await_problems(cluster, "", "ACL_FILE", "says: removed (")
         assert ask(cluster, "node1", "", "ACL DELUSER removed") == 1
         await_problems(cluster, "", "ACL_FILE", None)

@@ -318,7 +318,7 @@ def acl_file_edited(stage):
     files = stage.third.server._user_files
     files._settings = replace(files._settings, acl_file=path)
     yield
-    stage.run_tool(cure_command(Code.ACL_FILE, "kv-cluster import FILE --force", FILE=path))
+    stage.run_tool(cure_command(Code.ACL_FILE, "kv-cluster import FILE", FILE=path))
 
 
 @incident(Code.ACL_FILE, r"says: app \(its line was removed", is_exhaustive=True)

@@ -178,10 +178,7 @@ def test_acl_import_sets_all_users_of_the_file_or_none(
         path.write_text(FILE)
         assert main(["restart", data_dir, "--", f"--acl-file={path}"]) == 1
         assert f"import {path}" in capsys.readouterr().err
-        assert main(["import", str(path), data_dir]) == 1
-        assert "would replace 1 user" in capsys.readouterr().err
-        assert ask_as(cluster, "node1", "", "ACL LIST") == before
-        assert main(["import", str(path), data_dir, "--force"]) == 0
+        assert main(["import", str(path), data_dir]) == 0
 
         output = capsys.readouterr().out
         assert "3 users imported: 1 new, 2 replaced." in output

@@ -205,7 +205,7 @@ class Operator:
     def _import_users_file(self, problem: dict) -> None:
         users, node = self._site.users, self._cluster.nodes[0]
         self._copy_users_file(problem)
-        result = self._cluster.run_tool("import", node.disk.path / users.file_name, "--force")
+        result = self._cluster.run_tool("import", node.disk.path / users.file_name)
         self._act(f"imports {users.file_name}: {result.output.strip()}")
         self._find_login(problem)
         for name in users.removed_names:
