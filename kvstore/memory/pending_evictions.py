@@ -32,8 +32,8 @@ class PendingEvictions:
 
     def mark_proposed(self) -> None:
         """Record that the chosen evictions are in the log now, or never will be. Takes no lock."""
-        with suppress(IndexError):  # ``popleft`` raises once no batch is left
-            while True:
+        with suppress(IndexError):  # ``popleft`` raises if another thread took the last one
+            while self.unproposed:
                 size_bytes = self.unproposed.popleft()
                 self._proposed.append((self._node.internal.last_index, size_bytes))
 
