@@ -168,9 +168,11 @@ def test_proxy_tolerates_a_short_stall_if_its_timeout_has_been_raised(pool_flags
     start_proxy(cluster, *pool_flags, *["--silence-timeout=0.5"] * (cause == "option"))
     client = Connection(PROXY_ADDRESS)
     client.call("PING")
-    # Short stalls that delay only the proxy's probes make it raise its timeout.
+    # A request that waits in a short stall makes the proxy probe, and so raise its timeout. The
+    # stalls meet the proxy's timer at every phase, so one probe begins as early as it can.
     for _ in range(20 * (cause == "noise")):
-        hang(cluster.nodes[0], 0.27).join()
+        hang(cluster.nodes[0], 0.27)
+        client.call("PING")
         time.sleep(0.02)
 
     hang(cluster.nodes[0], 0.55)
