@@ -480,6 +480,7 @@ class ProxyClient(asyncio.Protocol):
         self._advance()
 
     def _close_upstream(self) -> None:
+        self._check_is_reading(now_s())
         self._special.close()
         self._writer.close()
         self._sent_writes.close()

@@ -236,6 +236,18 @@ def test_client_that_closes_without_waiting_causes_no_refusal(site) -> None:
 
 
 @simulated
+def test_client_that_half_closes_late_and_reads_on_causes_no_refusal(site) -> None:
+    client = site.connect("unix")
+    site.hang_majority(0.4)
+    client.send(*INCR)
+    time.sleep(0.3)
+    client.sock.shutdown(socket.SHUT_WR)
+
+    assert client.read() == 1
+    assert site.connect().call(*INCR) == 2
+
+
+@simulated
 def test_client_that_has_read_a_late_reply_causes_no_refusal(site) -> None:
     with site.connect() as client:
         site.hang_majority(0.5)
