@@ -431,7 +431,13 @@ class ProxyClient(asyncio.Protocol):
         upstream.may_resume = not has_waited
         is_at_node = upstream.is_ready and self._writer.held_s is None
         has_given_up = has_waited and session.awaits_reply and not is_at_node
-        self._sent_writes.may_be_resent = is_timeout or (was_seen_waiting and session.awaits_reply)
+        due_count = len(session.in_flight) + len(session.queued) + self._has_unsent_input()
+        # TCP's clock is coarse, so a quick reply may seem older than its request. ``is_timeout`` is
+        # then true for a client that has read the reply, and closes later.
+        has_missed_reply = bool(due_count) or not is_connected(self._socket)
+        self._sent_writes.may_be_resent = (is_timeout and has_missed_reply) or (
+            was_seen_waiting and session.awaits_reply
+        )
         if not self._has_unanswered_write():
             self._sent_writes.close()
         elif not (self._is_output_full or self._refusal):
@@ -439,7 +445,6 @@ class ProxyClient(asyncio.Protocol):
         if has_given_up or (is_timeout and not session.is_blocked):
             served_s = now_s() - waited_s - self._opened_s
             self._shared.listen_queues.on_timed_out(now_s(), served_s=served_s)
-        due_count = len(session.in_flight) + len(session.queued) + self._has_unsent_input()
         # A pop that waits at the node is withdrawn at once, so that it takes no element.
         is_in_pop = due_count == 1 and session.is_popping and is_at_node
         if self._deliveries and not due_count:

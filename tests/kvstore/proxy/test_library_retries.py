@@ -16,6 +16,7 @@ import pytest
 
 from kvstore.proxy import sent_writes
 from kvstore.proxy.abandoned_writes import REMEMBER_S
+from kvstore.system import keepalive
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, eventually
 from tests.simulated.whole_system.connections import Address, Connection, Error, Login
 from tests.simulated.whole_system.kernel.processes import Program, own_program
@@ -252,6 +253,23 @@ def test_client_that_has_read_a_late_reply_causes_no_refusal(site) -> None:
     with site.connect() as client:
         site.hang_majority(0.5)
         assert client.call(*INCR) == 1
+
+    assert site.connect().call(*INCR) == 2
+
+
+@simulated
+def test_client_that_closes_long_after_a_quick_reply_causes_no_refusal(site) -> None:
+    """A request and its reply often fall into one tick of TCP's clock, which lasts up to 10 ms."""
+    read_tcp_info = keepalive._read_tcp_info
+
+    def read_coarsely(sock: socket.socket) -> keepalive._TcpInfo:
+        info = read_tcp_info(sock)
+        return info._replace(sent_ms=info.data_ms)
+
+    keepalive._read_tcp_info = read_coarsely
+    with site.connect() as client:
+        assert client.call(*INCR) == 1
+        time.sleep(0.5)
 
     assert site.connect().call(*INCR) == 2
 

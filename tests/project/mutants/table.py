@@ -2961,6 +2961,14 @@ MUTANTS: Final = (
         "tests/kvstore/proxy/test_library_retries.py::test_retry_of_an_executed_write_is_refused_once",
     ),
     Mutant(
+        "answered-write-refused",
+        "the proxy takes a client for timed out that has read its reply, and closes later",
+        "kvstore/proxy/client.py",
+        "(is_timeout and has_missed_reply)",
+        "is_timeout",
+        "tests/kvstore/proxy/test_library_retries.py::test_client_that_closes_long_after_a_quick_reply_causes_no_refusal",
+    ),
+    Mutant(
         "cancelled-write-refused",
         "the proxy refuses the copy of a write that the fence has cancelled",
         "kvstore/proxy/abandoned_writes.py",
