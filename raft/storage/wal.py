@@ -193,8 +193,8 @@ class ReplicationLog:
             pid = os.pread(fd, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(fd)
             raise DataDirLockedError(
-                f"{self._directory} is used by another process (pid {pid}). Stop it first, or give "
-                "this node a data directory of its own."
+                f"{self._directory} is used by another process (pid {pid}). If this is a second "
+                "node, give it a data directory of its own. To restart that node, stop it first."
             ) from error
         return fd
 
