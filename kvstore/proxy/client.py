@@ -162,6 +162,8 @@ class ProxyClient(asyncio.Protocol):
                 self._shared.counters.requests += len(requests)
                 upstream.send(requests)
                 return
+        else:
+            self._sent_writes.on_more_input()
         if self._state < DRAINING:
             self._settle_pops()
             self._input.append(data)
@@ -297,7 +299,8 @@ class ProxyClient(asyncio.Protocol):
             limit_bytes = max(limit_bytes, READ_AHEAD_BYTES_MAX - self._shared.input_bytes)
         if self._input_bytes >= limit_bytes and self._state < DRAINING:
             self._transport.pause_reading()
-        elif not self._is_at_eof:
+        elif not (self._is_at_eof or self._transport.is_reading()):
+            self._sent_writes.on_reading_resumed()
             self._transport.resume_reading()
 
     def _waited_s(self, time_s: float) -> float:

@@ -10,6 +10,10 @@ A library computes the values anew for each attempt, so they would differ.
 
 Rule 3: a refused write is replaced by a request without an effect, so that its error takes its
 place among the node's replies. If the client gives up on that error too, the refusal is due again.
+
+Rule 4: a library that resends whole pipelines sends each in one burst. If input keeps coming for
+longer than BURST_S_MAX, it is from a client that multiplexes its calls, and has used the replies so
+far. Their writes are then forgotten.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final
 
+from kvstore.failover.clock import now_s
 from kvstore.failover.commands import NON_WRITING, STATEFUL, Request
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.session import Session, is_lasting_write
@@ -29,6 +34,7 @@ from kvstore.proxy.shared import Shared
 # Only the first writes of a longer pipeline are remembered. So a pipeline in which half as many
 # have been refused is refused to its end.
 PIPELINE_WRITES_MAX: Final = 65_536
+BURST_S_MAX: Final = 1.0
 _REFUSED: Final = -1  # the position of a refused write, which no fence can cancel
 
 
@@ -37,6 +43,7 @@ class SentWrites:
 
     __slots__ = (
         "_batch",
+        "_burst_s",
         "_earlier",
         "_refused_count",
         "_relay",
@@ -51,13 +58,14 @@ class SentWrites:
         self._batch: list[tuple[int, int]] = []  # (position, digest) for the latest batch
         self._earlier: array[int] | None = None  # the digests of the batches before it
         self._refused_count = 0
+        self._burst_s = 0.0  # when the current burst of input began
         # Whether the client has waited for a reply in vain, so that it may send its pipeline again.
         self.may_be_resent = False
 
     def _screen(self, state: ConnectionState, batch: deque[Request]) -> bool:
         """Record a batch that is about to be sent. Return whether any write in it was replaced."""
         if not self._relay.has_sent_write:
-            self._earlier, self._refused_count = None, 0
+            self._earlier, self._refused_count, self._burst_s = None, 0, now_s()
         elif self._earlier is None or len(self._earlier) < PIPELINE_WRITES_MAX:
             self._earlier = self._list_digests()
         self._batch = [*_find_writes(state, batch)]
@@ -72,6 +80,15 @@ class SentWrites:
                 self._refused_count += 1
         self._shared.counters.refused_retries += self._refused_count - count_before
         return self._refused_count > count_before
+
+    def on_more_input(self) -> None:
+        """Note input that has arrived while a reply is due (rule 4)."""
+        if (time_s := now_s()) >= self._burst_s + BURST_S_MAX:
+            self._earlier, self._refused_count, self._burst_s = None, 0, time_s
+
+    def on_reading_resumed(self) -> None:
+        """Note that the proxy itself has held up the input, which therefore is still one burst."""
+        self._burst_s = now_s()
 
     def close(self) -> None:
         """Stop recording, and hand over the writes if the client may send them again.

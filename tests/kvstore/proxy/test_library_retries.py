@@ -18,7 +18,7 @@ from kvstore.proxy import sent_writes
 from kvstore.proxy.abandoned_writes import REMEMBER_S
 from kvstore.system import keepalive
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, eventually
-from tests.simulated.whole_system.connections import Address, Connection, Error, Login
+from tests.simulated.whole_system.connections import Address, Connection, Error, Login, encode
 from tests.simulated.whole_system.kernel.processes import Program, own_program
 from tests.simulated.whole_system.simulated import (  # noqa: F401
     simulated,
@@ -212,6 +212,30 @@ def test_refusal_that_the_client_does_not_read_is_due_again(site) -> None:
 
     assert site.connect().call(*INCR).code == "UNKNOWN"
     assert site.count() == 1
+
+
+@simulated
+def test_multiplexing_client_leaves_no_refusal_for_replies_that_it_used_long_ago(site) -> None:
+    client, wait = site.connect(), ("WAIT", 9, 100)
+    client.sock.sendall(encode(INCR) + encode(wait))
+    assert client.read() == 1
+    for _ in range(15):  # One request is always unanswered.
+        client.sock.sendall(encode(("INCR", "m")) + encode(wait))
+        client.read(), client.read()
+    with client, pytest.raises(TimeoutError):
+        client.pipeline([("WAIT", 9, 0), wait])
+
+    assert site.connect().call(*INCR) == 2
+
+
+@simulated
+def test_pipeline_that_the_proxy_holds_up_for_long_is_still_one_pipeline(site) -> None:
+    writes = [("HSET", "h", field, "x" * 1000) for field in range(2000)]
+    client = site.connect()
+    with client, pytest.raises(TimeoutError):
+        client.pipeline([INCR, *writes[:500], ("WAIT", 9, 1500), *writes[500:], ("WAIT", 9, 0)])
+
+    assert site.connect().call(*INCR).code == "UNKNOWN"
 
 
 @simulated
