@@ -6,6 +6,8 @@ Rule 2: only a clean stop removes the mark, after the last dump is on disk. With
 a copy of that dump becomes the AOF. Replacing the manifest is the last step, and is atomic. So a
 kill or an error at any earlier moment leaves the mark.
 Rule 3: files that the node has not written are moved aside, and never deleted.
+Rule 4: a node that saves into a data directory of its own only sets the mark, and never removes it.
+Redis' files may belong to a Redis that is still running.
 
 ``rdb_saves.py`` calls this. The reasons are in docs/adr/0060.
 """
@@ -35,6 +37,7 @@ from kvstore.in_place_of_redis.readers.stale_marks import (
 )
 from kvstore.in_place_of_redis.redis_data import RedisDataError, has_loaded_redis_data
 from kvstore.settings.config import Settings
+from kvstore.text import manual_links
 from raft.storage.disk import RECOVERABLE_DISK_ERRORS, sync, sync_directory, write_new_file
 
 log = logging.getLogger(__name__)
@@ -52,11 +55,11 @@ class Handover:
         self._settings = settings
         self._files = files = settings.redis_files
         self._manifest = files.manifest
-        # Whether this node works in the directory of the Redis that it replaces. With a data
-        # directory of its own, Redis' files may belong to a Redis that is still running.
+        self._saves_apart = files.dir.resolve() != files.save_dir.resolve()
+        # Whether this node works in the directory of the Redis that it replaces.
         self._is_in_place = (
             not settings.in_memory
-            and files.dir.resolve() == files.save_dir.resolve()
+            and not self._saves_apart
             and (settings.redis.is_single_node or has_loaded_redis_data(settings))
         )
         # Whether a Redis would look for data here, so that the node's stop must provide it.
@@ -75,12 +78,15 @@ class Handover:
         is_persistent = files.appendonly or settings.save_points or not files.has_save_directive
         self.is_due = self._is_in_place and bool(has_files or is_persistent or self._has_mark())
         self.has_redis_6_dump = self.is_due and is_readable_by_redis_6(files.saved_dump)
+        self.is_due |= self._saves_apart and has_files and has_loaded_redis_data(settings)
         try:
             self._mark()
         except OSError as error:
             # A node must be able to start on a full disk, and ``retry_mark`` follows.
             if error.errno in RECOVERABLE_DISK_ERRORS and error.errno != errno.EROFS:
                 log.warning("%s can't be written yet: %s", self._manifest, error)
+            elif self._saves_apart:  # Redis' directory may be a read-only copy.
+                log.warning("a Redis in %s would lack this node's writes: %s", files.dir, error)
             elif has_files:
                 raise RedisDataError(
                     f"{self._manifest} can't be written ({error.strerror}), so a Redis could later "
@@ -91,8 +97,9 @@ class Handover:
 
     def mark_new_dump(self) -> None:
         """Mark the dump that a save is about to install, because later writes outdate it."""
-        self.is_due, self._is_marked = self._is_in_place, False
-        self.retry_mark()
+        if self._is_in_place:
+            self.is_due, self._is_marked = True, False
+            self.retry_mark()
 
     def retry_mark(self) -> None:
         """Set the mark if that has failed, or if the manifest is gone. Ignore a failure."""
@@ -116,8 +123,9 @@ class Handover:
                 self._set_access(self._manifest.parent, _DIRECTORY_MODE)
                 sync_directory(files.dir)
             if not self._has_mark():
-                self._replace(self._manifest, stale_mark(files.dbfilename) + self._read_manifest())
-            if files.appendonly and (single := find_files(files).single_aof):
+                mark = stale_mark(files.dbfilename, files.save_dir if self._saves_apart else None)
+                self._replace(self._manifest, mark + self._read_manifest())
+            if self._is_in_place and files.appendonly and (single := find_files(files).single_aof):
                 self._keep_single_aof(single)
         self._is_marked = True
 
@@ -140,9 +148,16 @@ class Handover:
 
         Raises OSError or RedisDataError, and the mark then stays.
         """
+        if self._saves_apart:
+            log.info(
+                "to go back to Redis, start it from %s: see %s",
+                self._files.saved_dump,
+                manual_links.BACK_IN_PLACE,
+            )
+            return
         with self._locked():
             marks, entries = split_marks(self._read_manifest(), without=self._files.dbfilename)
-            if self._files.appendonly:
+            if self._files.appendonly or self._must_renew_aof():
                 entries = self._make_dump_the_aof(entries)
             if marks + entries:
                 self._replace(self._manifest, marks + entries)
@@ -152,6 +167,23 @@ class Handover:
                 with suppress(OSError):  # The directory stays if it holds other files.
                     self._manifest.parent.rmdir()
             self._is_finished = True
+
+    def _must_renew_aof(self) -> bool:
+        """Whether this node has outdated an AOF, although it runs with ``appendonly no``.
+
+        Redis may come back with ``appendonly yes``. Raises RedisDataError if the node has never
+        loaded that AOF, because then neither the AOF nor the dump has every write.
+        """
+        found = find_files(self._files)
+        paths = [path for path in found.aof if path != found.manifest]
+        if not paths or any(_owns(each, paths) for each in self._files.stores_of_other_names()):
+            return False
+        if not _owns(self._settings.data_dir, paths):
+            raise RedisDataError(
+                f"this node has not loaded {paths[0]}, which lacks its writes. With appendonly yes, "
+                "a stop moves the append-only files aside, and writes new ones"
+            )
+        return True
 
     def _make_dump_the_aof(self, old_entries: bytes) -> bytes:
         """Replace the AOF's files with a copy of the dump, and return the manifest for that."""
@@ -231,6 +263,12 @@ class Handover:
             path.chmod(mode)
             owner = self._files.dir.stat()
             os.chown(path, owner.st_uid, owner.st_gid)
+
+
+def _owns(data_dir: Path, paths: list[Path]) -> bool:
+    """Whether the node in ``data_dir`` has loaded or written all these files."""
+    record = KnownFiles(data_dir)
+    return all(record.recognize(path).origin in (Origin.ORIGINAL, Origin.SAVED) for path in paths)
 
 
 def _quote(name: str) -> bytes:

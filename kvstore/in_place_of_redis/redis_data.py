@@ -443,7 +443,7 @@ def _check_aof_is_current(settings: Settings, found: FoundFiles, paths: Sequence
     files = settings.redis_files
     if found.manifest and has_stale_mark(found.manifest.read_bytes(), files.dbfilename):
         raise RedisDataError(
-            f"{aof} is out of date: a node has served its keys since, and has not stopped cleanly. "
+            f"{aof} is out of date: a node has served its keys since, and has not written them back. "
             f"That node's data directory has the later writes. To load {aof} without them, delete "
             f"the line about KV Store from {found.manifest}. To load a dump, move {aof} away. See "
             f"{manual_links.REPLACING_REDIS}"

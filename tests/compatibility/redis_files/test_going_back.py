@@ -152,6 +152,24 @@ def test_redis_gets_the_expiry_of_hash_fields_or_refuses_the_dump(
 
 
 @pytest.mark.cluster
+@pytest.mark.parametrize("config", ["aof", pytest.param("dump", marks=EXHAUSTIVE)])
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_redis_refuses_files_that_a_node_with_its_own_data_directory_has_loaded(
+    program: str, config: str, tmp_path: Path
+) -> None:
+    directives, data_dir = CONFIGS[config], tmp_path / "kvd"
+    with redis_in(program, tmp_path, *directives) as client:
+        client.set("a", 1)
+    with started(tmp_path, *directives, flags=("--data-dir", str(data_dir))) as node:
+        client_of(node).incr("a")
+        stop(node)
+
+    assert f'the dump in "{data_dir}"' in refusal_of(program, tmp_path, *directives)
+    with redis_in(program, data_dir) as client:
+        assert client.get("a") == b"2"
+
+
+@pytest.mark.cluster
 def test_killed_node_leaves_a_mark_in_the_manifest(tmp_path: Path) -> None:
     with started(tmp_path) as node:
         client_of(node).set("k", "v")
@@ -259,12 +277,41 @@ def test_stop_leaves_append_only_files_that_a_redis_is_still_writing(tmp_path: P
 @pytest.mark.slow
 def test_each_node_in_a_directory_removes_only_its_own_mark(tmp_path: Path) -> None:
     write(tmp_path, PARTS)
-    first, second = begun(tmp_path), begun(tmp_path, "dbfilename b.rdb")
+    first, second = begun(tmp_path, YES), begun(tmp_path, "dbfilename b.rdb")
 
-    first.finish()
-    assert (tmp_path / MANIFEST).read_text().count(ADVICE) == 1
     second.finish()
-    assert (tmp_path / MANIFEST).read_bytes() == PARTS[MANIFEST]
+    assert (tmp_path / MANIFEST).read_text().count(ADVICE) == 1
+    assert (tmp_path / MANIFEST).read_bytes().endswith(PARTS[MANIFEST])
+    first.finish()
+    assert ADVICE not in (tmp_path / MANIFEST).read_text()
+
+
+@pytest.mark.slow
+def test_stop_without_appendonly_keeps_the_mark_on_files_that_were_never_loaded(
+    tmp_path: Path,
+) -> None:
+    write(tmp_path, PARTS)
+
+    with pytest.raises(RedisDataError, match="has not loaded"):
+        begun(tmp_path).finish()
+    assert ADVICE in (tmp_path / MANIFEST).read_text()
+
+    Handover(settings_of(tmp_path, YES)).finish()
+    assert ADVICE not in (tmp_path / MANIFEST).read_text()
+    assert {*PARTS.values()} <= contents_below(tmp_path)
+
+
+@pytest.mark.slow
+def test_stop_without_appendonly_renews_files_that_an_earlier_start_has_loaded(
+    tmp_path: Path,
+) -> None:
+    write(tmp_path, PARTS)
+    begun(tmp_path, YES)
+
+    Handover(settings_of(tmp_path)).finish()
+
+    assert [each.read_bytes() for each in tmp_path.glob("appendonlydir/*.rdb")] == [OWN_DUMP]
+    assert {*PARTS.values()} <= contents_below(tmp_path)
 
 
 @pytest.mark.slow
@@ -274,7 +321,7 @@ def test_new_node_refuses_append_only_files_that_are_marked_as_stale(tmp_path: P
     (tmp_path / "dump.rdb").unlink()
     (tmp_path / "kv-stores/dump.rdb.d").mkdir(parents=True)
 
-    with pytest.raises(RedisDataError, match="has not stopped cleanly"):
+    with pytest.raises(RedisDataError, match="has not written them back"):
         start_first(settings_of(tmp_path, YES))
 
 

@@ -2996,9 +2996,17 @@ MUTANTS: Final = (
         "old-aof-kept-at-a-stop",
         "a stop leaves Redis' old append-only files in force",
         "kvstore/in_place_of_redis/handover.py",
-        "            if self._files.appendonly:\n",
+        "            if self._files.appendonly or self._must_renew_aof():\n",
         "            if False:\n",
         "tests/compatibility/redis_files/test_going_back.py::test_full_disk_at_any_step_of_a_stop_leaves_the_mark_and_the_old_files",
+    ),
+    Mutant(
+        "old-aof-kept-without-appendonly",
+        "a stop with appendonly no lets a Redis load old append-only files",
+        "kvstore/in_place_of_redis/handover.py",
+        " or self._must_renew_aof():",
+        ":",
+        "tests/compatibility/redis_files/test_going_back.py::test_stop_without_appendonly_keeps_the_mark_on_files_that_were_never_loaded",
     ),
     Mutant(
         "stale-mark-removed-without-a-dump",
