@@ -58,7 +58,7 @@ class Operator:
             "SAVE_FAILS": ("Free space on its disk", self._enlarge_disks),
             "DISK_STUCK": ("Free space on that disk", self._enlarge_disks),
             "PASSWORDS_DIFFER": ("same password file", self._copy_users_file),
-            "ACL_FILE": ("import FILE --force --endpoints", self._import_users_file),
+            "ACL_FILE": ("import FILE --endpoints", self._import_users_file),
             "LOGIN_REFUSED": ("KV_PASSWORD_FILE", self._find_login),
         }
 
