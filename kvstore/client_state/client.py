@@ -121,6 +121,7 @@ class Client:
         self.began_s = self.service.clock.now_s()
         # RESP or plain text; None before the first request.
         self.wire_protocol: ClientProtocol | None = None
+        self.may_half_close = False  # whether a blocking pop may be answered after the client's EOF
         self.name = b""
         self.protocol = 2  # the version of RESP
         self.is_cluster_aware = False  # set once the client has sent CLUSTER

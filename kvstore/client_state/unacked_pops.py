@@ -70,6 +70,7 @@ class UnackedPops:
         self._transit_watch = TransitWatch()  # owned by thread server-cron
         # Whether the last periodic check found a popped element still on its way to the client.
         self._was_in_transit = False
+        self._is_at_eof = False  # whether a pop was answered after the client's EOF
 
     def __len__(self) -> int:
         return len(self._unacked)
@@ -83,6 +84,13 @@ class UnackedPops:
             return False
         self._pop_acks.requeue(delivery)
         return True
+
+    def check_for_eof(self) -> None:
+        """Call this before a pop is answered, if the client may have sent EOF.
+
+        Its remaining requests are then older than the reply, and don't show that it has read that.
+        """
+        self._is_at_eof = self._socket.is_read_closed()
 
     def is_in_doubt(self, delivery: Delivery) -> bool:
         """Return whether the primary may have put this popped element back into its key.
@@ -218,7 +226,7 @@ class UnackedPops:
 
     def ack_all(self) -> None:
         """Acknowledge all pops. A new request shows that the client has read the earlier replies."""
-        if self._unacked:
+        if self._unacked and not self._is_at_eof:
             for delivery, _ in self._unacked:
                 self._pop_acks.ack(delivery)
             self._unacked = []

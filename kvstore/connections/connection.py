@@ -154,6 +154,8 @@ class ClientConnection:
         # Input that the event loop has received after ``items``, but had no time to parse.
         self._unparsed = b""
         self._at_eof = False
+        # With TLS, the node can't always tell which reply a closed client has refused.
+        self.client.may_half_close = not isinstance(self.client.socket.sock, TlsSocket)
         # True if the connection has ended with a TCP reset from the client's host, rather than with
         # a normal close.
         self._was_reset = False

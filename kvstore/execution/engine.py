@@ -233,6 +233,8 @@ class Attempt(ABC):
             user=client.user_name,
             began_s=client.service.clock.now_s(),
             is_silent=client.socket.is_silent,
+            # A client with a session never half-closes.
+            may_half_close=client.may_half_close and not request.tags,
         )
         client.socket.start_probing(client.service.settings.dead_peer_timeout_s)
         client.update_blocked_index()
@@ -245,7 +247,12 @@ class Attempt(ABC):
         client, blocked = request.client, request.client.blocked
         assert blocked is not None
         client.finish_blocking()
-        if result is None or client.unacked_pops.requeue_if_disconnected(blocked.delivery):
+        pops = client.unacked_pops
+        if blocked.is_served_after_eof and not client.disconnected_while_waiting:
+            pops.check_for_eof()
+        elif pops.requeue_if_disconnected(blocked.delivery):
+            result = None
+        if result is None:
             client.close_after_reply()  # The client has left, so execute nothing more.
         else:
             # For the statistics, a blocking command that never had to wait is an ordinary read or

@@ -31,13 +31,15 @@ class BlockedClient:
         user: bytes = b"",
         began_s: float,
         is_silent: Callable[[], bool] = lambda: False,
+        may_half_close: bool = False,
     ) -> None:
         """Create the record of a blocking command.
 
         ``check`` returns an error if the client may no longer run the command. ``on_read`` is
         called just before an XREAD is executed for the client. ``is_silent`` reports whether the
         client's host has stopped answering TCP keepalive probes. ``cache`` is the client's CLIENT
-        TRACKING state, if any.
+        TRACKING state, if any. ``may_half_close`` says whether the client may still read its reply
+        after it has sent EOF.
 
         ``on_done`` is called once, with the result and the index of the log entry that produced it.
         The result is None if the client has disconnected.
@@ -48,6 +50,8 @@ class BlockedClient:
         self.user = user
         self.check = check
         self.is_silent = is_silent
+        self.may_half_close = may_half_close
+        self.is_at_eof = False  # whether the client has sent EOF before it had to wait
         # How often an ACL change or CLIENT PAUSE has made the store refuse this client's pop. The
         # pop is retried up to a limit.
         self.stale_pops_count = 0
@@ -80,6 +84,11 @@ class BlockedClient:
         following = TRANSITIONS[event].get(self.state)
         assert following is not None, f"{event} in state {self.state.name}"
         self.state = following
+
+    @property
+    def is_served_after_eof(self) -> bool:
+        """Whether an EOF leaves the command running. As in Redis, it ends only one that waits."""
+        return self.may_half_close and not self.wait_entries
 
     @property
     def is_gone(self) -> bool:

@@ -27,6 +27,10 @@ Rule 5: a client whose host does not answer keepalive probes (``kvstore/system/k
 *passed over*: it gets no element, but keeps its position. An element sent to it would be stuck
 until its connection times out.
 
+Rule 6: a client's EOF ends its command only if that has to wait. The client may have only
+half-closed, as ``nc -N`` does. If it has closed fully, it refuses the reply, and the element goes
+back.
+
 All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
 ``_inbox``. ``blocked_states.py`` has a client's states.
 """
@@ -410,6 +414,10 @@ class BlockedClients(ApplyObserver):
                 self._finish(client, (NoPrimaryError(LOADING_TEXT), 0))
 
     def _cancel(self, client: BlockedClient, result: Result | None) -> None:
+        is_held = self._pause.pauses_writes or self._machine.is_loading
+        if result is None and client.is_served_after_eof and not is_held:
+            client.is_at_eof = True
+            return
         client.transition("cancel")
         client.last_result = result
         # If the client is not in the wait queues yet, its keys may already hold an element, and a
@@ -507,6 +515,9 @@ class BlockedClients(ApplyObserver):
             client.transition("enqueue")
             client.wait_entries = wait_targets(keys, client.argv)
             self._queues[client.database].enqueue(client, client.wait_entries)
+            if client.is_at_eof:
+                client.transition("cancel")
+                client.last_result = None
         return None
 
     def _would_block(self, client: BlockedClient, keys: Keyspace) -> bool:
@@ -601,7 +612,9 @@ class BlockedClients(ApplyObserver):
 
     def _wait_for_end_of_pause(self, client: BlockedClient) -> None:
         self._queues[client.database].release_reservation(client)
-        if client.wait_entries:
+        if client.is_at_eof:
+            self._finish(client, None)
+        elif client.wait_entries:
             self._keep_waiting(client)
         # This client never had to block: an element was there when its command arrived, and only
         # CLIENT PAUSE keeps it from popping. Such a client must not time out. So check its keys

@@ -47,6 +47,59 @@ def accepted_count(client: Connection) -> int:
     return int(re.search(rb"total_connections_received:(\d+)", client.call("INFO", "stats"))[1])
 
 
+@pytest.mark.parametrize(
+    ("way", "rest"), [("node", []), *[(way, [("INCR", "n")]) for way in ("node", "proxy", "pool")]]
+)
+@simulated
+def test_half_closed_client_gets_a_pop_that_need_not_wait(way, rest) -> None:
+    node, address, _ = serve(way)
+    node.call("RPUSH", "q", "a")
+    job = Connection(address)
+    assert job.call("PING") == "PONG"
+
+    job.sock.sendall(b"".join(map(encode, [("BLPOP", "q", 0), *rest])))
+    job.sock.shutdown(socket.SHUT_WR)
+
+    assert [job.read() for _ in range(1 + len(rest))] == [[b"q", b"a"], *[1] * len(rest)]
+    time.sleep(30)
+    assert node.call("LLEN", "q") == 0
+
+
+@EITHER_WAY
+@pytest.mark.parametrize("rest_count", [0, 1, 2])
+@simulated
+def test_pop_that_need_not_wait_goes_back_if_its_client_has_closed(way, rest_count) -> None:
+    node, address, _ = serve(way)
+    node.call("RPUSH", "q", "a", "b")
+    job = Connection(address)
+    assert job.call("PING") == "PONG"
+
+    job.send("BLPOP", "q", 0)
+    for _ in range(rest_count):
+        time.sleep(0.0002)
+        job.send("PING")
+    job.close()
+
+    time.sleep(5)
+    assert node.call("LRANGE", "q", 0, -1) == [b"a", b"b"]
+
+
+@EITHER_WAY
+@simulated
+def test_pop_of_a_half_closed_client_is_withdrawn_if_it_has_to_wait(way) -> None:
+    node, address, _ = serve(way)
+    job = Connection(address)
+    assert job.call("PING") == "PONG"
+
+    job.send("BLPOP", "q", 0)
+    job.sock.shutdown(socket.SHUT_WR)
+    time.sleep(0.02)
+
+    node.call("RPUSH", "q", "a")
+    time.sleep(0.1)
+    assert node.call("LLEN", "q") == 1
+
+
 @EITHER_WAY
 @pytest.mark.parametrize("pause_s", [70, pytest.param(KEEPALIVE_S, marks=pytest.mark.exhaustive)])
 @simulated

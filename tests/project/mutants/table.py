@@ -3001,6 +3001,14 @@ MUTANTS: Final = (
         "tests/compatibility/redis_files/test_going_back.py::test_full_disk_at_any_step_of_a_stop_leaves_the_mark_and_the_old_files",
     ),
     Mutant(
+        "pop-withdrawn-at-any-eof",
+        "a half-closed client gets no element, although its pop need not wait",
+        "kvstore/feeds/blocking/blocked_client.py",
+        "return self.may_half_close and not self.wait_entries",
+        "return False",
+        "tests/kvstore/connections/test_gone_clients.py::test_half_closed_client_gets_a_pop_that_need_not_wait",
+    ),
+    Mutant(
         "old-aof-kept-without-appendonly",
         "a stop with appendonly no lets a Redis load old append-only files",
         "kvstore/in_place_of_redis/handover.py",

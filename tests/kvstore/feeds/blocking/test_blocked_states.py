@@ -117,6 +117,7 @@ class Run:
             partial(self.on_done, len(self.started)),
             None,
             began_s=self.node.clock.now_s(),
+            may_half_close=len(self.started) % 2 == 0,
         )
         self.started.append(client)
         self.clients.block(client)
