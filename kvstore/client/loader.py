@@ -6,7 +6,8 @@ so the load starts over if the file has changed. A batch that was interrupted is
 is harmless.
 
 Rule: without ``force``, a load replaces nothing. It is refused if the cluster has any of the file's
-keys, and it leaves out a key that somebody else creates while it runs or is interrupted.
+keys with another value, and it leaves out a key that somebody else creates while it runs or is
+interrupted.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from hashlib import blake2b
-from itertools import groupby, islice
+from itertools import groupby
 from mmap import ACCESS_READ, mmap
-from operator import itemgetter
+from operator import attrgetter
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, cast
 
 from kvstore.client import KVStoreClient
 from kvstore.client.aof_detection import find_aof
-from kvstore.client.existing_keys import FileKey, RepeatedKeys, digest_of, read_digests
+from kvstore.client.existing_keys import RepeatedKeys, digest_of, read_digests
 from kvstore.client.jsonl_record_parser import parse_entry
 from kvstore.client.load_input_decoding import LoadError as LoadError
 from kvstore.client.load_input_decoding import open_input
@@ -136,10 +137,14 @@ def load(
         position, digest = _seek_to_checkpoint(file, path, saved, report)
         is_resumed = position is saved and (saved.is_begun or saved.offset > 0)
         read_keys = partial(_keys_of_file, path, key_field, client.database)
-        if not (force or is_resumed) and status.get("keys"):
-            _check_keys_are_new(client, path, read_keys(), databases)
         # A dump has each key only once.
-        guard = None if force else _Guard(RepeatedKeys(tuple if is_dump else read_keys), is_resumed)
+        repeated = RepeatedKeys(
+            lambda: () if is_dump else (((e.database, e.key), e.content) for e in read_keys())
+        )
+        if not (force or is_resumed) and status.get("keys"):
+            keys = (each for each in read_keys() if each.database < databases)
+            _check_keys_are_new(client, path, keys, repeated)
+        guard = None if force else _Guard(repeated, is_resumed)
         position.is_begun = True
         started_s, stored_before = time.monotonic(), position.stored
         advance = to_close.enter_context(
@@ -185,9 +190,7 @@ def load(
     return position.bad == 0
 
 
-def _keys_of_file(
-    path: Path, key_field: str | None, database: int
-) -> Iterator[tuple[FileKey, RdbValue]]:
+def _keys_of_file(path: Path, key_field: str | None, database: int) -> Iterator[_LoadItem]:
     """Yield a file's keys with their values, and skip what is bad. ``database`` is the default."""
     with open_input(path) as file:
         is_dump = has_rdb_magic(file.read(len(MAGIC)))
@@ -197,32 +200,37 @@ def _keys_of_file(
                 with suppress(BadRequestError):
                     entry = parse_entry(line, key_field, time.time_ns() // 1_000_000)
                     number = database if entry.database is None else entry.database
-                    yield (number, entry.key), entry.content
+                    yield _LoadItem(line, entry.key, database=number, content=entry.content)
             return
         with mmap(file.fileno(), 0, access=ACCESS_READ) as data, suppress(RdbError):
+            start = 0
             for record in rdb_file_reader.read_records(data, 0, 0):
                 if not isinstance(record.content, str | rdb_file_reader.LibraryCode):
-                    yield (record.database or database, record.key), record.content
+                    raw, number = data[start : record.end], record.database or database
+                    yield _LoadItem(raw, record.key, database=number, content=record.content)
+                start = record.end
 
 
 def _check_keys_are_new(
-    client: KVStoreClient, path: Path, keys: Iterable[tuple[FileKey, RdbValue]], databases: int
+    client: KVStoreClient, path: Path, keys: Iterable[_LoadItem], repeated: RepeatedKeys
 ) -> None:
-    """Raise LoadError if the cluster has one of these keys. Also raises KVError."""
-    for number, group in groupby((key for key, _ in keys), itemgetter(0)):
-        if number >= databases:
-            continue
-        names = (name for _, name in group if len(name) <= KEY_BYTES_MAX)
-        with client.in_database(number) as its_client:
-            while page := [*islice(names, LOAD_BATCH_LINES_MAX)]:
-                if not its_client.execute("EXISTS", *page):
+    """Raise LoadError if the cluster has one of these keys with another value. May raise KVError."""
+    for number, group in groupby(keys, attrgetter("database")):
+        with client.in_database(number, timeout_s=LARGE_VALUE_TIMEOUT_S) as its_client:
+            for page in _batches(each for each in group if len(each.key) <= KEY_BYTES_MAX):
+                if not its_client.execute("EXISTS", *(each.key for each in page)):
                     continue
-                replies = its_client.execute_many([("EXISTS", name) for name in page])
-                if found := [name for name, reply in zip(page, replies, strict=True) if reply == 1]:
-                    raise LoadError(
-                        f"nothing was stored, because keys of {path} exist here already, such as "
-                        f"{json.dumps(printable(found[0]))}. To replace them, add --force"
-                    )
+                replies = its_client.execute_many([("EXISTS", each.key) for each in page])
+                found = [each for each, reply in zip(page, replies, strict=True) if reply == 1]
+                digests = read_digests(its_client, [(each.key, each.content) for each in found])
+                for item, digest in zip(found, digests, strict=True):
+                    is_equal = digest == digest_of(item.content)
+                    if not (is_equal or repeated.has_value((number, item.key), digest)):
+                        raise LoadError(
+                            f"nothing was stored, because keys of {path} exist here with other "
+                            f"values, such as {json.dumps(printable(item.key))}. To replace them, "
+                            "add --force"
+                        )
 
 
 def _print_new_warnings(batch: Iterable[_LoadItem], noted: set[str], report: Printer) -> None:

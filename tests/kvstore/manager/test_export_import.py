@@ -256,6 +256,21 @@ def test_import_of_a_file_replaces_keys_only_if_it_is_forced(
     assert (here.get("deleted"), third.llen("jobs")) == (b"old", 1)
 
 
+def test_file_is_imported_again_without_force_after_a_bad_line_was_corrected(
+    single: Cluster, here: redis.Redis, tmp_path: Path
+) -> None:
+    path = tmp_path / "all.jsonl"
+    good = '{"key": "a", "value": 1}\n{"key": "b", "value": 1}\n{"key": "b", "value": 2}\n'
+    path.write_text(good + '{"key": "c"\n')
+    with pytest.raises(ManagerError):
+        single.manager.import_from_redis(str(path), lambda _: None)
+
+    path.write_text(good + '{"key": "c", "value": 3}\n')
+    single.manager.import_from_redis(str(path), lambda _: None)
+
+    assert here.mget("a", "b", "c") == [b"1", b"2", b"3"]
+
+
 def test_resumed_import_keeps_what_others_have_written_meanwhile(
     single: Cluster, here: redis.Redis, tmp_path: Path
 ) -> None:

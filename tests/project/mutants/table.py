@@ -3009,6 +3009,14 @@ MUTANTS: Final = (
         "tests/kvstore/connections/test_gone_clients.py::test_half_closed_client_gets_a_pop_that_need_not_wait",
     ),
     Mutant(
+        "import-refuses-equal-values",
+        "a corrected file can be imported again only with --force",
+        "kvstore/client/loader.py",
+        "if not (is_equal or repeated.has_value((number, item.key), digest)):",
+        "if True:",
+        "tests/kvstore/manager/test_export_import.py::test_file_is_imported_again_without_force_after_a_bad_line_was_corrected",
+    ),
+    Mutant(
         "old-aof-kept-without-appendonly",
         "a stop with appendonly no lets a Redis load old append-only files",
         "kvstore/in_place_of_redis/handover.py",
