@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -95,6 +96,21 @@ def test_systemd_does_not_restart_a_node_after_a_permanent_failure():
     assert service["RestartPreventExitStatus"].split() == [
         str(status) for status in (EXIT_USAGE, EXIT_CONFIG, EXIT_REMOVED)
     ]
+
+
+def test_unit_sees_a_ready_node_with_the_systemctl_of_systemd_239(tmp_path: Path):
+    """RHEL 8 has that version, which lacks the switch -P."""
+    unit = ConfigParser(strict=False, interpolation=None)
+    unit.read(UNIT)
+    (tmp_path / "systemctl").write_text(
+        '#!/bin/sh\n[ "$*" = "show --value -p StatusText %n" ] && echo "Ready, as primary."\n'
+    )
+    (tmp_path / "systemctl").chmod(0o755)
+    env = {"PATH": f"{tmp_path}:{os.defpath}", "MAINPID": str(os.getpid())}
+
+    wait = shlex.split(unit["Service"]["ExecStartPost"].lstrip("-+"))
+
+    assert subprocess.run(wait, env=env, check=False).returncode == 0
 
 
 def test_systemd_unit_of_the_server_works_with_the_config_in_the_production_guide(tmp_path: Path):
