@@ -96,7 +96,7 @@ from kvstore.settings.config import (
 from kvstore.settings.container import exec_other_program
 from kvstore.settings.parsing import CHECK_FLAG, kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
+from kvstore.state.memory_budget import cache_bytes, default_limit_bytes, use_one_malloc_arena
 from kvstore.state.store import KeyValueStore
 from kvstore.system.host_checks import (
     clamp_settings_to_host,
@@ -106,6 +106,7 @@ from kvstore.system.host_checks import (
     ports_of_lock_holder,
 )
 from kvstore.system.journal import print_fatal_error
+from kvstore.system.memory_pools import compute_share_bytes, read_pools
 from kvstore.system.sd_notify import notify, show_status
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
@@ -227,6 +228,13 @@ def _serve(settings: Settings, environ: Mapping[str, str]) -> int:
     return exit_status
 
 
+def _find_first_memory_limit(settings: Settings) -> int:
+    """Return the memory limit that holds while the node loads its data, and knows no peer yet."""
+    if settings.memory_bytes_max is None:
+        return default_limit_bytes(compute_share_bytes(read_pools()))
+    return settings.memory_bytes_max
+
+
 def _check_config(settings: Settings) -> int:
     """Run the startup checks without starting, print their findings, and return the exit status."""
     try:
@@ -333,7 +341,7 @@ class Server:
         self._state = StateDb(
             settings.data_dir,
             fsync=settings.fsync == "always",
-            cache_bytes=cache_bytes(settings.memory_bytes_max),
+            cache_bytes=cache_bytes(_find_first_memory_limit(settings)),
         )
         identity = load_or_create_identity(
             self._disk, settings.node_id, may_be_renamed=settings.may_be_renamed

@@ -161,6 +161,14 @@ class StaleAdmissionError(NoPrimaryError):
         super().__init__(message)
 
 
+def request_memory_error(what: str, room_bytes: int) -> OutOfMemoryError:
+    """Return the error for a request that a node has no room to hold. ``what`` names its kind."""
+    return OutOfMemoryError(
+        f"command not allowed when used memory > 'maxmemory': there is room for {what} of "
+        f"{room_bytes} bytes at most. Split it, delete keys, or give the nodes more memory."
+    )
+
+
 class NoSpaceError(KVError):
     """The primary's disk is (almost) full. The write was not proposed; reads go on."""
 

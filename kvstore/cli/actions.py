@@ -92,7 +92,9 @@ def _warn_of_tiny_memory(server_args: Sequence[str] | None) -> None:
     # Ignore parse errors. ``server_args`` may be valid only together with the flags that are saved
     # in cluster.json, which we don't read here.
     with suppress(ConfigError):
-        if warning := tiny_memory_warning(parse_settings(server_args or (), {}).memory_bytes_max):
+        if warning := tiny_memory_warning(
+            parse_settings(server_args or (), {}).memory_bytes_max or 0
+        ):
             print_error(f"Warning: {warning}")
 
 

@@ -24,7 +24,8 @@ This module does no I/O. ``kvstore/connections/connection.py`` uses it. Read on 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Sequence
 from typing import Final, Literal
 
 from kvstore.commands import registry
@@ -43,8 +44,12 @@ ClientProtocol = Literal["resp", "lines"]
 class RequestParser(Parser):
     """Incremental parser of one client's requests, which detects the protocol."""
 
-    def __init__(self, request_bytes_max: int) -> None:
+    def __init__(
+        self, request_bytes_max: int, find_room_bytes: Callable[[], int] = lambda: sys.maxsize
+    ) -> None:
+        """``find_room_bytes`` returns the size of the largest request that fits into memory now."""
         super().__init__()
+        self._find_room_bytes = find_room_bytes
         self.wire_protocol: ClientProtocol | None = None  # None until enough bytes have arrived
         # Set when parsing has stopped at a request that is too large for an unauthenticated client.
         # An earlier request in the pipeline may be an AUTH that raises the limit. So the caller
@@ -146,6 +151,8 @@ class RequestParser(Parser):
             return None
         scanner_type = RequestScanner if self.wire_protocol == "resp" else LineScanner
         self._scanner = scanner_type(self._request_bytes_max, self._advice)
+        if isinstance(self._scanner, RequestScanner):  # a line is never that long
+            self._scanner.find_room_bytes = self._find_room_bytes
         return self._scanner
 
     def take_at_eof(self) -> list[ParsedRequest]:

@@ -148,7 +148,9 @@ class ClientConnection:
         )
         # The next fields belong to whichever thread is reading: ``raft-loop`` or the client's
         # thread.
-        self._parser = self.client.parser = RequestParser(service.settings.request_bytes_max)
+        self._parser = self.client.parser = RequestParser(
+            service.settings.request_bytes_max, service.memory.find_request_room_bytes
+        )
         # The commands that were received, and are neither answered nor in a batch yet.
         self.items: list[ParsedRequest] = []
         # Input that the event loop has received after ``items``, but had no time to parse.

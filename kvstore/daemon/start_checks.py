@@ -35,6 +35,7 @@ from kvstore.bootstrap.joining import (
     read_identity,
 )
 from kvstore.bootstrap.unused_data_dirs import is_locked
+from kvstore.daemon.default_memory_check import explain_exceeded_default
 from kvstore.health.node_checks import explain_ignored_preference
 from kvstore.in_place_of_redis.redis_data import (
     check_redis_files,
@@ -55,12 +56,13 @@ from kvstore.settings.validation import (
     check_files,
     is_local_address,
 )
-from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
+from kvstore.state.memory_budget import memory_warnings
 from kvstore.system.host_checks import (
     clamp_settings_to_host,
     logout_data_loss_warning,
     root_warning,
 )
+from kvstore.system.memory_pools import compute_share_bytes, read_pools
 from kvstore.text.manual_links import cluster_command
 from raft.core.membership import Identity, new_id
 from raft.transport.peer_auth import PeerAuth
@@ -95,8 +97,8 @@ def _warn_of_risks(settings: Settings) -> None:
         settings.memory_bytes_max or settings.witness
     ):
         log.warning(
-            "--max-memory-policy %s evicts nothing without a limit: set --max-memory, unless "
-            "CONFIG SET maxmemory has set one",
+            "--max-memory-policy %s evicts nothing without --max-memory: set that, unless "
+            "CONFIG SET maxmemory has set a limit",
             settings.memory_policy,
         )
     if settings.in_memory and (warning := logout_data_loss_warning(os.getuid())):
@@ -182,7 +184,7 @@ def dry_run_settings(settings: Settings) -> Settings:
     warnings = [
         *settings.redis.warnings,
         *_password_warnings(settings),
-        *memory_warnings(settings.memory_bytes_max, process_memory_limit_bytes()),
+        *memory_warnings(settings.memory_bytes_max or 0, compute_share_bytes(read_pools())),
     ]
     for warning in warnings:
         if not isinstance(warning, Mistake):
@@ -213,7 +215,13 @@ def dry_run_data_dir(settings: Settings) -> None:
         _warn_of_short_join(settings)
     will_load = check_redis_files(settings, has_cluster=has_cluster, is_dry_run=True)
     settings = with_default_save_points(settings, will_load=will_load)
-    _refuse([_explain_failing_saves(settings), _explain_ignored_preference(settings, identity)])
+    _refuse(
+        [
+            _explain_failing_saves(settings),
+            _explain_ignored_preference(settings, identity),
+            explain_exceeded_default(settings, identity.member_id),
+        ]
+    )
 
 
 def _check_others_can_reach_node(settings: Settings, *, is_new: bool) -> None:

@@ -23,6 +23,7 @@ from kvstore.errors import (
     NoPrimaryError,
     NotPrimaryError,
     TooLargeError,
+    request_memory_error,
 )
 from kvstore.execution import admission, request_stats
 from kvstore.execution.reply_encoding import is_resumable
@@ -31,6 +32,7 @@ from kvstore.execution.retrying_runner import RequestRunner
 from kvstore.persistence.state_machine import LOADING_TEXT
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.limits import SMALL_REQUEST_BYTES
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
     NULL_ARRAY,
@@ -135,6 +137,10 @@ class TransactionHandler:
                 queue.add(spec, item if isinstance(spec, KVError) else as_logged(item))
             except TooLargeError as error:
                 refusal = without_traceback(error)
+            if queue.size_bytes > SMALL_REQUEST_BYTES and not queue.is_aborted:
+                room_bytes = self._service.memory.find_request_room_bytes()
+                if queue.size_bytes > room_bytes:
+                    refusal = request_memory_error("a transaction", room_bytes)
         if refusal is not None:
             queue.abort()
             return refusal

@@ -250,5 +250,5 @@ def _data_gauges(service: Service) -> Iterator[tuple[str, float]]:
     store = service.store
     yield "kv_keys", len(store)
     yield "kv_data_bytes", store.memory_bytes
-    yield "kv_max_data_bytes", data_bytes_max(service.settings.memory_bytes_max)
+    yield "kv_max_data_bytes", data_bytes_max(service.memory.bytes_max)
     yield "kv_state_file_bytes", service.machine.file_bytes()

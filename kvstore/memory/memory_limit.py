@@ -61,7 +61,9 @@ class MemoryLimit:
         """
         self._node = node
         self._machine = machine
-        self._bytes_max = 0
+        self.bytes_max = 0
+        self.host_bytes = 0  # the memory that the system gives each node; 0 if that is unknown
+        self._data_bytes_max = self._command_margin_bytes = 0  # both follow from ``bytes_max``
         self.is_set = False  # lets requests skip all memory checks when there is no limit
         self._has_caught_up = has_caught_up
         # The value of the node's counter ``forwarded_bytes`` at the last ``due_evictions``. The
@@ -78,17 +80,27 @@ class MemoryLimit:
         # The size of the data without a TTL, which a volatile-* policy can't evict.
         self._lasting_bytes = 0
         self._measured_s = -math.inf
+        self._process_bytes = 0  # the part of a given --max-memory that is not for the data
+        self._given_policy: MemoryPolicy = "noeviction"
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
         self.pending = PendingEvictions(node)
 
-    def configure(self, bytes_max: int, policy: MemoryPolicy) -> None:
-        """Set the limit and the eviction policy, and size the caches to fit."""
-        if bytes_max != self._bytes_max:
-            self._bytes_max, self._left_bytes = bytes_max, self._machine.store.memory_bytes
+    def configure(self, bytes_max: int, policy: MemoryPolicy, *, is_default: bool = False) -> None:
+        """Set the limit and the eviction policy, and size the caches to fit.
+
+        ``is_default`` means that nobody has chosen the limit. No key is then evicted for it.
+        """
+        if bytes_max != self.bytes_max:
+            self.bytes_max, self._left_bytes = bytes_max, self._machine.store.memory_bytes
             self._machine.store.keys.blocks.memory_guard.wanted_bytes = 0
+        self._data_bytes_max = data_bytes_max(bytes_max)
+        self._command_margin_bytes = memory_budget.command_margin_bytes(bytes_max)
         self.is_set = bytes_max > 0
-        if policy != self.evictor.policy:
+        self._process_bytes = 0 if is_default else bytes_max - self._data_bytes_max
+        if policy != self._given_policy:
+            self._given_policy = policy
             self._machine.set_access_tracking(is_lfu=policy.endswith("lfu"))
+        if (policy := "noeviction" if is_default else policy) != self.evictor.policy:
             self.evictor = Evictor(policy, Random(), self._machine.key_access)
         self._machine.key_access.bytes_max = memory_budget.key_access_bytes_max(bytes_max)
         self._machine.key_access.has_archive = bool(bytes_max) and policy.endswith(("lru", "lfu"))
@@ -102,7 +114,14 @@ class MemoryLimit:
     @property
     def _counted_bytes(self) -> int:
         """The size of the data, plus popped elements that are kept until their clients confirm."""
-        return self._machine.store.memory_bytes + sum(self.popped_bytes.copy().values())
+        popped_bytes = sum(self.popped_bytes.copy().values()) if self.popped_bytes else 0
+        return self._machine.store.memory_bytes + popped_bytes
+
+    def find_request_room_bytes(self) -> int:
+        """Return the size of the largest request, transaction or script's writes that fits now."""
+        return memory_budget.request_room_bytes(
+            self.bytes_max, self.host_bytes, self._counted_bytes
+        )
 
     @property
     def excess_bytes(self) -> int:
@@ -111,8 +130,7 @@ class MemoryLimit:
         A starting node reports no excess until it has caught up with the log. The log may have a
         CONFIG SET that raises the limit, which would make any eviction needless.
         """
-        limit = self._bytes_max
-        excess_bytes = self._counted_bytes - data_bytes_max(limit) if limit else 0
+        excess_bytes = self._counted_bytes - self._data_bytes_max if self.is_set else 0
         return excess_bytes if excess_bytes <= 0 or self._has_caught_up() else 0
 
     def command_bytes_max(self, level: int) -> int:
@@ -122,10 +140,9 @@ class MemoryLimit:
         nodes must decide alike, so they take the limit from the entry, not from their own settings.
         See ``kvstore/data/engine/memory_guard.py``.
         """
-        limit = self._bytes_max
-        if not limit or level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
+        if not self.is_set or level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
             return 0
-        return self._ceiling_bytes() + memory_budget.command_margin_bytes(limit)
+        return self._ceiling_bytes() + self._command_margin_bytes
 
     def _ceiling_bytes(self) -> int:
         """Return the size of the data above which writes must evict keys.
@@ -134,7 +151,7 @@ class MemoryLimit:
         the data may be far larger, and a write should not wait until all of that is evicted. So
         until the data fits, the result is the size to which the data has shrunk so far.
         """
-        data_bytes = data_bytes_max(self._bytes_max)
+        data_bytes = self._data_bytes_max
         if self._left_bytes > data_bytes:
             self._left_bytes = min(self._left_bytes, self._counted_bytes)
         return max(data_bytes, self._left_bytes)
@@ -156,7 +173,7 @@ class MemoryLimit:
 
         See ``kvstore/memory/consumer_reserve.py``.
         """
-        return memory_budget.consumer_reserve_bytes(self._bytes_max)
+        return memory_budget.consumer_reserve_bytes(self.bytes_max)
 
     @property
     def _bytes_to_evict(self) -> int:
@@ -168,7 +185,7 @@ class MemoryLimit:
         guard = self._machine.store.keys.blocks.memory_guard
         if (
             guard.wanted_bytes
-            and self._bytes_max
+            and self.bytes_max
             and self._has_caught_up()
             and self._node.cluster_clock.now_ms() < guard.wanted_ms + RETRY_WAIT_MS
         ):
@@ -176,15 +193,14 @@ class MemoryLimit:
             # Commands may exceed the limit by ``command_margin_bytes``, so not all those bytes have
             # to be evicted. Count on only half of that margin, because other writes may use some
             # too.
-            spare_bytes = memory_budget.command_margin_bytes(self._bytes_max) // 2
+            spare_bytes = self._command_margin_bytes // 2
             return self.excess_bytes + max(0, guard.wanted_bytes - spare_bytes)
         return self.excess_bytes
 
     @property
     def used_bytes(self) -> int:
-        """The size of the data, plus the part of --max-memory set aside for the process itself."""
-        limit = self._bytes_max
-        return self._counted_bytes + limit - data_bytes_max(limit)
+        """The size of the data, plus what a given --max-memory sets aside for the process itself."""
+        return self._counted_bytes + self._process_bytes
 
     @property
     def is_out_of_memory(self) -> bool:
@@ -252,7 +268,7 @@ class MemoryLimit:
         """
         if (now_s := self._node.clock.now_s()) < self._measured_s + _MEASURE_INTERVAL_S:
             return
-        is_filling = 0 < data_bytes_max(self._bytes_max) // 2 < self._counted_bytes
+        is_filling = 0 < self._data_bytes_max // 2 < self._counted_bytes
         if not (is_filling and self.evictor.policy.startswith("volatile")):
             self._lasting_bytes = 0
         elif self._machine.try_lock(0):
@@ -270,7 +286,7 @@ class MemoryLimit:
         """
         if has_candidates(self.evictor.policy, self._machine.store.databases):
             return min(self._lasting_bytes, self._counted_bytes)
-        return data_bytes_max(self._bytes_max) + self.excess_bytes
+        return self._data_bytes_max + self.excess_bytes
 
     def _expiry_will_free_enough(self) -> bool:
         """Whether deleting the expired keys will remove the excess. Takes the store lock.
@@ -330,7 +346,7 @@ class MemoryLimit:
         """Whether this much would fit after all possible evictions. The caller holds the store lock."""
         is_volatile = self.evictor.policy.startswith("volatile")
         lasting_bytes = self._counted_bytes - self._expiring_bytes() if is_volatile else 0
-        return lasting_bytes + size_bytes <= data_bytes_max(self._bytes_max)
+        return lasting_bytes + size_bytes <= self._data_bytes_max
 
     def _choose_evictions(self, bytes_max: int, keys_max: int = 0) -> list[Write]:
         """Return EVICT commands that free ``overflow_bytes``, if the policy allows any.
@@ -354,6 +370,6 @@ class MemoryLimit:
             return []
         overflow_bytes = max(0, self.overflow_bytes - pending_bytes)
         if wanted_bytes := min(overflow_bytes, max(bytes_max, EVICTED_BYTES_MIN)):
-            wanted_bytes += min(self._bytes_max // _AHEAD_SHARE, _AHEAD_BYTES_MAX)
+            wanted_bytes += min(self.bytes_max // _AHEAD_SHARE, _AHEAD_BYTES_MAX)
         backlog_bytes = max(0, self._bytes_to_evict - pending_bytes - wanted_bytes)
         return self.evictor.choose(store.databases, wanted_bytes, backlog_bytes, keys_max)

@@ -22,3 +22,5 @@ SESSION_BATCH_FULL_BYTES: Final = 1024 * 1024
 # SESSION_BATCH_FULL_BYTES, because the size that a node computes includes some overhead for each
 # request.
 SESSION_BATCH_BYTES_MAX: Final = 2 * SESSION_BATCH_FULL_BYTES
+# A request up to this size is never refused because a node lacks the memory to receive it.
+SMALL_REQUEST_BYTES: Final = 4 * 1024 * 1024

@@ -10,7 +10,8 @@ client library uses it directly.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
@@ -36,11 +37,12 @@ from kvstore.errors import (
     StrangerError,
     TooLargeError,
     WrongPasswordError,
+    request_memory_error,
 )
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
 from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES, inline_arguments
-from kvstore.protocol.limits import BULK_BYTES_MAX
+from kvstore.protocol.limits import BULK_BYTES_MAX, SMALL_REQUEST_BYTES
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import (
     ARRAY_TYPES,
@@ -95,6 +97,11 @@ class RequestScanner:
 
     def __init__(self, request_bytes_max: int, advice: str = "") -> None:
         self.set_limit(request_bytes_max, advice)
+        # Returns the size of the largest request for which the node has memory now.
+        self.find_room_bytes: Callable[[], int] = lambda: sys.maxsize
+        self._room_bytes = SMALL_REQUEST_BYTES  # what the current request is known to have room for
+        # The error for a request that has no room. The rest of that request is skipped.
+        self._refusal: KVError | None = None
         self.bytes_needed = 0
         self._request_start = 0  # the current request's offset in the scanned buffer
         # The state of a partial request: its arguments so far, how many are missing, the length of
@@ -173,7 +180,7 @@ class RequestScanner:
         if argc > self._argc_max:
             raise TooLargeError(f"a request may have {self._argc_max} arguments at most")
         self._missing = max(argc, 0)  # *0 and *-1 are empty requests, and are skipped
-        self._request_bytes = end + 2 - at
+        self._request_bytes, self._room_bytes = end + 2 - at, SMALL_REQUEST_BYTES
         return end + 2
 
     def _scan_arguments(self, buffer: bytes, at: int, items: list[ParsedRequest]) -> int:
@@ -184,17 +191,21 @@ class RequestScanner:
                     return at
                 self._bulk_bytes = self._parse_bulk_header(buffer[at:end])
                 at = end + 2
+            if self._refusal is not None:
+                skipped_bytes = min(self._bulk_bytes, len(buffer) - at)
+                at, self._bulk_bytes = at + skipped_bytes, self._bulk_bytes - skipped_bytes
             end = at + self._bulk_bytes
             if len(buffer) < end + 2:
                 self.bytes_needed = self._bulk_bytes + 2
                 return at
             # As in Redis, the two bytes after a bulk string are skipped unchecked.
-            self._argv.append(buffer[at:end])
+            if self._refusal is None:
+                self._argv.append(buffer[at:end])
             at = end + 2
             self._bulk_bytes = -1
             self._missing -= 1
-        items.append(self._argv)
-        self._argv = []
+        items.append(self._refusal or self._argv)
+        self._argv, self._refusal = [], None
         return at
 
     def _parse_bulk_header(self, header: bytes) -> int:
@@ -208,6 +219,10 @@ class RequestScanner:
         if self._request_bytes > self._request_bytes_max:
             text = f"the request is larger than {self._request_bytes_max} bytes: {self._advice}"
             raise TooLargeError(text)
+        if self._request_bytes > self._room_bytes and self._refusal is None:
+            self._room_bytes = self.find_room_bytes()
+            if self._request_bytes > self._room_bytes:
+                self._argv, self._refusal = [], request_memory_error("a request", self._room_bytes)
         return length
 
     def _scan_inline(self, buffer: bytes, at: int, items: list[ParsedRequest]) -> int:

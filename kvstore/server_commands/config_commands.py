@@ -24,6 +24,7 @@ from kvstore.server_commands.config_parameters import (
     ApplyChange,
     current_value,
     prepare_change,
+    shown_value,
 )
 from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
@@ -52,7 +53,7 @@ def _config_get(client: Client, argv: Argv) -> Reply:
     # Hide the master's address from a client of kv-proxy, which must see a standalone server.
     hidden = ("replicaof",) if client.is_proxied else ()
     return {
-        arg: b"" if _canonical_name(name) in hidden else current_value(client.service, name)
+        arg: b"" if _canonical_name(name) in hidden else shown_value(client.service, name)
         for name, arg in found.items()
     }
 

@@ -51,6 +51,8 @@ class Parameter(NamedTuple):
     # example, CONFIG SET client-output-buffer-limit may name only one class of clients. Raises
     # ValueError.
     complete: Callable[[Service, bytes], bytes] = lambda service, text: text
+    # What CONFIG GET shows if ``get`` returns "", because the node has derived the value itself.
+    get_derived: Callable[[Service], object] | None = None
 
 
 def _parameter_of(row: Setting) -> Parameter:
@@ -105,6 +107,13 @@ def _guarantee(
         return _accept_as_noop_if(is_satisfied, f"this node was started with {flag}")
 
     return Parameter(get, accept)
+
+
+def _change_memory_limit(service: Service, text: bytes) -> ApplyChange:
+    """Handle a new ``maxmemory``. An empty text restores the default. From a client, it means 0."""
+    row = BY_REDIS_NAME["maxmemory"]
+    limit_bytes = row.parse(str(row.type.from_redis(text))) if text else None
+    return lambda: service.apply_settings(replace(service.settings, memory_bytes_max=limit_bytes))
 
 
 def _accept_max_bulk_len(service: Service, text: bytes) -> ApplyChange:
@@ -225,6 +234,11 @@ _OWN: Final[dict[str, Parameter]] = {
     "client-output-buffer-limit": _FROM_ROWS["client-output-buffer-limit"]._replace(
         complete=_merge_buffer_limits
     ),
+    "maxmemory": _FROM_ROWS["maxmemory"]._replace(
+        set=_change_memory_limit,
+        complete=lambda _, text: text or b"0",
+        get_derived=lambda s: s.memory.bytes_max,
+    ),
     "replicaof": Parameter(_get_replicaof),
     "replica-read-only": Parameter(_get_replica_read_only, _accept_replica_read_only),
     "min-replicas-to-write": Parameter(_guaranteed_replicas, _accept_min_replicas),
@@ -260,8 +274,14 @@ FOR_ALL_NODES: Final = frozenset(name for name, scope in SCOPES.items() if scope
 
 
 def current_value(service: Service, name: str) -> bytes:
-    """Return a parameter's value as CONFIG GET shows it."""
+    """Return a parameter's value as it was set. It is empty if the node derives the value."""
     return str(PARAMETERS[name].get(service)).encode()
+
+
+def shown_value(service: Service, name: str) -> bytes:
+    """Return a parameter's value as CONFIG GET shows it."""
+    value, get_derived = current_value(service, name), PARAMETERS[name].get_derived
+    return value if value or get_derived is None else str(get_derived(service)).encode()
 
 
 def prepare_change(service: Service, name: str, value: bytes) -> ApplyChange:

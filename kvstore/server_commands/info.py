@@ -49,8 +49,8 @@ from kvstore.server_commands.discovery_commands import (
 from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from kvstore.state.function_libraries import decode_libraries
-from kvstore.state.memory_budget import physical_memory_bytes
 from kvstore.state.system_keys import LIBRARIES
+from kvstore.system.memory_pools import physical_memory_bytes
 from kvstore.version import PROGRAM, REDIS_VERSION
 from raft.core.membership import Member
 from raft.status import MemberStatus, NodeStatus
@@ -203,8 +203,8 @@ def memory_section(service: Service) -> Mapping[str, object]:
         "used_memory_overhead": used_bytes - data_bytes,
         "used_memory_dataset": data_bytes,
         **_size_fields("total_system_memory", _TOTAL_BYTES),
-        **_size_fields("maxmemory", service.settings.memory_bytes_max),
-        "maxmemory_policy": service.settings.memory_policy,
+        **_size_fields("maxmemory", service.memory.bytes_max),
+        "maxmemory_policy": service.memory.evictor.policy,
         **_script_memory_fields(service),
         "mem_fragmentation_ratio": f"{resident / max(used_bytes, 1):.2f}",
         "mem_fragmentation_bytes": resident - used_bytes,

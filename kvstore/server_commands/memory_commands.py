@@ -23,7 +23,6 @@ from kvstore.protocol.replies import OK, Argv, Reply, Verbatim
 from kvstore.server_commands.info import memory_stats
 from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
-from kvstore.state.memory_budget import process_memory_limit_bytes
 
 
 @handles("MEMORY DOCTOR")
@@ -54,11 +53,11 @@ def overview(service: Service) -> Document:
     return {
         "node_id": service.node.identity.node_id,
         "used_bytes": service.memory.used_bytes,
-        "limit_bytes": service.settings.memory_bytes_max or None,
+        "limit_bytes": service.memory.bytes_max or None,
         "data_bytes": service.store.memory_bytes,
         "resident_bytes": resident_bytes(),
-        "machine_bytes": process_memory_limit_bytes(),
-        "policy": service.settings.memory_policy,
+        "machine_bytes": service.memory.host_bytes,
+        "policy": service.memory.evictor.policy,
         # Evictions go through the log, so every node counts the same ones, and a sum would be too
         # high. The node that has run longest has the fullest count.
         "evicted_keys": max(evicted),

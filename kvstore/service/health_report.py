@@ -144,11 +144,11 @@ def _facts(service: Service, status: NodeStatus) -> NodeFacts:
         alarms=service.health.alarms | saves,
         heartbeat_s=settings.heartbeat_interval_s,
         data_bytes=service.memory.unevictable_bytes,
-        data_bytes_max=data_bytes_max(settings.memory_bytes_max),
+        data_bytes_max=data_bytes_max(service.memory.bytes_max),
         # Report full memory only if no keys can be evicted. For a cache, being at the limit is
         # normal.
         was_memory_full=service.clock.now_s() < service.statistics.memory_full_s + FULL_FOR_S
-        and not has_candidates(settings.memory_policy, service.store.databases),
+        and not has_candidates(service.memory.evictor.policy, service.store.databases),
         clients=_client_load(service),
         pause=pause and ActivePause(*pause),
         backup=_backup_age(service),

@@ -456,12 +456,13 @@ class Settings:
         "64MiB",
         redis="max-request-bytes",
     )
-    memory_bytes_max: int = flag(
+    memory_bytes_max: int | None = flag(
         "max-memory",
         types.SIZE,
         "Memory limit of this node. Above it, writes are refused or keys are evicted: see "
         "--max-memory-policy. 0 means no limit.",
-        "0",
+        derived="two thirds of the memory of the smallest voter's machine or container, where nodes that "
+        "share one divide it; no key is evicted for this limit",
         redis="maxmemory",
         scope=Scope.CLUSTER,
         apply="_apply_memory_limit",
@@ -475,7 +476,7 @@ class Settings:
         "noeviction",
         redis="maxmemory-policy",
         scope=Scope.CLUSTER,
-        apply="_apply_memory_policy",
+        apply="_apply_memory_limit",
     )
     log_bytes_max: int = flag(
         "max-log",

@@ -14,15 +14,13 @@ that quarter (docs/adr/0036).
 from __future__ import annotations
 
 import ctypes
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
 from typing import Final
 
-from kvstore.settings import cgroups
+from kvstore.protocol.limits import SMALL_REQUEST_BYTES
 from kvstore.settings.config import Mistake
 from kvstore.settings.validation import tiny_memory_warning
 from raft.core.limits import WINDOW_BYTES_MAX
@@ -62,6 +60,11 @@ _COMMAND_BYTES_MIN: Final = 16 << 20
 # allowance is normally 8 MiB or more, which is too much for a tiny --max-memory. So the allowance
 # is capped at a quarter of --max-memory.
 _RESERVE_SHARE: Final = 4
+# While a request is written, a node holds up to this many copies of it.
+_REQUEST_COPIES: Final = 7
+# A full node takes requests of this size, if its host has the room for them.
+_LARGE_REQUEST_BYTES: Final = 16 << 20
+_DEFAULT_BYTES_MIN: Final = 8 << 20
 _BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
 
 # The parameters of glibc's mallopt.
@@ -163,6 +166,35 @@ def peak_bytes(memory_bytes_max: int) -> int:
     return max(needed_bytes, memory_bytes_max + memory_bytes_max // _MARGIN_SHARE)
 
 
+def default_limit_bytes(host_bytes: int) -> int:
+    """Return the limit for a node that has ``host_bytes`` and no ``--max-memory``; 0 if unknown.
+
+    Two thirds leave room for the margin under load, for large requests and for the script worker.
+    """
+    limit_bytes = host_bytes * 2 // 3
+    if covers_process(limit_bytes) or not host_bytes:
+        return limit_bytes
+    return max(limit_bytes - PROCESS_BYTES - WINDOW_BYTES_MAX, _DEFAULT_BYTES_MIN)
+
+
+def request_room_bytes(memory_bytes_max: int, host_bytes: int, data_bytes: int) -> int:
+    """Return the size of the largest request, transaction or script's writes that fits now.
+
+    All its copies must fit beside the data and the buffers: into ``host_bytes`` if that is known,
+    and into a bound that follows from ``--max-memory`` if that covers the process.
+    """
+    if not memory_bytes_max:
+        return sys.maxsize
+    bound_bytes = host_bytes or sys.maxsize
+    if covers_process(memory_bytes_max):
+        copies_bytes = _REQUEST_COPIES * _LARGE_REQUEST_BYTES
+        extra_bytes = max(copies_bytes, command_margin_bytes(memory_bytes_max))
+        bound_bytes = min(bound_bytes, peak_bytes(memory_bytes_max) + extra_bytes)
+    used_bytes = data_bytes + _overhead_bytes(memory_bytes_max)
+    room_bytes = bound_bytes - used_bytes - used_bytes // _MARGIN_SHARE
+    return max(room_bytes // _REQUEST_COPIES, SMALL_REQUEST_BYTES)
+
+
 def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
     """Yield warnings if this ``--max-memory`` can't be honored on a host with ``host_bytes``."""
     if not memory_bytes_max:
@@ -188,30 +220,6 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
 
 def _mib(size_bytes: int) -> str:
     return f"{-(-size_bytes >> 20)} MiB"
-
-
-def physical_memory_bytes() -> int:
-    """The memory of the machine; 0 if the system does not tell."""
-    with suppress(OSError, ValueError):  # many macOS builds of Python lack SC_PHYS_PAGES
-        return max(0, os.sysconf("SC_PHYS_PAGES")) * os.sysconf("SC_PAGESIZE")
-    size, its_bytes = ctypes.c_uint64(), ctypes.c_size_t(8)
-    with suppress(OSError, AttributeError):
-        _libc().sysctlbyname(
-            b"hw.memsize", ctypes.byref(size), ctypes.byref(its_bytes), None, ctypes.c_size_t(0)
-        )
-    return size.value
-
-
-def process_memory_limit_bytes(
-    own_groups: Path = cgroups.MEMBERSHIP, groups: Path = cgroups.MOUNT_POINT
-) -> int:
-    """How much memory this process may take: the host's, or less in a container or a service."""
-    limits = (
-        cgroups.read_cgroup_number(directory / name)
-        for directory in cgroups.cgroup_directories("memory", own_groups, groups)
-        for name in ("memory.max", "memory.limit_in_bytes")  # cgroup v2, v1
-    )
-    return min(filter(None, (physical_memory_bytes(), *limits)), default=0)
 
 
 def use_one_malloc_arena() -> None:

@@ -120,7 +120,7 @@ def _summarize(service: Service) -> Summary:
             round_trips_ms=probes.round_trips_ms(since_s),
             clients_max=service.settings.max_clients,
             memory_bytes=service.memory.used_bytes,
-            memory_bytes_max=service.settings.memory_bytes_max,
+            memory_bytes_max=service.memory.bytes_max,
         ),
         window_s=now_s - intervals[0].began_s,
         is_disk_stuck=service.node.internal.is_disk_stuck,

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import (
     AnswerForgottenError,
     BadRequestError,
@@ -271,3 +272,16 @@ def test_replayed_reply_is_counted_at_the_same_size_as_the_original() -> None:
     values: Reply = [b"12345", 7, None, [b"678"]]
 
     assert reply_size_bytes(values) == reply_size_bytes(DeduplicatedReply(values, 9)) == 8
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 2, 7, 1000])
+def test_request_without_room_is_skipped_however_it_is_cut(piece_bytes):
+    requests = [[b"PING"], [b"SET", b"k", b"x\r\n" * 40, b"NX"], [b"GET", b"k"]]
+    data, items = b"".join(map(resp.encode_request, requests)), []
+    with mock.patch.object(resp, "SMALL_REQUEST_BYTES", 50):
+        parser = RequestParser(1 << 20, find_room_bytes=lambda: 60)
+        for at in range(0, len(data), piece_bytes):
+            parser.feed(data[at : at + piece_bytes])
+            items += parser.take()
+
+    assert [items[0], items[1].resp_code, *items[2:]] == [[b"PING"], "OOM", [b"GET", b"k"]]

@@ -124,7 +124,7 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("--fsync no", 0, "WARNING --fsync no"),
         ("--max-memory 2", 2, "did you mean 2gb"),
         ("open.conf", 0, "these nopass users: jobs"),
-        ("--max-memory-policy allkeys-lru", 0, "evicts nothing without a limit"),
+        ("--max-memory-policy allkeys-lru", 0, "evicts nothing without --max-memory"),
         ("--cluster-secret-file secret --password-file secret", 0, "can pose as a node"),
         ("--cluster-secret-file secret --password-file copied", 0, "can pose as a node"),
         ("plain.conf --cluster-secret-file secret --requirepass 0123456789abcdef", 0, "can pose"),

@@ -18,9 +18,8 @@ from kvstore.state.memory_budget import (
     data_bytes_max,
     memory_warnings,
     peak_bytes,
-    physical_memory_bytes,
-    process_memory_limit_bytes,
 )
+from kvstore.system.memory_pools import compute_share_bytes, physical_memory_bytes, read_pools
 from tests.support.processes.cluster import Cluster, RespConnection
 
 MIB = 1 << 20
@@ -123,7 +122,7 @@ def test_process_memory_limit_is_the_lowest_of_cgroup_limits_and_physical_memory
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
 
-    found = process_memory_limit_bytes(own_groups, tmp_path)
+    found = compute_share_bytes(read_pools(own_groups, tmp_path))
 
     assert found == (physical_memory_bytes() if mib is None else mib * MIB)
 

@@ -166,3 +166,36 @@ def test_container_loads_the_volume_of_a_killed_redis(docker, appendonly):
 
     expected = ["saved", "logged"] if appendonly == "yes" else ["saved"]
     assert docker.run(f"{CLI} LRANGE list 0 -1").split() == expected
+
+
+FILL = """
+import redis
+
+client, stored = redis.Redis(password="secret", socket_timeout=None), 0
+for size in 60_000_000, 20_000_000, 5_000_000, 500_000:
+    try:
+        while True:
+            stored += client.set(stored, b"x" * size)
+    except redis.OutOfMemoryError:
+        print(size, "OOM")
+"""
+
+
+def test_container_without_a_setting_refuses_writes_instead_of_being_killed(docker):
+    docker.start("--memory 300m --memory-swap 300m -e REDIS_PASSWORD=secret kv-store")
+    client = "docker run --rm -i --network container:kv --entrypoint python kv-store -"
+
+    output = docker.run(client, FILL.encode())
+
+    assert output.split()[1::2] == ["OOM"] * 4
+    assert (
+        docker.run("docker inspect -f '{{.State.OOMKilled}} {{.State.Status}}' kv")
+        == "false running"
+    )
+    assert docker.run(f"{CLI} CONFIG GET maxmemory").split()[1] == str(200 << 20)
+
+    count = docker.run(f"{CLI} DBSIZE")
+    docker.run("docker kill kv && docker start kv")
+    wait_until(lambda: docker.run(f"{CLI} DBSIZE || true") == count, "it has loaded its data")
+
+    assert docker.run(f"{CLI} DEL 0 1; {CLI} SET again 1").split() == ["2", "OK"]

@@ -2977,6 +2977,22 @@ MUTANTS: Final = (
         "tests/kvstore/proxy/test_library_retries.py::test_retry_of_a_write_that_never_reached_the_log_is_executed",
     ),
     Mutant(
+        "default-limit-evicts",
+        "an upgrade evicts keys under a policy that had no limit before",
+        "kvstore/service/service.py",
+        "is_default=given is None",
+        "is_default=False",
+        "tests/kvstore/memory/test_default_limit.py::test_cluster_above_the_default_evicts_nothing_and_still_reads_and_deletes",
+    ),
+    Mutant(
+        "small-learner-limits-all",
+        "a small learner makes the whole cluster refuse writes",
+        "kvstore/peers/member_memory.py",
+        "for each in members if each.voter)",
+        "for each in members)",
+        "tests/kvstore/memory/test_default_limit.py::test_small_witness_or_learner_does_not_limit_the_others",
+    ),
+    Mutant(
         "acl-revision-not-compared",
         "the store executes a write that was admitted before its user changed",
         "kvstore/state/store.py",

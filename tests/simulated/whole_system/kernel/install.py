@@ -58,6 +58,7 @@ from tests.simulated.whole_system.kernel.instrumentation import (
 from tests.simulated.whole_system.kernel.processes import find_program, own_program
 from tests.simulated.whole_system.kernel.releases import name_in_release
 from tests.simulated.whole_system.kernel.scheduler import (
+    MEMORY_BYTES,
     kernel,
     monotonic,
     offer_core,
@@ -293,12 +294,17 @@ def _replace_seams(version: str = "") -> None:
         # These functions would read or change the real process.
         "kvstore.persistence.state_schema": {"keep_temporary_files_in": _do_nothing},
         "kvstore.system.background_process": {"_lower_priority": _do_nothing},
-        "kvstore.state.memory_budget": {"physical_memory_bytes": lambda: 16 << 30},
         "kvstore.memory.resident_memory": {"read_proc_file": read_no_file},
         "kvstore.scripts.worker_process": {"_set_resource_limits": _do_nothing},
         "kvstore.system.host_checks": {"_process_listening_on": _do_nothing},
         "kvstore.daemon.log_output": {"configure_logging": _do_nothing},
     }
+    memory = {"physical_memory_bytes": lambda: MEMORY_BYTES}
+    if version:
+        seams["kvstore.state.memory_budget"] = memory
+    else:
+        memory["read_pools"] = lambda: own_program().machine.memory_pools
+        seams["kvstore.system.memory_pools"] = memory
     moved = importlib.import_module("kvstore.aliases").MOVED_MODULES
     # An older release may have a module under its former name.
     former = {

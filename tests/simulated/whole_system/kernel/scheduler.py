@@ -43,6 +43,9 @@ class DeadlockError(Exception):
     """All threads wait, and no timer is set."""
 
 
+MEMORY_BYTES = 16 << 30
+
+
 class Machine:
     """A host: an address, a processor, a wall clock, and the processes that run on it."""
 
@@ -51,6 +54,7 @@ class Machine:
         self.slowdown = slowdown  # The factor for all CPU time. With 0, work takes no time.
         self.wall_offset_s = 0.0
         self.has_lua = True
+        self.memory_pools = {name: MEMORY_BYTES}  # The kernel does not enforce them.
         self.processes: list[Process] = []
         self.disk = None
         self.on_step: Callable[[], None] | None = None
