@@ -139,6 +139,7 @@ IN_CI: Final = {
         kvstore/manager/test_backup.py::test_backup_replaces_only_an_earlier_backup_of_the_same_data
         kvstore/manager/test_export_import.py::test_import_of_a_file_replaces_keys_only_if_it_is_forced
         kvstore/manager/test_export_import.py::test_resumed_import_keeps_what_others_have_written_meanwhile
+        kvstore/manager/test_export_import.py::test_file_is_imported_again_without_force_after_a_bad_line_was_corrected
         kvstore/scripts/test_scheduler.py::test_redis_log_writes_a_bounded_number_of_lines_to_the_nodes_log
     """,
     "Commands, files and client libraries work as with Redis": """
