@@ -24,7 +24,6 @@ This module does no I/O. ``kvstore/connections/connection.py`` uses it. Read on 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
 from typing import Final, Literal
 
@@ -33,7 +32,7 @@ from kvstore.commands.ambiguous_lines import AmbiguousLineError
 from kvstore.commands.text_protocol import LineScanner, split_line
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError, is_http_request_line
-from kvstore.protocol.limits import UNAUTHENTICATED_BYTES_MAX
+from kvstore.protocol.limits import BULK_BYTES_MAX, UNAUTHENTICATED_BYTES_MAX
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import without_traceback
 from kvstore.protocol.resp import RequestScanner, scan_complete_requests
@@ -45,7 +44,7 @@ class RequestParser(Parser):
     """Incremental parser of one client's requests, which detects the protocol."""
 
     def __init__(
-        self, request_bytes_max: int, find_room_bytes: Callable[[], int] = lambda: sys.maxsize
+        self, request_bytes_max: int, find_room_bytes: Callable[[], int] = lambda: BULK_BYTES_MAX
     ) -> None:
         """``find_room_bytes`` returns the size of the largest request that fits into memory now."""
         super().__init__()

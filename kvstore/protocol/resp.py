@@ -10,7 +10,6 @@ client library uses it directly.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -98,7 +97,7 @@ class RequestScanner:
     def __init__(self, request_bytes_max: int, advice: str = "") -> None:
         self.set_limit(request_bytes_max, advice)
         # Returns the size of the largest request for which the node has memory now.
-        self.find_room_bytes: Callable[[], int] = lambda: sys.maxsize
+        self.find_room_bytes: Callable[[], int] = lambda: BULK_BYTES_MAX
         self._room_bytes = SMALL_REQUEST_BYTES  # what the current request is known to have room for
         # The error for a request that has no room. The rest of that request is skipped.
         self._refusal: KVError | None = None

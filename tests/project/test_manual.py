@@ -227,7 +227,7 @@ ANSWERS: Final = {
     "can someone change data from the dashboard": "Visitors have the permissions",
     "someone ran FLUSHALL by accident": "restore --at 10:32",
     "no space left on device": "Enlarge the volume",
-    "container was OOMKilled": "1.25 times",
+    "container was OOMKilled": "one and a half times",
     "node won't start after a crash": "it stops again at once",
     "two servers are down": "Start the missing nodes",
     "certificate expired": "Renew certificates",

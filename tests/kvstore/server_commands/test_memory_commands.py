@@ -221,7 +221,7 @@ def test_memory_report_shows_maxmemory_and_the_hit_rate(admin: Any) -> None:
 
     report = report_of(admin)
 
-    assert (empty["limit_bytes"], empty["hit_rate"]) == (None, None)
+    assert (empty["limit_bytes"], empty["hit_rate"]) == (empty["machine_bytes"] * 2 // 3, None)
     assert (report["limit_bytes"], report["policy"]) == (2**30, "noeviction")
     assert report["used_bytes"] == admin.info("memory")["used_memory"]
     assert (report["hits"], report["misses"], report["hit_rate"]) == (3, 1, 0.75)
