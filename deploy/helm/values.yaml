@@ -30,10 +30,8 @@ storage:
 
 auth:
   # The password of the user "default". If empty, one is generated, and upgrades keep it.
+  # After a change, the old one works until the next upgrade, and for 24 hours at most.
   password: ""
-  # Whether the password from before the last change still works after later upgrades. Set it to
-  # false once all clients have the new one.
-  acceptPrevious: true
   # Instead: a secret of yours, with the keys "password" and "cluster-secret". Argo CD and
   # "helm template" need this: they can't look up the generated one, so each run would replace it.
   # For a release that Helm has installed, name its generated secret, NAME-store.

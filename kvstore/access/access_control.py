@@ -10,7 +10,7 @@ Rule 2: users are part of the replicated state (``kvstore/access/users.py``). ``
 and ``requirepass`` add passwords for the user ``default`` on this node alone. Those passwords are
 never stored in the replicated user. The file is read again when it changes. Its first line is the
 password that this host's tools use. The other lines are accepted too, so that clients can switch to
-a new password gradually.
+a new password gradually. A line may have an expiry (``kvstore/settings/passwords.py``).
 
 Rule 3: password guessing is throttled: see ``AuthThrottle``.
 
@@ -24,6 +24,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -56,7 +57,7 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.settings.config import Settings
-from kvstore.settings.passwords import DEFAULT_USER, read_passwords
+from kvstore.settings.passwords import DEFAULT_USER, read_password_expiries, select_unexpired
 from kvstore.state.system_keys import USER
 from kvstore.text import manual_links
 from raft.util.clock import Clock
@@ -337,16 +338,21 @@ class AccessControl:
         # that ``find_user`` can tell when it is outdated.
         self._users: dict[str, tuple[object, User]] = {}
         self._throttle = AuthThrottle(machine.clock)
+        self._password_expiries: dict[str, float] = {}  # the password file, as last read
         self.reload_password_file()
 
     # ---- Users ----
 
     def reload_password_file(self) -> bool:
         """Read the password file; returns whether it has changed. Raises PasswordFileError."""
-        if self._password_file is None:
-            return False
+        if self._password_file is not None:
+            self._password_expiries = read_password_expiries(self._password_file)
+        return self.refresh_passwords()
+
+    def refresh_passwords(self) -> bool:
+        """Accept only the file's passwords that have not expired. True if that is a change."""
+        lines = select_unexpired(self._password_expiries, time.time())
         # Trailing whitespace is invisible, so each password is accepted with and without it.
-        lines = read_passwords(self._password_file)
         passwords = dict.fromkeys(text for line in lines for text in (line, line.rstrip()))
         hashes = tuple(hash_password(each.encode()) for each in passwords)
         hashes += self._requirepass_hashes

@@ -1,8 +1,18 @@
-"""Reads the password file, for the server and for the tools on its host."""
+"""Reads the password file, for the server and for the tools on its host.
+
+Each line that is not blank is a password. A line ``PASSWORD expires=TIME`` ends that password at an
+ISO 8601 time, so that the overlap of a rotation ends by itself. The expiry also holds if another
+line has the same password without one.
+"""
 
 from __future__ import annotations
 
+import math
 import os
+import re
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -10,6 +20,7 @@ from kvstore.errors import AccessError
 from raft.util.text_file import read_text
 
 DEFAULT_USER: Final = "default"  # for clients that give no user name
+_EXPIRING_LINE: Final = re.compile(r"(.*\S)\s+expires=(.*)")
 
 
 class PasswordFileError(AccessError):
@@ -17,7 +28,46 @@ class PasswordFileError(AccessError):
 
 
 def read_passwords(path: Path) -> tuple[str, ...]:
-    """The lines of a password file that are not blank. Raises PasswordFileError."""
+    """Return the passwords of a file that have not expired. Raises PasswordFileError."""
+    return select_unexpired(read_password_expiries(path), time.time())
+
+
+def select_unexpired(expiries: Mapping[str, float], now_s: float) -> tuple[str, ...]:
+    """Return the passwords that are still valid at the Unix time ``now_s``."""
+    return tuple(password for password, expiry_s in expiries.items() if now_s < expiry_s)
+
+
+def read_password_expiries(path: Path) -> dict[str, float]:
+    """Return each password of a file with the Unix time at which it expires, or infinity.
+
+    At least one password never expires. Raises PasswordFileError.
+    """
+    expiries: dict[str, float] = {}
+    for line in _read_lines(path):
+        if found := _EXPIRING_LINE.fullmatch(line):
+            expiries[found[1]] = _parse_expiry(path, found[2].strip())
+        else:
+            expiries.setdefault(line, math.inf)
+    if math.inf not in expiries.values():
+        raise PasswordFileError(
+            f"every password in {path} has an expiry: add the new password on a line of its own"
+        )
+    return expiries
+
+
+def _parse_expiry(path: Path, text: str) -> float:
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        # The message leaves the text out, because it may be part of a password.
+        raise PasswordFileError(
+            f"an expiry in the password file {path} is not a time: write it as in "
+            "expires=2030-01-31T18:00Z"
+        ) from None
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+
+
+def _read_lines(path: Path) -> tuple[str, ...]:
     try:
         found = tuple(filter(str.strip, read_text(path).splitlines()))
     except PermissionError as error:

@@ -160,14 +160,15 @@ class HealthChecks:
         self._databases_message = message
 
     def _reload_passwords(self) -> None:
-        """Reload the password file. If it can't be read, the old passwords stay in force."""
-        alarm = ""
+        """Reload the password file. If that fails, the old passwords stay until they expire."""
+        access, alarm = self._service.access, ""
         try:
-            if self._service.access.reload_password_file():
-                log.info("the password file has changed: its passwords now apply")
-                self._service.on_acl_change()
+            has_changed = access.reload_password_file()
         except PasswordFileError as error:
-            alarm = str(error)
+            alarm, has_changed = str(error), access.refresh_passwords()
+        if has_changed:
+            log.info("the password file has changed, or a password in it has expired")
+            self._service.on_acl_change()
         self._service.health.set_alarm(Code.PASSWORD_FILE, alarm)
 
     def _check_certificate(self) -> None:

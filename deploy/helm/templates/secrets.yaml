@@ -3,8 +3,15 @@
 {{- $old := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict }}
 {{- $oldPassword := get $old "password" | b64dec }}
 {{- $password := .Values.auth.password | default $oldPassword | default (randAlphaNum 32) }}
-{{- $previous := ternary (get $old "previous-password" | b64dec) $oldPassword (eq $password $oldPassword) }}
-{{- $previous = ternary $previous "" (or .Values.auth.acceptPrevious (ne $password $oldPassword)) -}}
+{{- $accepted := list $password }}
+{{- /*
+Only the revision that changes the password accepts the old one too. The expiry is a point in time, so
+a rollback to this revision does not extend it. Nodes before 0.15.0 need the line without an expiry.
+*/}}
+{{- if and $oldPassword (ne $password $oldPassword) }}
+{{- $expiry := dateInZone "2006-01-02T15:04:05Z" (now | dateModify "24h") "UTC" }}
+{{- $accepted = list $password $oldPassword (printf "%s expires=%s" $oldPassword $expiry) }}
+{{- end -}}
 apiVersion: v1
 kind: Secret
 {{- /* It stays, as Kubernetes keeps the volumes. So it can also become auth.existingSecret. */}}
@@ -12,8 +19,7 @@ kind: Secret
 {{ include "kv.metadata" (dict "root" . "suffix" "-store" "annotations" $keep) }}
 data:
   password: {{ b64enc $password | quote }}
-  previous-password: {{ b64enc $previous | quote }}
-  accepted-passwords: {{ printf "%s\n%s\n" $password $previous | b64enc | quote }}
+  accepted-passwords: {{ join "\n" $accepted | printf "%s\n" | b64enc | quote }}
   cluster-secret: {{ get $old "cluster-secret" | default (randAlphaNum 64 | b64enc) | quote }}
 {{- end }}
 {{- with .Values.users.rules }}

@@ -9,12 +9,14 @@ import re
 import shutil
 import subprocess
 import threading
+import time
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
 from kvstore.settings.parsing import parse_settings
+from kvstore.settings.passwords import read_password_expiries, select_unexpired
 from kvstore.version import VERSION
 from tests.support.program import ROOT
 
@@ -203,6 +205,32 @@ def test_node_accepts_the_flags_that_the_helm_chart_renders(tmp_path, values, si
     password = (tmp_path / "password").read_text()
     assert (tmp_path / "accepted-passwords").read_text().split() == [password]
     assert password == values["auth"]["password"] if values else len(password) == 32
+
+
+@pytest.mark.parametrize("reused", [{}, {"acceptPrevious": True}], ids=["new", "from-0.14.0"])
+def test_replaced_password_ends_after_a_day_or_at_the_next_upgrade(tmp_path, reused):
+    """A rollback applies a revision's secret as it was rendered, so it gets the same expiry."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    template, file = chart / "templates/secrets.yaml", tmp_path / "passwords"
+    lookup = 'lookup "v1" "Secret" .Release.Namespace $name'
+    template.write_text(
+        template.read_text().replace(lookup, ".Values.commonAnnotations.old | fromJson")
+    )
+
+    def upgrade(secret, password):
+        values = {"auth": {"password": password, **reused}}
+        values["commonAnnotations"] = {"old": json.dumps({"data": secret})}
+        return render(values, chart=chart)["Secret", "kv-store"]["data"]
+
+    def list_accepted(secret, hours_later):
+        file.write_bytes(base64.b64decode(secret["accepted-passwords"]))
+        return select_unexpired(read_password_expiries(file), time.time() + hours_later * 3600)
+
+    changed = upgrade(upgrade({}, "old"), "new")
+
+    assert list_accepted(changed, 23) == ("new", "old")
+    assert list_accepted(changed, 25) == ("new",)
+    assert list_accepted(upgrade(changed, "new"), 0) == ("new",)
 
 
 def test_probes_and_prometheus_use_tls_if_the_nodes_do():

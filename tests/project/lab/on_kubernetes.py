@@ -188,7 +188,7 @@ def test_password_rotates_without_a_restart(release):
 
     counter.finish()
     counter = release.start_counter()
-    release.upgrade("--set auth.acceptPrevious=false")
+    release.shell(operation("revoke the old password"))
     wait_until(lambda: all_nodes(old, accept=False), "the old password is refused")
     release.upgrade("--set auth.password=a-third-password")
     wait_until(lambda: all_nodes("a-third-password", accept=True), "the third password works")
@@ -198,6 +198,14 @@ def test_password_rotates_without_a_restart(release):
 
     release.replace(release.status()["primary"])
     counter.finish()
+    # The overlap also ends without an upgrade. Move its expiry into the past, to save a day.
+    read = "kubectl get secret kv-store -o jsonpath='{.data.accepted-passwords}' | base64 -d"
+    lines, count = re.subn(r"expires=\d{4}", "expires=2000", release.shell(read))
+    patch = json.dumps({"stringData": {"accepted-passwords": lines}})
+    release.shell(f"kubectl patch secret kv-store -p '{patch}'")
+    wait_until(lambda: all_nodes("the-new-password", accept=False), "the overlap has ended")
+
+    assert count == 1 and all_nodes("a-third-password", accept=True)
 
 
 def test_uninstallation_ends_and_a_new_installation_has_the_data(release):
