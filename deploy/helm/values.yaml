@@ -38,8 +38,7 @@ auth:
   existingSecret: ""
 
 # More users, as lines of an ACL file, such as "user app on >PASSWORD ~app:* &* +@all -@admin".
-# Each install, upgrade and rollback sets them, and leaves other users alone.
-# A user whose line you remove stays, and is the problem ACL_FILE until you send ACL DELUSER.
+# Each install, upgrade and rollback sets them, and deletes a user whose line is gone. Other users stay.
 # Leave the user "default" on: the ServiceMonitor and the tools in the pods log in with it.
 # The job that sets them waits four minutes for the cluster. If a restore takes longer, run "helm upgrade" after it.
 users:

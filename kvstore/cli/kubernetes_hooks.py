@@ -20,6 +20,9 @@ The hooks take the endpoints and TLS files from the environment variables of ``k
 pod's name from POD. The cluster secret is the file ``cluster-secret`` beside KV_PASSWORD_FILE. If
 the chart was rendered by "helm template", as Argo CD does, before-upgrade also gets
 MAY_BE_FIRST_SYNC and, if the chart generates the password, PASSWORD_IS_RANDOM.
+
+A revision without users has no set-users job. Its before-upgrade and before-rollback get
+ABSENT_ACL_FILE instead, and delete the users that came from that file.
 """
 
 from __future__ import annotations
@@ -300,6 +303,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         else:
             check_password_is_kept(password_file, stateful_set, env)
             shrink(cluster, stateful_set, args.size, print, needs_all=args.hook == "before-upgrade")
+            if absent := env.get("ABSENT_ACL_FILE"):
+                cluster.delete_users(Path(absent), print)
     except (ManagerError, KVError, DataDirError, OSError) as error:
         print_error(f"{args.hook}: {error}")
         return 1

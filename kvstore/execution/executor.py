@@ -585,7 +585,8 @@ def _is_acl_command(item: ParsedRequest) -> bool:
 def answer_admin_request(service: Service, line: bytes) -> bytes:
     """Answer an admin request from a node or a tool that has proved the cluster secret.
 
-    The request is a plain-text line without quotes: STATUS, CLUSTER, MEMBER JOIN or ACL SETUSER.
+    The request is a plain-text line without quotes: STATUS, CLUSTER, MEMBER JOIN, ACL SETUSER or
+    ACL LOAD.
     """
     args = line.split()
     with socket.socket() as unused:
@@ -604,6 +605,9 @@ def answer_admin_request(service: Service, line: bytes) -> bytes:
             repair = partial(acl_commands.repair_user, service, args, host)
             error = executor.runner.run_with_retry(repair)
             return join_encoded([encode(client, args, error or OK)])
+        is_load = [arg.upper() for arg in args[:2]] == [b"ACL", b"LOAD"]
+        if is_load and caller_id == REPAIR_CALLER_ID:
+            return join_encoded(executor.execute([args]))
         if not args or args[0].upper() not in (b"STATUS", b"CLUSTER", b"MEMBER"):
             args = [b"HELP"]
         return join_encoded(executor.execute([args]))

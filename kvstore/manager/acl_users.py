@@ -22,12 +22,14 @@ from kvstore.access.acl_file import (
     read_acl_file,
     read_first_users,
 )
+from kvstore.access.imported_users import ImportedFile
 from kvstore.access.users import User, default_user, parse_stored_user
 from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.commands.registry import lookup
-from kvstore.errors import KVError, NotYetKnownError
+from kvstore.errors import ForbiddenError, KVError, NotYetKnownError
 from kvstore.health.cluster_checks import ClusterStatus
+from kvstore.health.reports import NodeReport
 from kvstore.manager.node_client import query_node
 from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.settings.config import Settings
@@ -35,6 +37,8 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
 REPAIR_TIMEOUT_S: Final = 20.0  # for each ACL SETUSER, which may have to wait for an election
+_NOT_DELETED: Final = "If you have removed lines, their users were NOT deleted:"
+_TOO_OLD_TO_DELETE: Final = f"{_NOT_DELETED} that needs nodes of version 0.15.0. Send ACL DELUSER."
 
 
 class RepairUnsupportedError(ManagerError):
@@ -109,7 +113,7 @@ def _may_manage(user: User) -> bool:
 
 
 def import_users(path: Path, client: KVStoreClient, own_name: str, report: Report) -> None:
-    """Create or replace the users of an ACL file, and leave all other users as they are.
+    """Create or replace the users of an ACL file, and delete those whose lines were removed.
 
     Nothing changes unless the whole file is valid. Each user is then set by its own write.
     ``own_name``, the user that ``client`` is logged in as, is set last, so an interrupted import
@@ -119,15 +123,24 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
     before = _users_of(client)
     if not has_administrator((before | {line.user.name: line.user for line in lines}).values()):
         raise ManagerError(f"{path}: {NO_ADMINISTRATOR}\nNo user was changed.")
-    for done, line in enumerate(sorted(lines, key=lambda line: line.user.name == own_name)):
-        try:
-            client.execute("ACL", "SETUSER", line.user.name, "reset", *_rules(line))
-        except KVError as error:
-            raise _interrupted(path, line, error, done, len(lines)) from error
+    # The deletions need an administrator's rights, so they come before the own user's line. But if
+    # that line leaves the file without an administrator, the node must see its effect first, or it
+    # might delete the last one.
+    last = [line for line in lines if line.user.name == own_name]
+    if not has_administrator(line.user for line in lines):
+        last = []
+    first = sorted(
+        (line for line in lines if line not in last), key=lambda line: line.user.name == own_name
+    )
+    _set_users(path, client, first, 0, len(lines))
+    notes = _revoke_unlisted(path, lines, client)
+    _set_users(path, client, last, len(first), len(lines))
     replaced = sum(line.user.name in before for line in lines)
     report(
         f"{pluralize(len(lines), 'user')} imported: {len(lines) - replaced} new, {replaced} replaced."
     )
+    for note in notes:
+        report(note)
     for line in lines:
         # Tell the operator if the import has changed the user that they are logged in as. That user
         # may have been defined only in the nodes' ACL file, and so be missing from ``before``. Then
@@ -137,6 +150,72 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
             report(note)
 
 
+def _set_users(
+    path: Path, client: KVStoreClient, lines: Sequence[AclLine], done_before: int, count: int
+) -> None:
+    for done, line in enumerate(lines, done_before):
+        try:
+            client.execute("ACL", "SETUSER", line.user.name, "reset", *_rules(line))
+        except KVError as error:
+            raise _interrupted(path, line, error, done, count) from error
+
+
+def _revoke_unlisted(path: Path, lines: Sequence[AclLine], client: KVStoreClient) -> list[str]:
+    """Delete the users whose lines were removed, and return what to tell the operator."""
+    file = ImportedFile.summarize(path, (line.user for line in lines))
+    try:
+        revoked, kept = cast(list[list[bytes]], client.execute("ACL", "LOAD", *file.encode()))
+    except ForbiddenError:
+        return [f"{_NOT_DELETED} this login may not run ACL LOAD and ACL DELUSER."]
+    except KVError as error:
+        if "wrong number of arguments" in str(error):
+            return [_TOO_OLD_TO_DELETE]
+        raise ManagerError(
+            f"{path}: {str(error).rstrip('.')}. Then run the same command"
+        ) from error
+    return _describe_revoked([*map(decode_arg, revoked)], [*map(decode_arg, kept)])
+
+
+def revoke_unlisted_by_secret(file: ImportedFile, status: ClusterStatus, report: Report) -> None:
+    """Delete the users that an ACL file no longer lists, authenticating with the cluster secret.
+
+    Call ``use_cluster_secret`` first. Raises ManagerError.
+    """
+    command = " ".join(("ACL LOAD", *file.encode()))
+    for node in _list_serving_nodes(status):
+        try:
+            reply = query_node(node.address, command, REPAIR_TIMEOUT_S)
+        except (OSError, ValueError) as error:
+            raise ManagerError(
+                f"can't delete the users removed from {file.path}: {error}"
+            ) from error
+        if "commands" not in reply:  # An older node lists the commands that it knows.
+            for note in _describe_revoked(*cast(list[list[str]], reply["value"])):
+                report(note)
+            return
+    report(_TOO_OLD_TO_DELETE)
+
+
+def _describe_revoked(revoked: Sequence[str], kept: Sequence[str]) -> list[str]:
+    notes = []
+    if deleted := [name for name in revoked if name != DEFAULT_USER]:
+        notes.append(f"Deleted, because the file no longer lists them: {', '.join(deleted)}.")
+    if DEFAULT_USER in revoked:
+        notes.append("The user default has lost the passwords of its removed line.")
+    if kept:
+        notes.append(
+            f"Not deleted, because they came from a file with another path: {', '.join(kept)}. "
+            "To delete them, remove their lines there and import that file, or send ACL DELUSER."
+        )
+    return notes
+
+
+def _list_serving_nodes(status: ClusterStatus) -> list[NodeReport]:
+    """Return the data nodes that can change users, with the primary first."""
+    nodes = [each for each in status.live_data_nodes if each.serving and not each.problem]
+    return sorted(nodes, key=lambda node: node.node_id != status.primary)
+
+
 def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
     """Set the users of an ACL file, authenticating with the cluster secret instead of a login.
 
@@ -144,8 +223,7 @@ def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
     """
     assert status.primary is not None
     lines = _read_for_import(path, status.node(status.primary).level or 1)
-    nodes = [each for each in status.live_data_nodes if each.serving and not each.problem]
-    nodes.sort(key=lambda node: node.node_id != status.primary)
+    nodes = _list_serving_nodes(status)
     for done, line in enumerate(lines):
         command = f"ACL SETUSER {line.user.name} reset {b' '.join(_rules(line)).decode()}"
         try:

@@ -191,8 +191,8 @@ def use_login(login: Login, address: Address | None = None) -> None:
 def use_cluster_secret(secret: ClusterSecret | None) -> None:
     """Make ``query_node`` authenticate with the cluster secret instead of a user and password.
 
-    Pass None to undo that. With the secret, nodes accept only STATUS, CLUSTER, MEMBER and ACL
-    SETUSER. The same TLS files are used either way.
+    Pass None to undo that. With the secret, nodes accept only STATUS, CLUSTER, MEMBER, ACL LOAD and
+    ACL SETUSER. The same TLS files are used either way.
     """
     global _secret
     _secret = secret

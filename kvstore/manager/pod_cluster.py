@@ -21,9 +21,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from kvstore.access.acl_file import read_acl_file
+from kvstore.access.imported_users import ImportedFile
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.reports import NodeReport
-from kvstore.manager.acl_users import RepairUnsupportedError
+from kvstore.manager.acl_users import RepairUnsupportedError, revoke_unlisted_by_secret
 from kvstore.manager.deadline import Deadline
 from kvstore.manager.node_client import query_node, use_cluster_secret
 from kvstore.manager.remote_cluster import ClusterOperator
@@ -148,7 +150,7 @@ class PodCluster(ClusterOperator):
         """
 
     def set_users(self, path: Path, report: Report) -> None:
-        """Set the users of an ACL file once the cluster serves. Raises ManagerError or KVError."""
+        """Import an ACL file once the cluster serves. Raises ManagerError or KVError."""
         self.await_ready(())
         if self._uses_secret:
             # Prefer to authenticate with the cluster secret. Nodes of version 0.9.0 don't accept it
@@ -156,5 +158,17 @@ class PodCluster(ClusterOperator):
             # ACL file.
             with suppress(RepairUnsupportedError):
                 self.repair_users(path, report)
+                file = ImportedFile.summarize(path, (line.user for line in read_acl_file(path)))
+                revoke_unlisted_by_secret(file, self.require_primary(), report)
                 return
         self.import_from_redis(str(path), report)
+
+    def delete_users(self, path: Path, report: Report) -> None:
+        """Delete all users that came from the ACL file ``path``, which the release no longer has.
+
+        This does nothing while the cluster is down, because a rollback may be its repair. Raises
+        ManagerError.
+        """
+        status = self.status()
+        if status.healthy and self._uses_secret:
+            revoke_unlisted_by_secret(ImportedFile.summarize(path, ()), status, report)

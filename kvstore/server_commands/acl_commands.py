@@ -11,23 +11,35 @@ versions can't interpret the rules differently.
 from __future__ import annotations
 
 import logging
+import os
 import secrets
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
 from operator import itemgetter
+from pathlib import Path
 from typing import Final
 
+from kvstore.access.acl_file import AclFileError, has_administrator, read_acl_file
 from kvstore.access.command_rules import CATEGORIES, categories_of
 from kvstore.access.copied_passwords import suspects, without_hashes
 from kvstore.access.file_users import first_text
+from kvstore.access.imported_users import ImportedFile, add_source, read_sources
 from kvstore.access.users import User, hash_password, new_user, replicated_user, with_rules
 from kvstore.client_state.client import Client
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, NoPrimaryError, NotYetKnownError
 from kvstore.peers.cluster_query import ClusterQuery
-from kvstore.protocol.arguments import decode_arg, encode_arg, parse_int, printable, syntax_error
+from kvstore.protocol.arguments import (
+    decode_arg,
+    encode_arg,
+    parse_int,
+    printable,
+    syntax_error,
+    wrong_arity,
+)
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
 from kvstore.server_commands.registration import handles
@@ -35,8 +47,8 @@ from kvstore.server_commands.subcommands import check_max_args
 from kvstore.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, USER
-from kvstore.version import USERS_LEVEL
+from kvstore.state.system_keys import FILE_USER, IMPORTED_USER, OLD_DEFAULT_USER, USER
+from kvstore.version import USER_SOURCES_LEVEL, USERS_LEVEL
 
 log = logging.getLogger(__name__)
 
@@ -183,10 +195,114 @@ def _delete_users(client: Client, argv: Argv) -> Reply:
         client.close_after_reply()
     count = 0
     for name in argv[2:]:
-        if _update_user(client.service, name, lambda _: None):
+        if _delete_user(client.service, name):
             _log_change(client, "deleted", name)
             count += 1
     return count
+
+
+def _delete_user(service: Service, name: bytes) -> bool:
+    """Delete a user, and return whether it existed. A later user of that name has no sources."""
+    existed = _update_user(service, name, lambda _: None)
+    _clear_key(service, IMPORTED_USER + name)
+    return existed
+
+
+def _clear_key(service: Service, key: bytes) -> None:
+    if service.store.system_value(key):
+        service.proposer.update_system_key(key, USERS_LEVEL, lambda old: b"" if old else None)
+
+
+@handles("ACL LOAD")
+def _load_users(client: Client, argv: Argv) -> Reply:
+    if len(argv) == 2:
+        return _reject_acl_file(client, argv)
+    if error := client.service.access.refusal(client, [b"ACL", b"DELUSER", b"name"]):
+        raise error
+    return _revoke_unlisted_users(client, argv)
+
+
+def _revoke_unlisted_users(client: Client, argv: Argv) -> Reply:
+    """Execute the ACL LOAD of an import: delete the users that its file no longer lists.
+
+    The user ``default`` only loses the file's passwords. The reply has two lists: the revoked
+    users, and the unlisted users who stay because they came from another file of the same name.
+    Raises KVError or a RaftError, and is then safe to repeat.
+    """
+    if len(argv) < 5:
+        raise wrong_arity("acl|load")
+    service, file = client.service, ImportedFile.decode(argv[2:])
+    service.proposer.catch_up_for_change(None)
+    users = {user.name: user for user in _all_users(client)}
+    paths, node_file = _list_paths_of(file, service.settings.acl_file), service.settings.acl_file
+    revoked: dict[str, set[str]] = {}  # each user with the hashes that the file gave it
+    kept = []
+    for name in sorted(users.keys() - {*file.names}):
+        sources = read_sources(service.store, name, node_file)
+        if matching := paths & sources.keys():
+            revoked[name] = {each for path in matching for each in sources[path]}
+        elif name != DEFAULT_USER and Path(file.path).name in {Path(p).name for p in sources}:
+            kept.append(name)
+    _check_administrator_stays(users, revoked, service.access.node_hashes)
+    if service.store.cluster_level.level >= USER_SOURCES_LEVEL:
+        for name in file.names:
+            key, add = IMPORTED_USER + encode_arg(name), partial(add_source, file, name)
+            service.proposer.update_system_key(key, USER_SOURCES_LEVEL, add)
+    # The caller's own user goes last, because its deletion ends the permission for the others.
+    own_name = client.user.name if client.user else ""
+    is_node_file = node_file is not None and os.path.abspath(node_file) in paths
+    for name in sorted(revoked, key=lambda name: name == own_name):
+        if name == own_name != DEFAULT_USER:
+            client.close_after_reply()
+        _revoke_user(client, encode_arg(name), revoked[name], is_node_file=is_node_file)
+    return [[printable(encode_arg(name)).encode() for name in each] for each in (revoked, kept)]
+
+
+def _list_paths_of(file: ImportedFile, node_file: Path | None) -> set[str]:
+    """Return the path of an imported file, and that of the node's ACL file if the two are equal."""
+    if node_file is not None:
+        with suppress(AclFileError):
+            own = ImportedFile.summarize(
+                node_file, (each.user for each in read_acl_file(node_file))
+            )
+            if own.digest == file.digest:
+                return {file.path, own.path}
+    return {file.path}
+
+
+def _check_administrator_stays(
+    users: Mapping[str, User], revoked: Mapping[str, set[str]], node_hashes: Collection[str]
+) -> None:
+    staying = [user for name, user in users.items() if name not in revoked]
+    if DEFAULT_USER in revoked:
+        staying.append(_drop_passwords(revoked[DEFAULT_USER] - {*node_hashes}, users[DEFAULT_USER]))
+    if revoked and not has_administrator(staying):
+        names = printable(encode_arg(", ".join(revoked)))
+        raise BadRequestError(
+            f"no user was deleted, because no administrator could log in without {names}. Add a "
+            "line for a user with a password and +@all"
+        )
+
+
+def _drop_passwords(hashes: Collection[str], user: User | None) -> User:
+    assert user is not None
+    return replace(user, passwords=tuple(each for each in user.passwords if each not in hashes))
+
+
+def _revoke_user(
+    client: Client, name: bytes, hashes: Collection[str], *, is_node_file: bool
+) -> None:
+    service = client.service
+    if name == DEFAULT_USER.encode():
+        # Redis resets this user to ``nopass``. That would open the cluster.
+        _update_user(service, name, partial(_drop_passwords, hashes))
+        _clear_key(service, IMPORTED_USER + name)
+        _log_change(client, "set", name)
+    else:
+        _delete_user(service, name)
+        _log_change(client, "deleted", name)
+    if is_node_file:
+        _clear_key(service, FILE_USER + name)
 
 
 def _find_user(client: Client, name: bytes) -> User | None:
@@ -311,7 +427,6 @@ def _acl_log(client: Client, argv: Argv) -> Reply:
     ]
 
 
-@handles("ACL LOAD")
 @handles("ACL SAVE")
 def _reject_acl_file(client: Client, argv: Argv) -> Reply:
     raise BadRequestError(

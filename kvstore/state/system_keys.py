@@ -25,6 +25,9 @@ USER: Final = b"user "
 # The key "file user <name>" holds the user's line from the ACL file, as last imported. Comparing it
 # with the file shows whether the line was edited since (``kvstore/access/file_users.py``).
 FILE_USER: Final = b"file user "
+# The key "imported user <name>" names the ACL files that the user was imported from
+# (``kvstore/access/imported_users.py``). It exists from USER_SOURCES_LEVEL on.
+IMPORTED_USER: Final = b"imported user "
 # The ACL rules that the user ``default`` had when the cluster was upgraded to 0.10.0. A password in
 # these rules may be an unwanted copy of a node's configured password
 # (``kvstore/access/copied_passwords.py``). The key is absent if the cluster had no ACL changes

@@ -57,6 +57,9 @@ spec:
         - name: hook
           command: {{ last $job | toJson }}
           {{- include "kv.container" $ | nindent 10 }}
+            {{- if not (or $users (contains "/etc/kv-users" (toJson $.Values.extraVolumeMounts))) }}
+            - {name: ABSENT_ACL_FILE, value: /etc/kv-users/users.acl}  # its users are deleted
+            {{- end }}
             {{- if $mayBeFirst }}
             - {name: MAY_BE_FIRST_SYNC, value: "yes"}
             {{- if not (or $.Values.auth.existingSecret $.Values.auth.password) }}

@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import redis
@@ -27,6 +28,7 @@ from kvstore.access.access_control import (
 )
 from kvstore.access.command_rules import level_of_rule
 from kvstore.access.users import User, hash_password, parse_stored_user, replicated_user
+from kvstore.client.login import Login
 from kvstore.client_state.client import Client
 from kvstore.client_state.client_socket import ClientSocket
 from kvstore.commands.registry import crc16_slot
@@ -37,6 +39,7 @@ from kvstore.execution.request import Request
 from kvstore.protocol.resp import encode_request
 from kvstore.service.barriers import Barrier
 from kvstore.settings.config import RedisOptions
+from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.system_keys import USER
 from kvstore.version import PROGRAM
@@ -518,6 +521,31 @@ def test_clients_need_a_password_that_is_currently_in_the_password_file(tmp_path
         with pytest.raises(redis.AuthenticationError):
             client(server, password="old").get("k")
         assert client(server, password="newer").get("k") == "v"
+
+
+def test_password_ends_at_its_expiry_even_if_the_file_has_become_unusable(
+    guarded: TCPServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    access, passwords = guarded.service.access, tmp_path / "passwords"
+    passwords.write_text("gone expires=2000-01-01\nold expires=2100-01-01T00:00Z\nold\nnew\n")
+    access.reload_password_file()
+    assert Login(password_file=passwords).words[-1] == b"old"
+    assert client(guarded, password="old").set("k", "v")
+    for text, error in (
+        ("old expires=2200-01-01", "every password"),
+        ("a expires=b\nc", "not a time"),
+    ):
+        passwords.write_text(text)
+        with pytest.raises(PasswordFileError, match=error):
+            access.reload_password_file()
+
+    monkeypatch.setattr("kvstore.access.access_control.time", Mock(time=lambda: 4102444800))
+    access.refresh_passwords()
+
+    assert client(guarded, password="new").get("k") == "v"
+    for password in ("gone", "old", "old expires=2100-01-01T00:00Z", None):
+        with pytest.raises(redis.AuthenticationError):
+            client(guarded, password=password).get("k")
 
 
 @pytest.mark.parametrize("rules", ["-flushall", "on", "reset {listed}"])

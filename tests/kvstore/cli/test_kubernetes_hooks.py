@@ -179,6 +179,23 @@ def test_pods_that_all_restore_the_same_backup_form_one_cluster(pods, flags):
 
 
 @pytest.mark.cluster
+def test_hooks_delete_the_users_that_the_values_no_longer_list(pods):
+    acl, said = pods.directory / "users.acl", []
+    acl.write_text("user one on >pw +@all\nuser two on >pw +@all\n")
+    for number in range(3):
+        pods.start(number, f"--acl-file={acl}", f"--password-file={pods.secret}")
+    pods.cluster = PodCluster(pods.addresses[:3], pods.secret, WAIT_TIMEOUT_S)
+    pods.await_members(3)
+
+    acl.write_text("user one on >pw +@all\nuser three on >pw +@all\n")
+    pods.cluster.set_users(acl, said.append)
+    for _ in range(2):
+        pods.cluster.delete_users(acl, said.append)
+
+    assert [each.rpartition(": ")[2] for each in said[1:]] == ["two.", "one, three."]
+
+
+@pytest.mark.cluster
 @pytest.mark.slow
 def test_pod_removed_by_scaling_down_rejoins_as_a_new_member_after_scaling_up(pods):
     """This also covers removing the primary, a disabled default user, and jobs that run twice."""

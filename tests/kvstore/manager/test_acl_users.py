@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from typing import cast
 
 import pytest
 
@@ -16,6 +17,7 @@ from kvstore.errors import KVError
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
 from kvstore.manager.node_client import current_login, use_login
 from kvstore.manager.ports import find_free_ports
+from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.protocol.replies import OK, Reply
 from kvstore.settings.parsing import parse_settings
 from kvstore.text.progress_reports import ManagerError, silent
@@ -187,3 +189,73 @@ def test_acl_import_sets_all_users_of_the_file_or_none(
         assert ask_as(cluster, "node1", "app old", "PING") == "WRONGPASS"
         assert ask_as(cluster, "node1", "app hunter3", "GET k") == "NOPERM"
         assert ask_as(cluster, "node1", "kept k", "ACL WHOAMI") == b"kept"
+
+
+def import_text(cluster: Cluster, path: Path, text: str) -> str:
+    """Write an ACL file, import it as the user admin, and return the output."""
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(text)
+    said: list[str] = []
+    operator = ClusterOperator([cluster.manager.status().nodes[0].address])
+    use_login(Login("admin", "hunter2"))
+    operator.import_from_redis(str(path), said.append)
+    return "\n".join(said)
+
+
+def list_users(cluster: Cluster) -> str:
+    with cluster.resp("node1") as client:
+        assert client.ask("AUTH", "admin", "hunter2") == OK
+        return b" ".join(cast(list[bytes], client.ask("ACL", "USERS"))).decode()
+
+
+@pytest.mark.cluster
+def test_import_deletes_only_the_users_whose_lines_were_removed_from_that_file(path: Path) -> None:
+    line, other = "user {} on >pw ~* +@all\n".format, path.parent / "a team" / path.name
+    path.write_text(FILE + line("first") + line("second"))
+    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
+        assert ask_as(cluster, "node1", "admin hunter2", "ACL SETUSER manual on") == OK
+        assert ask_as(cluster, "node1", "admin hunter2", "ACL SETUSER second -del") == OK
+
+        output = import_text(cluster, other, line("one") + line("two"))
+        assert "another path: admin, app, first, second." in output
+        assert list_users(cluster) == "admin app default first manual one second two"
+
+        with cluster.resp("node1") as client:
+            assert client.ask("AUTH", "first", "pw") == OK
+            assert "no longer lists them: first." in import_text(
+                cluster, path, FILE + line("second")
+            )
+            with pytest.raises((OSError, EOFError)):
+                client.ask("PING")
+
+        path.write_text(FILE)
+        import_text(cluster, path.with_name("copy.acl"), FILE)
+        import_text(cluster, other, line("one"))
+        assert list_users(cluster) == "admin app default manual one"
+
+        for name in ("first", "two"):
+            assert ask_as(cluster, "node1", "admin hunter2", f"ACL SETUSER {name} on") == OK
+        import_text(cluster, other, line("one"))
+        import_text(cluster, path, FILE)
+        assert list_users(cluster) == "admin app default first manual one two"
+
+
+@pytest.mark.cluster
+def test_removed_lines_neither_open_the_cluster_nor_lock_out_its_last_administrator(
+    path: Path,
+) -> None:
+    app = "user app on >pw ~* +get\n"
+    path.write_text(f"user default on >old ~* +@all\n{ADMIN}{app}")
+    with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
+        with pytest.raises(
+            ManagerError, match="no administrator could log in without admin, default"
+        ):
+            import_text(cluster, path, app)
+        assert ask_as(cluster, "node1", "default old", "GET k") is None
+
+        import_text(cluster, path, ADMIN + app)
+        assert ask_as(cluster, "node1", "default old", "GET k") == "WRONGPASS"
+        assert ask_as(cluster, "node1", "", "GET k") == "NOAUTH"
+
+        assert "them: admin, app." in import_text(cluster, path, "user heir on >pw ~* &* +@all")
+        assert ask_as(cluster, "node1", "heir pw", "ACL USERS") == [b"default", b"heir"]

@@ -233,6 +233,15 @@ def test_replaced_password_ends_after_a_day_or_at_the_next_upgrade(tmp_path, reu
     assert list_accepted(upgrade(changed, "new"), 0) == ("new",)
 
 
+@BOTH
+def test_hooks_of_a_revision_without_users_delete_those_of_the_last_one(values):
+    absent = {"name": "ABSENT_ACL_FILE", "value": "/etc/kv-users/users.acl"}
+
+    for job in ("kv-before-upgrade", "kv-before-rollback"):
+        (hook,) = render(values)["Job", job]["spec"]["template"]["spec"]["containers"]
+        assert (absent in hook["env"]) == ("users" not in values)
+
+
 def test_probes_and_prometheus_use_tls_if_the_nodes_do():
     objects = render(EVERYTHING)
 

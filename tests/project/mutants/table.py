@@ -3065,6 +3065,22 @@ MUTANTS: Final = (
         "tests/kvstore/manager/test_export_import.py::test_resumed_import_keeps_what_others_have_written_meanwhile",
     ),
     Mutant(
+        "removed-line-keeps-its-user",
+        "an import keeps a user whose line was removed from the nodes' ACL file",
+        "kvstore/access/imported_users.py",
+        "    if node_file is not None and record:\n",
+        "    if False:\n",
+        "tests/kvstore/manager/test_acl_users.py::test_import_deletes_only_the_users_whose_lines_were_removed_from_that_file",
+    ),
+    Mutant(
+        "password-never-expires",
+        "a replaced password stays valid after its expiry",
+        "kvstore/settings/passwords.py",
+        " if now_s < expiry_s)",
+        ")",
+        "tests/kvstore/access/test_access_control.py::test_password_ends_at_its_expiry_even_if_the_file_has_become_unusable",
+    ),
+    Mutant(
         "pause-not-loaded",
         "a restart forgets CLIENT PAUSE",
         "kvstore/state/store.py",
