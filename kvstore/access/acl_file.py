@@ -11,6 +11,7 @@ Used by ``--acl-file`` and by ``kv-cluster import``.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import unicodedata
@@ -19,12 +20,14 @@ from codecs import BOM_UTF8
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, Self
+from urllib.parse import quote, unquote
 
 from kvstore.access.users import User, default_user, new_user, with_rules
 from kvstore.commands.registry import lookup
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import printable
+from kvstore.protocol.arguments import decode_arg, encode_arg, printable
+from kvstore.protocol.replies import Argv
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.passwords import DEFAULT_USER
 from raft.util.text_file import strip_bom
@@ -57,6 +60,36 @@ class AclLine:
     user: User
     # The first of the user's passwords that the line gives in clear text, or "".
     password: str = field(repr=False)
+
+
+class ImportedFile(NamedTuple):
+    """What a node must know about an imported ACL file: the arguments of ACL LOAD."""
+
+    path: str
+    digest: str  # of all users and their rules
+    default_hashes: list[str]  # the passwords of the user ``default``
+    names: list[str]
+
+    @classmethod
+    def summarize(cls, path: Path, users: Iterable[User]) -> Self:
+        by_name = {user.name: user for user in users}
+        text = "\n".join(f"{name} {by_name[name].text}" for name in sorted(by_name))
+        hashes = [*by_name[DEFAULT_USER].passwords] if DEFAULT_USER in by_name else []
+        digest = hashlib.sha256(encode_arg(text)).hexdigest()
+        # Links are not resolved, because Kubernetes gives a mounted file a new target at each edit.
+        return cls(os.path.abspath(path), digest, hashes, [*by_name])
+
+    @classmethod
+    def decode(cls, args: Argv) -> Self:
+        path, digest, hashes, *names = (
+            unquote(decode_arg(each), errors="surrogateescape") for each in args
+        )
+        return cls(path, digest, [] if hashes == "-" else hashes.split(","), names)
+
+    def encode(self) -> list[str]:
+        """Return arguments without spaces or quotes, as a plain-text request needs them."""
+        words = self.path, self.digest, ",".join(self.default_hashes) or "-", *self.names
+        return [quote(each, errors="surrogateescape") for each in words]
 
 
 def is_acl_file(path: Path) -> bool:

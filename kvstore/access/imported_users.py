@@ -15,55 +15,23 @@ This module does no I/O. ``ACL LOAD`` in ``kvstore/server_commands/acl_commands.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
-from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple, Self
-from urllib.parse import quote, unquote
+from typing import cast
 
+from kvstore.access.acl_file import ImportedFile
 from kvstore.access.file_users import HELD, first_text
-from kvstore.access.users import User, parse_stored_user
+from kvstore.access.users import parse_stored_user
 from kvstore.protocol.arguments import decode_arg, encode_arg
-from kvstore.protocol.replies import Argv
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import FILE_USER, IMPORTED_USER
+from raft.util.json_input import parse_json
 
 # The paths of the files that a user came from. For the user ``default``, who can't be deleted, each
 # path has the hashes of the passwords that its line gave.
 Sources = dict[str, list[str]]
-
-
-class ImportedFile(NamedTuple):
-    """What a node must know about an imported ACL file: the arguments of ACL LOAD."""
-
-    path: str
-    digest: str  # of all users and their rules
-    default_hashes: list[str]  # the passwords of the user ``default``
-    names: list[str]
-
-    @classmethod
-    def summarize(cls, path: Path, users: Iterable[User]) -> Self:
-        by_name = {user.name: user for user in users}
-        text = "\n".join(f"{name} {by_name[name].text}" for name in sorted(by_name))
-        hashes = [*by_name[DEFAULT_USER].passwords] if DEFAULT_USER in by_name else []
-        digest = hashlib.sha256(encode_arg(text)).hexdigest()
-        # Links are not resolved, because Kubernetes gives a mounted file a new target at each edit.
-        return cls(os.path.abspath(path), digest, hashes, [*by_name])
-
-    @classmethod
-    def decode(cls, args: Argv) -> Self:
-        path, digest, hashes, *names = (
-            unquote(decode_arg(each), errors="surrogateescape") for each in args
-        )
-        return cls(path, digest, [] if hashes == "-" else hashes.split(","), names)
-
-    def encode(self) -> list[str]:
-        """Return arguments without spaces or quotes, as a plain-text request needs them."""
-        words = self.path, self.digest, ",".join(self.default_hashes) or "-", *self.names
-        return [quote(each, errors="surrogateescape") for each in words]
 
 
 def read_sources(store: KeyValueStore, name: str, node_file: Path | None) -> Sources:
@@ -86,5 +54,4 @@ def add_source(file: ImportedFile, name: str, old: bytes) -> bytes | None:
 
 
 def _decode_sources(text: bytes | None) -> Sources:
-    sources: Sources = json.loads(text or b"{}")
-    return sources
+    return cast(Sources, parse_json(text or b"{}"))

@@ -17,12 +17,12 @@ from kvstore.access.acl_file import (
     NO_ADMINISTRATOR,
     AclFileError,
     AclLine,
+    ImportedFile,
     has_administrator,
     may_change_users,
     read_acl_file,
     read_first_users,
 )
-from kvstore.access.imported_users import ImportedFile
 from kvstore.access.users import User, default_user, parse_stored_user
 from kvstore.client import KVStoreClient
 from kvstore.client.login import Login

@@ -21,8 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from kvstore.access.acl_file import read_acl_file
-from kvstore.access.imported_users import ImportedFile
+from kvstore.access.acl_file import ImportedFile, read_acl_file
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import RepairUnsupportedError, revoke_unlisted_by_secret

@@ -22,11 +22,11 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
-from kvstore.access.acl_file import AclFileError, has_administrator, read_acl_file
+from kvstore.access.acl_file import AclFileError, ImportedFile, has_administrator, read_acl_file
 from kvstore.access.command_rules import CATEGORIES, categories_of
 from kvstore.access.copied_passwords import suspects, without_hashes
 from kvstore.access.file_users import first_text
-from kvstore.access.imported_users import ImportedFile, add_source, read_sources
+from kvstore.access.imported_users import add_source, read_sources
 from kvstore.access.users import User, hash_password, new_user, replicated_user, with_rules
 from kvstore.client_state.client import Client
 from kvstore.commands import registry
@@ -248,7 +248,7 @@ def _revoke_unlisted_users(client: Client, argv: Argv) -> Reply:
         for name in file.names:
             key, add = IMPORTED_USER + encode_arg(name), partial(add_source, file, name)
             service.proposer.update_system_key(key, USER_SOURCES_LEVEL, add)
-    # The caller's own user goes last, because its deletion ends the permission for the others.
+    # The caller's own user goes last, so that it can repeat an interrupted import.
     own_name = client.user.name if client.user else ""
     is_node_file = node_file is not None and os.path.abspath(node_file) in paths
     for name in sorted(revoked, key=lambda name: name == own_name):
