@@ -2,9 +2,10 @@
 
 Rule 1: a node tells a peer its dependencies when they change, and again whenever the peer may have
 missed a message. So the nodes of a stable cluster send nothing.
-Rule 2: a member with Lua has a higher Raft priority than one without, so a primary without Lua
-hands over (``raft/core/transfer_policy.py``). A member that has said nothing, or is stopping, has
-no priority. Nor has this node while a script worker that it started earlier still runs its scripts.
+Rule 2: a member with Lua has a higher Raft priority than one without, so a handover prefers it
+(``raft/core/transfer_policy.py``). A member that has said nothing, or is stopping, has no priority.
+This node has one only while scripts need it. So a primary without Lua hands over when it gets a
+script, and a cluster that runs no scripts keeps its primary.
 Rule 3: what a member has said holds until it says something else. So a lack remains a problem
 while the nodes that have the dependency are down. Only a lack is forgotten when another process
 runs in that member's place, because that may be an older version, which says nothing.
@@ -52,23 +53,25 @@ class _Report(NamedTuple):
 
 
 class DependencyMonitor:
-    """Exchanges the dependencies with the other nodes, and keeps a node without Lua from leading."""
+    """Exchanges the dependencies with the other nodes, and lets scripts find a primary with Lua."""
 
     def __init__(
         self, node: RaftNode, machine: StoreMachine, has_script_worker: Callable[[], bool]
     ) -> None:
         self._node, self._machine, self._has_script_worker = node, machine, has_script_worker
-        # Guards changes of the next three fields, and keeps the priorities in step with them. They
+        # Guards changes of the next four fields, and keeps the priorities in step with them. They
         # are replaced and never changed in place, so readers need no lock.
         self._lock = threading.Lock()
         self._reports: dict[MemberId, _Report] = {}  # includes this node's
         self._outdated: frozenset[str] = frozenset()  # the boot ids of the reports to forget
         self._stopping: frozenset[MemberId] = frozenset()
+        self._own_priority: int | None = None
         # What each peer was last sent, and the link's count of gaps at that time.
         self._sent: dict[MemberId, tuple[Dependencies, int]] = {}
         # A refused script is a problem until the next SCRIPT FLUSH, which changes the version of the
         # key SCRIPTS_FLUSHED. This is that version at the last refusal, or None if there was none.
         self._refused_at_flush: int | None = None
+        self._refused_in_term: int | None = None  # the Raft term of that refusal
         self.has_refused_metrics = False
         # Set when a script worker has failed to start. The watchdog then checks the machine again.
         self.has_worker_failed = False
@@ -101,7 +104,7 @@ class DependencyMonitor:
             if list_missing(dependencies)
             and self._node.peers.is_alive(member_id, except_boot_id=boot_id)
         )
-        if outdated != self._outdated:
+        if outdated != self._outdated or self._find_own_priority() != self._own_priority:
             with self._lock:
                 self._outdated = outdated
                 self._set_priorities_locked()
@@ -137,12 +140,20 @@ class DependencyMonitor:
             for member_id in self._reports.keys() - self._stopping
             if (lua := self._reported_by(member_id).get(LUA))
         }
-        # Nodes that share an installation lose Lua together, and notice it one by one. A handover
-        # would then stop the scripts that a running worker could still serve.
-        me = self._node.identity.member_id
-        if priorities.get(me) == 0 and self._has_script_worker():
-            del priorities[me]
+        self._own_priority = self._find_own_priority()
+        if self._own_priority is None:
+            priorities.pop(self._node.identity.member_id, None)
         self._node.internal.set_priorities(priorities)
+
+    def _find_own_priority(self) -> int | None:
+        """Return this node's priority, or None if no script depends on which node leads."""
+        lua = self.own.get(LUA)
+        if self._has_script_worker():
+            # Nodes that share an installation lose Lua together, and notice it one by one. A
+            # handover would then stop the scripts that the running worker can still serve.
+            return 1 if lua == OK else None
+        is_needed = self._refused_in_term == self._node.term
+        return 0 if is_needed and lua not in (None, OK) else None
 
     # ---- Consequences ----
 
@@ -151,7 +162,7 @@ class DependencyMonitor:
 
         If this primary is about to hand over, the scripts wait for the next one.
         """
-        self.has_worker_failed = True
+        self.has_worker_failed, self._refused_in_term = True, self._node.term
         self._refused_at_flush = self._machine.store.system_version(SCRIPTS_FLUSHED)
         if (why := list_missing(self.own).get(LUA)) is None:
             return error
@@ -163,19 +174,23 @@ class DependencyMonitor:
         return BadRequestError(f"{name} is the primary, but {why}: {_LUA_CURE}")
 
     def check_failover(self, target: Member | None) -> None:
-        """Raise BadRequestError if a failover to ``target``, or to any voter, would be undone."""
+        """Raise BadRequestError if a failover to ``target``, or to any voter, needlessly loses Lua.
+
+        The only node with Lua may hand over to one without, unless it runs scripts.
+        """
         node = self._node
         has_lua = {
             each: self._reported_by(each.member_id).get(LUA)
             for each in node.membership.full.members
             if each.voter and node.peers.is_alive(each.member_id)
         }
-        others = (each for each in has_lua if each.member_id != node.identity.member_id)
+        others = [each for each in has_lua if each.member_id != node.identity.member_id]
         targets = [each for each in others if target in (None, each)]
         all_lack = all(has_lua[each] not in (None, OK) for each in targets)
-        if node.is_leader and targets and all_lack and OK in has_lua.values():
+        has_better = self._find_own_priority() == 1 or OK in map(has_lua.get, others)
+        if node.is_leader and targets and all_lack and has_better:
             raise BadRequestError(
-                f"{targets[0].node_id} lacks Lua, and would give the leadership away: {_LUA_CURE}"
+                f"{targets[0].node_id} lacks Lua, and would hand over at a script: {_LUA_CURE}"
             )
 
     def find_problems(self) -> Iterator[Problem]:

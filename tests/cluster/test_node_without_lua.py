@@ -1,4 +1,4 @@
-"""A node without Lua is reported in the status, and leads only while no other node can."""
+"""A node without Lua is reported in the status, and hands over when it gets a script."""
 
 from __future__ import annotations
 
@@ -139,6 +139,48 @@ def test_failover_never_chooses_a_node_without_lua() -> None:
         assert cluster.run_tool("failover").status == 0
         assert cluster.primary() is successor
     assert "higher priority" not in bare.log()
+
+
+@pytest.mark.parametrize("has_run_script", [False, True])
+@simulated
+def test_primary_without_lua_stays_until_it_gets_a_script(has_run_script) -> None:
+    cluster = Cluster.found()
+    first, bare = cluster.primary(), cluster.secondaries()
+    for node in bare:
+        set_lua(node, False)
+
+    def replace_first() -> Node:
+        first.kill()
+        eventually(lambda: cluster.find_primary() in bare, "a node without Lua leads")
+        first.start()
+        cluster.await_ready()
+        return cluster.primary()
+
+    if has_run_script:
+        first.call("SCRIPT", "LOAD", "return 1")
+        while not all("higher priority" in node.log() for node in bare):
+            assert replace_first().call("EVAL", "return redis.call('DEL', 'k')", 0) == 0
+    primary = replace_first()
+    time.sleep(30)
+
+    assert cluster.primary() is primary is not first
+    assert primary.call(*INCREMENT) == 1
+    assert cluster.primary() is first
+
+
+@simulated
+def test_only_node_with_lua_may_fail_over_unless_it_runs_scripts() -> None:
+    cluster = Cluster.found()
+    first = cluster.primary()
+    for node in cluster.secondaries():
+        set_lua(node, False)
+    time.sleep(2)
+
+    assert cluster.run_tool("failover").status == 0
+    assert cluster.primary() is not first
+
+    assert first.call(*INCREMENT) == 1
+    assert "lacks Lua" in cluster.run_tool("failover").output
 
 
 @simulated

@@ -282,6 +282,14 @@ MUTANTS: Final = (
         "tests/raft/core/test_automatic_transfers.py::test_leadership_goes_to_a_low_priority_only_if_no_other_voter_can_take_it",
     ),
     Mutant(
+        "lead-returns-to-lua-without-a-script",
+        "a primary without Lua hands over although no script has come in its term",
+        "kvstore/peers/dependency_monitor.py",
+        "self._refused_in_term == self._node.term\n",
+        "self._refused_in_term is not None\n",
+        "tests/cluster/test_node_without_lua.py::test_primary_without_lua_stays_until_it_gets_a_script",
+    ),
+    Mutant(
         "scripts-fail-during-the-handover",
         "a primary without Lua refuses the scripts that arrive before it has handed over",
         "kvstore/peers/dependency_monitor.py",
