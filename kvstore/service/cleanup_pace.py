@@ -10,9 +10,9 @@ for as long as it was busy. Once clients take half of its time, steps are as sma
 Rule 3: while a voter lags, steps are as small too, and none follows at once. The primary learns of
 that lag at its next heartbeat.
 
-Keys that clients keep adding are not backlog, and are deleted on top of each step. While writes
-hold the memory over its limit, steps follow at once, despite rules 2 and 3
-(``kvstore/service/proposals.py``). Only the cron's thread uses this class.
+Keys and hash fields that clients keep adding are not backlog, and are deleted on top of each step.
+While one step can't hold them all, or writes hold the memory over its limit, steps follow at once,
+despite rules 2 and 3 (``kvstore/service/proposals.py``). Only the cron's thread uses this class.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -12,6 +13,7 @@ from typing import Final, Literal
 
 from kvstore.commands.registry import lookup
 from kvstore.data.dump import RESTORE_COMMANDS, without_keydb_stamp
+from kvstore.data.keys import PURGED_FIELDS_MAX
 from kvstore.errors import BusyError, KVError, NotYetKnownError
 from kvstore.memory.memory_limit import MemoryLimit
 from kvstore.persistence.state_machine import StoreMachine, write_results
@@ -441,25 +443,33 @@ class Proposer:
 
         Take the next batch only after the previous one is applied. Keys that expire during the
         iteration do not prolong it, which keeps the number of entries low. The iteration also ends
-        when ``CleanupPace`` says so, unless writes have pushed the memory over its limit.
+        when ``CleanupPace`` says so, unless writes have pushed the memory over its limit, or the
+        batches have not yet used up the allowance for the TTLs that clients have set. One batch may
+        be too small for that, for example if a few hashes have all the expired fields.
 
         ``due_master`` returns the member that Redis clients should now see as the master, or None
         for no change. If it returns a member, the batch includes an entry that records the new
         master.
         """
-        began_ms = self._node.cluster_clock.now_ms()
+        began_ms, local = self._node.cluster_clock.now_ms(), self._machine.local
+        allowance = fields_count = 0
         while True:
             new_master, keys_max = due_master(), self._cleanup_pace.begin_step()
             with self._machine.lock:
+                allowance += (added := self._take_purge_allowance())
+                # As in Redis, delete no expired keys during CLIENT PAUSE.
+                expired_max = 0 if self._pause.pauses_writes else keys_max + allowance
                 payloads = due_payloads(
                     self._node,
                     self._machine.store,
                     self._memory.due_evictions(keys_max),
                     new_master,
-                    keys_max=self._take_purge_allowance(keys_max),
+                    keys_max=min(expired_max, PURGE_BATCH_KEYS_MAX),
+                    # Clients wait for a whole batch. So it removes more fields than one PURGE can
+                    # only if they have added more than that during the previous batch.
+                    purges_min=added // PURGED_FIELDS_MAX if fields_count else 0,
                 )
-            removed_counts = self._machine.local.removed_counts
-            before = sum(removed_counts.values())
+            keys_before, fields_before = Counter(local.removed_counts), local.expired_fields_count
             try:
                 if not payloads:
                     return
@@ -468,11 +478,15 @@ class Proposer:
                 self._memory.pending.cron_bytes = 0
             with self._machine.lock:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
+            removed = Counter(local.removed_counts) - keys_before
+            fields_count = local.expired_fields_count - fields_before
+            purged_count = removed["expired"] + fields_count
+            allowance = max(0, allowance - purged_count) if purged_count else 0
             may_go_on = self._cleanup_pace.end_step(
-                sum(removed_counts.values()) - before,
+                removed.total(),
                 has_lagging_follower=has_more and self._node.internal.has_lagging_follower,
             )
-            if not (has_more and (may_go_on or self._memory.overflow_bytes)):
+            if not (has_more and (may_go_on or allowance or self._memory.overflow_bytes)):
                 return
 
     def _may_pause_cron(self, pause_s: float) -> bool:
@@ -483,18 +497,14 @@ class Proposer:
         with self._machine.lock:
             return not (self._machine.store.has_expired_keys(until_ms) or self._memory.may_evict)
 
-    def _take_purge_allowance(self, backlog_count: int) -> int:
-        """Return how many expired keys to delete next. The caller holds the store lock.
+    def _take_purge_allowance(self) -> int:
+        """Return how many more expired keys or fields to delete. The caller holds the store lock.
 
         To keep ahead of the clients, allow two deletions for each TTL set since the last call.
-        Allow ``backlog_count`` more for older expired keys.
         """
         term, count = self._node.term, self._machine.local.new_expiries_count
         (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
-        if self._pause.pauses_writes:
-            return 0  # As in Redis, delete no expired keys during CLIENT PAUSE.
-        new_count = count - last_count if term == last_term else 0
-        return min(backlog_count + 2 * new_count, PURGE_BATCH_KEYS_MAX)
+        return 2 * (count - last_count) if term == last_term else 0
 
 
 def _start(begin: Callable[[Callable[[PendingRequest], None]], None], on_done: OnPassed) -> None:

@@ -18,6 +18,7 @@ The first entries of a new cluster's log are built here too.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import cycle, islice
 from typing import Final, Protocol
 
 from kvstore.protocol.arguments import DATABASES
@@ -72,12 +73,14 @@ def due_payloads(
     new_master: MemberId | None = None,
     *,
     keys_max: int = PURGE_KEYS_MAX,
+    purges_min: int = 0,
 ) -> Sequence[bytes]:
     """Return the payloads of the housekeeping entries that the primary should propose now.
 
-    The entries delete up to about ``keys_max`` expired keys, divided evenly among the databases. If
-    ``new_master`` is given, one entry announces that node to Redis clients as the master. The
-    caller holds the store lock.
+    The entries delete up to about ``keys_max`` expired keys, divided evenly among the databases.
+    One PURGE removes a limited number of hash fields, so they are repeated until there are
+    ``purges_min``. If ``new_master`` is given, one entry announces that node to Redis clients as
+    the master. The caller holds the store lock.
     """
     if not node.cluster_clock.is_synchronized:
         # Propose nothing yet. A new primary can't timestamp entries until it has applied its log,
@@ -94,11 +97,12 @@ def due_payloads(
         payloads.append(encode_payload(now_ms, advertise_master_request(store, new_master)))
     expiring = [keys for keys in store.databases if store.expired_keys(now_ms, 1, keys.number)]
     share = -(-keys_max // max(1, len(expiring)))
-    payloads += (
+    purges = [
         encode_payload(now_ms, inline_envelope((IN_DATABASE[keys.number], purge_request(some))))
         for keys in expiring
         for some in _split_for_purges(store.expired_keys(now_ms, share, keys.number))
-    )
+    ]
+    payloads += islice(cycle(purges), max(len(purges), purges_min))
     if evictions:
         entries = pack_into_entries(now_ms, evictions, store.cluster_level.level)
         payloads += (payload for payload, _ in entries)

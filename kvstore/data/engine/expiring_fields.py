@@ -99,6 +99,11 @@ class ExpiringFields:
         parts = self.values.part, self._expiries.part, self._order.part, self._next_part
         return EXPIRING_HASH, parts
 
+    @property
+    def expiries_count(self) -> int:
+        """How many stored fields have an expiry, including those that have expired."""
+        return len(self._expiries)
+
     # ---- Expired fields ----
 
     def _expired_ranks(self, now_ms: int) -> Sequence[range]:

@@ -37,6 +37,7 @@ class LocalKeyState:
 
     def __init__(self) -> None:
         self.removed_counts = {"expired": 0, "evicted": 0}  # keys removed by expiry or eviction
+        self.expired_fields_count = 0  # hash fields removed by expiry
         # Counts each time that a key or hash field goes from having no expiry to having one. If the
         # count rises quickly, the primary deletes expired keys faster, so that writers can't outrun
         # the deletion.

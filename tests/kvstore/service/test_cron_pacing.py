@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 
 import pytest
 import redis
 
 from kvstore.connections.listener import TCPServer
+from kvstore.data.keys import PURGED_FIELDS_MAX
 from kvstore.persistence.state_machine import commands_in
 from kvstore.service.cleanup_pace import STEP_KEYS_MIN, STEP_S
 from kvstore.version import PROGRAM
@@ -163,3 +165,82 @@ def test_expiry_speeds_up_when_clients_set_many_ttls(
     node.driver.core.term += is_new_primary
 
     assert run_cron(node, server)[0] == (STEP_KEYS_MIN if is_new_primary else KEYS)
+
+
+def add_fields(client: redis.Redis, key: str, count: int, ttl_ms: int = 1) -> None:
+    client.hset(key, "lasting", "v")  # Without it, the hash would expire as one key.
+    pairs = (word for number in range(count) for word in (number, "v"))
+    client.execute_command("HSETEX", key, "PX", ttl_ms, "FIELDS", count, *pairs)
+
+
+def purge_beside_busy_clients(
+    node: PromptNode, server: TCPServer, clock: SteppedClock, meanwhile: Callable[[], object] = int
+) -> list[int]:
+    """Run the cron once on a busy node. Returns the number of fields that each batch has removed."""
+    local, totals = node.store.context.local, [0]
+
+    def after_step(_: int) -> None:
+        totals.append(local.expired_fields_count)
+        meanwhile()
+
+    work(node, clock, busy_s=60)
+    run_cron(node, server, after_step)
+    return [after - before for before, after in pairwise(totals)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["HSETEX", "COPY", "RESTORE"])
+def test_busy_node_removes_hash_fields_as_fast_as_they_come_in_short_steps(
+    node, server, client, clock, source
+):
+    add_fields(client, "template", PURGED_FIELDS_MAX, ttl_ms=30_000)
+    run_cron(node, server)
+    for key in "abc":
+        if source == "HSETEX":
+            add_fields(client, key, PURGED_FIELDS_MAX)
+        elif source == "COPY":
+            client.copy("template", key)
+        else:
+            client.restore(key, 0, client.dump("template"))
+
+    assert purge_beside_busy_clients(node, server, clock) == [PURGED_FIELDS_MAX] * 4
+
+
+@pytest.mark.slow
+def test_step_grows_if_clients_add_more_hash_fields_during_one_than_it_removes(
+    node, server, client, clock
+):
+    run_cron(node, server)
+    add_fields(client, "old", 5 * PURGED_FIELDS_MAX)
+
+    counts = purge_beside_busy_clients(
+        node, server, clock, lambda: add_fields(client, "new", 2 * PURGED_FIELDS_MAX, 1000)
+    )
+
+    assert counts == [PURGED_FIELDS_MAX, 4 * PURGED_FIELDS_MAX]
+
+
+def test_old_backlog_of_hash_fields_gets_one_step_a_run_beside_busy_clients(
+    node, server, client, clock
+):
+    add_fields(client, "old", 2 * PURGED_FIELDS_MAX, ttl_ms=30_000)
+    run_cron(node, server)
+
+    assert purge_beside_busy_clients(node, server, clock) == [PURGED_FIELDS_MAX]
+
+
+@pytest.mark.parametrize(("databases", "name_bytes"), [(16, 1), (1, 8192)], ids=["shared", "long"])
+def test_busy_node_deletes_keys_as_fast_as_they_come_if_one_step_cannot_list_them(
+    node, server, client, clock, databases, name_bytes
+):
+    run_cron(node, server)
+    with client.pipeline(transaction=False) as pipeline:
+        for database in reversed(range(databases)):
+            pipeline.select(database)
+            for number in range(1 if database else 300):
+                pipeline.set(str(number).ljust(name_bytes), "v", px=1)
+        pipeline.execute()
+
+    purge_beside_busy_clients(node, server, clock)
+
+    assert not any(map(len, node.store.databases))

@@ -3089,6 +3089,14 @@ MUTANTS: Final = (
         "tests/kvstore/access/test_access_control.py::test_password_ends_at_its_expiry_even_if_the_file_has_become_unusable",
     ),
     Mutant(
+        "purge-allowance-is-lost",
+        "a busy node removes 2,000 expired hash fields in a run of the cron, however many arrive",
+        "kvstore/service/proposals.py",
+        "may_go_on or allowance or ",
+        "may_go_on or ",
+        "tests/kvstore/service/test_cron_pacing.py::test_busy_node_removes_hash_fields_as_fast_as_they_come_in_short_steps",
+    ),
+    Mutant(
         "pause-not-loaded",
         "a restart forgets CLIENT PAUSE",
         "kvstore/state/store.py",
