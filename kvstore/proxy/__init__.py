@@ -35,7 +35,8 @@ In reading order:
 
 - ``client.py`` reads an application's requests, which ``request_scanner.py`` splits.
 - ``upstream.py`` sends them to a node through ``node_socket.py``.
-- ``relay.py`` passes on the replies, which ``reply_scanner.py`` splits.
+- ``relay.py`` passes on the replies, which ``reply_scanner.py`` splits. ``long_output.py`` writes
+  the long ones.
 - ``watchdog.py`` is the one timer, which checks the connections in ``watch_list.py``.
 - ``special_requests.py``, ``subscriptions.py`` and ``pops.py`` handle the requests that cannot
   simply be passed on. ``write_barrier.py`` orders the writes of clients that have left.

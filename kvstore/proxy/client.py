@@ -48,6 +48,7 @@ from kvstore.failover.session import Pop, is_lasting_write
 from kvstore.protocol.limits import SESSION_BATCH_FULL_BYTES, UNAUTHENTICATED_BYTES_MAX
 from kvstore.protocol.timeouts import STALL_S
 from kvstore.proxy.client_states import DRAINING, ENDING, FINISHED, OPEN, TRANSITIONS
+from kvstore.proxy.long_output import LONG_OUTPUT_BYTES_MIN, LongOutput
 from kvstore.proxy.node_socket import limit_reads
 from kvstore.proxy.ordered_writer import OrderedWriter
 from kvstore.proxy.pooled_upstream import PooledUpstream
@@ -109,6 +110,7 @@ class ProxyClient(asyncio.Protocol):
         # the node, and replies straight to the application.
         self._is_ordinary = False
         self._is_output_full = False  # the socket has not accepted all that was written
+        self._long_output: LongOutput | None = None  # While it exists, the output is full.
         self._state, self._opened_s = OPEN, now_s()
         self._ending_s = 0.0  # when the state changed from OPEN to ENDING
         self._is_at_eof = self._is_lost = False
@@ -330,7 +332,10 @@ class ProxyClient(asyncio.Protocol):
 
     def _write(self, data: bytes) -> None:
         if data and not self._is_lost:
-            self._transport.write(data)
+            if self._long_output is None and len(data) < LONG_OUTPUT_BYTES_MIN:
+                self._transport.write(data)
+            else:
+                self._queue_long_output(data)
         # A closing transport discards the data, so do not add it to ``written_bytes``. Otherwise a
         # discarded reply to BLPOP would look delivered, and the proxy would not put the popped
         # element back.
@@ -338,6 +343,19 @@ class ProxyClient(asyncio.Protocol):
             self._deliveries.written_bytes += len(data)
         else:
             self._discarded_bytes += len(data)
+
+    def _queue_long_output(self, data: bytes) -> None:
+        if self._long_output is None:
+            self._long_output = LongOutput(self._transport, self._end_long_output)
+            self._long_output.resume()
+            self.pause_writing()
+        self._long_output.add(data)
+
+    def _end_long_output(self) -> None:
+        self._long_output = None
+        self.resume_writing()
+        if self._state is FINISHED:
+            self._end_output()
 
     def pause_writing(self) -> None:
         self._is_output_full, self._is_ordinary = True, False
@@ -347,6 +365,9 @@ class ProxyClient(asyncio.Protocol):
             self._regulate_reading()
 
     def resume_writing(self) -> None:
+        if self._long_output is not None:
+            self._long_output.resume()
+            return
         self._is_output_full = False
         self.upstream.set_reading(True)
         # Defer this, because ``_advance`` may close the transport, which asyncio does not allow
@@ -358,6 +379,7 @@ class ProxyClient(asyncio.Protocol):
         # In ``connection_lost``, asyncio has already emptied its write buffer, so its size is 0.
         # But if writing was paused, at least one byte must have been in it.
         buffered_bytes = self._transport.get_write_buffer_size() or int(self._is_output_full)
+        buffered_bytes += 0 if self._long_output is None else self._long_output.size_bytes
         # A reset after the EOF means that the client has refused output. macOS then reports none.
         was_refused = self._is_at_eof and not is_connected(self._socket)
         return max(buffered_bytes + unacknowledged_bytes(self._socket, error), int(was_refused))
@@ -453,7 +475,8 @@ class ProxyClient(asyncio.Protocol):
         if self._deliveries and not due_count:
             self.abort()
         elif self._state is FINISHED:
-            self._transport.close()
+            if self._long_output is None:
+                self._transport.close()
         elif has_given_up or is_in_pop:
             upstream.give_up(AbandonedError())
         else:
@@ -512,20 +535,26 @@ class ProxyClient(asyncio.Protocol):
         self._scanner = RequestScanner()
         if self._is_lost:
             self._forget()
-        elif self._is_at_eof:
+        else:
+            self._end_output()
+
+    def _end_output(self) -> None:
+        """Send the EOF after the last replies. A long reply calls this again when it is written."""
+        if self._is_at_eof:
             self._close_after_eof()
         elif not self._transport.is_closing():
             # Closing with unread input would send a reset, which can destroy the last replies.
             self._transport.resume_reading()
             try:
-                self._transport.write_eof()
+                if self._long_output is None:
+                    self._transport.write_eof()
             except OSError:
                 self._transport.abort()
 
     def _close_after_eof(self) -> None:
         """Close the socket, unless it is still open whether a popped element will arrive."""
         is_in_transit = self._deliveries.is_in_transit(self._undelivered_bytes())
-        if not (is_in_transit and is_connected(self._socket)):
+        if self._long_output is None and not (is_in_transit and is_connected(self._socket)):
             self._transport.close()
 
     def abort(self) -> None:
@@ -576,6 +605,7 @@ class ProxyClient(asyncio.Protocol):
     def _forget(self) -> None:
         """Release the client, now that it is FINISHED and its socket is closed."""
         requeue(self._shared, self._deliveries.take())
+        self._long_output = None
         self._shared.watched.clients.pop(self, None)
         self._on_closed(self)
 

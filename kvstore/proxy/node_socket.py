@@ -166,7 +166,7 @@ class NodeSocket(asyncio.Protocol):
             return
         if self._handler is not None:
             self._handler.on_frames(frames, self._scanner)
-        elif len(self._scanner.begun) > _OWN_REPLY_BYTES_MAX:
+        elif self._scanner.begun_bytes > _OWN_REPLY_BYTES_MAX:
             self._fail(LinkError(f"{self.node}: the reply is too long"))
         elif self._frames is not None:
             for frame in frames:

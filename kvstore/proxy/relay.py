@@ -9,7 +9,7 @@ in the middle of such a frame, the proxy has to close the application's connecti
 
 A Redis library reacts to a closed connection by resending its whole pipeline, which would execute
 any writes twice. So in a pipeline with a write, even long frames are buffered until they are
-complete.
+complete. A transaction that only reads is no write.
 """
 
 from __future__ import annotations
@@ -21,7 +21,15 @@ from typing import Any, Final
 from kvstore.failover.commands import BLOCKING_POPS, REPEATABLE, STATEFUL, STREAMING, Request, pack
 from kvstore.failover.errors import ReplyError, is_lost_reply, was_executed
 from kvstore.failover.session import ACK, FENCE, PENDING, REFUSED, Pop, Session
-from kvstore.proxy.reply_scanner import ERROR, NULLS, PUSH, ReplyScanner, decode, encode_error
+from kvstore.proxy.reply_scanner import (
+    ERROR,
+    NULLS,
+    PUSH,
+    ReplyScanner,
+    decode,
+    decode_errors,
+    encode_error,
+)
 from kvstore.proxy.subscriptions import Subscriptions
 
 WHOLE_FRAME_BYTES_MAX: Final = 1024 * 1024
@@ -64,6 +72,9 @@ class Relay:
         # whenever writes are sent, so a higher value means that this pipeline has sent a write. A
         # pipeline begins when the application sends while no reply is due.
         self.pipeline_start = 0
+        # The counter also rises for a batch that only looks like a write, such as one with the EXEC
+        # of reads. This is its value after the last such batch that no write of its pipeline preceded.
+        self._reads_end = 0
         self._edit_reply: ReplyEditor | None = None
 
     @property
@@ -84,6 +95,15 @@ class Relay:
     def has_sent_write(self) -> bool:
         """Whether the current pipeline has sent the node a request that may write."""
         return self._session.batch_count > self.pipeline_start
+
+    @property
+    def _only_reads(self) -> bool:
+        return self._session.batch_count <= max(self.pipeline_start, self._reads_end)
+
+    def on_reading_batch(self) -> None:
+        """Note that the batch which the session is about to count as a write only reads."""
+        if self._only_reads:
+            self._reads_end = self._session.batch_count + 1
 
     @property
     def has_written(self) -> bool:
@@ -171,8 +191,10 @@ class Relay:
         session = self._session
         name, value = session.in_flight[0][0], frame
         decoded: Any = value
-        if frame[0] == ERROR or frame in NULLS or self._needs_value():
-            decoded = decode(frame, depth=1)
+        if frame[0] == ERROR or frame in NULLS:
+            decoded = decode(frame)
+        elif self._needs_value():
+            decoded = decode_errors(frame) if frame.startswith(b"*") else decode(frame)
         if isinstance(decoded, ReplyError) and is_lost_reply(text := str(decoded)):
             value = _EXECUTED if was_executed(text) else _UNKNOWN
             value = _LOST_READ if name in REPEATABLE else value
@@ -200,12 +222,12 @@ class Relay:
 
         Returns b"" if the reply or message must be buffered until it is complete.
         """
-        if not self.long_frame_head and len(scanner.begun) < WHOLE_FRAME_BYTES_MAX:
+        if not self.long_frame_head and scanner.begun_bytes < WHOLE_FRAME_BYTES_MAX:
             return b""
-        if not self.long_frame_head and self.has_sent_write:
+        if not self.long_frame_head and not self._only_reads:
             return b""
         session, subscriptions = self._session, self.subscriptions
-        head = self.long_frame_head or bytes(scanner.begun[:_HEAD_BYTES])
+        head = self.long_frame_head or scanner.peek_begun(_HEAD_BYTES)
         is_message = subscriptions.is_message(head) if subscriptions else head[0] == PUSH
         if head[0] == ERROR:
             return b""
@@ -213,8 +235,7 @@ class Relay:
             is_held = session.is_popping or self._edit_reply is not None
             if is_held or self._needs_value():
                 return b""
-        part, self.long_frame_head = bytes(scanner.begun), head
-        scanner.begun.clear()
+        part, self.long_frame_head = scanner.take_begun(), head
         return b"" if self.drops_replies and not is_message else part
 
     def forget_feeds(self) -> bool:

@@ -6,6 +6,7 @@ are.
 
 from __future__ import annotations
 
+from io import BytesIO
 from operator import eq
 from typing import Any, Final
 
@@ -34,12 +35,13 @@ _SPLIT_VALUES_MIN: Final = 16
 class ReplyScanner:
     """Splits a node's byte stream into replies and pushed messages, in linear time."""
 
-    __slots__ = ("_bulk_left_bytes", "_header", "_is_in_line", "_missing", "begun")
+    __slots__ = ("_begun", "_bulk_left_bytes", "_header", "_is_in_line", "_missing", "begun_bytes")
 
     def __init__(self) -> None:
-        # The bytes received so far of an incomplete reply or push. The caller may remove them to
-        # forward them early. ``feed`` later returns that reply without the removed bytes.
-        self.begun = bytearray()
+        # The bytes received so far of an incomplete reply or push. Unlike a bytearray, a BytesIO
+        # turns into bytes without a copy.
+        self._begun = BytesIO()
+        self.begun_bytes = 0
         self._header = b""  # a header line such as "$12" whose end has not arrived yet
         # How many more values the current frame needs, nested ones included. A value stops counting
         # once its first line is complete. For a bulk string, that line is the header.
@@ -51,9 +53,19 @@ class ReplyScanner:
     def has_rest(self) -> bool:
         """Whether the input so far ends in the middle of a reply or push.
 
-        This stays True even if the caller has removed the received part from ``begun``.
+        This stays True even if the caller has taken the received part with ``take_begun``.
         """
         return bool(self._missing or self._bulk_left_bytes)
+
+    def peek_begun(self, size_bytes: int) -> bytes:
+        """Return the first bytes of the incomplete frame."""
+        with self._begun.getbuffer() as view:
+            return bytes(view[:size_bytes])
+
+    def take_begun(self) -> bytes:
+        """Remove and return what has arrived of a frame. ``feed`` later returns only its rest."""
+        begun, self._begun, self.begun_bytes = self._begun, BytesIO(), 0
+        return begun.getvalue()
 
     def feed(self, data: bytes) -> list[bytes]:
         """The frames that ``data`` completes. Raises a LinkError if it is not RESP."""
@@ -78,7 +90,8 @@ class ReplyScanner:
         is_in_line, next_split = self._is_in_line, 0
         while at <= size:
             if not missing and at > start:
-                frames.append(self._complete(data[start:at]) if self.begun else data[start:at])
+                frame = data[start:at]
+                frames.append(self._complete(frame) if self.begun_bytes else frame)
                 start = at
             if at == size:
                 break
@@ -112,14 +125,13 @@ class ReplyScanner:
             else:
                 raise _not_resp(data[at:])
         if at > start:
-            self.begun += data[start:at]
+            self.begun_bytes += self._begun.write(data[start:at])
         self._header, self._bulk_left_bytes = data[at:], max(at - size, 0)
         self._missing, self._is_in_line = missing, is_in_line
 
     def _complete(self, rest: bytes) -> bytes:
-        self.begun += rest
-        frame, self.begun = bytes(self.begun), bytearray()
-        return frame
+        self._begun.write(rest)
+        return self.take_begun()
 
 
 def _short_strings(data: bytes, count_max: int) -> tuple[int, int, bool]:
@@ -170,6 +182,16 @@ def decode(frame: bytes, depth: int = 2) -> Any:
         case b"*" | b">" if depth:
             return [decode(each, depth - 1) for each in ReplyScanner().feed(rest)]
     return frame
+
+
+def decode_errors(array: bytes) -> list[ReplyError | None]:
+    """Decode only the errors among an array's elements, without copying the whole array."""
+    scanner = ReplyScanner()
+    return [
+        decode(element) if element[0] == ERROR else None
+        for at in range(array.index(b"\n") + 1, len(array), _SPLIT_BYTES)
+        for element in scanner.feed(array[at : at + _SPLIT_BYTES])
+    ]
 
 
 def encode_error(text: str) -> bytes:

@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.commands import NON_WRITING, STATEFUL, Request
+from kvstore.failover.commands import NON_WRITING, REPEATABLE, STATEFUL, Request, parse_names
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.session import Session, is_lasting_write
 from kvstore.proxy.pool_rules import predict_state
@@ -36,6 +36,13 @@ from kvstore.proxy.shared import Shared
 PIPELINE_WRITES_MAX: Final = 65_536
 BURST_S_MAX: Final = 1.0
 _REFUSED: Final = -1  # the position of a refused write, which no fence can cancel
+# The commands that only read. For EXEC, that depends on the commands of its transaction.
+_READS: Final = REPEATABLE | parse_names(
+    """
+    EXEC GETS SUBSTR DIGEST LCS BITFIELD_RO OBJECT SORT_RO PFCOUNT ZINTERCARD
+    HTTL HPTTL HEXPIRETIME HPEXPIRETIME GEORADIUS_RO GEORADIUSBYMEMBER_RO
+    """
+)
 
 
 class SentWrites:
@@ -69,6 +76,8 @@ class SentWrites:
         elif self._earlier is None or len(self._earlier) < PIPELINE_WRITES_MAX:
             self._earlier = self._list_digests()
         self._batch = [*_find_writes(state, batch)]
+        if not self._batch and _only_reads(state, batch):
+            self._relay.on_reading_batch()
         abandoned, count_before = self._shared.abandoned_writes, self._refused_count
         # After CLIENT REPLY OFF, a client waits for no reply, and would not see a refusal.
         if not (abandoned or count_before) or self._relay.drops_replies:
@@ -108,6 +117,14 @@ class SentWrites:
         digests = array("q") if self._earlier is None else self._earlier
         digests.extend(digest for _, digest in self._batch)
         return digests
+
+
+def _only_reads(state: ConnectionState, batch: deque[Request]) -> bool:
+    """Whether a batch that begins in ``state`` has only reads, and transactions of reads."""
+    names = {name for name, _ in batch}
+    if b"EXEC" in names:
+        names.update(name for name, _ in state.transaction)
+    return names <= _READS
 
 
 def _find_writes(state: ConnectionState, batch: deque[Request]) -> Iterator[tuple[int, int]]:

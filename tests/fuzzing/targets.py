@@ -437,7 +437,7 @@ class ProxyReplies(Replies):
         except LinkError:
             assert b"".join(pieces).startswith(b"".join(frames))
             return frames, True
-        data, taken = b"".join(pieces), b"".join([*frames, scanner.begun])
+        data, taken = b"".join(pieces), b"".join([*frames, scanner.take_begun()])
         assert data.startswith(taken), "the frames are not the input"
         assert len(data) - len(taken) <= self._HEADER_BYTES_MAX, "bytes are missing"
         return frames, False

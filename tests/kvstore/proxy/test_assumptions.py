@@ -206,10 +206,8 @@ def test_proxy_executes_concurrent_half_closed_pipelines_completely(proxy, direc
 # ---- Nothing invites a repeat ----
 
 
-@pytest.mark.parametrize("lines", [("GET long", "INCR n"), ("INCR n", "GET long")])
-def test_long_reply_pipelined_with_a_write_survives_a_proxy_reconnect(app, link, direct, lines):
-    direct.ask("SETRANGE long 3000000 x")
-    app.ask("PING")
+def break_within_a_long_reply(link):
+    """Break the connections to the node once, after 2 MB of replies."""
     sent_bytes, pass_on = 0, link.on_reply
 
     def break_within_the_reply(client, data):
@@ -223,6 +221,35 @@ def test_long_reply_pipelined_with_a_write_survives_a_proxy_reconnect(app, link,
             link.break_connections()
 
     link.on_reply = break_within_the_reply
+    return pass_on
+
+
+@pytest.mark.parametrize(
+    "pipelines",
+    [
+        [["MULTI", "GET long", "INCR n", "EXEC"]],
+        [["MULTI", "INCR n"], ["GET long", "EXEC"]],
+        [["INCR n", *["PING"] * 2000, "MULTI", "GET long", "EXEC"]],
+    ],
+    ids=["in_it", "queued_earlier", "in_an_earlier_batch"],
+)
+def test_long_reply_of_a_transaction_is_not_cut_beside_a_write(app, link, direct, pipelines):
+    direct.ask("SETRANGE long 3000000 x")
+    app.ask("PING")
+    pass_on = break_within_a_long_reply(link)
+
+    replies = [app.ask_all(*lines) for lines in pipelines]
+
+    assert link.on_reply == pass_on
+    assert replies[-1][-1] is not CLOSED
+    assert direct.ask("GET n") == b"1"
+
+
+@pytest.mark.parametrize("lines", [("GET long", "INCR n"), ("INCR n", "GET long")])
+def test_long_reply_pipelined_with_a_write_survives_a_proxy_reconnect(app, link, direct, lines):
+    direct.ask("SETRANGE long 3000000 x")
+    app.ask("PING")
+    pass_on = break_within_a_long_reply(link)
     replies = dict(zip(lines, app.ask_all(*lines), strict=True))
 
     assert link.on_reply == pass_on

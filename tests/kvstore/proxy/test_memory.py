@@ -8,6 +8,7 @@ import select
 import sys
 from contextlib import suppress
 from pathlib import Path
+from socket import SHUT_WR
 
 import pytest
 
@@ -81,6 +82,40 @@ def test_proxy_uses_bounded_memory_for_a_huge_value(proxy, direct, connect):
 
     assert app.ask(f"SET long {value}") == b"OK"
     assert peak_mib(proxy) < idle_mib + 3.5 * 64
+
+
+@pytest.mark.parametrize(
+    ("lines", "growth_mib_max"),
+    [
+        pytest.param(["MULTI", "reads", "EXEC"], 8, id="reading_transaction"),
+        pytest.param(["MULTI", "reads", "INCR n", "EXEC", "PING"], 64 + 12, id="with_a_write"),
+        pytest.param(["MULTI", "reads", "SELECT 0", "EXEC"], 64 + 12, id="with_select"),
+    ],
+)
+def test_proxy_keeps_a_long_reply_only_if_it_must_and_only_once(
+    proxy, direct, connect, lines, growth_mib_max
+):
+    direct.ask(f"SETRANGE long {MIB - 1} x")
+    idle_mib, app = peak_mib(proxy), connect(proxy)
+
+    replies = app.ask_all(lines[0], *["GET long"] * 64, *lines[2:])
+
+    values = next(each for each in replies if isinstance(each, list))
+    assert values[:64] == [bytes(MIB - 1) + b"x"] * 64
+    assert peak_mib(proxy) < idle_mib + growth_mib_max
+    assert app.ask("PING") == b"PONG"
+
+
+@pytest.mark.parametrize("end", ["QUIT", "half-close"])
+def test_long_reply_arrives_whole_before_the_proxy_closes(proxy, direct, connect, end):
+    direct.ask(f"SETRANGE long {16 * MIB - 1} x")
+    app = connect(proxy)
+
+    app.send("INCR n", "GET long", "ECHO last", *["QUIT"] * (end == "QUIT"))
+    if end == "half-close":
+        app.sock.shutdown(SHUT_WR)
+
+    assert app.read_to_end()[1:3] == [bytes(16 * MIB - 1) + b"x", b"last"]
 
 
 @pytest.mark.parametrize("count", [1000, pytest.param(5000, marks=pytest.mark.exhaustive)])

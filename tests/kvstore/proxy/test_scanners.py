@@ -172,7 +172,7 @@ def test_proxy_parses_a_fragmented_reply_without_excessive_copying(frame: bytes)
 def test_proxy_does_not_repeat_the_part_of_a_reply_that_was_already_forwarded() -> None:
     scanner = ReplyScanner()
     scanner.feed(b"$4\r\nab")
-    scanner.begun.clear()
+    scanner.take_begun()
 
     assert scanner.feed(b"cd\r\n:1\r\n") == [b"cd\r\n", b":1\r\n"]
 

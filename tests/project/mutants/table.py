@@ -3097,6 +3097,22 @@ MUTANTS: Final = (
         "tests/kvstore/service/test_cron_pacing.py::test_busy_node_removes_hash_fields_as_fast_as_they_come_in_short_steps",
     ),
     Mutant(
+        "reading-transaction-is-buffered",
+        "the proxy buffers the whole reply to a transaction that only reads",
+        "kvstore/proxy/relay.py",
+        "and not self._only_reads:",
+        "and self.has_sent_write:",
+        "tests/kvstore/proxy/test_memory.py::test_proxy_keeps_a_long_reply_only_if_it_must_and_only_once",
+    ),
+    Mutant(
+        "queued-write-counts-as-a-read",
+        "the proxy cuts the reply to a transaction whose write was queued in an earlier batch",
+        "kvstore/proxy/sent_writes.py",
+        '    if b"EXEC" in names:\n',
+        "    if False:\n",
+        "tests/kvstore/proxy/test_assumptions.py::test_long_reply_of_a_transaction_is_not_cut_beside_a_write",
+    ),
+    Mutant(
         "pause-not-loaded",
         "a restart forgets CLIENT PAUSE",
         "kvstore/state/store.py",
