@@ -4,6 +4,10 @@ When memory runs out, the kernel normally kills the worker alone, and the script
 Kubernetes sets ``memory.oom.group``, so there it kills the whole container. A client that retries
 the script would then kill one primary after the other. See ADR 69.
 
+The kernel updates ``memory.stat`` only after changes of 64 pages for each processor of the machine,
+or after two seconds. With 64 processors, that is the whole reserve. So the guard adds what the worker
+has grown since the figure last changed.
+
 The guard polls, so a process that grows fast enough can still outrun it. It runs in the worker, on
 the thread ``script-watchdog``.
 """
@@ -39,19 +43,28 @@ class OomGuard:
         paths = cgroup / "memory.max", cgroup / "memory.stat", statm
         self._limit_fd, self._stat_fd, self._statm_fd = (os.open(p, os.O_RDONLY) for p in paths)
         self._first_resident_bytes = self._resident_bytes()
+        # The latest figure of ``memory.stat``, and the worker's size when it was first seen.
+        self._reported_bytes = self._read_unreclaimable_bytes()
+        self._resident_at_report_bytes = self._first_resident_bytes
 
     def check(self) -> float | None:
         """Return the seconds until the next check, or None if the worker must exit now."""
         # Read the limit each time, because Kubernetes can resize a running container.
         if not (limit := _read(self._limit_fd).strip()).isdigit():
             return IDLE_WAIT_S
-        stat = dict(line.split() for line in _read(self._stat_fd).splitlines())
-        used_bytes = sum(int(stat.get(name, 0)) for name in _UNRECLAIMABLE)
+        reported_bytes, resident_bytes = self._read_unreclaimable_bytes(), self._resident_bytes()
+        if reported_bytes != self._reported_bytes:
+            self._reported_bytes, self._resident_at_report_bytes = reported_bytes, resident_bytes
+        used_bytes = reported_bytes + resident_bytes - self._resident_at_report_bytes
         room_bytes = int(limit) - used_bytes - RESERVE_BYTES
-        harmless_bytes = self._first_resident_bytes + RESERVE_BYTES - self._resident_bytes()
+        harmless_bytes = self._first_resident_bytes + RESERVE_BYTES - resident_bytes
         if (allowed_bytes := max(room_bytes, harmless_bytes)) < 0:
             return None
         return min(max(allowed_bytes / _GROWTH_BYTES_PER_S, _WAIT_S_MIN), IDLE_WAIT_S)
+
+    def _read_unreclaimable_bytes(self) -> int:
+        stat = dict(line.split() for line in _read(self._stat_fd).splitlines())
+        return sum(int(stat.get(name, 0)) for name in _UNRECLAIMABLE)
 
     def _resident_bytes(self) -> int:
         return int(_read(self._statm_fd).split()[1]) * mmap.PAGESIZE

@@ -54,6 +54,17 @@ def test_worker_exits_only_if_it_has_taken_the_last_memory(cgroup, now, must_exi
     assert (guard.check() is None) == must_exit
 
 
+@pytest.mark.parametrize(("worker", "must_exit"), [(205, False), (207, True)])
+def test_guard_counts_the_growth_that_the_kernel_has_not_reported_yet(cgroup, worker, must_exit):
+    guard = open_oom_guard(*cgroup())
+    cgroup(used=490, worker=200)
+    assert guard.check() is not None
+
+    cgroup(used=490, worker=worker)
+
+    assert (guard.check() is None) == must_exit
+
+
 def test_guard_checks_more_often_as_the_room_shrinks(cgroup):
     guard = open_oom_guard(*cgroup())
     first_s = guard.check()

@@ -3113,6 +3113,14 @@ MUTANTS: Final = (
         "tests/kvstore/proxy/test_assumptions.py::test_long_reply_of_a_transaction_is_not_cut_beside_a_write",
     ),
     Mutant(
+        "guard-trusts-a-stale-figure",
+        "the script worker's guard misses the growth that memory.stat does not show yet",
+        "kvstore/scripts/oom_guard.py",
+        " + resident_bytes - self._resident_at_report_bytes\n",
+        "\n",
+        "tests/kvstore/scripts/test_oom_guard.py::test_guard_counts_the_growth_that_the_kernel_has_not_reported_yet",
+    ),
+    Mutant(
         "pause-not-loaded",
         "a restart forgets CLIENT PAUSE",
         "kvstore/state/store.py",
