@@ -31,6 +31,10 @@ def list_problems(node: Node) -> list[tuple[str, list[str]]]:
     return [(each["code"], each["nodes"]) for each in node.status()["problems"]]
 
 
+def is_primary(node: Node) -> bool:
+    return node.status()["role"] == "PRIMARY"
+
+
 def force_election_of(bare: Node, other: Node) -> None:
     """Make ``bare`` win an election: give it a longer log than ``other``, and kill the primary."""
     primary = bare.cluster.primary()
@@ -110,12 +114,13 @@ def test_node_without_lua_leads_while_no_other_can_and_says_why_scripts_fail() -
     client.call("SUBSCRIBE", "news")
     proxy.freeze()
 
-    first.stop()
+    (stopping := threading.Thread(target=first.stop, daemon=True)).start()
 
-    primary = cluster.primary()
+    primary = eventually(lambda: next(filter(is_primary, bare), None), "it has handed over")
     assert primary.call("SET", "k", "v") == "OK"
     for node in bare:
         assert f"{primary.name} is the primary, but it can't run scripts" in node.call(*INCREMENT)
+    stopping.join()
     assert ("SCRIPTS_REFUSED", [primary.name]) in list_problems(primary)
     assert not any("higher priority" in node.log() for node in bare), "none has handed back"
 

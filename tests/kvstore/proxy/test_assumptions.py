@@ -229,9 +229,10 @@ def break_within_a_long_reply(link):
     [
         [["MULTI", "GET long", "INCR n", "EXEC"]],
         [["MULTI", "INCR n"], ["GET long", "EXEC"]],
+        [["INCR n"], ["MULTI", "SCRIPT LOAD return"], ["GET long", "EXEC"]],
         [["INCR n", *["PING"] * 2000, "MULTI", "GET long", "EXEC"]],
     ],
-    ids=["in_it", "queued_earlier", "in_an_earlier_batch"],
+    ids=["in_it", "queued_earlier", "of_no_key", "in_an_earlier_batch"],
 )
 def test_long_reply_of_a_transaction_is_not_cut_beside_a_write(app, link, direct, pipelines):
     direct.ask("SETRANGE long 3000000 x")
