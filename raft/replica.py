@@ -39,6 +39,7 @@ from raft.driver.bootstrap import bootstrap_cluster, open_log, reconcile_log
 from raft.membership_changes import MembershipChanger, parse_address, role_reply
 from raft.node import RaftNode
 from raft.status import NodeStatus
+from raft.storage.wal_format import IDENTITY_NAME
 from raft.transport.listener import PeerListener
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import TCP, Transport
@@ -120,6 +121,7 @@ class Replica:
         authenticates with the first and accepts all. An empty string among them admits nodes that
         have no secret. With ``tls`` all connections are encrypted, and both ends present a
         certificate. With ``tls_optional``, that applies only where both ends support TLS.
+        Beyond loopback, a node needs a secret or TLS, and a new node must require one of them.
         ``transport`` (see ``raft.testing``) and ``clock`` are for tests.
 
         Raises DataDirError or StateError if the directory is damaged or in use, or if ``witness``
@@ -132,6 +134,8 @@ class Replica:
         self._config = config or NodeConfig()
         self._config.in_ticks()  # reject invalid timeouts now, not when this node joins
         self._auth = _make_peer_auth(secret, tls, tls_optional, transport)
+        has_run = os.path.exists(Path(directory, IDENTITY_NAME))
+        self._auth.check_may_listen(self._address[0], may_be_optional=has_run)
         self._on_fatal = on_fatal
         self._clock = clock
         self._forward = forward

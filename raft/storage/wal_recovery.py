@@ -17,7 +17,7 @@ from pathlib import Path
 
 from raft.core.entries import EntryKind
 from raft.core.membership import Identity, Membership
-from raft.storage.disk import DiskOps, sync_directory, write_all
+from raft.storage.disk import DiskOps, create_owner_only_file, sync_directory, write_all
 from raft.storage.wal_format import (
     IDENTITY_NAME,
     RECORD_HEADER_BYTES,
@@ -214,7 +214,7 @@ class WalRecovery:
         log.warning(
             "cut a torn tail path=%s offset=%d bytes=%d copy=%s", path, offset, len(torn), copy
         )
-        with copy.open("wb") as file:
+        with create_owner_only_file(copy) as file:
             file.write(torn)
             file.flush()
             self._disk.fdatasync(file.fileno())

@@ -125,9 +125,11 @@ class PeerListener:
 
         Incoming connections wait until ``start_accepting`` or ``start`` is called. If the handler
         raises an exception, ``on_fatal`` gets it, and the thread then ends. ``clock`` becomes the
-        clock of the node.
+        clock of the node. Raises ValueError if ``host`` is beyond loopback, and ``auth`` has neither
+        a secret nor TLS.
         """
         self.auth = auth or PeerAuth()
+        self.auth.check_may_listen(host)
         self._listening = self.auth.transport.listen(host, port)
         self._boot_id = boot_id
         self._lease_reads = lease_reads

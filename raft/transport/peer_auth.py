@@ -25,7 +25,7 @@ from typing import Final
 
 from raft.transport.frames import FrameError, Hello, Refused, encode_handshake
 from raft.transport.handshake import receive_handshake
-from raft.transport.sockets import TCP, Transport
+from raft.transport.sockets import TCP, Transport, is_beyond_loopback
 from raft.transport.tls import HELLO_BYTE, Certificates, TlsSocket
 from raft.util.aliases import AUTH_KEYWORDS, AUTH_MEMBERS, alias_members
 
@@ -47,7 +47,7 @@ def _never() -> bool:
 class PeerAuth:
     """How a node authenticates its peers: shared secrets and TLS certificates.
 
-    With the default arguments, it uses neither, and accepts any peer.
+    With the default arguments, it uses neither, and accepts any peer. It then works only on loopback.
     """
 
     def __init__(
@@ -126,6 +126,24 @@ class PeerAuth:
         return answer
 
     # ---- The side that listens ----
+
+    def check_may_listen(self, host: str, *, may_be_optional: bool = True) -> None:
+        """Raise ValueError if other machines could use ``host`` without a secret or certificate.
+
+        ``may_be_optional`` accepts a secret or TLS that is not required yet. A running cluster needs
+        that step to introduce either.
+        """
+        has_secret = any(self._known_secrets()) and self.is_required is not _never
+        is_closed = (has_secret and self.is_required()) or (
+            self.uses_tls and not self._is_tls_optional
+        )
+        is_closing = may_be_optional and (has_secret or self.uses_tls)
+        if not (is_closed or is_closing) and self.transport is TCP and is_beyond_loopback(host):
+            raise ValueError(
+                f"anybody who reaches {host} could read and change the state: require a secret or "
+                "TLS on all nodes, or listen on 127.0.0.1. If the cluster already runs without "
+                'them, restart each node with secret=[new, ""], and then with secret=new'
+            )
 
     def accept(self, sock: socket.socket, timeout_s: float) -> socket.socket:
         """Wrap an accepted connection in TLS where configured. Raises OSError or FrameError."""

@@ -12,6 +12,7 @@ import math
 import os
 import select
 import socket
+from ipaddress import ip_address
 from typing import Any, Final, Protocol
 
 from raft.transport.tls import TlsSocket
@@ -124,6 +125,15 @@ def listen(host: str, port: int) -> socket.socket:
         sock.close()
         raise _address_error(host, port, error) from error
     return sock
+
+
+def is_beyond_loopback(host: str) -> bool:
+    """Whether other machines may reach a socket on ``host``. False if the name has no address."""
+    try:
+        found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    except socket.gaierror:
+        return False
+    return not all(ip_address(plain_host(str(each[4][0]))).is_loopback for each in found)
 
 
 def plain_host(host: str) -> str:

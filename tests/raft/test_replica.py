@@ -410,6 +410,8 @@ def test_secret_and_tls_can_be_enabled_by_rolling_restarts(
         ({"secret": b"bytes"}, TypeError, "a secret is a str"),
         ({"secret": None}, TypeError, "a secret is a str"),
         ({"secret": []}, ValueError, "empty"),
+        ({"address": "192.0.2.1:1"}, ValueError, "require a secret or TLS"),
+        ({"address": "192.0.2.1:1", "secret": ["new", ""]}, ValueError, "require a secret or TLS"),
         ({"tls": raft.TlsFiles(Path("a"), Path("b"))}, ValueError, "authority"),
         ({"tls": raft.TlsFiles(Path("a"), Path("b"), Path("c"))}, raft.CertificateError, "read"),
         ({"config": raft.NodeConfig(heartbeat_interval_s=9)}, ValueError, "heartbeat"),
@@ -422,6 +424,16 @@ def test_replica_rejects_invalid_arguments_before_writing_to_disk(
         raft.Replica(tmp_path / "data", Words(), **{"address": "127.0.0.1:1", **wrong})
 
     assert not (tmp_path / "data").exists()
+
+
+def test_node_that_has_run_may_introduce_a_secret_beyond_loopback(tmp_path: Path) -> None:
+    raft.Replica(tmp_path, Words(), f"127.0.0.1:{find_free_ports(1)[0]}").close()
+
+    with pytest.raises(ValueError, match=r'secret=\[new, ""\]'):
+        raft.Replica(tmp_path, Words(), "192.0.2.1:1")
+    # No machine has this address, so a node that passes the check fails to listen.
+    with pytest.raises(raft.AddressError):
+        raft.Replica(tmp_path, Words(), "192.0.2.1:1", secret=["new", ""])
 
 
 # ---- Faults ------------------------------------------------------------------------------------

@@ -3017,6 +3017,14 @@ MUTANTS: Final = (
         "tests/compatibility/redis_files/test_going_back.py::test_killed_node_leaves_a_mark_in_the_manifest",
     ),
     Mutant(
+        "replica-open-beyond-loopback",
+        "a new Replica admits anybody on a network address",
+        "raft/replica.py",
+        "may_be_optional=has_run",
+        "may_be_optional=True",
+        "tests/raft/test_replica.py::test_replica_rejects_invalid_arguments_before_writing_to_disk",
+    ),
+    Mutant(
         "old-aof-kept-at-a-stop",
         "a stop leaves Redis' old append-only files in force",
         "kvstore/in_place_of_redis/handover.py",

@@ -847,7 +847,14 @@ def test_port_in_use_is_reported_with_the_address(peers: Peers, heard: Recorder)
     with pytest.raises(PortTakenError, match=f"127.0.0.1:{port}: the port is in use"):
         peers.listener(heard, port=port)
     with pytest.raises(AddressNotAvailableError, match=r"192.0.2.1:0: this host does not have"):
-        PeerListener("192.0.2.1", 0, boot_id=B, lease_reads=False, on_fatal=heard.on_fatal)
+        auth = PeerAuth(lambda: [b"secret"], lambda: True)
+        PeerListener("192.0.2.1", 0, boot_id=B, lease_reads=False, on_fatal=print, auth=auth)
+
+
+@pytest.mark.parametrize("auth", [None, PeerAuth(lambda: [b"never required"])])
+def test_listener_beyond_loopback_needs_a_secret(auth: PeerAuth | None) -> None:
+    with pytest.raises(ValueError, match="require a secret or TLS"):
+        PeerListener("192.0.2.1", 0, boot_id=B, lease_reads=False, on_fatal=print, auth=auth)
 
 
 # ---- Closing -----------------------------------------------------------------------------------
