@@ -33,6 +33,7 @@ from kvstore.manager.backups import verify
 from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
 from kvstore.settings.config import ConfigError
 from kvstore.system.host_checks import foreign_files_hint, open_standard_streams
+from kvstore.system.process_arguments import hide_secrets
 from kvstore.text.manual_links import (
     action_flag_spelling,
     cluster_command,
@@ -51,6 +52,7 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
     # The node processes are meant to outlive this program, so silence the warning of ``-X dev``.
     warnings.filterwarnings("ignore", "subprocess [0-9]+ is still running", ResourceWarning)
     args = sys.argv[1:] if argv is None else argv
+    hide_secrets(args)
     options, server_args = _parse_args(args)
     with action_flag_spelling(has_action_flag(args)):
         try:

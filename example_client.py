@@ -45,6 +45,7 @@ from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.settings.config import ConfigError
 from kvstore.startup import explain_import_error
+from kvstore.system.process_arguments import hide_all
 from kvstore.text.manual_links import NamedCluster, cluster_command, commands_for
 from kvstore.text.progress_reports import ManagerError
 
@@ -306,7 +307,10 @@ def demo_failover(_: KVStoreClient) -> None:
     """The primary is killed between two writes: another node takes over, and no write is lost."""
     # Imported here, so that all the rest runs without psutil.
     from cluster_manager import ClusterManager
+    from kvstore.access.open_clusters import PASSWORD_VARIABLES
 
+    for name in PASSWORD_VARIABLES:
+        os.environ.pop(name, None)  # That password is for the user's cluster, and not for this one.
     with tempfile.TemporaryDirectory(prefix="kvstore-demo-") as directory:
         say("Three nodes are started on free ports, with their data in a temporary directory")
         cluster = ClusterManager(nodes=3, base_port=None, data_dir=Path(directory))
@@ -460,7 +464,9 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    options, command = _parse_args(sys.argv[1:] if arguments is None else arguments)
+    arguments = sys.argv[1:] if arguments is None else arguments
+    hide_all(arguments)
+    options, command = _parse_args(arguments)
     _configure_stream_encodings()
     with commands_for(_name_cluster(options)):
         return _connect_and_run(options, command)

@@ -63,6 +63,7 @@ from kvstore.bootstrap.unused_data_dirs import is_locked
 from kvstore.connections.listener import TCPServer
 from kvstore.connections.unix_socket import SocketTakenError, check_socket_file
 from kvstore.daemon import daemon, log_output, start_checks
+from kvstore.daemon.data_access import check_memory_dir_is_ours, make_data_private
 from kvstore.daemon.last_flags import write_last_flags
 from kvstore.daemon.role_log import RoleLog
 from kvstore.execution.executor import answer_admin_request
@@ -107,6 +108,7 @@ from kvstore.system.host_checks import (
 )
 from kvstore.system.journal import print_fatal_error
 from kvstore.system.memory_pools import compute_share_bytes, read_pools
+from kvstore.system.process_arguments import hide_secrets
 from kvstore.system.sd_notify import notify, show_status
 from kvstore.text import manual_links
 from kvstore.version import PROGRAM
@@ -179,6 +181,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     open_standard_streams()
     environ = os.environ if environ is None else environ
     argv = sys.argv[1:] if argv is None else argv
+    hide_secrets(argv)
     exec_other_program(argv)
     try:
         settings = parse_settings([each for each in argv if each != CHECK_FLAG], environ)
@@ -413,7 +416,9 @@ class Server:
 
     def _open_directory(self) -> ReplicationLog:
         if self._settings.in_memory:
+            check_memory_dir_is_ours(self._settings.data_dir.parent)
             _remove_stale_memory_dir(self._settings.data_dir)
+        make_data_private(self._settings)
         return self._open_log()
 
     def _open_log(self) -> ReplicationLog:

@@ -85,6 +85,7 @@ IN_CI: Final = {
         kvstore/access
         cluster/test_security.py
         kvstore/proxy/test_access.py
+        kvstore/system/test_other_users.py
     """,
     "G11: clients of a living node, of kvstore.redis and of kv-proxy notice no failover": """
         cluster/test_any_node.py

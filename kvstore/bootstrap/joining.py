@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from kvstore.access import open_clusters
 from kvstore.access.users import User
 from kvstore.bootstrap import unused_data_dirs
 from kvstore.bootstrap.admin_client import AdminClient, request_as_client
@@ -59,7 +60,7 @@ from kvstore.settings.config import LOCAL_PORTS, ConfigError, Settings
 from kvstore.settings.validation import check_file
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import bootstrap_payloads
-from kvstore.state.system_keys import USER
+from kvstore.state.system_keys import HAS_NODE_PASSWORD, USER
 from kvstore.system.host_checks import is_being_restored, recorded_ports
 from kvstore.text.manual_links import NamedCluster, cluster_command
 from raft.core.membership import Identity, Member, new_id
@@ -291,11 +292,12 @@ def enter_cluster(
                 _restore(disk, state, me, settings, progress)
             cluster_id = restored_cluster_id(new_id(), backup)
         case Found():
+            open_clusters.check_first_users(settings, users)
             if load:
                 header = load()
                 reset_log_after(disk, header.applied_index, header.applied_term)
             if load or not has_log:
-                first = _first_payloads(settings.databases, users)
+                first = _first_payloads(settings.databases, users) + _password_payloads(settings)
                 bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
             log.info("bootstrapped cluster=%s", cluster_id)
@@ -510,12 +512,21 @@ def _restore(
     except StateDbError as error:
         # The error names our copy of the backup in the data directory. Name the user's file.
         raise StateDbError(path, error.reason, _BAD_BACKUP_ADVICE) from error
+    # A backup that came through a pipe could not be checked before.
+    assert state.restored_store is not None
+    open_clusters.check_backup(settings, state.restored_store.system_value, os.environ)
     reset_log_after(disk, header.applied_index, header.applied_term)
     log.info("restored path=%s keys=%d", path, header.keys)
     first = bootstrap_payloads(
         _restored_revision_base_ns(header.revision), is_restored=True, databases=settings.databases
     )
-    bootstrap_cluster(disk, me._replace(voter=True), first)
+    bootstrap_cluster(disk, me._replace(voter=True), first + _password_payloads(settings))
+
+
+def _password_payloads(settings: Settings) -> list[bytes]:
+    """Return the entry that records the node's password, so that even the first backup tells."""
+    request = [b"SYSTEM", HAS_NODE_PASSWORD, b"0", b"yes"]
+    return [encode_payload(0, request)] if settings.has_password else []
 
 
 def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import socket
 import ssl
 import sys
@@ -22,6 +23,7 @@ from kvstore.protocol.line_client import LineClient
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
+from kvstore.settings.container import IMAGE_PASSWORD_VARIABLES
 from kvstore.settings.parsing import parse_settings
 from kvstore.text.manual_links import NamedCluster, cluster_command
 from kvstore.version import VERSION
@@ -38,6 +40,9 @@ def node_problem(argv: Sequence[str], environ: Mapping[str, str], stdin: Path | 
 
     Raises OSError or ConfigError.
     """
+    if re.search(r"--requirepass[= ]+\*", " ".join(argv), re.IGNORECASE):
+        # The node has overwritten that password, so it would seem to differ from a variable's.
+        environ = {**environ, **dict.fromkeys(IMAGE_PASSWORD_VARIABLES, "")}
     settings = parse_settings(argv, environ, stdin)
     # Use IPv4 even if the node listens on "::". It accepts IPv4 too, and a container may lack ::1.
     host = {**_LOOPBACK, "::": "127.0.0.1"}.get(settings.host, settings.host)

@@ -43,6 +43,7 @@ from kvstore.in_place_of_redis.readers import rdb_file_reader
 from kvstore.protocol.arguments import DATABASES, printable
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
+from kvstore.system.private_files import open_to_append
 
 LOAD_BATCH_LINES_MAX: Final = 500
 LOAD_BATCH_BYTES_MAX: Final = 1024 * 1024
@@ -75,7 +76,9 @@ class LoadPosition:
         """Write the checkpoint. Raises LoadError."""
         fresh = path.with_name(path.name + ".tmp")
         try:
-            fresh.write_text(json.dumps(asdict(self)))
+            fresh.unlink(missing_ok=True)
+            with open_to_append(fresh) as file:
+                file.write(json.dumps(asdict(self)).encode())
             fresh.replace(path)
         except OSError as error:
             raise LoadError(
@@ -486,7 +489,7 @@ def _append_rejects(left_out: Path, failures: Iterable[tuple[str, str]]) -> None
 
     If a load is interrupted and resumed, an item may be listed twice.
     """
-    with open(left_out, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+    with open_to_append(left_out) as file:
         for name, why in failures:
             row = json.dumps({"name": name, "why": why}, ensure_ascii=False)
             file.write(escaped_line(row).encode() + b"\n")

@@ -64,6 +64,7 @@ from kvstore.protocol.replies import (
     Reply,
 )
 from kvstore.settings.address import Address
+from kvstore.system.private_files import make_private, open_to_append
 from kvstore.text import manual_links
 from raft.util.text_file import strip_bom
 
@@ -315,6 +316,7 @@ def lines_from_terminal(
 
         def store_string(self, string: str) -> None:
             with suppress(OSError, UnicodeError):
+                open_to_append(Path(os.fsdecode(self.filename))).close()
                 super().store_string(string)
 
         def append_string(self, string: str) -> None:
@@ -322,6 +324,7 @@ def lines_from_terminal(
                 super().append_string(string)
 
     try:
+        make_private(HISTORY_FILE.expanduser().resolve())
         history = History(HISTORY_FILE.expanduser())
     except RuntimeError:  # no HOME, and no entry in the user database
         history = History(os.devnull)

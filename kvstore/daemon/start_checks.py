@@ -23,6 +23,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from kvstore.access import open_clusters
 from kvstore.access.access_control import is_loopback, open_users_warning, unknown_command_warning
 from kvstore.access.acl_file import AclFileError, read_first_users, read_user_lines
 from kvstore.access.users import User
@@ -149,7 +150,19 @@ def check_restore_and_users(settings: Settings, identity: Identity) -> list[User
     Raises ConfigError or JoinError.
     """
     check_restore(settings, identity)
+    _check_password_is_used(settings, identity)
     return _file_users(settings, identity)
+
+
+def _check_password_is_used(settings: Settings, identity: Identity) -> None:
+    """Raise ConfigError if a new node would be open despite a password. An old one only warns."""
+    if identity.cluster_id:
+        if name := open_clusters.find_unused_variable(settings, os.environ):
+            log.warning("%s gives this node no password. To require one, add --password-file", name)
+    elif settings.restore_from is not None:
+        open_clusters.check_backup_file(settings, settings.restore_from, os.environ)
+    else:
+        open_clusters.check_variables(settings, os.environ)
 
 
 def _file_users(settings: Settings, identity: Identity) -> list[User]:
@@ -212,6 +225,8 @@ def dry_run_data_dir(settings: Settings) -> None:
     _check_others_can_reach_node(settings, is_new=not has_cluster)
     if not has_cluster:
         check_first_start(settings)
+        if settings.may_found and settings.restore_from is None:
+            open_clusters.check_first_users(settings, users)
         _warn_of_short_join(settings)
     will_load = check_redis_files(settings, has_cluster=has_cluster, is_dry_run=True)
     settings = with_default_save_points(settings, will_load=will_load)

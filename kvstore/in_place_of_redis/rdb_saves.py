@@ -256,9 +256,7 @@ class RdbSaver:
             new = record.identify(draft, path.name)._replace(origin=Origin.SAVED)
             old = record.identify(path) if path.is_file() else None
             if old is not None:
-                # Keep the old dump's permissions, because a backup job may read it as another user.
-                with suppress(OSError):
-                    shutil.copymode(path, draft)
+                _copy_access(path, draft)
                 # The existing ``dump.rdb`` is identical to a dump that a client has downloaded from
                 # this node (``redis-cli --rdb``). An operator may have copied that download here
                 # for a restore, so keep the file under another name.
@@ -325,3 +323,14 @@ class RdbSaver:
                 self._path.name,
                 "Valkey 9" if self.dialect is Dialect.VALKEY_9 else "Redis 7.4 or later",
             )
+
+
+def _copy_access(old: Path, new: Path) -> None:
+    """Let the owner and the group of the old dump read the new one, but no other user.
+
+    Redis or a backup job may be that owner, or in that group.
+    """
+    status = old.stat()
+    with suppress(OSError):  # Some disks have no modes, and only root may change an owner.
+        new.chmod(status.st_mode & 0o770)
+        os.chown(new, status.st_uid if os.geteuid() == 0 else -1, status.st_gid)

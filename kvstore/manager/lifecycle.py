@@ -160,8 +160,14 @@ class NodeLifecycle:
             node, bootstraps=bootstraps, restore_from=restore_from
         )
         self.local.record_flags()
-        command = [*self.server_command, *arguments]
-        return self.processes.start(node, command, self.local.environment(node))
+        command, environ = [*self.server_command], self.local.environment(node)
+        for argument in arguments:
+            name, _, value = argument.partition("=")
+            if name == "--backup-command":  # It may hold a secret, which ``ps`` would show.
+                environ["KV_BACKUP_COMMAND"] = value
+            else:
+                command.append(argument)
+        return self.processes.start(node, command, environ)
 
     # ---- Waiting for nodes ----
 

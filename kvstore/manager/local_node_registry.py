@@ -20,6 +20,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
+from kvstore.access import open_clusters
+from kvstore.access.acl_file import read_first_users
 from kvstore.aliases import LOCAL_NODE_MEMBERS
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.daemon.last_flags import (
@@ -55,10 +57,11 @@ from kvstore.settings.parsing import (
 )
 from kvstore.settings.validation import check_files, check_socket_path
 from kvstore.system.host_checks import RECORD_NAME
+from kvstore.system.private_files import make_private
 from kvstore.text.manual_links import SERVER, NamedCluster, cluster_command
 from kvstore.text.progress_reports import ClusterBusyError, ManagerError, pluralize
 from raft.core.membership import VOTERS_MAX
-from raft.storage.disk import sync, sync_directory
+from raft.storage.disk import sync, sync_directory, write_atomically
 from raft.storage.wal_format import IDENTITY_NAME
 from raft.util.aliases import alias_members
 
@@ -290,6 +293,10 @@ class ClusterRecord:
             )
         except (FileNotFoundError, NotADirectoryError):
             return None
+        except PermissionError as error:
+            raise ManagerError(
+                f"{path} cannot be read ({error}). Run this command as the user who owns it"
+            ) from error
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ManagerError(
                 f"{path} cannot be read ({error}). It says which cluster belongs here. Restore it, or "
@@ -301,7 +308,8 @@ class ClusterRecord:
         record = {"format": RECORD_FORMAT, "cluster_id": self.cluster_id}
         record |= {"base_port": self.base_port, "server_args": self.server_args, "nodes": nodes}
         record |= {"aside": self.aside} if self.aside else {}
-        write_durably(path, record)
+        # Only the owner may read the file, because --backup-command may hold a secret.
+        write_atomically(path, f"{json.dumps(record)}\n".encode())
 
 
 def write_durably(path: Path, fields: Mapping[str, object]) -> None:
@@ -323,7 +331,8 @@ def node_environment() -> dict[str, str]:
     """The environment variables for node processes."""
     # Leave out the variables with which clients log in, such as KV_PASSWORD_FILE. A server would
     # mistake some of them for its own settings.
-    return {name: text for name, text in os.environ.items() if name not in LOGIN_VARIABLES}
+    left_out = {*LOGIN_VARIABLES, *open_clusters.PASSWORD_VARIABLES}
+    return {name: text for name, text in os.environ.items() if name not in left_out}
 
 
 def name_cluster_in(
@@ -465,12 +474,19 @@ class LocalNodes:
         with file:
             try:
                 self.load()
+                self._make_files_private()
                 yield
             finally:
                 if is_new and list(self.data_dir.iterdir()) == [lock]:
                     # The directory was created only for the lock, so remove it again.
                     lock.unlink()
                     self.data_dir.rmdir()
+
+    def _make_files_private(self) -> None:
+        """Close the records and logs that an older version has left readable for all users."""
+        old_records = self.data_dir.glob(f"before-restore-*/{RECORD_NAME}")
+        for path in (self.record_path, *old_records, *(node.log for node in self.nodes)):
+            make_private(path)
 
     def node(self, node_id: str) -> LocalNode:
         """Return the node with this name. Raises ManagerError if there is none."""
@@ -589,24 +605,24 @@ class LocalNodes:
         return [f"{', '.join(names)}: {text}" for text, names in names_by_text.items()]
 
     def describe_unused_password(self) -> list[str]:
-        """Return a warning if KV_PASSWORD_FILE is set, but a node has no password.
-
-        The user may believe that the variable protects the nodes, but it is only for logging in.
-        """
-        path = os.environ.get("KV_PASSWORD_FILE")
-        if not path or os.environ.get("KV_USER"):
+        """Return a warning if a variable has a password, but a node of this old cluster has none."""
+        if os.environ.get("KV_USER"):
             return []
         for node in self.nodes:
             with suppress(ConfigError):  # Invalid settings are reported when that node starts.
-                flags = [*node.flags, *self._shared_args, *node.own_flags]
-                settings = parse_settings(flags, node_environment())
-                if not (settings.has_password or settings.acl_file):
+                if name := open_clusters.find_unused_variable(self._settings_of(node), os.environ):
+                    path = os.environ.get("KV_PASSWORD_FILE") or "FILE"
                     flag = format_flags([f"--password-file={path}"])
                     return [
-                        "KV_PASSWORD_FILE is only for logging in, and gives the nodes no password. "
+                        f"{name} is only for logging in, and gives the nodes no password. "
                         f"To require one: {self.command('restart')} -- {flag}"
                     ]
         return []
+
+    def _settings_of(self, node: LocalNode) -> Settings:
+        """Return the settings of the node's next start. Raises ConfigError."""
+        flags = [*node.flags, *self._shared_args, *node.own_flags]
+        return parse_settings(flags, node_environment())
 
     def describe_unapplied_settings(self, running: Sequence[LocalNode]) -> list[str]:
         """Return warnings about new settings that these nodes ignore, as they already run."""
@@ -664,8 +680,15 @@ class LocalNodes:
             )
 
     def check_first_users(self) -> None:
-        """Raises ConfigError if ``--acl-file`` is wrong, or would lock the manager out."""
+        """Raises ConfigError if a new cluster would ignore a password, or lock the manager out."""
         check_login_to_new_cluster(parse_settings(self._server_args, {}))
+        settings = self._settings_of(self.nodes[0])
+        open_clusters.check_variables(settings, os.environ)
+        open_clusters.check_first_users(settings, (e.user for e in read_first_users(settings)))
+
+    def check_backup_stays_closed(self, backup: Path) -> None:
+        """Raises ConfigError if the restored cluster would lack a password that was given."""
+        open_clusters.check_backup_file(self._settings_of(self.nodes[0]), backup, os.environ)
 
     # ---- Adding nodes ----
 

@@ -38,6 +38,7 @@ from kvstore.persistence.load_progress import read_load_progress
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
 from kvstore.system.host_checks import describe_process
+from kvstore.system.private_files import open_to_append
 from kvstore.text.progress_reports import ManagerError, Report
 
 Spawn = Callable[..., psutil.Popen]
@@ -91,7 +92,7 @@ class NodeProcesses:
     def start(self, node: LocalNode, command: Sequence[str], environ: dict[str, str]) -> int:
         """Start the node's process; returns its pid."""
         node.log.parent.mkdir(parents=True, exist_ok=True)
-        with node.log.open("ab") as log:
+        with open_to_append(node.log) as log:
             self._log_offsets[node.node_id] = log.seek(0, os.SEEK_END)
             child = self._spawn(
                 command,

@@ -35,6 +35,7 @@ def restore_backup(
         resolve_interrupted_restore(local, processes, report, is_repeated=True)
         _check_may_restore(local, processes, force)
         local.check_settings_known(local.nodes)
+        local.check_backup_stays_closed(path)
         try:
             local.move_all_aside()
             if local.has_old_data():

@@ -119,6 +119,16 @@ def read_origin(path: Path) -> int:
         return int(row[0]) if row else 0
 
 
+def read_system_value(path: Path, name: bytes) -> bytes | None:
+    """Return the value of a system key in a backup, or None if it is not set. Raises StateDbError."""
+    if read_header(path).cluster_level.level < USERS_LEVEL:
+        return None
+    with open_read_only(path) as connection:
+        query = "SELECT value FROM key WHERE database = ? AND key = ?"
+        row = connection.execute(query, (SYSTEM_TABLE, name)).fetchone()
+        return row[0] if row and isinstance(row[0], bytes) else None
+
+
 def read_backup_header(path: Path) -> StateHeader | None:
     """Return the header of a backup, or None if the file does not begin like a backup.
 

@@ -34,6 +34,7 @@ from kvstore.settings.address import Address
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE, read_endpoints, tls_paths
 from kvstore.system.journal import JournalFormatter, is_stderr_the_journal, print_fatal_error
 from kvstore.system.log_limit import INTERVAL_S, LogLimit
+from kvstore.system.process_arguments import hide_secrets
 from kvstore.system.sd_notify import notify
 
 log = logging.getLogger(__name__)
@@ -176,6 +177,7 @@ def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFile
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the proxy until a signal, and return the exit status."""
+    hide_secrets(sys.argv[1:] if argv is None else argv)
     parser = _parser()
     args = parser.parse_args(argv)
     if args.version:

@@ -35,7 +35,7 @@ REDIS_SERVERS: Final = (
 )
 EXIT_NOT_FOUND: Final = 127  # a shell's exit status for "command not found"
 
-_PASSWORDS: Final = (
+IMAGE_PASSWORD_VARIABLES: Final = (
     *(f"{product}_PASSWORD{suffix}" for product in PRODUCTS for suffix in ("", "_FILE")),
     *("REDIS_PASS", "DFLY_requirepass", "DFLY_PASSWORD"),
 )
@@ -113,7 +113,7 @@ def apply_variables(settings: Settings, environ: Mapping[str, str]) -> Settings:
         if environ.get(name, "").lower() not in ("", "no", "false"):
             raise ConfigError(f"this image can't honor {name}: unset it, and {_USE_JOIN}")
     password, source = settings.redis.password, "requirepass"
-    for name in filter(environ.get, _PASSWORDS):
+    for name in filter(environ.get, IMAGE_PASSWORD_VARIABLES):
         given = _read(name, Path(environ[name]))[0] if name.endswith("_FILE") else environ[name]
         if settings.password_file is not None:
             if given not in _read("--password-file", settings.password_file):

@@ -39,6 +39,9 @@ ACL_REVISION: Final = b"acl revision"
 # Set once members must prove to each other that they know the cluster's shared secret
 # (``raft/transport/peer_auth.py``).
 PEER_AUTH_REQUIRED: Final = b"proofs needed"
+# Set while the primary has a password from its own settings, which is not replicated. A restore
+# reads this key in the backup (``kvstore/access/open_clusters.py``).
+HAS_NODE_PASSWORD: Final = b"has node password"
 # All function libraries (``kvstore/state/function_libraries.py``).
 LIBRARIES: Final = b"libraries"
 # The prefix of a loaded script, followed by its SHA-1 (``kvstore/scripts/script_cache.py``).

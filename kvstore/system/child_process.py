@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 import select
+import shlex
 import signal
 import subprocess
 import sys
@@ -23,6 +24,8 @@ from typing import Final, NamedTuple
 
 TAIL_BYTES: Final = 2000
 GRACE_S: Final = 2.0  # the time from SIGTERM to SIGKILL, to abort an upload cleanly
+# The supervisor gets the command in this variable, because ``ps`` would show its arguments.
+_COMMAND_VARIABLE: Final = "_KV_SUPERVISED"
 _POLL_S: Final = 0.05
 _PIPE_BYTES_MAX: Final = 1 << 20  # Linux's largest pipe, so that one read empties it
 
@@ -39,7 +42,8 @@ def run_supervised(argv: Sequence[str], timeout_s: float) -> Outcome:
     """Run a program, without a shell, and wait until it has ended."""
     try:
         with subprocess.Popen(
-            [sys.executable, "-I", __file__, str(timeout_s), *argv],
+            [sys.executable, "-I", __file__, str(timeout_s)],
+            env={**os.environ, _COMMAND_VARIABLE: shlex.join(argv)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,
@@ -95,13 +99,13 @@ def _failure_text(status: int | None, timeout_s: float) -> str:
 
 
 def main() -> None:
-    """Run the program ``argv[2:]`` with the timeout ``argv[1]``, and print how it went.
+    """Run the program in _COMMAND_VARIABLE with the timeout ``argv[1]``, and print how it went.
 
     The first line says why the program failed, and is empty on success. The end of the program's
     own output follows.
     """
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    outcome = _supervise(sys.argv[2:], float(sys.argv[1]))
+    outcome = _supervise(shlex.split(os.environ.pop(_COMMAND_VARIABLE)), float(sys.argv[1]))
     with suppress(BrokenPipeError):  # the node is gone
         os.write(sys.stdout.fileno(), "\n".join(outcome).encode())
 

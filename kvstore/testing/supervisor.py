@@ -47,7 +47,8 @@ class SupervisorProcess:
         self._owner_pid = os.getpid()
         # Remove the KV_ variables. They are meant for the application's real cluster, and would
         # configure the test nodes.
-        env = {name: text for name, text in os.environ.items() if not name.startswith("KV_")}
+        left_out = ("KV_", "REDIS_PASS", "VALKEY_PASS", "KEYDB_PASS", "DFLY_")
+        env = {name: text for name, text in os.environ.items() if not name.startswith(left_out)}
         self._process = subprocess.Popen(
             [sys.executable, "-m", "kvstore.testing.supervisor", str(self._owner_pid)],
             stdin=subprocess.PIPE,

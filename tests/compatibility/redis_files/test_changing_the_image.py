@@ -347,8 +347,8 @@ def test_node_keeps_a_copy_of_the_original_dump_when_saving_at_shutdown(
     tmp_path: Path,
 ) -> None:
     write(tmp_path, DUMP)
-    (tmp_path / "dump.rdb").chmod(0o660)  # The mode under Debian's systemd unit for Redis.
-    with started(tmp_path, "user ann on >secret ~* +@all") as node:
+    (tmp_path / "dump.rdb").chmod(0o664)  # The group keeps its access, and others lose theirs.
+    with started(tmp_path, "user default off\nuser ann on >secret ~* +@all") as node:
         client = client_of(node, username="ann", password="secret")
         assert client.incr("d") == 2
         stop(node)

@@ -682,6 +682,7 @@ def test_prompt_history_keeps_commands_but_no_passwords(
     history = (tmp_path / "history").read_text()
     assert "+GET k" in history
     assert "hush" not in history
+    assert (tmp_path / "history").stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.slow
