@@ -105,6 +105,13 @@ volumes: {redis-data: {}}
     counter.may_see_errors = True  # One node has no failover.
     docker.run(f"{compose} kill redis && {compose} start redis")
     counter.finish()
+    count = docker.run("redis-cli GET counter")
+
+    back = (service.replace("kv-store", "redis:8") + rest).encode()
+    docker.run(f"cat > ~/shop.yaml; {compose} up -d redis", back)
+
+    wait_until(lambda: "kvstore" not in docker.run("redis-cli INFO server || echo kvstore"), "Redis serves")
+    assert docker.run("redis-cli MGET city counter").split() == ["Berlin", count]
     docker.run(f"{compose} down")
 
 
