@@ -159,7 +159,7 @@ class ConsumerReserve:
         """
         memory, disk_bytes = self._memory, self._disk_end_bytes()
         producer_bytes = consumer_bytes = memory.command_bytes_max(self._machine.level)
-        if producer_bytes and memory.excess_bytes > 0:
+        if producer_bytes and memory.may_be_reached and memory.excess_bytes > 0:
             consumer_bytes += self._memory_end_bytes()
         return Ceilings(
             producer_bytes,

@@ -46,6 +46,9 @@ RETRY_WAIT_MS: Final = 10_000
 # others are assumed to be similar.
 _MEASURED_KEYS_MAX: Final = 1000
 _MEASURE_INTERVAL_S: Final = 1.0
+# Clients can't send this much between two runs of the cron. So while the default limit is further
+# away, no request checks it. Commands that create much data are checked when they are applied.
+_FAR_BYTES: Final = 256 * 1024 * 1024
 
 
 class MemoryLimit:
@@ -64,7 +67,9 @@ class MemoryLimit:
         self.bytes_max = 0
         self.host_bytes = 0  # the memory that the system gives each node; 0 if that is unknown
         self._data_bytes_max = self._command_margin_bytes = 0  # both follow from ``bytes_max``
-        self.is_set = False  # lets requests skip all memory checks when there is no limit
+        self.is_set = self._is_default = False
+        # False lets requests skip measuring the data, because there is no limit or it is far away.
+        self.may_be_reached = False
         self._has_caught_up = has_caught_up
         # The value of the node's counter ``forwarded_bytes`` at the last ``due_evictions``. The
         # difference tells how many bytes of writes the secondaries have forwarded since.
@@ -95,7 +100,8 @@ class MemoryLimit:
             self._machine.store.keys.blocks.memory_guard.wanted_bytes = 0
         self._data_bytes_max = data_bytes_max(bytes_max)
         self._command_margin_bytes = memory_budget.command_margin_bytes(bytes_max)
-        self.is_set = bytes_max > 0
+        self.is_set = self.may_be_reached = bytes_max > 0
+        self._is_default = is_default
         self._process_bytes = 0 if is_default else bytes_max - self._data_bytes_max
         if policy != self._given_policy:
             self._given_policy = policy
@@ -264,8 +270,11 @@ class MemoryLimit:
     def cron(self) -> None:
         """Measure the data that can't be evicted, for ``unevictable_bytes``.
 
-        To save work, this is skipped while less than half of the memory for data is in use.
+        To save work, this is skipped while less than half of the memory for data is in use. The
+        method also updates ``may_be_reached``.
         """
+        is_far = self._is_default and self._counted_bytes + _FAR_BYTES < self._data_bytes_max
+        self.may_be_reached = self.is_set and not is_far
         if (now_s := self._node.clock.now_s()) < self._measured_s + _MEASURE_INTERVAL_S:
             return
         is_filling = 0 < self._data_bytes_max // 2 < self._counted_bytes
@@ -311,7 +320,7 @@ class MemoryLimit:
         ``others_bytes`` is the size of further writes that need room too. The caller must call
         ``pending.mark_proposed`` once it has proposed the result, or has failed to.
         """
-        if not (self.overflow_bytes and self._node.is_leader):
+        if not (self.may_be_reached and self.overflow_bytes and self._node.is_leader):
             return writes
         added_bytes = others_bytes + sum(len(arg) for _, argv in writes for arg in argv)
         if not self._machine.try_lock(EVICT_WAIT_S):

@@ -89,7 +89,11 @@ class RequestBudget:
         Long arguments have their own budget. A connection (``owner``) that has memory reserved
         there uses it for short arguments too.
         """
-        return self._long if value_bytes > LONG_VALUE_BYTES or owner in self._long else self._short
+        return (
+            self._long
+            if value_bytes > LONG_VALUE_BYTES or owner in self._long.holders
+            else self._short
+        )
 
     def build_reply(self, owner: Hashable, build: Callable[[], ChunkedBytes]) -> ChunkedBytes:
         """Reserve memory for a long reply, waiting if others use it all, and then call ``build``.
@@ -115,7 +119,7 @@ class RequestBudget:
         client could block the others indefinitely.
         """
         for lane in self._lanes:
-            if owner in lane:
+            if owner in lane.holders:
                 (lane.await_client if keeps else lane.release)(owner)
 
     def release(self, owner: Hashable) -> None:
@@ -135,18 +139,15 @@ class Lane:
         self._lock = threading.Lock()
         self._bytes_max = 0
         self._reserved_bytes = 0
-        self._holders: dict[Hashable, _Reservation] = {}  # oldest first
+        self.holders: dict[Hashable, _Reservation] = {}  # oldest first
         # The connections that wait for memory and have none reserved yet, in order of arrival.
         self._newcomers: dict[Hashable, _Reservation] = {}
-
-    def __contains__(self, owner: Hashable) -> bool:
-        return owner in self._holders
 
     @property
     def waiting_count(self) -> int:
         """The number of connections that wait in ``reserve``."""
         with self._lock:
-            return len(self._newcomers) + sum(h.wanted_bytes > 0 for h in self._holders.values())
+            return len(self._newcomers) + sum(h.wanted_bytes > 0 for h in self.holders.values())
 
     def set_limit(self, bytes_max: int) -> None:
         """Set the limit; 0: none."""
@@ -159,11 +160,11 @@ class Lane:
         if not self._bytes_max:
             return True
         with self._lock:
-            held = self._holders.get(owner)
+            held = self.holders.get(owner)
             if held is None:
                 if self._newcomers or not self._fits_locked(None, size_bytes):
                     return False
-                held = self._holders[owner] = _Reservation(self._clock.now_s())
+                held = self.holders[owner] = _Reservation(self._clock.now_s())
             elif not self._fits_locked(held, size_bytes):
                 return False
             self._add_locked(held, size_bytes)
@@ -175,7 +176,7 @@ class Lane:
             return
         granted = threading.Event()
         with self._lock:
-            held = self._holders.get(owner)
+            held = self.holders.get(owner)
             if held is None:
                 held = self._newcomers[owner] = _Reservation(self._clock.now_s())
             # Time spent waiting must not bring the expiry closer, so shift ``began_s`` by the
@@ -189,7 +190,7 @@ class Lane:
     def adjust(self, owner: Hashable, added_bytes: int) -> None:
         """Change the memory reserved for ``owner`` by ``added_bytes`` (+ or -). Never waits."""
         with self._lock:
-            if (held := self._holders.get(owner)) is not None:
+            if (held := self.holders.get(owner)) is not None:
                 self._add_locked(held, added_bytes)
                 self._grant_locked()
 
@@ -200,13 +201,13 @@ class Lane:
         lasts longer. If the connection reserves more memory later, the normal expiry applies again.
         """
         with self._lock:
-            if (held := self._holders.get(owner)) is not None:
+            if (held := self.holders.get(owner)) is not None:
                 self._lease_locked(held, min(held.expires_s, self._clock.now_s() + LEASE_S))
 
     def release(self, owner: Hashable) -> None:
         """End ``owner``'s reservation, if it has one."""
         with self._lock:
-            if (held := self._holders.pop(owner, None)) is not None:
+            if (held := self.holders.pop(owner, None)) is not None:
                 self._reserved_bytes -= held.size_bytes
                 self._grant_locked()
 
@@ -214,10 +215,10 @@ class Lane:
         """Take back the reserved memory of connections that have held it for too long."""
         with self._lock:
             now_s = self._clock.now_s()
-            for owner in [each for each, held in self._holders.items() if held.expires_s <= now_s]:
-                self._reserved_bytes -= self._holders.pop(owner).size_bytes
+            for owner in [each for each, held in self.holders.items() if held.expires_s <= now_s]:
+                self._reserved_bytes -= self.holders.pop(owner).size_bytes
             self._grant_locked()
-            ends_s = (held.expires_s for held in self._holders.values())
+            ends_s = (held.expires_s for held in self.holders.values())
             self._expiry.reschedule(min(ends_s, default=math.inf))
 
     # ---- Caller holds the lock ----
@@ -228,7 +229,7 @@ class Lane:
             self._expiry.reschedule(until_s)
 
     def _fits_locked(self, held: _Reservation | None, size_bytes: int) -> bool:
-        is_oldest = next(iter(self._holders.values()), None) is held
+        is_oldest = next(iter(self.holders.values()), None) is held
         return is_oldest or not 0 < self._bytes_max < self._reserved_bytes + size_bytes
 
     def _add_locked(self, held: _Reservation, size_bytes: int) -> None:
@@ -239,7 +240,7 @@ class Lane:
 
     def _grant_locked(self) -> None:
         """Wake the waiting connections whose bytes fit now, oldest first."""
-        for held in self._holders.values():
+        for held in self.holders.values():
             if held.wanted_bytes:
                 if not self._fits_locked(held, held.wanted_bytes):
                     return
@@ -248,7 +249,7 @@ class Lane:
             owner, held = next(iter(self._newcomers.items()))
             if not self._fits_locked(None, held.wanted_bytes):
                 return
-            self._holders[owner] = self._newcomers.pop(owner)
+            self.holders[owner] = self._newcomers.pop(owner)
             self._wake_locked(held)
 
     def _wake_locked(self, held: _Reservation) -> None:

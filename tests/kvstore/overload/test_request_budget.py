@@ -159,7 +159,7 @@ def test_large_request_that_waits_for_memory_does_not_block_small_requests(
         lane.release("another client")
 
         assert written.result(WAIT_TIMEOUT_S)
-        eventually(lambda: not lane._holders, "the writer has released its bytes")
+        eventually(lambda: not lane.holders, "the writer has released its bytes")
 
 
 @pytest.mark.slow
@@ -179,4 +179,4 @@ def test_large_lrange_waits_while_the_reply_memory_budget_is_full(
         lane.release("another client")
 
         assert len(elements.result(WAIT_TIMEOUT_S)) == 2 * READ_MAX
-        eventually(lambda: not lane._holders, "the reader has released its bytes")
+        eventually(lambda: not lane.holders, "the reader has released its bytes")

@@ -110,7 +110,9 @@ volumes: {redis-data: {}}
     back = (service.replace("kv-store", "redis:8") + rest).encode()
     docker.run(f"cat > ~/shop.yaml; {compose} up -d redis", back)
 
-    wait_until(lambda: "kvstore" not in docker.run("redis-cli INFO server || echo kvstore"), "Redis serves")
+    wait_until(
+        lambda: "kvstore" not in docker.run("redis-cli INFO server || echo kvstore"), "Redis serves"
+    )
     assert docker.run("redis-cli MGET city counter").split() == ["Berlin", count]
     docker.run(f"{compose} down")
 
@@ -175,24 +177,22 @@ def test_container_loads_the_volume_of_a_killed_redis(docker, appendonly):
     assert docker.run(f"{CLI} LRANGE list 0 -1").split() == expected
 
 
-FILL = """
-import redis
-
-client, stored = redis.Redis(password="secret", socket_timeout=None), 0
-for size in 60_000_000, 20_000_000, 5_000_000, 500_000:
-    try:
-        while True:
-            stored += client.set(stored, b"x" * size)
-    except redis.OutOfMemoryError:
-        print(size, "OOM")
-"""
+# For each size, this writes values until one is refused, and prints the error's code.
+FILL = """export REDISCLI_AUTH=secret
+count=0
+for size in 60M 20M 8M 3M; do
+    while reply=$(head -c $size /dev/zero | redis-cli -x SET $count); [ "$reply" = OK ]; do
+        count=$((count + 1))
+    done
+    echo $size ${reply%% *}
+done"""
 
 
 def test_container_without_a_setting_refuses_writes_instead_of_being_killed(docker):
-    docker.start("--memory 300m --memory-swap 300m -e REDIS_PASSWORD=secret kv-store")
-    client = "docker run --rm -i --network container:kv --entrypoint python kv-store -"
+    limit = "--memory 300m --memory-swap 300m"
+    docker.start(f"{limit} -p 127.0.0.1:6379:6379 -e REDIS_PASSWORD=secret kv-store")
 
-    output = docker.run(client, FILL.encode())
+    output = docker.run(FILL)
 
     assert output.split()[1::2] == ["OOM"] * 4
     assert (

@@ -92,8 +92,8 @@ def _needs(reader, now_s: float) -> Iterator[tuple]:
 def _deadlines(service) -> Iterator[tuple]:
     """Yield the same as ``_needs``, for the components that run only from a timer."""
     for lane in service.request_budget._lanes:
-        if lane._holders:
-            yield lane, min(each.expires_s for each in lane._holders.values()), lane._expiry
+        if lane.holders:
+            yield lane, min(each.expires_s for each in lane.holders.values()), lane._expiry
     if (barrier := service.forwarded_scripts._published)._held:
         yield barrier, min(each.until_s for each in barrier._held), barrier._expiry
     activity = service.statistics.recent
