@@ -173,7 +173,7 @@ class Code(StrEnum):
         "Send `ACL SETUSER default resetpass`. The passwords in the password file stay valid.",
         links.OLD_PASSWORD_SECTION)
     ACL_FILE = ("ACL_FILE", _WARNING, "a change in the ACL file of {nodes} is not applied",
-        "Apply the file with `kv-cluster import FILE`.",
+        "Apply the file with `kv-cluster import FILE`. If no line is left, send `ACL DELUSER NAME`.",
         links.ACL_FILE_SECTION)
     CLOCK_SKEW = ("CLOCK_SKEW", _WARNING, "the clock of {nodes} is wrong",
         "Set the clock of that machine, and keep it right with NTP.")

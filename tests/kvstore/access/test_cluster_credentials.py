@@ -152,8 +152,7 @@ def test_health_check_warns_while_the_acl_file_differs_from_the_stored_users(
         assert ask(cluster, "node2", "edited a", "GET k") is None
 
         cluster.manager.import_from_redis(str(path), silent)
-        await_problems(cluster, "", "ACL_FILE", "says: removed (")
-        assert ask(cluster, "node1", "", "ACL DELUSER removed") == 1
+        assert ask(cluster, "node2", "", "ACL USERS") == b"admin changed default edited own".split()
         await_problems(cluster, "", "ACL_FILE", None)
 
         path.write_text("user edited on hunter2\n")
