@@ -110,7 +110,7 @@ def test_request_keeps_its_buffer_space_while_it_waits_for_more(limited: Limited
     waiting.result(WAIT_TIMEOUT_S)
     limited.pass_time(LEASE_S / 2)
 
-    assert "b" in limited.lane
+    assert "b" in limited.lane.holders
 
 
 def test_large_value_in_flight_does_not_block_small_requests(limited: Limited) -> None:
