@@ -371,7 +371,7 @@ class Server:
         else:
             identity = self._enter_cluster(identity)
         machine = self._load_state()
-        replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
+        replicated = WitnessMachine(settings.data_dir, erases=True) if settings.witness else machine
         if reconcile_log(self._disk, replicated.position):
             self._reopen_log()
         self._node = RaftNode(

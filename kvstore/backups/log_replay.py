@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from kvstore.persistence.compaction import Erase
 from kvstore.persistence.state_db import StateDb
 from kvstore.persistence.state_schema import StateHeader
 from kvstore.state.entry_payload import with_timestamp
@@ -63,7 +64,10 @@ def transform_backup(backup: Path | None, to: Path, change: StateChange) -> None
         )
         state.save(header, flush.slices(nullcontext()), flush.chunks)
         store.end_flush(saved=True)
-        with closing(state.open_snapshot()) as reader, create_owner_only_file(to) as file:
+        with (
+            closing(state.open_snapshot(erase=Erase.ROWS_AND_BACKLOG)) as reader,
+            create_owner_only_file(to) as file,
+        ):
             file.writelines(reader.chunks())
             file.flush()
             sync(file.fileno())

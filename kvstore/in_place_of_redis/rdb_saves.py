@@ -84,6 +84,7 @@ class RdbSaver:
         self.last_save_s = int(time.time())
         self.took_s = -1  # the duration of the last save
         self.count = 0
+        self._erasures_count = 0  # the machine's count when the last successful save began
         self._has_field_expiry = False  # whether any hash field had an expiry at the last save
         self.last_error = ""  # why the last save failed; "" if it succeeded
         # The (seconds, changes) pairs of CONFIG SET save.
@@ -128,6 +129,10 @@ class RdbSaver:
         age_s, changes = time.time() - self.last_save_s, self.unsaved_changes
         is_due = any(age_s > seconds and changes >= count for seconds, count in self.points)
         is_due |= self.handover.has_redis_6_dump and not self.count
+        if self._machine.erasures_count > self._erasures_count:
+            # A dump that the node renews by itself must not keep deleted values either. Any other
+            # dump is somebody's backup.
+            is_due |= bool(self.points or self.handover.is_due) and self._path.exists()
         if is_due and self._machine.clock.now_s() >= self._tried_s + RETRY_S:
             # A save may be running already, or the OS may refuse a thread. The next call retries.
             with suppress(BadRequestError):
@@ -211,7 +216,9 @@ class RdbSaver:
     def _run_save(self) -> None:
         assert self._began_s is not None
         try:
+            erasures_count = self._machine.erasures_count
             self._revision = self._write_file()
+            self._erasures_count = erasures_count
             # Backup scripts wait for LASTSAVE to change, so it must grow even if two saves end
             # within the same second.
             self.last_save_s = max(int(time.time()), self.last_save_s + 1)

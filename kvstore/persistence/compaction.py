@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection
+from enum import Enum, auto
 from pathlib import Path
 
 from kvstore.persistence.state_schema import (
@@ -13,10 +14,20 @@ from kvstore.persistence.state_schema import (
     RANGE_TOMBSTONES,
     SELECT_CLEARED,
     TOMBSTONE,
+    change_count,
     cleared_databases,
     format_version,
     has_change_table,
+    write_stream_without_tail,
 )
+
+
+class Erase(Enum):
+    """How thoroughly a copy of the state file leaves out deleted values."""
+
+    NOTHING = auto()  # The fastest copy, which may keep fragments of outdated rows.
+    ROWS = auto()
+    ROWS_AND_BACKLOG = auto()  # The backlog for Redis replicas is left out too.
 
 
 def _merge_changes(
@@ -83,6 +94,7 @@ def write_compacted_copy(
     cache_bytes: int,
     left_out: Collection[int] = (),
     bytes_max: int = 0,
+    erase: Erase = Erase.ROWS_AND_BACKLOG,
 ) -> None:
     """Copy the state to a new sqlite file at ``path``, with only the latest row of each key.
 
@@ -96,8 +108,8 @@ def write_compacted_copy(
         # either: one large sync would hold up the Raft log's syncs.
         connection.execute("PRAGMA copy.journal_mode = OFF")
         connection.execute("PRAGMA copy.synchronous = OFF")
-        # Deleted keys are first copied, and then removed from the copy. Have sqlite overwrite them,
-        # or a backup would still contain their values in its free pages.
+        # ``_copy_key_rows`` first copies deleted keys, and then removes them. Have sqlite overwrite
+        # them, so that most deleted values are gone long before the next erasure.
         connection.execute("PRAGMA copy.secure_delete = ON")
         connection.execute(f"PRAGMA copy.cache_size = -{cache_bytes >> 10}")
         connection.execute(f"PRAGMA copy.max_page_count = {-(-bytes_max // PAGE_BYTES)}")
@@ -107,9 +119,15 @@ def write_compacted_copy(
         tables = connection.execute("SELECT name, sql FROM main.sqlite_master WHERE type = 'table'")
         for name, sql in [(name.decode(), sql.decode()) for name, sql in tables]:
             connection.execute(sql.replace("TABLE ", "TABLE copy.", 1))
-            if name not in ("key", "change"):
+            if name == "stream" and erase is Erase.ROWS_AND_BACKLOG:
+                write_stream_without_tail(connection, "copy")
+            elif name not in ("key", "change"):
                 connection.execute(f"INSERT INTO copy.{name} SELECT * FROM main.{name}")
-        _copy_key_rows(connection, left_out)
+        if erase is not Erase.NOTHING and change_count(connection):
+            assert not left_out
+            _copy_only_latest_rows(connection)
+        else:
+            _copy_key_rows(connection, left_out)
         connection.execute("COMMIT")
     finally:
         if connection.in_transaction:
@@ -132,3 +150,22 @@ def _copy_key_rows(connection: sqlite3.Connection, left_out: Collection[int]) ->
     connection.execute("INSERT INTO copy.key SELECT * FROM main.key")
     if has_change_table(connection):
         _merge_changes(connection, "copy", "TRUE")
+
+
+def _copy_only_latest_rows(connection: sqlite3.Connection) -> None:
+    """Fill ``copy.key`` like ``_copy_key_rows``, but never write an outdated row. That is slower.
+
+    If such a row is replaced or deleted in the copy, sqlite can leave parts of it in the unused
+    space of a page, even with ``secure_delete``.
+    """
+    hidden = ", ".join(map(str, [RANGE_TOMBSTONES, *cleared_databases(connection)]))
+    outdated = "SELECT old.rowid FROM main.change CROSS JOIN main.key AS old USING (database, key)"
+    connection.execute(
+        f"INSERT INTO copy.key SELECT * FROM main.key WHERE rowid NOT IN ({outdated}) "
+        f"AND database NOT IN ({hidden}) ORDER BY database, key"
+    )
+    latest = "SELECT max(rowid) AS id FROM main.change GROUP BY database, key"
+    connection.execute(
+        f"INSERT INTO copy.key SELECT new.* FROM ({latest}) CROSS JOIN main.change AS new "
+        f"ON new.rowid = id WHERE version != {TOMBSTONE}"
+    )

@@ -87,6 +87,23 @@ class InPlaceCompaction:
             if self._number("SELECT count(*) FROM key") < _PACKED_SHARE_MIN * (last - first + 1):
                 self._for_rows("key", self._pack_rows, goes_on=self._should_shrink)
 
+    def erase(self) -> None:
+        """Move all rows to new pages, so that sqlite frees and overwrites the old ones.
+
+        Call ``run`` first, and both with ``secure_delete``. Parts of deleted rows may stay in the few
+        pages that are not freed, and names of deleted keys in the index.
+        """
+        self._for_rows("key", self._pack_rows)
+        with self._transaction():
+            # Without WHERE, DELETE also overwrites a table's first page. ``change`` is empty by now.
+            self._connection.execute("DELETE FROM change")
+            self._connection.execute("CREATE TEMP TABLE kept AS SELECT * FROM session")
+            self._connection.execute("DELETE FROM session")
+            self._connection.execute("INSERT INTO session SELECT * FROM kept")
+            self._connection.execute("DROP TABLE kept")
+        self._checkpoint()
+        self._release_free_pages()
+
     def _should_shrink(self) -> bool:
         return self.can_shrink and self._free_bytes() < self._wanted_bytes
 

@@ -28,6 +28,7 @@ from __future__ import annotations
 import errno
 import os
 import sqlite3
+import sys
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
@@ -37,6 +38,7 @@ from typing import Final
 from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.persistence import compaction, row_writer, snapshots, state_loading, state_schema
 from kvstore.persistence.background_work import Compactions
+from kvstore.persistence.compaction import Erase
 from kvstore.persistence.data_disk import DataDisk
 from kvstore.persistence.disk_budget import Disk, Purpose
 from kvstore.persistence.in_place_compaction import InPlaceCompaction
@@ -292,7 +294,40 @@ class StateDb:
             if self.used_bytes > max(factor * self._compacted_bytes, _COMPACT_BYTES_MIN):
                 self._install_compacted(pause)
 
-    def open_snapshot(self, pause: Callable[[], None] | None = None) -> SnapshotReader:
+    def erase(self, pause: Callable[[], None] | None = None) -> bool:
+        """Rewrite the state file without deleted data. Raises OSError or StateDbError.
+
+        If the disk has no room for a copy, do so in place, and return False: that way can leave
+        fragments.
+        """
+        with self._locked() as connection, self.compactions.running():
+            with self._new_file() as path:
+                if self._copy_remaining(
+                    path, (), self.used_bytes, pause, erase=Erase.ROWS_AND_BACKLOG
+                ):
+                    self._sync_and_install(path)
+                    return True
+            if state_schema.has_change_table(connection):
+                connection.execute("PRAGMA secure_delete = ON")
+                try:
+                    with self._transaction():
+                        state_schema.write_stream_without_tail(connection, "main")
+                    self._compact_in_place(pause, erases=True)
+                finally:
+                    if self._is_open:
+                        self._connection.execute("PRAGMA secure_delete = OFF")
+            return False
+
+    def compact_if_small(self) -> None:
+        """Compact the state file if that takes only a moment. Raises OSError or StateDbError."""
+        with self._locked(), self._new_file() as path:
+            is_small = self._path.stat().st_size <= _COMPACT_BYTES_MIN
+            if is_small and self._copy_remaining(path, (), self.used_bytes, None, Erase.ROWS):
+                self._sync_and_install(path)
+
+    def open_snapshot(
+        self, pause: Callable[[], None] | None = None, erase: Erase = Erase.NOTHING
+    ) -> SnapshotReader:
         """Copy the saved state into a new snapshot. Raises OSError or StateDbError.
 
         ``pause`` is called often during the copy, and may sleep. Sending the state from one long
@@ -302,7 +337,7 @@ class StateDb:
         path = self._directory / "outgoing.db"
         with self._locked(), self.disk.grant(self.used_bytes, Purpose.SNAPSHOT):
             header = self._read_header()
-            fd = self._open_copy(path, pause)
+            fd = self._open_copy(path, pause, erase)
             snapshots.failpoint("snapshot-copied")
         try:
             # Flush the copy in small steps. Otherwise the kernel would write it all at once some
@@ -393,6 +428,7 @@ class StateDb:
         pause: Callable[[], None] | None,
         left_out: Collection[int] = (),
         bytes_max: int = 0,
+        erase: Erase = Erase.NOTHING,
     ) -> None:
         """Write a compacted copy of the state file to ``path``: see ``write_compacted_copy``.
 
@@ -404,15 +440,20 @@ class StateDb:
         try:
             with written_back_in_steps(path) if self._fsync else nullcontext():
                 compaction.write_compacted_copy(
-                    self._connection, path, cache_bytes, left_out, bytes_max
+                    self._connection,
+                    path,
+                    cache_bytes,
+                    left_out,
+                    bytes_max,
+                    erase,
                 )
         finally:
             self._connection.set_progress_handler(None, 0)
 
-    def _open_copy(self, path: Path, pause: Callable[[], None] | None) -> int:
+    def _open_copy(self, path: Path, pause: Callable[[], None] | None, erase: Erase) -> int:
         """Write a compacted copy of the state file, and return it open but already unlinked."""
         try:
-            self._write_copy(path, self._snapshot_cache_bytes(), pause)
+            self._write_copy(path, self._snapshot_cache_bytes(), pause, erase=erase)
             return os.open(path, os.O_RDWR)
         finally:
             _remove(path)
@@ -427,20 +468,22 @@ class StateDb:
         cleared: Collection[int],
         data_bytes: int,
         pause: Callable[[], None] | None,
+        erase: Erase = Erase.NOTHING,
     ) -> bool:
         """Copy the state file to ``path`` without the tables in ``cleared``. False if it doesn't fit.
 
-        No archived log is deleted to make room, because a restore may need it to undo the flush.
+        The copy is optional, so it leaves the space that clients' writes need. No archived log is
+        deleted to make room, because a restore may need it to undo a flush.
         """
         disk = self.disk.measure()
         # sqlite sorts the remaining rows of the table ``change`` in temporary files.
         sort_bytes = min(data_bytes, compaction.change_table_bytes(self._connection))
-        bytes_max = disk.free_bytes - disk.least_bytes - sort_bytes
+        bytes_max = disk.free_bytes - disk.needed_bytes - sort_bytes
         if data_bytes >= bytes_max:
             return False
         try:
             with state_schema.translate_sqlite_errors(path):
-                self._write_copy(path, self.cache_bytes, pause, cleared, bytes_max)
+                self._write_copy(path, self.cache_bytes, pause, cleared, bytes_max, erase)
         except OSError as error:
             # Rows can take more space in the file than in memory, for example if keys are long.
             if error.errno != errno.ENOSPC:
@@ -467,8 +510,11 @@ class StateDb:
         """Whether the disk is filling up, or has no space for a copy of the state."""
         return not self.disk.measure().has_room_to_compact
 
-    def _compact_in_place(self, pause: Callable[[], None] | None) -> None:
-        """Compact the state file without copying it, and shrink it if the disk is filling up."""
+    def _compact_in_place(self, pause: Callable[[], None] | None, *, erases: bool = False) -> None:
+        """Compact the state file without copying it, and shrink it if the disk is filling up.
+
+        With ``erases``, also rewrite all its rows, and give all free pages back.
+        """
 
         def checkpoint() -> int:
             wal_bytes = self._wal_bytes()
@@ -483,19 +529,21 @@ class StateDb:
         # Use no temporary files: sqlite would keep them open, and so keep their disk space, until
         # the node stops.
         connection.execute("PRAGMA temp_store = MEMORY")
-        wanted_bytes = self.disk.last.spare_bytes
+        wanted_bytes = sys.maxsize if erases else self.disk.last.spare_bytes
         in_place = InPlaceCompaction(
             connection, self.bytes_free, wanted_bytes, self._transaction, checkpoint
         )
         try:
             in_place.run()
+            if erases:
+                in_place.erase()
         except BaseException:
             # Empty sqlite's -wal file, to free the space that the failed transaction took.
             with suppress(sqlite3.Error, OSError):
                 self._checkpoint()
             raise
         copy_fits = 2 * self.used_bytes < self.bytes_free() < wanted_bytes
-        if copy_fits and not in_place.can_shrink:
+        if copy_fits and not (in_place.can_shrink or erases):
             # Files that old versions created can't shrink in place. Replace this one by a compacted
             # copy, which is smaller and can shrink in the future.
             self._install_compacted()

@@ -32,6 +32,7 @@ from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import StaleAdmissionError, from_raft
 from kvstore.health.long_steps import Step, StepProgress, share_done
 from kvstore.persistence.background_work import BackgroundWork, Compactions
+from kvstore.persistence.compaction import Erase
 from kvstore.persistence.disk_budget import SAVE_COPIES
 from kvstore.persistence.saves import Saves
 from kvstore.persistence.snapshots import SnapshotReader, StateCopy
@@ -145,6 +146,8 @@ class StoreMachine(StateMachine):
         # The keys that clients have stopped watching, for example with UNWATCH. They wait here
         # until a thread gets ``lock`` and can remove them from the store's watch lists.
         self._unwatched: deque[WatchedKeys] = deque()
+        self._has_deleted = False  # as of the last ``begin_save``
+        self.erasures_count = 0
         self.background = BackgroundWork(clock)
         self.compactions = file.compactions = Compactions(clock)
         self.disk = file.disk
@@ -222,6 +225,7 @@ class StoreMachine(StateMachine):
         with self.lock:
             flush = self.store.begin_flush()
             self.saves.on_begun(flush)
+            self._has_deleted |= self.store.take_has_deleted()
         membership = position.membership.encode()
         header = StateHeader.of(flush, position.term, membership, position.membership_index)
         return partial(self._save, self.store, header, flush)
@@ -256,6 +260,28 @@ class StoreMachine(StateMachine):
                 with self.lock:
                     store.end_flush(saved=False)
                 self.saves.on_ended(flush.data_bytes)
+
+    @property
+    def erases(self) -> bool:
+        return True
+
+    def take_has_deleted(self) -> bool:
+        has_deleted, self._has_deleted = self._has_deleted, False
+        return has_deleted
+
+    @property
+    def should_postpone_erasure(self) -> bool:
+        return self.compactions.is_another_running
+
+    def erase(self) -> bool:
+        if (stream := self.store.stream) is not None:
+            stream.stop_saving_backlog()
+        is_complete = self._file.erase(self.saves.pace_copy())
+        self.erasures_count += 1
+        return is_complete
+
+    def erase_if_quick(self) -> None:
+        self._file.compact_if_small()
 
     def throttle(self, entries: Sequence[Entry]) -> None:
         self.saves.throttle(entries)
@@ -483,6 +509,10 @@ class StoreMachine(StateMachine):
 
     def open_snapshot(self) -> SnapshotReader:
         return self._file.open_snapshot(self.saves.pace_copy())
+
+    def open_backup(self) -> SnapshotReader:
+        """Open a snapshot that has no trace of deleted values. Raises OSError or StateDbError."""
+        return self._file.open_snapshot(self.saves.pace_copy(), Erase.ROWS_AND_BACKLOG)
 
     def pause_saves(self) -> AbstractContextManager[StateCopy]:
         """Return a context manager that keeps the state file unchanged while a child copies it."""

@@ -273,6 +273,25 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
             connection.execute("INSERT INTO stream VALUES (1, ?, ?, ?, ?, ?, ?, ?)", values)
 
 
+def write_stream_without_tail(connection: sqlite3.Connection, schema: str) -> None:
+    """Write the saved replication stream into the sqlite database ``schema``, without its backlog.
+
+    The backlog has recent writes, and so may hold values that were deleted since.
+    """
+    if format_version(connection) < 5:
+        return
+    try:
+        stream = _read_replication_stream(connection)
+    except (ValueError, TypeError) as error:
+        raise StateError(f"the saved replication stream is damaged ({error})") from error
+    if stream is not None:
+        digest = _digest_of_stream(stream._replace(tail=b""))
+        connection.execute(
+            f"INSERT OR REPLACE INTO {schema}.stream VALUES (1, ?, ?, ?, ?, ?, x'', ?)",
+            (stream.stream_id, *stream.end, *stream.beat, digest),
+        )
+
+
 def common_format_version(header: StateHeader) -> int:
     """Return the newest file format that every member of the cluster can read."""
     level = header.cluster_level.level

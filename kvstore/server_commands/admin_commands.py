@@ -555,7 +555,7 @@ def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -
         if not whole:
             node.read_barrier(forward_to_leader=True)
         node.save_state()
-        return machine.open_snapshot()
+        return machine.open_backup()
     except RaftError as error:
         raise NoPrimaryError(
             f"this node may lack the last writes, and can't ask for them: {from_raft(error)}. To save what it has: "

@@ -3,6 +3,7 @@
 Ten times a second, the primary checks whether it must propose an entry to:
 
 - delete expired keys, or evict keys beyond --max-memory
+- expire the sessions of an idle cluster, whose replies may hold deleted values
 - record that the members' wall clocks were set forward or back
 - enable new features, once all members support them (the *cluster level*)
 - give a new member the small number that makes its client ids unique
@@ -93,6 +94,8 @@ def due_payloads(
         *due_peer_auth_entry(node, store),
         *due_node_numbers_entry(node, store),
     ]
+    if now_ms >= store.sessions.idle_expiry_ms:
+        payloads.append(encode_payload(now_ms, purge_request(())))
     if new_master is not None:
         payloads.append(encode_payload(now_ms, advertise_master_request(store, new_master)))
     expiring = [keys for keys in store.databases if store.expired_keys(now_ms, 1, keys.number)]

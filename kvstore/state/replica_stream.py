@@ -79,6 +79,7 @@ class ReplicaStream:
         self._starts: list[int] = []
         self._open: list[bytes] = []
         self._open_start = 0
+        self._saved_from_offset = 0  # ``save`` leaves out the backlog before this offset.
         # The next offset that each attached replica needs.
         self._replica_offsets: dict[object, int] = {}
 
@@ -97,7 +98,13 @@ class ReplicaStream:
         """Return the replication offset, checksum and newest backlog bytes, for saving to disk."""
         with self._lock:
             start = max(self._end.offset - SAVED_BYTES_MAX, self._backlog_start_offset)
-            return SavedStream(self.id, self._end, self._beat, self._read(start, SAVED_BYTES_MAX))
+            tail = self._read(max(start, self._saved_from_offset), SAVED_BYTES_MAX)
+            return SavedStream(self.id, self._end, self._beat, tail)
+
+    def stop_saving_backlog(self) -> None:
+        """Keep the present backlog out of later saves, because it may hold deleted values."""
+        with self._lock:
+            self._saved_from_offset = self._end.offset
 
     def limit_memory(self, memory_bytes_max: int) -> None:
         """Shrink the backlog to fit this ``--max-memory``; 0: no limit."""

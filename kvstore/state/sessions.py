@@ -304,6 +304,11 @@ class ClientSessions:
         for session_id in list(self._sessions):
             self.close(session_id)
 
+    @property
+    def idle_expiry_ms(self) -> int:
+        """When the primary logs the time to expire sessions, unless other entries have done that."""
+        return min(self.expires_ms, self.batches.expires_ms) + SESSION_TTL_MS
+
     def expire(self, now_ms: int) -> None:
         """Close the sessions that were not used for SESSION_TTL_MS, and update ``expires_ms``."""
         while self._sessions:

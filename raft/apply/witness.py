@@ -70,15 +70,23 @@ class _EmptyState(State):
 class WitnessMachine(StateFile):
     """The state machine of a witness: skips every entry, and saves only its position."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, erases: bool = False) -> None:
         """Load the last applied index, its term and the membership from ``directory``.
 
-        Raises StateError or OSError.
+        With ``erases``, no entry stays in the log for a day. Raises StateError or OSError.
         """
         super().__init__(directory, _EmptyState())
+        self._erases = erases
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
         return [None] * len(entries)
+
+    @property
+    def erases(self) -> bool:
+        return self._erases
+
+    def take_has_deleted(self) -> bool:
+        return True  # A witness can't tell which entries delete data.
 
     @property
     def parts(self) -> ChunkAssembler:

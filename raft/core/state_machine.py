@@ -95,6 +95,31 @@ class StateMachine(Protocol):
         """
         return False
 
+    @property
+    def erases(self) -> bool:
+        """Whether Raft erases deleted data from this node's files: see ``raft/storage/erasure.py``."""
+        return False
+
+    def take_has_deleted(self) -> bool:
+        """Whether data was deleted or overwritten since the last call. It follows ``begin_save``."""
+        return False
+
+    @property
+    def should_postpone_erasure(self) -> bool:
+        """Whether ``erase`` should wait a little, as while another node does the same."""
+        return False
+
+    def erase(self) -> bool:
+        """Rewrite the saved state without any deleted data. Raises OSError or StateError.
+
+        Return False if some may be left, so that Raft calls this again in the next round.
+        """
+        return True
+
+    def erase_if_quick(self) -> None:
+        """Rewrite the saved state of a node that stops, unless that would delay the stop."""
+        return
+
     def hash_at(self, index: int) -> int | None:
         """A hash of the state after the entry at ``index``; None if it is not known (any more).
 

@@ -27,6 +27,7 @@ import random
 import secrets
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -39,7 +40,9 @@ from raft.core.membership import MemberId, Membership, Snapshot
 from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
 from raft.driver.send_window import SendWindow
+from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import DISK_WARNING_BYTES
+from raft.storage.erasure import ErasureSchedule
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import DataFilesDeletedError
 from raft.util.clock import Clock
@@ -88,6 +91,8 @@ SHORT_LOG_DIVISOR: Final = 8
 # A follower that needs another snapshot right after installing one can't keep up. It is listed in
 # ``NodeStatus.left_behind`` for this long.
 BEHIND_S: Final = 60.0
+# A step of an erasure that has failed, or could not finish, is tried again after this long.
+ERASURE_RETRY_S: Final = 600.0
 
 
 class SnapshotHost(Protocol):
@@ -123,6 +128,9 @@ class SnapshotHost(Protocol):
 
         The list is empty unless this node leads.
         """
+
+    def seal_log(self, index: int) -> int:
+        """End the log segment that has the entry ``index``. Return the next one's first index."""
 
     def compact_log(self, index: int) -> None:
         """Drop the entries before ``index``, on disk and in the core."""
@@ -228,6 +236,13 @@ class Snapshotter:
         # True if the log keeps entries that could be compacted, because a follower still needs
         # them.
         self._is_log_pinned = False
+        self._erasure = ErasureSchedule(
+            disk.directory, clock, is_new=not self._saved_index, fsync=disk.is_synced
+        )
+        self._erasure_retry_s = 0.0
+        # The entries before this index may hold deleted data, so the log's tail excludes them.
+        self._erase_before = 0
+        self._is_state_erased = False  # True while a due erasure waits only for the log
         self.alarm = ""  # why the state can't be saved; "" if it can
         self.install_alarm = ""  # why the last snapshot was not installed; "" if it was
 
@@ -491,12 +506,16 @@ class Snapshotter:
                 self.save()
             elif self._is_log_pinned:
                 self._compact_unpinned_entries()
+            self.erase_if_due()
             for member_id in wanted:
                 self._begin_sending(member_id)
             self._check_transfer_timeouts()
             if self.is_receiving:
                 self.transfer_tasks.put(self._abort_stalled_incoming)
         self.save()
+        if self._machine.erases and self._erasure.is_pending and not self._host.is_state_corrupt:
+            with self._saving, suppress(OSError, StateError):
+                self._machine.erase_if_quick()
 
     def _check_log_files_exist(self) -> None:
         """Raise DataFilesDeletedError if a file of the log was deleted, as writes would be lost."""
@@ -558,6 +577,7 @@ class Snapshotter:
         try:
             if self._host.applied_index > self._saved_index:
                 index, save = self._host.begin_save()
+                self._update_erasure(has_deleted=self._machine.take_has_deleted())
                 save()
                 self._saved_index = index
         except (OSError, StateError) as error:
@@ -571,6 +591,60 @@ class Snapshotter:
         self._saved_log_bytes = self._disk.size_bytes
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
 
+    def _update_erasure(self, *, has_deleted: bool = False) -> None:
+        if self._machine.erases:
+            if has_deleted:
+                self._erasure.on_deleted()
+            self._erasure.write()
+
+    def erase_if_due(self) -> None:
+        """Take the next step to erase deleted data, if one is due: see ``ErasureSchedule``."""
+        schedule = self._erasure
+        if not self._machine.erases or self._host.is_state_corrupt:
+            return
+        with self._saving:
+            if self._clock.now_s() >= self._erasure_retry_s:
+                try:
+                    if schedule.is_seal_due:
+                        self._seal()
+                    elif schedule.is_erasure_due and (
+                        schedule.is_erasure_overdue or not self._machine.should_postpone_erasure
+                    ):
+                        self._erase()
+                except RecoverableDiskError as error:
+                    self._retry_erasure_later(error)
+            self._update_erasure()
+
+    def _seal(self) -> None:
+        index = self._host.applied_index
+        sealed_index = min(index, self._host.seal_log(index) - 1)
+        self._erasure.on_sealed(sealed_index)
+        # Entries can be applied before this node has written them. They wait for the next round.
+        self._update_erasure(has_deleted=sealed_index < index)
+
+    def _erase(self) -> None:
+        index = self._erasure.sealed_index
+        # The log is sealed already, unless a new leader has replaced the entries after ``index``.
+        self._erase_before = self._host.seal_log(index)
+        self._save()  # This also compacts the log.
+        if self._saved_index >= index and not self._is_state_erased:
+            try:
+                self._update_erasure(has_deleted=not self._machine.erase())
+            except (OSError, StateError) as error:
+                self._retry_erasure_later(error)
+                return
+            self._is_state_erased = True
+        if self._is_state_erased and self._disk.first_index > index:
+            log.info("erased the data that was deleted up to index=%d", index)
+            self._erasure.on_erased()
+            self._is_state_erased = False
+        else:
+            self._retry_erasure_later(self.alarm or "the log's entries are still needed")
+
+    def _retry_erasure_later(self, reason: object) -> None:
+        log.warning("deleted data can't be erased yet, and will be tried again: %s", reason)
+        self._erasure_retry_s = self._clock.now_s() + ERASURE_RETRY_S
+
     def _compact_unpinned_entries(self) -> None:
         """Compact the log again, to drop entries that no follower needs any more."""
         with self._saving:
@@ -581,7 +655,7 @@ class Snapshotter:
     def _compact_log(self) -> None:
         tail = self._disk.tail_start(self._affordable_log_bytes() // 2)
         entries_max = witness.WITNESS_ENTRIES_MAX if self._disk.is_witness else TAIL_ENTRIES_MAX
-        tail = max(tail, self._disk.last_index - entries_max + 1)
+        tail = max(tail, self._disk.last_index - entries_max + 1, self._erase_before)
         keep = min(self._saved_index + 1, tail)
         with self._lock:
             pins = [o.reader.index + 1 for o in self._outgoing.values()]
@@ -666,6 +740,7 @@ class Snapshotter:
         self.save()
         try:
             with self._saving:
+                self._update_erasure(has_deleted=True)  # The snapshot may stand for deletions.
                 installed = self._host.install(snapshot, incoming.writer.install)
                 if installed:
                     self._saved_index, self.alarm = snapshot.index, ""

@@ -16,6 +16,7 @@ A data directory, and what is in its files (integers big-endian, numbers in name
 
     identity.json                       the member that owns the directory; whether it is a witness
     lock                                flock'ed by the process that uses it, and holds its pid
+    erasure                             when deleted data is next erased (``erasure.py``)
     halted                              exists if the node's state differed from the majority's
     log-<sequence>-<first index>.seg    a segment: file header, record, record, ..., zeros
     log-....seg.torn                    the last torn tail that was cut from this segment
@@ -131,6 +132,7 @@ class ReplicationLog:
         self._segment_bytes_max = segment_bytes_max
         self._keep_dropped = keep_dropped
         self.is_witness = is_witness
+        self.is_synced = fsync
         self._disk = disk or disk_ops_for(directory)
         if not fsync:
             self._disk = replace(
@@ -309,6 +311,29 @@ class ReplicationLog:
         last.records_end, last.size_bytes = end, max(end, size_bytes)
         hard_state = hard_state or self._index.hard_state
         self._index.add(hard_state, entries, self._last_sequence, offset, end - offset)
+
+    def seal(self) -> None:
+        """Begin a new segment, so that ``drop_before`` can remove all entries written so far.
+
+        After a RecoverableDiskError, the call may be repeated.
+        """
+        if self._last_segment.first_index <= self.last_index:
+            try:
+                if self._last_segment.was_refused:
+                    self._truncate_refused_write()
+                self._assume_broken_until_done()
+                self._create_segment(self.last_index + 1, self.term_at(self.last_index))
+            except RecoverableDiskError:
+                self._broken = False
+                raise
+            self._broken = False
+        if self._last_segment.records_end == SEGMENT_HEADER_BYTES:
+            # Recovery would delete a last segment that has no record.
+            self.append(self.hard_state, ())
+        # A torn tail is deleted with its segment, except if recovery has deleted that segment.
+        for copy in self._directory.glob("log-*.seg.torn"):
+            if not copy.with_suffix("").exists():
+                self._disk.unlink(copy)
 
     def segment_starts(self) -> list[int]:
         """The index of the first entry that was written to each segment, the oldest first."""

@@ -180,6 +180,9 @@ class DirtyTracker(Generic[_K]):
         # deleted value. Block keys are never reused, so this can't delete newer data.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
+        # Set when a key is deleted or changed, whose old value the node must then erase from its
+        # files. ``KeyValueStore.take_has_deleted`` resets it.
+        self.has_deleted = False
         # A lower bound on the memory of the rows that are already saved.
         self.clean_bytes = 0
         # Roughly the total length of the changed keys' names. It counts toward the disk space for
@@ -276,6 +279,7 @@ class DirtyTracker(Generic[_K]):
         Use this if a write changes only the blocks of a large value. The key itself holds just a
         pointer, and the blocks have their own ``DirtyTracker``.
         """
+        self.has_deleted = True
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.keys[self.database, key] = None
@@ -343,6 +347,7 @@ class DirtyTracker(Generic[_K]):
         """
         if self.modified is not None:
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
+        self.has_deleted |= bool(old)
         self.forget_saved_rows()
         # Copy ``awaited``, because another thread may remove keys from it during the loop.
         self.woken.update(((self.database, key), None) for key in [*self.awaited])

@@ -18,6 +18,7 @@ import pytest
 from kvstore.backups.backup_process import back_up_in_child
 from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.persistence import state_loading, state_schema
+from kvstore.persistence.compaction import Erase
 from kvstore.persistence.snapshots import StateCopy, verify_backup
 from kvstore.persistence.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
@@ -105,7 +106,8 @@ def test_node_leaves_the_copying_of_keys_for_a_backup_to_a_child_process(
             steps.append(on_step.call_count)
 
             assert not read.called
-            assert path.read_bytes() == snapshot(db)
+            with closing(db.open_snapshot(erase=Erase.ROWS_AND_BACKLOG)) as reader:
+                assert path.read_bytes() == b"".join(reader.chunks())
     assert max(steps) < 100  # copying in the node would take several SQLite steps per key
 
 

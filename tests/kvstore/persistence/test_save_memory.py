@@ -126,7 +126,7 @@ def test_writes_are_throttled_while_a_running_save_uses_too_much_memory(
 
 def test_many_changed_keys_trigger_an_early_save(machine: StoreMachine) -> None:
     machine.saves.memory_bytes_max = (machine.store.dirty_count + 10) * saves.DIRTY_ROW_BYTES
-    disk = mock.Mock(size_bytes=0, bytes_free=lambda: 1 << 40)
+    disk = mock.Mock(directory=machine.disk.directory, size_bytes=0, bytes_free=lambda: 1 << 40)
     host = mock.Mock(is_disk_almost_full=False)
     snapshotter = Snapshotter("a", disk, machine, host, 1 << 20, REAL_CLOCK)
 

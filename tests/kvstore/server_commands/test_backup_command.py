@@ -21,7 +21,7 @@ def test_secondary_catches_up_with_the_primary_before_taking_a_backup() -> None:
     open_backup(node, machine)
 
     read = call.read_barrier(forward_to_leader=True)
-    assert node.mock_calls == [read, call.save_state(), call.machine.open_snapshot()]
+    assert node.mock_calls == [read, call.save_state(), call.machine.open_backup()]
 
 
 def test_backup_without_a_quorum_requires_the_from_node_flag() -> None:
@@ -34,4 +34,4 @@ def test_backup_without_a_quorum_requires_the_from_node_flag() -> None:
     (line,) = stream_backup(node, machine, Semaphore())
     assert json.loads(line)["code"] == "NO_PRIMARY"
 
-    assert open_backup(node, machine, whole=True) is machine.open_snapshot()
+    assert open_backup(node, machine, whole=True) is machine.open_backup()

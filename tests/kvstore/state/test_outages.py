@@ -135,3 +135,15 @@ def test_absolute_expiries_and_lock_ttls_stay_correct_across_power_failures(
                 assert world.true_ms >= unix_ms - STEP_MS
             elif are_right:
                 assert world.true_ms <= unix_ms + STEP_MS
+
+
+def test_idle_cluster_expires_sessions_whose_replies_may_hold_deleted_values():
+    world = World()
+    world.write("SESSION OPEN 7")
+    world.run(3_600_000)
+    assert world.store.sessions.rows_bytes
+
+    world.run(3_600_000)
+
+    assert not world.store.sessions.rows_bytes
+    assert not due_payloads(world.leader, world.store)

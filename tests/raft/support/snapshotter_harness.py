@@ -44,6 +44,9 @@ class FakeHost:
     def live_match_indexes(self) -> list[int]:
         return self.matched
 
+    def seal_log(self, index: int) -> int:
+        raise AssertionError("no erasure is due")
+
     def compact_log(self, index: int) -> None:
         self.dropped.append(index)
 
