@@ -33,6 +33,7 @@ NOT_SAVED = {
     "wiring, not state": """
         KeyValueStore._table_commands ForwardedScriptTable._store UnackedPopTable._store""",
     "what the next save must write": "KeyValueStore._flush",
+    "what the next save reports to the schedule of erasures": "DirtyTracker.has_deleted",
     "caches: see test_open_keys.py": "Blocks.open_keys Blocks._recent_hashes",
     "the limit of one entry, and hints for eviction": "Blocks.memory_guard UnackedPopTable._memory_guard",
     "the hashes of earlier entries": "KeyValueStore._history KeyValueStore._history_first",
