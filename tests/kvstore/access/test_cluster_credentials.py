@@ -123,10 +123,11 @@ def test_revoked_password_stays_invalid_after_the_acl_file_is_deleted(
 def test_editing_the_acl_file_does_not_bring_back_a_revoked_password(
     tmp_path: Path,
 ) -> None:
-    (path := tmp_path / "users.acl").write_text("user app on >leaked ~a* +@all\n")
+    default = "user default on nopass ~* &* +@all\n"
+    (path := tmp_path / "users.acl").write_text(f"{default}user app on >leaked ~a* +@all\n")
     with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
         assert ask(cluster, "node1", "", "ACL SETUSER app resetpass") == OK
-        path.write_text("user app on >leaked ~* +@all\n")
+        path.write_text(f"{default}user app on >leaked ~* +@all\n")
         assert ask(cluster, "node1", "", "ACL SETUSER default -@admin") == OK
         cluster.manager.stop(silent)
         cluster.manager.start(silent)

@@ -233,15 +233,16 @@ def test_each_disaster_recovery_recipe_restores_a_healthy_cluster(cell: list[str
     story.check([b"kept"])
 
 
-@pytest.mark.parametrize("directive", ["user app on >secret +get", "aclfile {users}"])
+@pytest.mark.parametrize("directive", ["{lines}", "aclfile {users}"])
 @simulated
 def test_last_surviving_node_with_a_redis_config_file_can_be_backed_up(
     directive: str,
 ) -> None:
     cluster = Cluster()
     first, *others = (cluster.add_node("--max-log=1MiB") for _ in range(3))
-    users = first.write_file("users.acl", "user app on >secret +get")
-    conf = first.write_file("redis.conf", directive.format(users=users))
+    lines = "user default on nopass ~* &* +@all\nuser app on >secret +get"
+    users = first.write_file("users.acl", lines)
+    conf = first.write_file("redis.conf", directive.format(lines=lines, users=users))
     flags = [str(conf), f"--node-id={first.name}", f"--host={first.address[0]}"]
     flags += ["--data-dir={disk}/data", "--cluster-secret-file={disk}/secret", *first.flags]
     first.launch_server = lambda name: first._launch(name, flags)
