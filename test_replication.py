@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 import sys
 import tempfile
 import threading
@@ -31,6 +32,7 @@ from typing import ClassVar, Final
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
 from cluster_manager import ClusterManager
+from kvstore.access.open_clusters import PASSWORD_VARIABLES
 from kvstore.client import JSONValue
 from kvstore.errors import KVError, MismatchError
 from kvstore.version import VERSION
@@ -755,4 +757,8 @@ if __name__ == "__main__":
     if "--version" in sys.argv:
         sys.stdout.write(f"test_replication.py {VERSION}\n")
         sys.exit()
+    for variable in PASSWORD_VARIABLES:
+        os.environ.pop(
+            variable, None
+        )  # That password is not meant for the clusters of these tests.
     unittest.main(buffer=True)

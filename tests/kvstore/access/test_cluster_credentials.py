@@ -25,6 +25,7 @@ from tests.support.processes.older_server import older_program
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 ADMIN = "user admin on >a ~* &* +@all\n"
+OPEN_DEFAULT = "user default on nopass ~* &* +@all\n"
 
 
 def ask(cluster: Cluster, node_id: str, login: str, line: str) -> Any:
@@ -101,7 +102,8 @@ def test_first_password_added_to_the_acl_file_takes_effect_after_a_restart(
 def test_revoked_password_stays_invalid_after_the_acl_file_is_deleted(
     tmp_path: Path, name: str
 ) -> None:
-    lines = f"{ADMIN}user {name} on {{}} ~* &* +@all\n".format
+    others = ADMIN if name == "default" else OPEN_DEFAULT + ADMIN
+    lines = f"{others}user {name} on {{}} ~* &* +@all\n".format
     (path := tmp_path / "users.acl").write_text(lines("nopass"))
     with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
         cluster.kill("node1")
@@ -123,11 +125,10 @@ def test_revoked_password_stays_invalid_after_the_acl_file_is_deleted(
 def test_editing_the_acl_file_does_not_bring_back_a_revoked_password(
     tmp_path: Path,
 ) -> None:
-    default = "user default on nopass ~* &* +@all\n"
-    (path := tmp_path / "users.acl").write_text(f"{default}user app on >leaked ~a* +@all\n")
+    (path := tmp_path / "users.acl").write_text(f"{OPEN_DEFAULT}user app on >leaked ~a* +@all\n")
     with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
         assert ask(cluster, "node1", "", "ACL SETUSER app resetpass") == OK
-        path.write_text(f"{default}user app on >leaked ~* +@all\n")
+        path.write_text(f"{OPEN_DEFAULT}user app on >leaked ~* +@all\n")
         assert ask(cluster, "node1", "", "ACL SETUSER default -@admin") == OK
         cluster.manager.stop(silent)
         cluster.manager.start(silent)
@@ -140,12 +141,14 @@ def test_health_check_warns_while_the_acl_file_differs_from_the_stored_users(
 ) -> None:
     path = tmp_path / "users.acl"
     lines = "user {} on >a ~* +get\n".format
-    path.write_text(ADMIN + lines("changed") + lines("edited") + lines("removed"))
+    path.write_text(OPEN_DEFAULT + ADMIN + lines("changed") + lines("edited") + lines("removed"))
     with Cluster(*STEADY_TIMERS, f"--acl-file={path}", nodes=2) as cluster:
         for name in ("changed", "removed", "own"):
             assert ask(cluster, "node2", "", f"ACL SETUSER {name} on resetpass >b") == OK
 
-        path.write_text(ADMIN + lines("changed") + lines("edited").replace(">a", ">c"))
+        path.write_text(
+            OPEN_DEFAULT + ADMIN + lines("changed") + lines("edited").replace(">a", ">c")
+        )
         both = "says: edited (its line is not applied), removed (its line was removed)"
         await_problems(
             cluster, "", "ACL_FILE", f"node1, node2 report: these users are not as {path} {both}"

@@ -251,6 +251,8 @@ def test_node_keeps_warning_about_a_password_left_over_from_version_0_9_0(
 
 def restart_with_users(node: Node, source: str, **passwords: str) -> None:
     lines = [f"user {name} on >{password} ~* +@all" for name, password in passwords.items()]
+    if "default" not in passwords:
+        lines.append("user default on nopass ~* &* +@all")
     if source == "acl-file":
         lines = [f"aclfile {write(node, 'users.acl', *lines)}"]
     restart_with_conf(node, *lines)

@@ -302,6 +302,8 @@ def test_container_applies_the_settings_from_a_redis_config_file(tmp_path):
     try:
         node.await_output("serving clients")
         eventually(lambda: not node_problem(argv, environ), "it is healthy")
+        as_in_ps = [*argv, "--requirepass", "******", "--user", "***", "**", "***"]
+        assert not node_problem(as_in_ps, environ)
         default = Login(password="s3cret")
 
         assert "300" in str(call(default, "CONFIG", "GET", "timeout"))
