@@ -29,6 +29,7 @@ MODULES = (
         "kvstore/settings/endpoints.py",
         "kvstore/system/journal.py",
         "kvstore/system/log_limit.py",
+        "kvstore/system/process_arguments.py",
         "kvstore/system/listen_queues.py",
     ),
 )

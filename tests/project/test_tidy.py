@@ -39,6 +39,9 @@ TOOLS: Final = (
     *("kvstore.proxy", "kvstore.failover", "cluster_manager", "example_client"),
 )
 SHARED: Final = (
+    "kvstore.access.open_clusters",
+    "kvstore.system.private_files",
+    "kvstore.system.process_arguments",
     *("kvstore.access.acl_file", "kvstore.access.users"),  # for ACL files
     *("kvstore.client", "kvstore.settings", "kvstore.commands", "kvstore.protocol"),
     *(
