@@ -129,6 +129,9 @@ class SnapshotHost(Protocol):
         The list is empty unless this node leads.
         """
 
+    def has_absent_voter(self) -> bool:
+        """Whether some other voter is not known to run."""
+
     def seal_log(self, index: int) -> int:
         """End the log segment that has the entry ``index``. Return the next one's first index."""
 
@@ -623,6 +626,9 @@ class Snapshotter:
         self._update_erasure(has_deleted=sealed_index < index)
 
     def _erase(self) -> None:
+        if self._disk.is_witness and self._host.has_absent_voter():
+            self._retry_erasure_later("a voter is down, and this witness has the second copy")
+            return
         index = self._erasure.sealed_index
         # The log is sealed already, unless a new leader has replaced the entries after ``index``.
         self._erase_before = self._host.seal_log(index)

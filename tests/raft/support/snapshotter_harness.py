@@ -44,6 +44,9 @@ class FakeHost:
     def live_match_indexes(self) -> list[int]:
         return self.matched
 
+    def has_absent_voter(self) -> bool:
+        return False
+
     def seal_log(self, index: int) -> int:
         raise AssertionError("no erasure is due")
 

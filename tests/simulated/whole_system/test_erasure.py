@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from raft.driver import snapshots
 from tests.simulated.whole_system.cluster import Cluster, Node, eventually
 from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
@@ -36,6 +37,7 @@ def count_erasures(node: Node) -> int:
 
 @simulated
 def test_deleted_value_leaves_all_nodes_and_one_that_was_away_gets_a_snapshot():
+    snapshots.ERASURE_RETRY_S = 5.0
     cluster = Cluster()
     for flags in ((), (), ("--witness",)):
         cluster.add_node(*flags)
@@ -54,12 +56,14 @@ def test_deleted_value_leaves_all_nodes_and_one_that_was_away_gets_a_snapshot():
     pass_hours(cluster, 8)
     assert all(find_secret(node) for node in cluster.nodes), "a follower may still need the log"
     pass_hours(cluster, 4)
-    assert not find_secret(*cluster.others(away))
+    assert not find_secret(primary)
+    assert find_secret(cluster.nodes[2]), "the witness has the second copy of the newest writes"
 
     away.start()
     away.await_log("installed a snapshot")
     cluster.await_in_sync()
     assert not find_secret(away)
+    eventually(lambda: not find_secret(*cluster.nodes), "the witness erases")
     for node in cluster.nodes:
         node.restart()
     assert cluster.primary().call("GET", "kept") == b"1"
